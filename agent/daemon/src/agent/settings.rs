@@ -320,6 +320,7 @@ fn wan_of(config: &Config) -> WanSettings {
         is_open: config.wan.bind.is_some() || config.wan.advertise.is_some(),
         data_dir: config.data_dir.clone(),
         wan_addresses: config.http.translate_wan_addrs,
+        ..WanSettings::default()
     }
 }
 

@@ -1,0 +1,50 @@
+//! A token bucket: the rule behind every rate limit.
+
+use crate::Instant;
+
+/// A sustained rate with a burst allowance.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Rate {
+    /// Events per second.
+    pub per_second: f64,
+    /// The number of events allowed at once after an idle period.
+    pub burst: f64,
+}
+
+/// The recent use of one rate limit. A new bucket allows a full burst.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TokenBucket {
+    used: f64,
+    updated: Instant,
+}
+
+impl TokenBucket {
+    /// Counts one event if `rate` allows it. Rejected events are not counted.
+    pub fn try_take(&mut self, rate: Rate, now: Instant) -> bool {
+        let refill = now.saturating_since(self.updated).as_secs_f64() * rate.per_second;
+        self.used = (self.used - refill).max(0.0);
+        self.updated = self.updated.max(now);
+        let is_allowed = self.used + 1.0 <= rate.burst;
+        if is_allowed {
+            self.used += 1.0;
+        }
+        is_allowed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_bucket_refills_at_its_rate_up_to_its_burst() {
+        let (mut bucket, rate) = (TokenBucket::default(), Rate { per_second: 2.0, burst: 5.0 });
+        let allowed = [0, 250, 1_000, 500, 60_000].map(|ms| {
+            let now = Instant::from_start(Duration::from_millis(ms));
+            (0..100).filter(|_| bucket.try_take(rate, now)).count()
+        });
+        assert_eq!(allowed, [5, 0, 2, 0, 5]);
+    }
+}
