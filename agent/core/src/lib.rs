@@ -49,6 +49,7 @@ pub mod store;
 pub mod template;
 pub mod text;
 pub mod time;
+pub mod token_bucket;
 pub mod tombstone_timer;
 pub mod wan;
 pub mod watch;

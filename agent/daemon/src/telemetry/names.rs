@@ -22,6 +22,10 @@ pub enum Counter {
     RpcRefused,
     /// Requests and connections to servers that were not answered.
     RpcUnanswered,
+    /// Requests rejected by `limits.rpc_rate`.
+    RpcExceeded,
+    /// Requests above `limits.request_limits`.
+    RateLimitExceeded,
 }
 
 /// Something that takes time, in milliseconds.
@@ -54,7 +58,7 @@ pub enum Timer {
 }
 
 /// Every counter, in the order of its discriminants.
-pub(super) const COUNTERS: [(Counter, &str); 8] = [
+pub(super) const COUNTERS: [(Counter, &str); 10] = [
     (Counter::RaftApply, "raft.apply"),
     (Counter::RaftLeader, "raft.state.leader"),
     (Counter::Query, "rpc.query"),
@@ -63,6 +67,8 @@ pub(super) const COUNTERS: [(Counter, &str); 8] = [
     (Counter::RpcRequest, "rpc.request"),
     (Counter::RpcRefused, "rpc.request_error"),
     (Counter::RpcUnanswered, "rpc.unanswered"),
+    (Counter::RpcExceeded, "client.rpc.exceeded"),
+    (Counter::RateLimitExceeded, "rpc.rate_limit.exceeded"),
 ];
 
 /// Every timer, in the order of its discriminants.

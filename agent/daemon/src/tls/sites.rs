@@ -120,7 +120,7 @@ pub(super) fn names_on(certificate: &CertificateDer<'_>) -> Result<Vec<String>, 
 
 /// Takes everybody who has the key of the certificate that he shows.
 #[derive(Debug)]
-struct AnyAgent(WebPkiSupportedAlgorithms);
+pub(super) struct AnyAgent(pub(super) WebPkiSupportedAlgorithms);
 
 impl ServerCertVerifier for AnyAgent {
     fn verify_server_cert(

@@ -118,7 +118,9 @@ impl Keeper {
         let mut tasks = JoinSet::new();
         tasks.spawn(boxed(Arc::clone(&links).keep_time()));
         #[cfg(feature = "mesh")]
-        tasks.spawn(boxed(super::peers::keep(Arc::clone(&links))));
+        if settings.peering_enabled {
+            tasks.spawn(boxed(super::peers::keep(Arc::clone(&links))));
+        }
         let (dials, greeted) = (JoinSet::new(), JoinSet::new());
         Ok(Keeper { links, quic, tls, dialling, joining: Vec::new(), dials, greeted, tasks })
     }

@@ -35,6 +35,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use agent_core::cidr::Cidr;
 use agent_core::store::Store;
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
@@ -83,6 +84,10 @@ pub struct WanSettings {
     pub data_dir: Option<PathBuf>,
     /// Whether DNS gives the addresses of others that are tagged `wan`.
     pub wan_addresses: bool,
+    /// Whether this server connects to cluster peers (`peering.enabled`).
+    pub peering_enabled: bool,
+    /// The addresses that WAN connections may come from or go to (`serf_wan_allowed_cidrs`); empty allows all.
+    pub allowed: Vec<Cidr>,
 }
 
 impl Default for WanSettings {
@@ -96,6 +101,8 @@ impl Default for WanSettings {
             is_open: false,
             data_dir: None,
             wan_addresses: false,
+            peering_enabled: true,
+            allowed: Vec::new(),
         }
     }
 }
