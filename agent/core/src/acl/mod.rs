@@ -10,11 +10,13 @@ pub mod login;
 pub mod record;
 pub mod resolve;
 pub mod rights;
+mod rule_table;
 pub mod rules;
 pub mod templated;
 
 pub use resolve::Resolved;
 pub use rights::{Default, Rights};
+use rules::Kind;
 
 /// What somebody wants to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,14 +46,39 @@ pub enum Resource<'a> {
     Intention(&'a str),
     /// The keys of gossip.
     Keyring,
+    /// Mesh-wide configuration. Without a `mesh` rule, the `operator` rule applies.
+    Mesh,
     /// A node.
     Node(&'a str),
     /// The cluster itself.
     Operator,
+    /// Cluster peerings. Without a `peering` rule, the `operator` rule applies.
+    Peering,
     /// A prepared query.
     Query(&'a str),
     /// A service.
     Service(&'a str),
     /// The sessions of a node.
     Session(&'a str),
+}
+
+impl<'a> Resource<'a> {
+    /// The kind of rule that applies to it, and its name, which is empty for a kind without names.
+    fn parts(self) -> (Kind, &'a str) {
+        match self {
+            Resource::Acl => (Kind::Acl, ""),
+            Resource::Keyring => (Kind::Keyring, ""),
+            Resource::Mesh => (Kind::Mesh, ""),
+            Resource::Operator => (Kind::Operator, ""),
+            Resource::Peering => (Kind::Peering, ""),
+            Resource::Key(name) | Resource::KeyPrefix(name) => (Kind::Key, name),
+            Resource::Agent(name) => (Kind::Agent, name),
+            Resource::Event(name) => (Kind::Event, name),
+            Resource::Intention(name) => (Kind::Intention, name),
+            Resource::Node(name) => (Kind::Node, name),
+            Resource::Query(name) => (Kind::Query, name),
+            Resource::Service(name) => (Kind::Service, name),
+            Resource::Session(name) => (Kind::Session, name),
+        }
+    }
 }

@@ -137,7 +137,8 @@ fn read(rules: &str, notation: Notation) -> Vec<Rule> {
 
 /// The rules that allow everything.
 fn rules_of_management() -> Vec<Rule> {
-    let whole = [Kind::Acl, Kind::Keyring, Kind::Operator].map(|kind| Rule::exact(kind, "", Grant::Write));
+    let whole = [Kind::Acl, Kind::Keyring, Kind::Operator, Kind::Mesh, Kind::Peering]
+        .map(|kind| Rule::exact(kind, "", Grant::Write));
     let named =
         [Kind::Agent, Kind::Event, Kind::Key, Kind::Node, Kind::Query, Kind::Service, Kind::Intention, Kind::Session];
     whole.into_iter().chain(named.map(|kind| Rule::all(kind, Grant::Write))).collect()
@@ -228,7 +229,9 @@ mod tests {
         let rights = Rights::new(rules_of_management(), Default::Deny);
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_ID).expect("it is built in");
-        let read = parse(built_in.text("Rules"), Notation::Current).expect("they are right");
+        let mut read = parse(built_in.text("Rules"), Notation::Current).expect("they are right");
+        // Implied by `operator`, unless another policy of the token has a narrower rule.
+        read.extend([Kind::Mesh, Kind::Peering].map(|kind| Rule::exact(kind, "", Grant::Write)));
         assert_eq!(rights, Rights::new(read, Default::Deny), "what people read is what holds");
         put(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));
         let rules = json!({"Type": "client", "Rules": "key \"a\" { policy = \"read\" }"});

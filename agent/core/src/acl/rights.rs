@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::rule_table::RuleTable;
 use super::rules::{Grant, Kind, Rule};
 use super::{Access, Resource};
-use crate::order::Order;
+use crate::state::tables::fold;
 
 /// What holds where no rule says anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,176 +16,88 @@ pub enum Default {
     Allow,
 }
 
-/// What somebody may do. An exact name counts before a prefix, a long prefix before a short one.
+/// The permissions of a token. An exact name takes precedence over a prefix, and a long prefix over a short one.
+///
+/// The catalog, certificates and intentions treat `db` and `DB` as one name. A request must therefore be allowed both
+/// as written and with case ignored: a grant applies to its own spelling, a restriction to every spelling.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "RuleTable")]
 pub struct Rights {
-    default: Default,
-    /// By kind and name.
-    exact: Vec<Entry>,
-    /// By kind and prefix.
-    prefixes: Vec<Entry>,
+    written: RuleTable,
+    /// The rules with names in lower case, if that changes any.
+    #[serde(skip)]
+    folded: Option<Box<RuleTable>>,
 }
 
-type Entry = (Kind, Box<str>, Grant);
+impl From<RuleTable> for Rights {
+    fn from(written: RuleTable) -> Rights {
+        let differs = written.entries().any(|(kind, name, _)| kind.ignores_case() && has_upper_case(name));
+        let folded = differs.then(|| {
+            let rules = written.rules().filter(|rule| rule.kind.ignores_case());
+            let rules = rules.map(|rule| Rule { name: fold(&rule.name), ..rule });
+            Box::new(RuleTable::new(rules, written.default, Grant::stricter))
+        });
+        Rights { written, folded }
+    }
+}
 
 impl Rights {
-    /// The rights that rules give together. Of several about the same name, a refusal counts first, then the widest.
+    /// Merges rules. Among rules for the same name, `deny` takes precedence, then the widest grant.
     #[must_use]
     pub fn new(rules: impl IntoIterator<Item = Rule>, default: Default) -> Rights {
-        let (mut exact, mut prefixes) = (Vec::new(), Vec::new());
-        for Rule { kind, name, is_prefix, grant } in rules {
-            let table = if is_prefix { &mut prefixes } else { &mut exact };
-            table.push((kind, name.into_boxed_str(), grant));
-        }
-        for table in [&mut exact, &mut prefixes] {
-            // The greatest grant of a name comes first, and stays.
-            table.order_by(|one, other| (one.0, &one.1, other.2).cmp(&(other.0, &other.1, one.2)));
-            table.dedup_by(|later, first| (later.0, &later.1) == (first.0, &first.1));
-            table.shrink_to_fit();
-        }
-        Rights { default, exact, prefixes }
+        RuleTable::new(rules, default, Grant::max).into()
     }
 
     /// Whether they allow it.
     #[must_use]
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
-        let (kind, name) = match resource {
-            Resource::Acl => (Kind::Acl, ""),
-            Resource::Agent(name) => (Kind::Agent, name),
-            Resource::Event(name) => (Kind::Event, name),
-            Resource::Key(name) => (Kind::Key, name),
-            Resource::KeyPrefix(prefix) if access == Access::Write => return self.allows_writing_below(prefix),
-            Resource::KeyPrefix(name) => (Kind::Key, name),
-            Resource::Intention(service) => return self.allows_intention(access, service),
-            Resource::Keyring => (Kind::Keyring, ""),
-            Resource::Node(name) => (Kind::Node, name),
-            Resource::Operator => (Kind::Operator, ""),
-            Resource::Query(name) => (Kind::Query, name),
-            Resource::Service(name) => (Kind::Service, name),
-            Resource::Session(name) => (Kind::Session, name),
-        };
-        match self.exact(kind, name).or_else(|| self.prefix(kind, name)) {
-            Some(grant) => suffices(grant, access),
-            None => self.default == Default::Allow && kind != Kind::Acl,
+        if let (Access::Write, Resource::KeyPrefix(prefix)) = (access, resource) {
+            return self.written.allows_writing_below(prefix);
         }
+        let (kind, name) = resource.parts();
+        let case_matters = kind.ignores_case() && (self.folded.is_some() || has_upper_case(name));
+        self.written.allows(access, kind, name)
+            && (!case_matters || self.folded.as_deref().unwrap_or(&self.written).allows(access, kind, &fold(name)))
     }
 
-    /// Whether intentions about a service may be seen or changed. The rule that is nearest to its name counts: what it says of intentions, or
-    /// that they may be seen if the service may.
-    fn allows_intention(&self, access: Access, service: &str) -> bool {
-        if service == "*" {
-            return self.allows_intentions_of_all(access);
-        }
-        let of = |kind| {
-            let exact = self.exact(kind, service).map(|grant| (usize::MAX, grant));
-            exact.or_else(|| self.longest_prefix(kind, service).map(|(prefix, grant)| (prefix.len(), grant)))
-        };
-        match (of(Kind::Intention), of(Kind::Service)) {
-            (Some((near, grant)), service) if service.is_none_or(|(other, _)| near >= other) => suffices(grant, access),
-            (_, Some((_, grant))) => grant != Grant::Deny && access == Access::Read,
-            _ => self.default == Default::Allow,
-        }
-    }
-
-    /// Those about all services are seen by whoever sees some, and changed by whoever may change all.
-    fn allows_intentions_of_all(&self, access: Access) -> bool {
-        let mut services = self.exact.iter().chain(&self.prefixes).filter(|(kind, ..)| *kind == Kind::Service);
-        match access {
-            Access::Read | Access::List => {
-                self.default == Default::Allow || services.any(|(_, name, _)| self.allows_intention(Access::Read, name))
-            }
-            Access::Write => {
-                self.allows_intention(Access::Write, "")
-                    && services.all(|(_, name, _)| self.allows_intention(access, name))
-            }
-        }
-    }
-
-    /// The same without what older agents do not know.
+    /// The same without the kinds of rules that older agents cannot decode.
     #[must_use]
     pub fn for_older_agents(&self) -> Rights {
-        let known = |entries: &[Entry]| entries.iter().filter(|(kind, ..)| *kind <= Kind::Session).cloned().collect();
-        Rights { default: self.default, exact: known(&self.exact), prefixes: known(&self.prefixes) }
+        Rights::new(self.rules().filter(|rule| rule.kind <= Kind::Session), self.default())
     }
 
-    /// Whether every key below a prefix may be changed, those too that are not there yet.
-    fn allows_writing_below(&self, prefix: &str) -> bool {
-        let above = match self.prefix(Kind::Key, prefix) {
-            Some(grant) => grant == Grant::Write,
-            None => self.default == Default::Allow,
-        };
-        let below = |table: &[Entry]| {
-            let from = table.partition_point(|(kind, name, _)| (*kind, &**name) < (Kind::Key, prefix));
-            let entries =
-                table[from..].iter().take_while(|(kind, name, _)| *kind == Kind::Key && name.starts_with(prefix));
-            entries.into_iter().all(|(_, _, grant)| *grant == Grant::Write)
-        };
-        above && below(&self.exact) && below(&self.prefixes)
-    }
-
-    /// What holds where no rule says anything.
+    /// The policy that applies when no rule matches.
     #[must_use]
     pub fn default(&self) -> Default {
-        self.default
+        self.written.default
     }
 
     /// Whether they allow nothing at all.
     #[must_use]
     pub fn are_none(&self) -> bool {
-        let mut entries = self.exact.iter().chain(&self.prefixes);
-        self.default == Default::Deny && entries.all(|(_, _, grant)| *grant == Grant::Deny)
+        self.default() == Default::Deny && self.written.entries().all(|(_, _, grant)| *grant == Grant::Deny)
     }
 
-    fn exact(&self, kind: Kind, name: &str) -> Option<Grant> {
-        let place = self.exact.binary_search_by(|(of, known, _)| (*of, &**known).cmp(&(kind, name)));
-        place.ok().map(|place| self.exact[place].2)
+    /// Whether they allow no write.
+    #[must_use]
+    pub fn are_read_only(&self) -> bool {
+        self.default() == Default::Deny && self.written.entries().all(|(_, _, grant)| *grant != Grant::Write)
     }
 
-    /// What the longest prefix of a name says.
-    fn prefix(&self, kind: Kind, name: &str) -> Option<Grant> {
-        self.longest_prefix(kind, name).map(|(_, grant)| grant)
-    }
-
-    fn longest_prefix(&self, kind: Kind, name: &str) -> Option<(&str, Grant)> {
-        let mut longest = name.as_bytes();
-        loop {
-            let end = self.prefixes.partition_point(|(of, known, _)| (*of, known.as_bytes()) <= (kind, longest));
-            let (of, found, grant) = self.prefixes.get(end.checked_sub(1)?)?;
-            if *of != kind {
-                return None;
-            }
-            if name.starts_with(&**found) {
-                return Some((found, *grant));
-            }
-            // A shorter prefix of the name sorts before this one, and so is one of this one too.
-            let common = name.bytes().zip(found.bytes()).take_while(|(one, other)| one == other).count();
-            longest = &name.as_bytes()[..common];
-        }
-    }
-
-    /// The rules that they are made of, each once.
+    /// The merged rules.
     pub fn rules(&self) -> impl Iterator<Item = Rule> {
-        let rule = |is_prefix| {
-            move |(kind, name, grant): &Entry| Rule { kind: *kind, name: name.to_string(), is_prefix, grant: *grant }
-        };
-        self.exact.iter().map(rule(false)).chain(self.prefixes.iter().map(rule(true)))
+        self.written.rules()
     }
 
-    /// About how much memory they take, in bytes.
+    /// Approximate memory use in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
-        let entries = self.exact.iter().chain(&self.prefixes);
-        size_of::<Rights>() + entries.map(|(_, name, _)| size_of::<Entry>() + name.len()).sum::<usize>()
+        self.written.size() + self.folded.as_ref().map_or(0, |folded| folded.size())
     }
 }
 
-fn suffices(grant: Grant, access: Access) -> bool {
-    match grant {
-        Grant::Deny => false,
-        Grant::Read => access == Access::Read,
-        Grant::List => access != Access::Write,
-        Grant::Write => true,
-    }
+fn has_upper_case(name: &str) -> bool {
+    name.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
 #[cfg(test)]
@@ -192,6 +105,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::acl::rule_table::suffices;
     use crate::acl::rules::{Notation, parse};
 
     fn rights(text: &str, default: Default) -> Rights {
@@ -259,6 +173,66 @@ mod tests {
             assert_eq!(rights.are_none(), default == Default::Deny);
             assert!(!rights.allows(Access::Read, Resource::Acl));
             assert!(!rights.allows(Access::Read, Resource::Node("x")));
+        }
+    }
+
+    #[test]
+    fn a_restriction_applies_to_every_spelling_and_a_grant_to_its_own() {
+        let text = r#"service_prefix "" { policy = "write" intentions = "write" }
+            service "db" { policy = "deny" }
+            service_prefix "Pay" { policy = "read" }
+            service "log" { policy = "write" }
+            service "LOG" { policy = "read" }
+            node "n1" { policy = "write" }
+            key_prefix "" { policy = "write" }
+            key "a" { policy = "deny" }"#;
+        let sent = postcard::to_allocvec(&rights(text, Default::Deny)).unwrap();
+        let rights: Rights = postcard::from_bytes(&sent).unwrap();
+        for (resource, expected) in [
+            (Resource::Service("DB"), [false, false]),
+            (Resource::Intention("Db"), [false, false]),
+            (Resource::Service("payments"), [true, false]),
+            (Resource::Service("log"), [true, false]),
+            (Resource::Service("Web"), [true, true]),
+            (Resource::Node("N1"), [false, false]),
+            (Resource::Key("A"), [true, true]),
+        ] {
+            assert_eq!(
+                [Access::Read, Access::Write].map(|access| rights.allows(access, resource)),
+                expected,
+                "{resource:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_star_in_a_rule_is_an_ordinary_name() {
+        for (text, default, expected) in [
+            (r#"service "*" { policy = "write" intentions = "write" }"#, Default::Deny, [true, false]),
+            (r#"service "" { policy = "write" intentions = "write" }"#, Default::Deny, [true, false]),
+            (r#"service_prefix "*" { policy = "deny" }"#, Default::Allow, [true, false]),
+            (r#"service_prefix "" { policy = "deny" }"#, Default::Allow, [false, false]),
+        ] {
+            let rights = rights(text, default);
+            let allowed = [Access::Read, Access::Write].map(|access| rights.allows(access, Resource::Intention("*")));
+            assert_eq!(allowed, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn mesh_and_peering_rules_override_the_operator_rule() {
+        for (text, expected) in [
+            (r#"operator = "write""#, [true, true]),
+            (r#"operator = "write" mesh = "deny""#, [false, true]),
+            (r#"operator = "write" peering = "read""#, [true, false]),
+            (r#"operator = "deny" mesh = "write""#, [true, false]),
+        ] {
+            let rights = rights(text, Default::Deny);
+            assert_eq!(
+                [Resource::Mesh, Resource::Peering].map(|one| rights.allows(Access::Write, one)),
+                expected,
+                "{text}"
+            );
         }
     }
 

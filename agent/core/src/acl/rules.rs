@@ -1,14 +1,14 @@
 //! Rules as people write them: `key_prefix "app/" { policy = "read" }`, in HCL or JSON.
 //!
-//! What a later version of Consul may have added is accepted and means nothing, as in Consul: resources that are not known, and
-//! settings of a rule beside its policy.
+//! Keywords and policy values are case-insensitive, as in Consul. An unknown resource grants nothing; [`validate`]
+//! rejects one that denies something, because that restriction would not be enforced.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::hcl;
 
-/// What a rule is about. The first ones have no names.
+/// What a rule is about. Sent between agents: variants are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
     /// Tokens, policies and roles.
@@ -33,9 +33,24 @@ pub enum Kind {
     Session,
     /// Who may talk to services, by their names. It stands in the rules of services.
     Intention,
+    /// Mesh-wide configuration.
+    Mesh,
+    /// Cluster peerings.
+    Peering,
 }
 
 impl Kind {
+    /// Whether its rules apply to names or prefixes, rather than to the resource as a whole.
+    #[must_use]
+    pub fn has_names(self) -> bool {
+        !matches!(self, Kind::Acl | Kind::Keyring | Kind::Operator | Kind::Mesh | Kind::Peering)
+    }
+
+    /// Whether names that differ only in case identify the same record.
+    pub(super) fn ignores_case(self) -> bool {
+        matches!(self, Kind::Agent | Kind::Node | Kind::Query | Kind::Service | Kind::Session | Kind::Intention)
+    }
+
     /// The kind that rules call so.
     #[must_use]
     pub fn parse(word: &str) -> Option<Kind> {
@@ -50,7 +65,7 @@ impl Kind {
 }
 
 /// The kinds, as rules call them.
-const KINDS: [(&str, Kind); 11] = [
+const KINDS: [(&str, Kind); 13] = [
     ("acl", Kind::Acl),
     ("keyring", Kind::Keyring),
     ("operator", Kind::Operator),
@@ -62,6 +77,8 @@ const KINDS: [(&str, Kind); 11] = [
     ("service", Kind::Service),
     ("session", Kind::Session),
     ("intention", Kind::Intention),
+    ("mesh", Kind::Mesh),
+    ("peering", Kind::Peering),
 ];
 
 /// What a rule says. Of several about the same, the greatest counts.
@@ -78,6 +95,11 @@ pub enum Grant {
 }
 
 impl Grant {
+    /// The one of two that allows less.
+    pub(super) fn stricter(self, other: Grant) -> Grant {
+        if self == Grant::Deny || other == Grant::Deny { Grant::Deny } else { self.min(other) }
+    }
+
     /// What rules call it.
     #[must_use]
     pub fn word(self) -> &'static str {
@@ -131,42 +153,119 @@ pub enum Notation {
 /// # Errors
 /// What is wrong with them, in words that name the resource.
 pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, String> {
-    let document = hcl::parse(text).map_err(|error| format!("Failed to parse ACL rules: {error}"))?;
-    let mut rules = Vec::new();
-    for (word, value) in document.as_object().into_iter().flatten() {
-        let (singular, is_prefix) = match word.strip_suffix("_prefix") {
-            Some(singular) => (singular, true),
-            None => (word.as_str(), notation == Notation::Legacy),
-        };
-        let Some(kind) = &Kind::parse(singular).filter(|kind| *kind != Kind::Intention) else { continue };
-        if *kind <= Kind::Operator {
-            if singular == word {
-                let grant = grant(value.as_str().unwrap_or_default(), *kind);
-                let grant = grant
-                    .ok_or_else(|| format!("Invalid {word} policy: {value}: write \"read\", \"write\" or \"deny\""))?;
-                rules.push(Rule::exact(*kind, "", grant));
+    rules_of(&document(text)?, notation)
+}
+
+/// Checks rules before they are stored.
+///
+/// # Errors
+/// As [`parse`], or the rules contain a restriction that would not be enforced.
+pub fn validate(text: &str, notation: Notation) -> Result<(), String> {
+    let document = document(text)?;
+    rules_of(&document, notation)?;
+    let unenforced = |word: &str| {
+        Err(format!(
+            "Invalid ACL rules: {word:?} is not supported, so its restriction would be ignored: \
+             correct the spelling, move the rule to the top level, or remove it"
+        ))
+    };
+    for (word, value) in &document {
+        match resource(word, notation) {
+            None if denies(value) => return unenforced(word),
+            Some((kind, _)) if kind.has_names() => {
+                let mut settings = named(word, value)?.into_iter().flat_map(|(_, settings)| settings);
+                if let Some((name, _)) = settings.find(|(name, value)| is_unenforced(kind, name, value)) {
+                    return unenforced(name);
+                }
             }
+            None | Some(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Whether a field of a rule is a restriction that [`parse`] does not read.
+fn is_unenforced(kind: Kind, field: &str, value: &Value) -> bool {
+    match field.to_ascii_lowercase().as_str() {
+        "policy" => false,
+        "intentions" if kind == Kind::Service => false,
+        "sentinel" => true,
+        _ => denies(value),
+    }
+}
+
+/// Whether `deny` occurs at any depth, which the parser has bounded.
+fn denies(value: &Value) -> bool {
+    match value {
+        Value::String(text) => text.eq_ignore_ascii_case("deny"),
+        Value::Array(items) => items.iter().any(denies),
+        Value::Object(fields) => fields.values().any(denies),
+        Value::Null | Value::Bool(_) | Value::Number(_) => false,
+    }
+}
+
+fn document(text: &str) -> Result<Map<String, Value>, String> {
+    hcl::parse_with_repeats(text).map_err(|error| format!("Failed to parse ACL rules: {error}"))
+}
+
+/// The kind that a top-level keyword names, and whether its rules apply to prefixes.
+fn resource(word: &str, notation: Notation) -> Option<(Kind, bool)> {
+    let word = word.to_ascii_lowercase();
+    let found = match word.strip_suffix("_prefix") {
+        Some(singular) => (Kind::parse(singular).filter(|kind| kind.has_names())?, true),
+        None => (Kind::parse(&word)?, notation == Notation::Legacy),
+    };
+    (found.0 != Kind::Intention).then_some(found)
+}
+
+fn rules_of(document: &Map<String, Value>, notation: Notation) -> Result<Vec<Rule>, String> {
+    let mut rules = Vec::new();
+    for (word, value) in document {
+        let Some((kind, is_prefix)) = resource(word, notation) else { continue };
+        let allowed = match kind {
+            Kind::Key => r#""read", "list", "write" or "deny""#,
+            _ => r#""read", "write" or "deny""#,
+        };
+        if !kind.has_names() {
+            let grant = grant_of(document, word, kind);
+            let grant = grant.map_err(|value| format!("Invalid {word} policy: {value}: write {allowed}"))?;
+            rules.extend(grant.map(|grant| Rule::exact(kind, "", grant)).filter(|rule| !rules.contains(rule)));
             continue;
         }
         for (name, settings) in named(word, value)? {
-            let said = settings.get("policy").and_then(Value::as_str).unwrap_or_default();
-            let allowed = if *kind == Kind::Key {
-                "\"read\", \"list\", \"write\" or \"deny\""
-            } else {
-                "\"read\", \"write\" or \"deny\""
-            };
             let wrong =
-                |what: &str, said: &str| format!("Invalid {what} policy: {said:?} for {name:?}: write {allowed}");
-            let grant = grant(said, *kind).ok_or_else(|| wrong(word, said))?;
-            rules.push(Rule { kind: *kind, name: name.to_owned(), is_prefix, grant });
-            if let Some(intentions) = settings.get("intentions").filter(|_| *kind == Kind::Service) {
-                let said = intentions.as_str().unwrap_or_default();
-                let grant = self::grant(said, *kind).ok_or_else(|| wrong("service intentions", said))?;
-                rules.push(Rule { kind: Kind::Intention, name: name.to_owned(), is_prefix, grant });
+                |what: &str, value: &Value| format!("Invalid {what} policy: {value} for {name:?}: write {allowed}");
+            let grant = grant_of(settings, "policy", kind).map_err(|value| wrong(word, value))?;
+            let grant = grant.ok_or_else(|| wrong(word, &"".into()))?;
+            rules.push(Rule { kind, name: name.to_owned(), is_prefix, grant });
+            if kind == Kind::Service {
+                let grant =
+                    grant_of(settings, "intentions", kind).map_err(|value| wrong("service intentions", value))?;
+                rules.extend(grant.map(|grant| Rule {
+                    kind: Kind::Intention,
+                    name: name.to_owned(),
+                    is_prefix,
+                    grant,
+                }));
             }
         }
     }
     Ok(rules)
+}
+
+/// The values of a field under all its spellings.
+fn fields<'a>(block: &'a Map<String, Value>, name: &str) -> impl Iterator<Item = &'a Value> {
+    block.iter().filter(move |(written, _)| written.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
+/// The strictest grant among the spellings of a field; `None` if it is absent or empty. The error is an invalid value.
+fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result<Option<Grant>, &'a Value> {
+    let mut strictest: Option<Grant> = None;
+    for value in fields(block, name).filter(|value| **value != "") {
+        let found = value.as_str().and_then(|text| grant(text, kind)).ok_or(value)?;
+        strictest = Some(strictest.map_or(found, |other| other.stricter(found)));
+    }
+    Ok(strictest)
 }
 
 /// The blocks of a resource with their names. One without a name is about the empty one, which as a prefix means all.
@@ -176,7 +275,7 @@ fn named<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<Strin
     let mut found = Vec::new();
     for block in items(value) {
         let block = block.as_object().ok_or_else(wrong)?;
-        if block.get("policy").is_some_and(Value::is_string) {
+        if fields(block, "policy").any(Value::is_string) {
             found.push(("", block));
             continue;
         }
@@ -195,7 +294,7 @@ fn items(value: &Value) -> &[Value] {
 }
 
 fn grant(said: &str, kind: Kind) -> Option<Grant> {
-    match said {
+    match said.to_ascii_lowercase().as_str() {
         "read" => Some(Grant::Read),
         "write" => Some(Grant::Write),
         "deny" => Some(Grant::Deny),
@@ -211,9 +310,9 @@ pub fn write(rules: &[Rule]) -> String {
         rules.iter().filter(|rule| rule.kind != Kind::Intention).map(|Rule { kind, name, is_prefix, grant }| {
             let grant = grant.word();
             let suffix = if *is_prefix { "_prefix" } else { "" };
-            match *kind <= Kind::Operator {
-                true => format!("{} = {grant:?}", kind.word()),
-                false => format!("{}{suffix} {} {{\n  policy = {grant:?}\n}}", kind.word(), crate::go::quote(name)),
+            match kind.has_names() {
+                false => format!("{} = {grant:?}", kind.word()),
+                true => format!("{}{suffix} {} {{\n  policy = {grant:?}\n}}", kind.word(), crate::go::quote(name)),
             }
         });
     written.collect::<Vec<_>>().join("\n")
@@ -244,7 +343,7 @@ mod tests {
             Rule::exact(Kind::Intention, "web", Grant::Read),
             Rule::exact(Kind::Service, "db", Grant::Deny),
         ];
-        let hcl = "key_prefix \"a/\" { policy = \"list\" }\noperator = \"read\"\nservice \"web\" { policy = \"write\" intentions = \"read\" }\nservice \"db\" { policy = \"deny\" }\nmesh = \"write\"\npeering = \"read\"";
+        let hcl = "key_prefix \"a/\" { policy = \"list\" }\noperator = \"read\"\nservice \"web\" { policy = \"write\" intentions = \"read\" }\nservice \"db\" { policy = \"deny\" }";
         let json = r#"{"key_prefix": {"a/": {"policy": "list"}}, "operator": "read",
             "service": [{"web": {"policy": "write", "intentions": "read"}}, {"db": [{"policy": "deny"}]}], "partition": {"x": {}}}"#;
         assert_eq!(read(hcl).as_ref(), Ok(&expected));
@@ -268,6 +367,41 @@ mod tests {
             let reason = read(text).expect_err(text);
             assert!(reason.contains(part), "{text}: {reason}");
         }
+    }
+
+    #[test]
+    fn keywords_are_case_insensitive_and_empty_values_are_accepted() {
+        for (text, same) in [
+            (r#"Key_Prefix "A/" { Policy = "DENY" }"#, r#"key_prefix "A/" { policy = "deny" }"#),
+            (r#"{"KEY": {"a": {"Policy": "read"}}}"#, r#"key "a" { policy = "read" }"#),
+            (r#"service "a" { policy = "read" intentions = "" } operator = """#, r#"service "a" { policy = "read" }"#),
+            (r#"key "a" { policy = "write" Policy = "read" }"#, r#"key "a" { policy = "read" }"#),
+            (r#"Operator = "write" operator = "read""#, r#"operator = "read""#),
+        ] {
+            assert_eq!(read(text).expect(text), read(same).expect(same), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_repeated_json_field_drops_no_rule() {
+        let text = r#"{"key": {"a": {"policy": "deny"}, "a": {"policy": "read"}}, "key": {"b": {"policy": "read"}}}"#;
+        let expected = [("a", Grant::Deny), ("a", Grant::Read), ("b", Grant::Read)];
+        assert_eq!(read(text), Ok(expected.map(|(name, grant)| Rule::exact(Kind::Key, name, grant)).to_vec()));
+    }
+
+    #[test]
+    fn a_deny_that_would_be_ignored_is_rejected() {
+        for (text, named) in [
+            (r#"key-prefix "a" { policy = "deny" }"#, "key-prefix"),
+            (r#"namespace_prefix "" { key "a" { policy = "deny" } }"#, "namespace_prefix"),
+            (r#"operator_prefix "" { policy = "Deny" }"#, "operator_prefix"),
+            (r#"service "a" { policy = "read" intention = "deny" }"#, "intention"),
+            (r#"key "a" { policy = "write" sentinel { code = "main = false" } }"#, "sentinel"),
+        ] {
+            let error = validate(text, Notation::Current).expect_err(text);
+            assert!(error.contains(&format!("{named:?}")), "{error}");
+        }
+        assert_eq!(validate(r#"namespace_prefix "" { acl = "write" }"#, Notation::Current), Ok(()));
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl Template {
 
     fn rules(&self, name: &str) -> Vec<Rule> {
         let rule = |(kind, about, grant): &(Kind, &str, Grant)| match *about {
-            ALL if *kind > Kind::Operator => Rule::all(*kind, *grant),
+            ALL if kind.has_names() => Rule::all(*kind, *grant),
             about => Rule::exact(*kind, &about.replace(PLACE, name), *grant),
         };
         self.rules.iter().map(rule).collect()

@@ -12,6 +12,7 @@
 
 mod lexer;
 mod parser;
+mod repeats;
 
 use std::fmt;
 
@@ -55,6 +56,18 @@ pub fn parse(text: &str) -> Result<Value, ParseError> {
     }
     check_size(text)?;
     parser::document(text)
+}
+
+/// As [`parse`], but a repeated JSON field is collected like a repeated HCL block instead of replacing the first.
+///
+/// # Errors
+/// As [`parse`].
+pub fn parse_with_repeats(text: &str) -> Result<serde_json::Map<String, Value>, ParseError> {
+    let mut document = parse(text)?;
+    if text.trim_start().starts_with('{') {
+        document = repeats::from_json(text).map_err(|error| without_place(format!("invalid JSON: {error}")))?;
+    }
+    Ok(document.as_object_mut().map(std::mem::take).unwrap_or_default())
 }
 
 /// Reads a JSON document, which must be an object. An empty document is an empty object.

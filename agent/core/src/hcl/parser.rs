@@ -141,7 +141,7 @@ impl Parser<'_> {
 }
 
 /// Adds a member; a key that is there already grows to an array when both values are objects or arrays.
-fn insert(members: &mut Map<String, Value>, key: String, value: Value) {
+pub(super) fn insert(members: &mut Map<String, Value>, key: String, value: Value) {
     let Some(present) = members.get_mut(&key) else {
         members.insert(key, value);
         return;

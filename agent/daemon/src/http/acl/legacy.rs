@@ -1,7 +1,7 @@
 //! The endpoints of Consul's first ACL system, which Consul 1.8 still answers: tokens that have their rules themselves.
 
 use agent_core::acl::record::{MANAGEMENT_ID, Record};
-use agent_core::acl::rules::{Notation, parse, translate as translated};
+use agent_core::acl::rules::{Notation, translate as translated, validate};
 use agent_core::order::Order;
 use agent_core::state::tables::Collection;
 use hyper::StatusCode;
@@ -47,7 +47,7 @@ async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> 
     if !matches!(kind, "" | "client" | "management") {
         return Err(ApiError::internal("Invalid ACL Type"));
     }
-    parse(rules, Notation::Legacy)
+    validate(rules, Notation::Legacy)
         .map_err(|error| ApiError::internal(format!("ACL rule compilation failed: {error}")))?;
     token.set("Type", if kind.is_empty() { "client" } else { kind }.into());
     token.set("Description", text_of(body, "Name").into());

@@ -1,7 +1,7 @@
 //! `/v1/acl/policy`: rules with a name.
 
 use agent_core::acl::record::{MANAGEMENT_ID, Record};
-use agent_core::acl::rules::{Notation, parse};
+use agent_core::acl::rules::{Notation, validate};
 use agent_core::state::tables::Collection;
 use serde_json::Value;
 
@@ -70,7 +70,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
             return refused("Rules for");
         }
     }
-    parse(&rules, Notation::Current).map_err(ApiError::internal)?;
+    validate(&rules, Notation::Current).map_err(ApiError::internal)?;
     policy.set("Description", POLICY.text(&fields, "Description")?.into());
     policy.set("Rules", rules.into());
     policy.set("Datacenters", datacenters.into());

@@ -1,0 +1,158 @@
+//! Merged rules, sorted for lookup by exact name and longest prefix. Names are compared byte by byte: case is the
+//! concern of [`super::Rights`].
+
+use serde::{Deserialize, Serialize};
+
+use super::rules::{Grant, Kind, Rule};
+use super::{Access, Default};
+use crate::order::Order;
+
+/// Sent to client agents: the layout must not change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RuleTable {
+    pub(super) default: Default,
+    /// By kind and name.
+    exact: Vec<Entry>,
+    /// By kind and prefix.
+    prefixes: Vec<Entry>,
+}
+
+type Entry = (Kind, Box<str>, Grant);
+
+impl RuleTable {
+    /// Builds the table. `merge` combines the grants of rules for the same name.
+    pub(super) fn new(
+        rules: impl IntoIterator<Item = Rule>,
+        default: Default,
+        merge: fn(Grant, Grant) -> Grant,
+    ) -> Self {
+        let (mut exact, mut prefixes) = (Vec::new(), Vec::new());
+        for Rule { kind, name, is_prefix, grant } in rules {
+            let table = if is_prefix { &mut prefixes } else { &mut exact };
+            table.push((kind, name.into_boxed_str(), grant));
+        }
+        for table in [&mut exact, &mut prefixes] {
+            table.order_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1)));
+            table.dedup_by(|later, first| {
+                let is_repeat = (later.0, &later.1) == (first.0, &first.1);
+                if is_repeat {
+                    first.2 = merge(first.2, later.2);
+                }
+                is_repeat
+            });
+            table.shrink_to_fit();
+        }
+        RuleTable { default, exact, prefixes }
+    }
+
+    pub(super) fn allows(&self, access: Access, kind: Kind, name: &str) -> bool {
+        if kind == Kind::Intention {
+            return self.allows_intention(access, name);
+        }
+        match self.exact(kind, name).or_else(|| self.prefix(kind, name)) {
+            Some(grant) => suffices(grant, access),
+            None if matches!(kind, Kind::Mesh | Kind::Peering) => self.allows(access, Kind::Operator, ""),
+            None => self.default == Default::Allow && kind != Kind::Acl,
+        }
+    }
+
+    /// The closest service rule decides about the intentions of a service.
+    fn allows_intention(&self, access: Access, service: &str) -> bool {
+        if service == "*" {
+            return self.allows_wildcard_intention(access);
+        }
+        let by_prefix = || intention_grant(&self.prefixes, self.longest_prefix(Kind::Service, service)?.0);
+        let grant = intention_grant(&self.exact, service).or_else(by_prefix);
+        grant.map_or(self.default == Default::Allow, |grant| suffices(grant, access))
+    }
+
+    /// Reading a wildcard intention requires read access for any service, writing it write access for all.
+    fn allows_wildcard_intention(&self, access: Access) -> bool {
+        let unmatched = self.prefix(Kind::Service, "").is_none().then_some(self.default == Default::Allow);
+        let grants = [&self.exact, &self.prefixes].into_iter().flat_map(|table| {
+            let services = table.iter().filter(|(kind, ..)| *kind == Kind::Service);
+            services.filter_map(move |(_, name, _)| intention_grant(table, name))
+        });
+        let mut decisions = grants.map(|grant| suffices(grant, access)).chain(unmatched);
+        match access {
+            Access::Read | Access::List => decisions.any(|allowed| allowed),
+            Access::Write => decisions.all(|allowed| allowed),
+        }
+    }
+
+    /// Whether every key below a prefix may be changed, those too that are not there yet.
+    pub(super) fn allows_writing_below(&self, prefix: &str) -> bool {
+        let above = match self.prefix(Kind::Key, prefix) {
+            Some(grant) => grant == Grant::Write,
+            None => self.default == Default::Allow,
+        };
+        let below = |table: &[Entry]| {
+            let from = table.partition_point(|(kind, name, _)| (*kind, &**name) < (Kind::Key, prefix));
+            let entries =
+                table[from..].iter().take_while(|(kind, name, _)| *kind == Kind::Key && name.starts_with(prefix));
+            entries.into_iter().all(|(_, _, grant)| *grant == Grant::Write)
+        };
+        above && below(&self.exact) && below(&self.prefixes)
+    }
+
+    fn exact(&self, kind: Kind, name: &str) -> Option<Grant> {
+        find(&self.exact, kind, name)
+    }
+
+    /// What the longest prefix of a name says.
+    fn prefix(&self, kind: Kind, name: &str) -> Option<Grant> {
+        self.longest_prefix(kind, name).map(|(_, grant)| grant)
+    }
+
+    fn longest_prefix(&self, kind: Kind, name: &str) -> Option<(&str, Grant)> {
+        let mut longest = name.as_bytes();
+        loop {
+            let end = self.prefixes.partition_point(|(of, known, _)| (*of, known.as_bytes()) <= (kind, longest));
+            let (of, found, grant) = self.prefixes.get(end.checked_sub(1)?)?;
+            if *of != kind {
+                return None;
+            }
+            if name.starts_with(&**found) {
+                return Some((found, *grant));
+            }
+            // A shorter prefix of the name sorts before this one, and so is one of this one too.
+            let common = name.bytes().zip(found.bytes()).take_while(|(one, other)| one == other).count();
+            longest = &name.as_bytes()[..common];
+        }
+    }
+
+    pub(super) fn rules(&self) -> impl Iterator<Item = Rule> {
+        let rule = |is_prefix| {
+            move |(kind, name, grant): &Entry| Rule { kind: *kind, name: name.to_string(), is_prefix, grant: *grant }
+        };
+        self.exact.iter().map(rule(false)).chain(self.prefixes.iter().map(rule(true)))
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.exact.iter().chain(&self.prefixes)
+    }
+
+    /// Approximate memory use in bytes.
+    pub(super) fn size(&self) -> usize {
+        size_of::<Self>() + self.entries().map(|(_, name, _)| size_of::<Entry>() + name.len()).sum::<usize>()
+    }
+}
+
+fn find(table: &[Entry], kind: Kind, name: &str) -> Option<Grant> {
+    let position = table.binary_search_by(|(of, known, _)| (*of, &**known).cmp(&(kind, name)));
+    position.ok().map(|position| table[position].2)
+}
+
+/// The `intentions` of a service rule. Without that field, intentions are readable if the service is.
+fn intention_grant(table: &[Entry], name: &str) -> Option<Grant> {
+    find(table, Kind::Intention, name).or_else(|| Some(find(table, Kind::Service, name)?.stricter(Grant::Read)))
+}
+
+pub(super) fn suffices(grant: Grant, access: Access) -> bool {
+    match grant {
+        Grant::Deny => false,
+        Grant::Read => access == Access::Read,
+        Grant::List => access != Access::Write,
+        Grant::Write => true,
+    }
+}

@@ -1,0 +1,54 @@
+//! Reads JSON as HCL 1 does: a field that occurs twice keeps both blocks, where `serde_json` keeps only the last.
+
+use std::fmt;
+
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Map, Value};
+
+use super::parser::insert;
+
+pub(super) fn from_json(text: &str) -> serde_json::Result<Value> {
+    serde_json::from_str::<Tree>(text).map(Value::from)
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Tree {
+    #[serde(deserialize_with = "object")]
+    Object(Map<String, Value>),
+    Array(Vec<Tree>),
+    Scalar(Value),
+}
+
+impl From<Tree> for Value {
+    fn from(tree: Tree) -> Value {
+        match tree {
+            Tree::Object(fields) => Value::Object(fields),
+            Tree::Array(items) => items.into_iter().map(Value::from).collect(),
+            Tree::Scalar(value) => value,
+        }
+    }
+}
+
+fn object<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Map<String, Value>, D::Error> {
+    deserializer.deserialize_map(ObjectVisitor)
+}
+
+struct ObjectVisitor;
+
+impl<'de> Visitor<'de> for ObjectVisitor {
+    type Value = Map<String, Value>;
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
+        let mut fields = Map::new();
+        while let Some((name, value)) = entries.next_entry::<String, Tree>()? {
+            insert(&mut fields, name, value.into());
+        }
+        Ok(fields)
+    }
+}
