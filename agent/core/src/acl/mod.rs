@@ -1,10 +1,10 @@
 //! Access control: what rules allow.
 //!
 //! People write [`rules`] and give them to tokens, which are kept as [`record`]s. [`resolve`] makes the [`Rights`] of a token of
-//! them and of [`templated`] policies, which answer for a resource by its name. [`catalog`] says what a change of the catalog needs.
+//! them and of [`templated`] policies, which answer for a resource by its name. [`effect`] authorizes writes.
 //! Who logs in gets a token by [`login`], for a proof that [`jwt`] verifies.
 
-pub mod catalog;
+pub mod effect;
 pub mod jwt;
 pub mod login;
 pub mod record;

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::anti_entropy::Remote;
 use super::view::Source;
+use crate::acl::Resolved;
+use crate::acl::effect::MissingPermission;
 use crate::health::spec::{CheckSpec, Outcome, ServiceSpec};
 use crate::plugin::Schema;
 use crate::state::Command;
@@ -56,6 +58,14 @@ pub type Plugins = BTreeMap<String, Option<Arc<Schema>>>;
 /// What can happen to local state. Those marked *replies* yield exactly one [`Output::Reply`].
 #[derive(Clone, Debug)]
 pub enum Input {
+    /// An input from a token with limited permissions. It is authorized in the same step that applies it, so the owner
+    /// of a record cannot change in between. *Replies.*
+    Restricted {
+        /// The token's permissions.
+        token: Arc<Resolved>,
+        /// An input that replies.
+        input: Box<Input>,
+    },
     /// The agent starts: definitions from files, and what was persisted. The files win over persisted records of the same id.
     /// *Replies* with the first refusal; what was not refused is registered.
     Load {
@@ -289,6 +299,8 @@ impl LogLine {
 /// Why an input was refused; nothing was changed. `Display` gives Consul's text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
+    /// The token lacks a permission.
+    Denied(MissingPermission),
     /// No check of this id, or not a TTL check.
     NoTtl(CheckId),
     /// Maintenance of a service that is not registered here.
@@ -334,6 +346,7 @@ pub enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Refusal::Denied(missing) => missing.fmt(f),
             Refusal::NoTtl(id) => write!(f, "CheckID {id:?} does not have associated TTL"),
             Refusal::UnknownService(id) => write!(f, "No service registered with ID {id:?}"),
             Refusal::MissingService(id) => write!(f, "ServiceID {id:?} does not exist"),

@@ -11,6 +11,7 @@ use super::input::{Input, LogLine, Output, Plugins, Refusal, TtlState};
 use super::timers::Timers;
 use super::view::LocalView;
 use crate::Instant;
+use crate::acl::effect::Writer;
 use crate::health::schedule::Schedule;
 use crate::health::streak::Streak;
 use crate::health::text::OUTPUT_BYTES_MAX;
@@ -149,6 +150,12 @@ impl Local {
     /// Takes one input and says what should be done.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         match input {
+            Input::Restricted { token, input } => {
+                match Writer::new(&token.rights).local(&self.view, self.node_name(), &input) {
+                    Ok(()) => return self.step(now, *input),
+                    Err(missing) => self.reply(Err(Refusal::Denied(missing))),
+                }
+            }
             Input::Load { config, persisted } => {
                 let result = self.load(now, config, persisted);
                 self.reply(result);
@@ -166,7 +173,7 @@ impl Local {
                 self.reply(result);
             }
             Input::RemoveService { id } => {
-                let sidecar = self.sidecar_of(&id);
+                let sidecar = self.view.sidecar_of(&id).map(|sidecar| sidecar.id.clone());
                 self.remove_service(&id);
                 sidecar.iter().for_each(|sidecar| self.remove_service(sidecar));
                 self.reply(Ok(()));

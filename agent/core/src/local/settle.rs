@@ -112,7 +112,12 @@ impl Local {
     }
 
     fn adopt(&mut self, Drift { pending, tags }: Drift) {
-        self.pending = pending;
+        let before = std::mem::replace(&mut self.pending, pending);
+        // The comparison shows only what the agent token may read. A record that had a token of its own may be hidden.
+        let services = before.gone_services.into_iter().filter(|id| self.parting_services.contains_key(id));
+        self.pending.gone_services.extend(services);
+        let checks = before.gone_checks.into_iter().filter(|(id, _)| self.parting_checks.contains_key(id));
+        self.pending.gone_checks.extend(checks);
         for (id, tags) in tags {
             if let Some(local) = self.view.services.get_mut(&id) {
                 Arc::make_mut(local).service.tags = tags;

@@ -6,6 +6,7 @@ use serde::Deserialize;
 
 use super::input::Refusal;
 use super::machine::Local;
+use super::view::LocalView;
 use crate::health::spec::{CheckKind, ServiceSpec};
 use crate::order::Gather;
 use crate::state::tables::Service;
@@ -53,14 +54,13 @@ impl Local {
         }
         Ok(())
     }
+}
 
+impl LocalView {
     /// The proxy that came with a service.
-    pub(super) fn sidecar_of(&self, id: &str) -> Option<String> {
-        let sidecar = format!("{id}{SUFFIX}");
-        let stands_for = |service: &Service| {
-            let proxy: Proxy = serde_json::from_str(&service.proxy_json).unwrap_or_default();
-            service.kind == PROXY && proxy.destination_service_id == id
-        };
-        self.view.services.get(&sidecar).is_some_and(|known| stands_for(&known.service)).then_some(sidecar)
+    pub(crate) fn sidecar_of(&self, id: &str) -> Option<&Service> {
+        let sidecar = &self.services.get(&format!("{id}{SUFFIX}"))?.service;
+        let proxy: Proxy = serde_json::from_str(&sidecar.proxy_json).unwrap_or_default();
+        (sidecar.kind == PROXY && proxy.destination_service_id == id).then_some(sidecar)
     }
 }

@@ -154,14 +154,22 @@ impl AccessControl {
         set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
     }
 
-    /// The token to change the catalog with: the one that a service or check has, or one of the agent's own.
-    pub fn token_for(&self, command: &Command, given: &str) -> String {
-        let is_node = |register: &Register| register.service.is_none() && register.checks.is_empty();
-        match command {
-            _ if !given.is_empty() => given.to_owned(),
-            Command::Register(register) if is_node(register) => self.token(TokenUse::Agent),
-            _ => self.token(TokenUse::Default),
-        }
+    /// The tokens that anti-entropy tries for a command, in order. `given` is that of the service or check, or empty.
+    ///
+    /// Deregistration starts with the agent token, because the token of a service may be deleted before the service.
+    pub fn tokens_for(&self, command: &Command, given: &str) -> Vec<String> {
+        let agent = self.token(TokenUse::Agent);
+        let own = if given.is_empty() { self.token(TokenUse::Default) } else { given.to_owned() };
+        let is_of_node = |register: &Register| {
+            register.service.is_none() && register.checks.iter().all(|check| check.service_id.is_empty())
+        };
+        let mut tokens = match command {
+            Command::Deregister { .. } => vec![agent, own],
+            Command::Register(register) if given.is_empty() && is_of_node(register) => vec![agent, own],
+            _ => vec![own],
+        };
+        tokens.dedup();
+        tokens
     }
 
     /// Gives the agent another token of its own; returns all that were set so.

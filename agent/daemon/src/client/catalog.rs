@@ -60,7 +60,7 @@ impl ServersCatalog {
 impl Catalog for ServersCatalog {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>> {
         Box::pin(async move {
-            let token = self.0.token(|access| access.token_for(&command, token));
+            let token = self.0.token(|_| token.to_owned());
             let payload = postcard::to_allocvec(&command).expect("commands have no type it refuses");
             match self.ask(&token, CatalogHead::Write, payload.into(), Some(LIMIT)).await {
                 Ok(answer) => answer,
@@ -68,6 +68,10 @@ impl Catalog for ServersCatalog {
                 Err(Unanswered::Unknown(_)) => Err(WriteError::Unknown),
             }
         })
+    }
+
+    fn tokens(&self, command: &Command, given: &str) -> Vec<String> {
+        self.0.access.tokens_for(command, given)
     }
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {

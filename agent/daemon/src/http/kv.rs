@@ -275,7 +275,6 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     } else {
         KvOp::Set(write)
     };
-    request.require(Access::Write, Resource::Key(key))?;
     apply(api, request, op).await
 }
 
@@ -284,11 +283,9 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     check_conflict(request, &["recurse", "cas"])?;
     let path = request.rest();
     let op = if request.has("recurse") {
-        request.require(Access::Write, Resource::KeyPrefix(path))?;
         KvOp::DeleteTree { prefix: path.to_owned() }
     } else {
         let key = key(request)?.to_owned();
-        request.require(Access::Write, Resource::Key(&key))?;
         match uint(request, "cas")? {
             Some(index) => KvOp::DeleteCas { key, index },
             None => KvOp::Delete { key },
@@ -299,7 +296,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 /// Proposes the operation; answers whether it happened.
 async fn apply(api: &ServerApi, request: &Request, op: KvOp) -> Result<Response, ApiError> {
-    let happened = match api.write(Command::Kv(op)).await?.reply {
+    let happened = match api.write_as(request, Command::Kv(op)).await?.reply {
         Reply::Bool(happened) => happened,
         Reply::Done | Reply::Txn(_) | Reply::TxnRefused(_) | Reply::Refused(_) => true,
     };

@@ -44,6 +44,7 @@ pub mod view;
 mod waiting_tests;
 mod wan;
 mod wan_addresses;
+mod write;
 
 use std::pin::pin;
 use std::sync::Arc;

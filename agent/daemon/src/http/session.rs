@@ -103,9 +103,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let body = if request.body.is_empty() { Value::Null } else { request_body(&request.body)? };
     let session =
         Session { id: api.env.uuid(), ..decode_session(api, request.agent_name(&api.identity.node_name), &body)? };
-    request.require(Access::Write, Resource::Session(&session.node))?;
     let id = session.id.clone();
-    api.write(Command::SessionCreate(Box::new(session))).await?;
+    api.write_as(request, Command::SessionCreate(Box::new(session))).await?;
     Ok(Response::json(request, api.limits.pretty, &Created { id: &id }))
 }
 
@@ -218,11 +217,11 @@ fn ttl_ms(api: &ServerApi, text: &str) -> Result<u64, ApiError> {
 
 async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let id = session_id(request)?;
-    // Only the catalog knows whose session it is.
-    if let Some(session) = api.store.snapshot().session(id).value {
-        request.require(Access::Write, Resource::Session(&session.node))?;
+    // Destroying a session that does not exist needs no permission, so it must not write to the log.
+    barrier(api, Consistency::Default).await?;
+    if api.store.read(|state| state.session(id).value.is_some()) {
+        api.write_as(request, Command::SessionDestroy { id: id.to_owned() }).await?;
     }
-    api.write(Command::SessionDestroy { id: id.to_owned() }).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 

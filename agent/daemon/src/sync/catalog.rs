@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::acl::catalog::CatalogRights;
+use agent_core::acl::effect::Writer;
 use agent_core::acl::{Access, Resource};
 use agent_core::local::anti_entropy::Remote;
 use agent_core::local::{Input, SyncId, SyncResult};
@@ -27,8 +27,13 @@ const WRITES_MAX: usize = 32;
 
 /// Where the catalog is read and written: Raft on a server, whichever server answers on a client.
 pub trait Catalog: Send + Sync {
-    /// Writes `command` and waits until it is applied. With an empty token by one of the agent's own.
+    /// Writes `command` and waits until it is applied.
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>>;
+
+    /// The tokens to try for `command`, in order. `given` is the token of its service or check, or empty.
+    fn tokens(&self, _command: &Command, given: &str) -> Vec<String> {
+        vec![given.to_owned()]
+    }
 
     /// The records of the node `name`, as fresh as the leader's, and their index; waits until that is past `past`. An
     /// index that these servers never had waits for nothing.
@@ -80,20 +85,19 @@ impl RaftCatalog {
         token: &str,
         own_node: Option<&str>,
     ) -> Result<Option<String>, WriteError> {
-        let mut found = self.access.on_server(&self.store, token);
-        if found.is_err() {
-            // It may be so new that this server has not heard of it.
-            self.consensus.barrier(ReadMode::Lease).await.map_err(|_| WriteError::NoLeader)?;
-            found = self.access.on_server(&self.store, token);
+        if !self.access.settings.enabled {
+            return Ok(None);
         }
+        // A follower that lags behind knows neither a new token nor the current owner of a record.
+        self.consensus.barrier(ReadMode::Lease).await.map_err(|_| WriteError::NoLeader)?;
+        let found = self.access.on_server(&self.store, token);
         let resolved = match found {
             Ok(None) => return Ok(None),
             Ok(Some(resolved)) => resolved,
             Err(UnknownToken) => return Ok(Some(UnknownToken.to_string())),
         };
-        let allows = |access, resource: Resource<'_>| resolved.rights.allows(access, resource);
-        let rights = CatalogRights { state: &self.store.snapshot(), allows: &allows, own_node };
-        Ok(rights.check_command(command).err().map(|missing| format!("{DENIED}: Missing {missing}")))
+        let decision = Writer { rights: &resolved.rights, own_node }.command(&self.store.snapshot(), command);
+        Ok(decision.err().map(|missing| missing.to_string()))
     }
 
     /// The records of a node as [`Catalog::read`] has them, for an agent that may not see everything.
@@ -129,10 +133,11 @@ impl RaftCatalog {
 
 impl Catalog for RaftCatalog {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>> {
-        Box::pin(async move {
-            let token = self.access.token_for(&command, token);
-            self.write_as(command, &token, Some(&self.node)).await
-        })
+        Box::pin(self.write_as(command, token, Some(&self.node)))
+    }
+
+    fn tokens(&self, command: &Command, given: &str) -> Vec<String> {
+        self.access.tokens_for(command, given)
     }
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
@@ -198,7 +203,19 @@ pub(super) async fn write_all(
     let _ = reports.send(Input::SyncDone { id, results }).await;
 }
 
-async fn write_one(catalog: &dyn Catalog, command: Command, token: &str) -> SyncResult {
+/// Writes a command with the first token that is authorized for it.
+async fn write_one(catalog: &dyn Catalog, command: Command, given: &str) -> SyncResult {
+    let mut result = SyncResult::Blocked(DENIED.to_owned());
+    for token in catalog.tokens(&command, given) {
+        result = write_with(catalog, command.clone(), &token).await;
+        if !matches!(result, SyncResult::Blocked(_)) {
+            break;
+        }
+    }
+    result
+}
+
+async fn write_with(catalog: &dyn Catalog, command: Command, token: &str) -> SyncResult {
     let span = tracing::trace_span!("sync", trace_id = Empty, check = check_ids(&command));
     match catalog.write(command, token).instrument(span).await {
         // Servers say it in words, since older agents know no other refusal.

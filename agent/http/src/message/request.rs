@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use agent_core::acl::Resolved;
 use agent_core::go;
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName};
@@ -116,20 +117,12 @@ impl Request {
         if self.authorizer.allows(access, resource) { Ok(()) } else { Err(self.refusal()) }
     }
 
-    /// The same for changes of the agent's own services and checks, where Consul says what is missing.
+    /// The permissions that limit this request; `None` if nothing does.
     ///
     /// # Errors
-    /// 403.
-    pub fn require_write(&self, resource: Resource<'_>) -> Result<(), ApiError> {
-        let missing = match resource {
-            Resource::Service(name) => format!("service:write on {name}"),
-            Resource::Node(name) => format!("node:write on {name}"),
-            _ => return self.require(Access::Write, resource),
-        };
-        self.require(Access::Write, resource).map_err(|error| match self.authorizer.is_unknown() {
-            true => error,
-            false => ApiError::new(error.status(), format!("{error}: Missing {missing}")),
-        })
+    /// 403 for an unknown token.
+    pub fn limits(&self) -> Result<Option<&Arc<Resolved>>, ApiError> {
+        if self.authorizer.is_unknown() { Err(self.refusal()) } else { Ok(self.authorizer.resolved()) }
     }
 
     /// What is said where the token may not do something.

@@ -21,13 +21,15 @@ impl Service {
     /// The folded name of the service that it speaks the mesh protocol for: natively, or as its proxy.
     #[must_use]
     pub fn spoken_for(&self) -> Option<ServiceName> {
-        match self.kind.as_str() {
-            "connect-proxy" => {
-                let proxy: Proxy = serde_json::from_str(&self.proxy_json).unwrap_or_default();
-                Some(fold_name(&proxy.destination_service_name))
-            }
-            _ => self.connect_native.then(|| fold_name(&self.name)),
-        }
+        let destination = self.proxy_destination().map(|name| fold_name(&name));
+        destination.or_else(|| self.connect_native.then(|| fold_name(&self.name)))
+    }
+
+    /// The destination service of a proxy, as registered.
+    #[must_use]
+    pub fn proxy_destination(&self) -> Option<ServiceName> {
+        let proxy = || serde_json::from_str::<Proxy>(&self.proxy_json).unwrap_or_default();
+        (self.kind == "connect-proxy").then(|| proxy().destination_service_name)
     }
 }
 

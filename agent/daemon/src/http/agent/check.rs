@@ -4,7 +4,7 @@ use agent_core::filter::{Family, Filter, FilterError};
 use agent_core::local::Input;
 use agent_core::state::tables::{Check, Status};
 
-use super::service::token;
+use super::service::{restricted, token};
 use crate::definition::{Defaults, Fields, Source, decode_check, warnings_of};
 use crate::http::Api;
 use crate::http::read::check_namespace;
@@ -24,8 +24,8 @@ pub(in crate::http) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/check/update/" => update),
 ];
 
-/// What a client must be allowed to touch for a check.
-fn resource<'a>(api: &'a Api, check: &'a Check) -> Resource<'a> {
+/// The resource that a token must be able to read to see a check.
+pub(super) fn resource<'a>(api: &'a Api, check: &'a Check) -> Resource<'a> {
     match check.service_id.is_empty() {
         true => Resource::Node(&api.identity.node_name),
         false => Resource::Service(&check.service_name),
@@ -51,25 +51,13 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let body = request_body(&request.body)?;
     let mut spec = decode_check(&body, &Defaults::http())?;
-    let view = api.local.view();
-    let resource = match view.services.get(&spec.service_id) {
-        Some(local) => Resource::Service(&local.service.name),
-        None => Resource::Node(&api.identity.node_name),
-    };
-    request.require_write(resource)?;
+    spec.token = token(spec.token, request);
+    let source = agent_core::local::Source::Api;
+    api.local.send(restricted(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
     for warning in warnings_of(&[], std::slice::from_ref(&body), Source::Http) {
         tracing::warn!("{warning}");
     }
-    spec.token = token(spec.token, request);
-    let source = agent_core::local::Source::Api;
-    api.local.send(Input::AddCheck { spec: Box::new(spec), source }).await?;
     Ok(Response::empty(hyper::StatusCode::OK))
-}
-
-/// Fails unless the request may change the check; a check that is not there is nobody's.
-fn require_write(api: &Api, request: &Request, id: &str) -> Result<(), ApiError> {
-    let view = api.local.view();
-    view.checks.get(id).map_or(Ok(()), |local| request.require_write(resource(api, &local.check)))
 }
 
 /// Deregistering what is not there is done already.
@@ -78,8 +66,7 @@ async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> 
     if request.rest().is_empty() {
         return Err(ApiError::internal("CheckID missing"));
     }
-    require_write(api, request, request.rest())?;
-    api.local.send(Input::RemoveCheck { id: request.rest().to_owned() }).await?;
+    api.local.send(restricted(request, Input::RemoveCheck { id: request.rest().to_owned() })?).await?;
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
@@ -111,7 +98,6 @@ async fn update(api: &Api, request: &Request) -> Result<Response, ApiError> {
 /// Speaks for a TTL check.
 async fn tell(api: &Api, request: &Request, status: Status, output: String) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    require_write(api, request, request.rest())?;
-    api.local.send(Input::TtlUpdate { id: request.rest().to_owned(), status, output }).await?;
+    api.local.send(restricted(request, Input::TtlUpdate { id: request.rest().to_owned(), status, output })?).await?;
     Ok(Response::empty(hyper::StatusCode::OK))
 }

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use agent_core::acl::effect::Writer;
 use agent_core::filter::{Family, Filter};
 use agent_core::go::parse_bool;
+use agent_core::health::spec::ServiceSpec;
 use agent_core::local::{Input, LocalService, LocalView, Refusal, Source};
 use agent_core::state::tables::Service;
 
@@ -28,6 +30,9 @@ pub(in crate::http) const ROUTES: &[Route] = &[
 impl From<LocalError> for ApiError {
     fn from(error: LocalError) -> Self {
         match error {
+            LocalError::Refused(Refusal::Denied(missing)) => {
+                ApiError::new(hyper::StatusCode::FORBIDDEN, missing.to_string())
+            }
             // Consul has no such checks, so no client waits for its code.
             LocalError::Refused(Refusal::UnknownPlugin(_) | Refusal::PluginConfig { .. }) => {
                 ApiError::bad_request(error.to_string())
@@ -37,6 +42,14 @@ impl From<LocalError> for ApiError {
             }
         }
     }
+}
+
+/// The input together with the request's permissions, which the local state checks before it applies the input.
+pub(super) fn restricted(request: &Request, input: Input) -> Result<Input, ApiError> {
+    Ok(match request.limits()? {
+        Some(token) => Input::Restricted { token: Arc::clone(token), input: Box::new(input) },
+        None => input,
+    })
 }
 
 /// The token to sync a definition with: its own, or the one it came with.
@@ -100,19 +113,24 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let body = request_body(&request.body)?;
     let specs = decode_services(&body, &Defaults::http())?;
-    for spec in &specs {
-        request.require_write(Resource::Service(&spec.service.name))?;
+    let replace_existing_checks = matches!(request.parameter("replace-existing-checks"), Some("" | "true"));
+    let input = |spec: ServiceSpec| {
+        let spec = Box::new(ServiceSpec { token: token(spec.token, request), ..spec });
+        Input::AddService { spec, source: Source::Api, replace_existing_checks }
+    };
+    let inputs: Vec<Input> = specs.into_iter().map(input).collect();
+    if let Some(token) = request.limits()? {
+        // A service is not registered if its sidecar is denied.
+        let (writer, view) = (Writer::new(&token.rights), api.local.view());
+        let decision = inputs.iter().try_for_each(|input| writer.local(&view, &api.identity.node_name, input));
+        decision.map_err(|missing| LocalError::Refused(Refusal::Denied(missing)))?;
     }
     // Clients expect an empty answer.
     for warning in warnings_of(std::slice::from_ref(&body), &[], Defaults::http().source) {
         tracing::warn!("{warning}");
     }
-    let replace_existing_checks = matches!(request.parameter("replace-existing-checks"), Some("" | "true"));
-    for mut spec in specs {
-        spec.token = token(spec.token, request);
-        api.local
-            .send(Input::AddService { spec: Box::new(spec), source: Source::Api, replace_existing_checks })
-            .await?;
+    for input in inputs {
+        api.local.send(restricted(request, input)?).await?;
     }
     Ok(Response::empty(hyper::StatusCode::OK))
 }
@@ -123,10 +141,7 @@ async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> 
     if request.rest().is_empty() {
         return Err(ApiError::internal("ServiceID missing"));
     }
-    if let Some(local) = api.local.view().services.get(request.rest()) {
-        request.require_write(Resource::Service(&local.service.name))?;
-    }
-    api.local.send(Input::RemoveService { id: request.rest().to_owned() }).await?;
+    api.local.send(restricted(request, Input::RemoveService { id: request.rest().to_owned() })?).await?;
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
@@ -145,13 +160,9 @@ async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError>
         return Err(ApiError::bad_request("Missing service ID"));
     }
     let (enable, reason) = maintenance_wish(request)?;
-    let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
-    let view = api.local.view();
-    let local = view.services.get(&id).ok_or_else(unknown)?;
-    request.require_write(Resource::Service(&local.service.name))?;
-    match api.local.send(Input::ServiceMaintenance { id: id.clone(), enable, reason }).await {
+    match api.local.send(restricted(request, Input::ServiceMaintenance { id, enable, reason })?).await {
         Ok(()) => Ok(Response::empty(hyper::StatusCode::OK)),
-        Err(LocalError::Refused(Refusal::UnknownService(_))) => Err(unknown()),
+        Err(LocalError::Refused(unknown @ Refusal::UnknownService(_))) => Err(ApiError::not_found(unknown.to_string())),
         Err(error) => Err(error.into()),
     }
 }

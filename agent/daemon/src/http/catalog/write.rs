@@ -1,14 +1,10 @@
 //! `/v1/catalog/register` and `/v1/catalog/deregister`: changes by hand, without an agent.
 
-use agent_core::acl::catalog::CatalogRights;
-use agent_core::state::Command;
-
 use super::body::{BodyError, CatalogWrite, decode_deregister, decode_register};
 use crate::definition::DecodeError;
 use crate::http::ServerApi;
 use crate::http::read::check_namespace;
 use crate::http::routes::{Reach, Route, no_path_to_datacenter, route};
-use crate::message::authorize::Resource;
 use crate::message::decode::request_body;
 use crate::message::{ApiError, Request, Response};
 
@@ -50,13 +46,6 @@ async fn write(api: &ServerApi, request: &Request, write: CatalogWrite) -> Resul
         }
         return api.by_site(&datacenter, request).await;
     }
-    authorize(api, request, &command)?;
-    api.write(command).await?;
+    api.write_as(request, command).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
-}
-
-fn authorize(api: &ServerApi, request: &Request, command: &Command) -> Result<(), ApiError> {
-    let allows = |access, resource: Resource<'_>| request.authorizer.allows(access, resource);
-    let rights = CatalogRights { state: &api.store.snapshot(), allows: &allows, own_node: None };
-    rights.check_command(command).map_err(|_| request.refusal())
 }

@@ -6,8 +6,8 @@
 
 pub mod body;
 
-use agent_core::acl::catalog::CatalogRights;
-use agent_core::state::command::{CatalogVerb, KvOp, KvWrite, Proposal, TxnFailure, TxnOp, TxnResult};
+use agent_core::acl::effect::Writer;
+use agent_core::state::command::{KvOp, KvWrite, Proposal, TxnFailure, TxnOp, TxnResult};
 use agent_core::state::{Command, Reply, apply};
 use hyper::StatusCode;
 use serde::Serialize;
@@ -17,7 +17,7 @@ use super::kv::KvView;
 use super::read::{Consistency, ReadOptions, barrier};
 use super::routes::{Route, route};
 use super::view::{NodeView, ServiceView, TxnCheckView};
-use crate::message::authorize::{Access, Resource};
+use crate::message::authorize::{Access, DENIED, Resource};
 use crate::message::{ApiError, Request, Response, decode};
 use body::{Body, decode_ops};
 
@@ -42,7 +42,7 @@ async fn txn(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
         true => Consistency::Default,
         false => ReadOptions::parse(api, request)?.consistency,
     };
-    let failures = if failures.is_empty() { refused(api, request, &ops) } else { failures };
+    let failures = if failures.is_empty() { denied(api, request, &ops, writes).await? } else { failures };
     let outcome = if !failures.is_empty() {
         Outcome { results: Vec::new(), failures }
     } else if writes {
@@ -79,37 +79,16 @@ fn write_of(op: &TxnOp) -> Option<&KvWrite> {
     }
 }
 
-/// The operations that the token may not do. What it may not see is left out of the answer instead.
-fn refused(api: &ServerApi, request: &Request, ops: &[TxnOp]) -> Vec<TxnFailure> {
-    let allowed = |access, resource: Resource<'_>| request.authorizer.allows(access, resource);
-    let rights = CatalogRights { state: &api.store.snapshot(), allows: &allowed, own_node: None };
-    let places = (0..).zip(ops).filter(|(_, op)| !allows(&rights, op));
-    places.map(|(op_index, _)| TxnFailure { op_index, what: "Permission denied".to_owned() }).collect()
-}
-
-fn allows(rights: &CatalogRights<'_>, op: &TxnOp) -> bool {
-    let key = |access, key: &str| (rights.allows)(access, Resource::Key(key));
-    match op {
-        TxnOp::Kv(KvOp::DeleteTree { prefix }) => (rights.allows)(Access::Write, Resource::KeyPrefix(prefix)),
-        TxnOp::Kv(KvOp::Delete { key: name } | KvOp::DeleteCas { key: name, .. }) => key(Access::Write, name),
-        TxnOp::Kv(
-            KvOp::Set(write) | KvOp::Cas { write, .. } | KvOp::Lock { write, .. } | KvOp::Unlock { write, .. },
-        ) => key(Access::Write, &write.key),
-        TxnOp::KvGetTree { .. } | TxnOp::KvGet { .. } | TxnOp::KvGetOrEmpty { .. } => true,
-        TxnOp::KvCheckIndex { key: name, .. }
-        | TxnOp::KvCheckSession { key: name, .. }
-        | TxnOp::KvCheckNotExists { key: name } => key(Access::Read, name),
-        TxnOp::Node { verb: CatalogVerb::Get, .. }
-        | TxnOp::Service { verb: CatalogVerb::Get, .. }
-        | TxnOp::Check { verb: CatalogVerb::Get, .. } => true,
-        TxnOp::Node { node, .. } => rights.node_named(&node.name),
-        TxnOp::Service { service, .. } => rights.service(service),
-        TxnOp::Check { check, .. } => rights.check(check),
-        TxnOp::SessionDelete { id } => {
-            let session = rights.state.session(id).value;
-            session.is_none_or(|session| (rights.allows)(Access::Write, Resource::Session(&session.node)))
-        }
+/// The operations that the token may not perform. Results that it may not read are filtered instead.
+async fn denied(api: &ServerApi, request: &Request, ops: &[TxnOp], writes: bool) -> Result<Vec<TxnFailure>, ApiError> {
+    let Some(token) = request.limits()? else { return Ok(Vec::new()) };
+    if writes {
+        // A follower that lags behind does not know the current owner of a record.
+        barrier(api, Consistency::Default).await?;
     }
+    let decisions = Writer::new(&token.rights).transaction(&api.store.snapshot(), ops);
+    let denied = (0..).zip(decisions).filter(|(_, decision)| decision.is_err());
+    Ok(denied.map(|(op_index, _)| TxnFailure { op_index, what: DENIED.to_owned() }).collect())
 }
 
 /// The outcome without results that the token may not see.

@@ -1,0 +1,331 @@
+//! Authorizes a write by its effect: the token needs write access to the old and the new owner of every record that
+//! changes.
+//!
+//! A service instance is owned by its service name. A check is owned by its service, or by its node if it has none. An
+//! ID confers nothing. The catalog, transaction and agent endpoints and anti-entropy all decide here.
+
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+
+use super::rules::Kind;
+use super::{Access, Resource, Rights};
+use crate::health::spec::{CheckKind, CheckSpec};
+use crate::local::{Input, LocalView, NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
+use crate::reconcile::SERVER_SERVICE;
+use crate::state::catalog::SERF_HEALTH;
+use crate::state::command::{CatalogVerb, KvOp, Register, TxnOp};
+use crate::state::tables::{Check, Node, Service, fold};
+use crate::state::{Command, Proposal, State, apply};
+
+/// The permission that a request lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingPermission {
+    access: Access,
+    kind: Kind,
+    name: String,
+}
+
+impl fmt::Display for MissingPermission {
+    /// Consul's message, which agents and clients match.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let access = if self.access == Access::Write { "write" } else { "read" };
+        write!(f, "Permission denied: Missing {}:{access} on {}", self.kind.word(), self.name)
+    }
+}
+
+impl std::error::Error for MissingPermission {}
+
+type Decision = Result<(), MissingPermission>;
+
+/// The sender of a write.
+#[derive(Clone, Copy, Debug)]
+pub struct Writer<'a> {
+    /// The permissions of its token.
+    pub rights: &'a Rights,
+    /// The node that its certificate names. It has `node:write` there without a token.
+    pub own_node: Option<&'a str>,
+}
+
+impl<'a> Writer<'a> {
+    /// A sender that is identified only by its token.
+    #[must_use]
+    pub fn new(rights: &'a Rights) -> Self {
+        Writer { rights, own_node: None }
+    }
+
+    /// Authorizes a change of the replicated state.
+    ///
+    /// # Errors
+    /// The first permission that is missing.
+    pub fn command(&self, state: &State, command: &Command) -> Decision {
+        match command {
+            Command::Register(register) => self.register(state, register),
+            Command::Deregister { node, service_id, check_id } => self.node(node).or_else(|missing| {
+                let records = Records::Catalog(state, node);
+                match (service_id, check_id) {
+                    (Some(id), _) => self.owner(records, id),
+                    (None, Some(id)) => self.owner(records, &records.check(id).ok_or(missing)?.service_id),
+                    (None, None) => Err(missing),
+                }
+            }),
+            Command::Kv(op) => self.key(op),
+            Command::SessionCreate(session) => self.require(Access::Write, Resource::Session(&session.node)),
+            Command::SessionDestroy { id } => self.session(state, id),
+            Command::Txn(ops) => self.transaction(state, ops).into_iter().collect(),
+            // These have endpoints with permissions of their own. Sent any other way, they could change anything.
+            Command::TombstoneReap { .. }
+            | Command::Autopilot { .. }
+            | Command::PluginChunk { .. }
+            | Command::PluginSet { .. }
+            | Command::PluginRemove { .. }
+            | Command::Documents(_)
+            | Command::Restore(_) => self.require(Access::Write, Resource::Acl),
+        }
+    }
+
+    /// One decision per operation, each against the state that the operations before it leave. Reads are allowed: the
+    /// caller filters their results.
+    pub fn transaction(&self, state: &State, ops: &[TxnOp]) -> Vec<Decision> {
+        let mut draft = state.clone();
+        let decide = |op: &TxnOp| {
+            self.operation(&draft, op)?;
+            if let Some(op) = unconditional_catalog_write(op) {
+                apply(&mut draft, state.index + 1, &Proposal { id: 0, now_ms: 0, command: Command::Txn(vec![op]) });
+            }
+            Ok(())
+        };
+        ops.iter().map(decide).collect()
+    }
+
+    /// Authorizes a change of the services and checks that are registered with the agent of `node`.
+    ///
+    /// # Errors
+    /// The first permission that is missing.
+    pub fn local(&self, view: &LocalView, node: &str, input: &Input) -> Decision {
+        let records = Records::Agent(view, node);
+        match input {
+            Input::AddService { spec, .. } => {
+                self.put_service(records, &spec.service)?;
+                spec.checks.iter().try_for_each(|check| self.local_check(records, check))
+            }
+            Input::AddCheck { spec, .. } => {
+                self.owner(records, &spec.service_id)?;
+                self.local_check(records, spec)
+            }
+            Input::RemoveService { id } => {
+                self.existing_service(records, id)?;
+                // The sidecar is removed too, which the owner of its destination may do.
+                let Some(sidecar) = view.sidecar_of(id) else { return Ok(()) };
+                let destination = sidecar.proxy_destination().unwrap_or_default();
+                self.service(records, &destination).or_else(|_| self.service(records, &sidecar.name))
+            }
+            Input::ServiceMaintenance { id, .. } => {
+                self.existing_service(records, id)?;
+                self.existing_check(records, &format!("{SERVICE_MAINTENANCE_PREFIX}{id}"))
+            }
+            Input::RemoveCheck { id } | Input::TtlUpdate { id, .. } => self.existing_check(records, id),
+            Input::NodeMaintenance { .. } => self.node(node),
+            Input::Restricted { input, .. } => self.local(view, node, input),
+            Input::Load { .. }
+            | Input::Reload(_)
+            | Input::ProbeDone { .. }
+            | Input::AliasNode { .. }
+            | Input::Adjust { .. }
+            | Input::Plugins(_)
+            | Input::ClusterSize(_)
+            | Input::ServersChanged
+            | Input::RemoteView(_)
+            | Input::RemoteChanged(_)
+            | Input::SyncDone { .. }
+            | Input::Tick => self.require(Access::Write, Resource::Agent(node)),
+        }
+    }
+
+    fn register(&self, state: &State, register: &Register) -> Decision {
+        let Register { node, skip_node_update, service, checks } = register;
+        let known = state.nodes.get(&fold(&node.name));
+        if known.is_none_or(|known| !skip_node_update && !is_same_node(known, node)) {
+            self.put_node(state, node)?;
+        } else if service.is_none() && checks.is_empty() {
+            // Nothing changes, but the command would still be written to the log.
+            self.node(&node.name)?;
+        }
+        let records = Records::Catalog(state, &node.name);
+        service.iter().try_for_each(|service| self.put_service(records, service))?;
+        let included = service.as_ref().map(|service| id_or_name(&service.id, &service.name));
+        checks.iter().try_for_each(|check| {
+            if included != Some(&check.service_id) {
+                self.owner(records, &check.service_id)?;
+            }
+            self.check_id(records, id_or_name(&check.id, &check.name), included)
+        })
+    }
+
+    fn operation(&self, state: &State, op: &TxnOp) -> Decision {
+        match op {
+            TxnOp::Kv(op) => self.key(op),
+            TxnOp::KvCheckIndex { key, .. } | TxnOp::KvCheckSession { key, .. } | TxnOp::KvCheckNotExists { key } => {
+                self.require(Access::Read, Resource::Key(key))
+            }
+            TxnOp::KvGet { .. }
+            | TxnOp::KvGetOrEmpty { .. }
+            | TxnOp::KvGetTree { .. }
+            | TxnOp::Node { verb: CatalogVerb::Get, .. }
+            | TxnOp::Service { verb: CatalogVerb::Get, .. }
+            | TxnOp::Check { verb: CatalogVerb::Get, .. } => Ok(()),
+            TxnOp::Node { node, .. } => self.put_node(state, node),
+            TxnOp::Service { service, .. } => self.put_service(Records::Catalog(state, &service.node), service),
+            TxnOp::Check { check, .. } => {
+                let records = Records::Catalog(state, &check.node);
+                self.owner(records, &check.service_id)?;
+                self.check_id(records, id_or_name(&check.id, &check.name), None)
+            }
+            TxnOp::SessionDelete { id } => self.session(state, id),
+        }
+    }
+
+    /// A known ID under a new name removes the node that had it.
+    fn put_node(&self, state: &State, node: &Node) -> Decision {
+        self.node(&node.name)?;
+        let renamed = state.node_ids.get(&fold(&node.id)).filter(|name| **name != fold(&node.name));
+        renamed.and_then(|name| state.nodes.get(name)).map_or(Ok(()), |old| self.node(&old.name))
+    }
+
+    /// A proxy receives the traffic of its destination, so it is a write to that service too.
+    fn put_service(&self, records: Records<'_>, service: &Service) -> Decision {
+        self.service(records, &service.name)?;
+        let id = id_or_name(&service.id, &service.name);
+        self.existing_service(records, id)?;
+        if id == SERVER_SERVICE {
+            self.service(records, SERVER_SERVICE)?;
+        }
+        service.proxy_destination().map_or(Ok(()), |name| self.require(Access::Write, Resource::Service(&name)))
+    }
+
+    /// An alias check copies the status and output of its target, so the target must be readable.
+    fn local_check(&self, records: Records<'_>, spec: &CheckSpec) -> Decision {
+        self.check_id(records, &spec.id, None)?;
+        let CheckKind::Alias { node, service } = &spec.kind else { return Ok(()) };
+        match records.service(service) {
+            _ if !node.is_empty() => self.require(Access::Read, Resource::Node(node)),
+            Some(target) => self.require(Access::Read, Resource::Service(&target.name)),
+            None => Ok(()),
+        }
+    }
+
+    /// Authorizes the use of a check ID. The IDs of built-in checks have an owner even while they are unused.
+    /// `included` is a service that is registered, and was authorized, together with the check.
+    fn check_id(&self, records: Records<'_>, id: &str, included: Option<&str>) -> Decision {
+        self.existing_check(records, id)?;
+        match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
+            Some(service_id) if included != Some(service_id) => self.owner(records, service_id),
+            None if id == SERF_HEALTH || id == NODE_MAINTENANCE_ID => self.node(records.node()),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn existing_check(&self, records: Records<'_>, id: &str) -> Decision {
+        records.check(id).map_or(Ok(()), |check| self.owner(records, &check.service_id))
+    }
+
+    fn existing_service(&self, records: Records<'_>, id: &str) -> Decision {
+        records.service(id).map_or(Ok(()), |service| self.service(records, &service.name))
+    }
+
+    /// Requires write access to the instance with this ID, or to the node if there is none.
+    fn owner(&self, records: Records<'_>, service_id: &str) -> Decision {
+        self.service(records, records.service(service_id).map_or("", |service| &service.name))
+    }
+
+    fn service(&self, records: Records<'_>, name: &str) -> Decision {
+        match name {
+            "" => self.node(records.node()),
+            name => self.require(Access::Write, Resource::Service(name)),
+        }
+    }
+
+    fn node(&self, name: &str) -> Decision {
+        match self.own_node {
+            Some(own) if own.eq_ignore_ascii_case(name) => Ok(()),
+            _ => self.require(Access::Write, Resource::Node(name)),
+        }
+    }
+
+    fn key(&self, op: &KvOp) -> Decision {
+        let resource = match op {
+            KvOp::DeleteTree { prefix } => Resource::KeyPrefix(prefix),
+            KvOp::Delete { key } | KvOp::DeleteCas { key, .. } => Resource::Key(key),
+            KvOp::Set(write) | KvOp::Cas { write, .. } | KvOp::Lock { write, .. } | KvOp::Unlock { write, .. } => {
+                Resource::Key(&write.key)
+            }
+        };
+        self.require(Access::Write, resource)
+    }
+
+    fn session(&self, state: &State, id: &str) -> Decision {
+        state.session(id).value.map_or(Ok(()), |session| self.require(Access::Write, Resource::Session(&session.node)))
+    }
+
+    fn require(&self, access: Access, resource: Resource<'_>) -> Decision {
+        if self.rights.allows(access, resource) {
+            return Ok(());
+        }
+        let (kind, name) = resource.parts();
+        Err(MissingPermission { access, kind, name: name.to_owned() })
+    }
+}
+
+/// The services and checks of one node before a write, with the node's name.
+#[derive(Clone, Copy)]
+enum Records<'a> {
+    Catalog(&'a State, &'a str),
+    Agent(&'a LocalView, &'a str),
+}
+
+impl<'a> Records<'a> {
+    fn node(self) -> &'a str {
+        let (Records::Catalog(_, node) | Records::Agent(_, node)) = self;
+        node
+    }
+
+    fn service(self, id: &str) -> Option<&'a Service> {
+        match self {
+            Records::Catalog(state, node) => state.services.get(&(fold(node), id.to_owned())).map(|found| &**found),
+            Records::Agent(view, _) => view.services.get(id).map(|local| &local.service),
+        }
+    }
+
+    fn check(self, id: &str) -> Option<&'a Check> {
+        match self {
+            Records::Catalog(state, node) => state.checks.get(&(fold(node), id.to_owned())).map(|found| &**found),
+            Records::Agent(view, _) => view.checks.get(id).map(|local| &local.check),
+        }
+    }
+}
+
+/// A record without an ID is stored under its name.
+fn id_or_name<'a>(id: &'a str, name: &'a str) -> &'a str {
+    if id.is_empty() { name } else { id }
+}
+
+fn is_same_node(known: &Node, node: &Node) -> bool {
+    let Node { id, name, address, tagged_addresses, meta, create_index: _, modify_index: _ } = known;
+    (id, name, address, tagged_addresses, meta)
+        == (&node.id, &node.name, &node.address, &node.tagged_addresses, &node.meta)
+}
+
+/// A catalog write without its check-and-set condition: a transaction takes effect only if every condition holds.
+fn unconditional_catalog_write(op: &TxnOp) -> Option<TxnOp> {
+    let mut op = op.clone();
+    let (TxnOp::Node { verb, .. } | TxnOp::Service { verb, .. } | TxnOp::Check { verb, .. }) = &mut op else {
+        return None;
+    };
+    *verb = match verb {
+        CatalogVerb::Get => return None,
+        CatalogVerb::Set | CatalogVerb::Cas => CatalogVerb::Set,
+        CatalogVerb::Delete | CatalogVerb::DeleteCas => CatalogVerb::Delete,
+    };
+    Some(op)
+}

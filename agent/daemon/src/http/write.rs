@@ -1,0 +1,26 @@
+//! Writes on behalf of a request: authorized by [`agent_core::acl::effect`], then proposed.
+
+use agent_core::acl::effect::Writer;
+use agent_core::state::{Applied, Command};
+
+use super::ServerApi;
+use super::read::{Consistency, barrier};
+use crate::message::{ApiError, Request};
+
+impl ServerApi {
+    /// Proposes a change of keys, sessions or the catalog, if the request's token may make it.
+    ///
+    /// # Errors
+    /// 403, or as [`ServerApi::write`].
+    pub async fn write_as(&self, request: &Request, command: Command) -> Result<Applied, ApiError> {
+        if let Some(token) = request.limits()? {
+            // A follower that lags behind does not know the current owner of a record. Keys have no owner.
+            if !matches!(command, Command::Kv(_)) {
+                Box::pin(barrier(self, Consistency::Default)).await?;
+            }
+            let decision = self.store.read(|state| Writer::new(&token.rights).command(state, &command));
+            decision.map_err(|_| ApiError::denied())?;
+        }
+        self.write(command).await
+    }
+}
