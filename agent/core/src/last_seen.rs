@@ -74,7 +74,14 @@ impl<V: Clone> LastSeen<V> {
         *self = LastSeen::new(self.bytes_max);
     }
 
-    fn forget(&mut self, question: &[u8]) {
+    /// Evicts the answers to all questions that end with `suffix`.
+    pub fn forget_ending_with(&mut self, suffix: &[u8]) {
+        let evicted: Vec<_> = self.answers.keys().filter(|question| question.ends_with(suffix)).cloned().collect();
+        evicted.iter().for_each(|question| self.forget(question));
+    }
+
+    /// Evicts one answer.
+    pub fn forget(&mut self, question: &[u8]) {
         if let Some(kept) = self.answers.remove(question) {
             self.by_use.remove(&kept.used);
             self.bytes -= kept.bytes;

@@ -101,19 +101,20 @@ impl Serve for AgentRequests {
         head: &DnsHead,
         packet: &Bytes,
     ) -> Option<BoxFuture<'static, Result<DnsAnswer, String>>> {
-        if !self.api.wan.is_open() {
-            return None;
-        }
-        let elsewhere = self.dns.elsewhere(token, head, packet)?;
-        if matches!(&elsewhere, Elsewhere::Site(datacenter) if !self.api.wan.knows(datacenter)) {
+        let must_wait = self.api.access.dns_must_wait(&self.api.store, token);
+        if !must_wait && remote_target(&self.api, &self.dns, token, head, packet).is_none() {
             return None;
         }
         let (api, dns, token) = (Arc::clone(&self.api), self.dns.clone(), token.to_owned());
         let question = DnsQuestion { head: head.clone(), packet: packet.clone() };
         Some(Box::pin(async move {
+            api.access.prepare_dns(&api.store, &token).await;
+            let Some(elsewhere) = remote_target(&api, &dns, &token, &question.head, &question.packet) else {
+                return dns.answer(&token, &question.head, &question.packet, false);
+            };
             match elsewhere {
                 Elsewhere::Site(datacenter) => {
-                    let answer = api.wan.dns_or_seen(&datacenter, &question).await;
+                    let answer = api.wan.dns_or_seen(&datacenter, &question, &token, &api.access.settings).await;
                     answer.ok_or_else(|| format!("data centre {datacenter} does not answer"))
                 }
                 Elsewhere::Query(query) => match api.wan.found_for(&query, &token).await {
@@ -162,9 +163,23 @@ impl Serve for AgentRequests {
         self.dns.answer(token, head, packet, false)
     }
 
-    fn dns_of_site(&self, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<DnsAnswer, String> {
-        self.dns.answer("", head, packet, wan_addresses)
+    fn dns_of_site(
+        &self,
+        head: DnsHead,
+        packet: Bytes,
+        wan_addresses: bool,
+    ) -> BoxFuture<'_, Result<DnsAnswer, String>> {
+        Box::pin(async move {
+            self.api.access.prepare_dns(&self.api.store, "").await;
+            self.dns.answer("", &head, &packet, wan_addresses)
+        })
     }
+}
+
+/// Where a DNS query must be forwarded, if the local catalog cannot answer it.
+fn remote_target(api: &ServerApi, dns: &DnsResponder, token: &str, head: &DnsHead, packet: &[u8]) -> Option<Elsewhere> {
+    let elsewhere = api.wan.is_open().then(|| dns.elsewhere(token, head, packet))?;
+    elsewhere.filter(|elsewhere| !matches!(elsewhere, Elsewhere::Site(datacenter) if !api.wan.knows(datacenter)))
 }
 
 /// Reads or writes the catalog for another agent.

@@ -28,10 +28,24 @@ const UNSEEN_SHARE: u64 = 16;
 /// How long a body may take, since it takes room from others meanwhile.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The memory for all request bodies whose token is not known to have a write permission, in bytes.
+const UNVERIFIED_BYTES_MAX: u32 = 8 << 20;
+
+/// How long such a body waits for its share.
+const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// What is given up now. Shared by all who answer requests.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct LoadShedding {
     limited: Option<Limited>,
+    /// One permit per byte of [`UNVERIFIED_BYTES_MAX`].
+    unverified: Semaphore,
+}
+
+impl Default for LoadShedding {
+    fn default() -> Self {
+        LoadShedding { limited: None, unverified: Semaphore::new(UNVERIFIED_BYTES_MAX as usize) }
+    }
 }
 
 #[derive(Debug)]
@@ -58,7 +72,7 @@ impl LoadShedding {
             unseen_bytes_max: limit_bytes / UNSEEN_SHARE,
             too_much_unseen: Notify::new(),
         };
-        LoadShedding { limited: Some(limited) }
+        LoadShedding { limited: Some(limited), ..LoadShedding::default() }
     }
 
     /// Counts what came in, for [`LoadShedding::much_came_in`].
@@ -112,6 +126,19 @@ impl LoadShedding {
         let room = limited.bodies.try_acquire_many(bytes);
         room.map(Some)
             .map_err(|_| short("request bodies in transit use all the memory there is for them, and more are refused"))
+    }
+
+    /// Reserves memory for a body whose token is not known to have a write permission.
+    ///
+    /// # Errors
+    /// 429: other such bodies use all of it.
+    pub async fn room_for_unverified(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BYTES_MAX);
+        let permit = tokio::time::timeout(UNVERIFIED_TIMEOUT, self.unverified.acquire_many(bytes)).await;
+        permit.ok().and_then(Result::ok).ok_or_else(|| {
+            let why = "too many large requests without a verified token are in flight: retry later";
+            ApiError::new(hyper::StatusCode::TOO_MANY_REQUESTS, why)
+        })
     }
 
     /// Whether the request is one that [`LoadShedding::or_let_go`] may end.

@@ -55,11 +55,27 @@ impl OwnApi {
         Ok(http::handle(&self.api, request(Method::GET, path_and_query, token, Bytes::new())?).await)
     }
 
-    /// Waits for changes of the replicated state, from this call on; nothing on a client, which has none.
+    /// Waits for changes of the replicated state and of the token's permissions, from this call on. `None` if this agent
+    /// cannot observe both: the caller uses blocking queries instead.
     pub fn watch(&self, topics: &[Topic]) -> Option<Watch> {
-        match &*self.api {
-            Api::Server(server) => Some(server.store.watch(topics)),
-            Api::Client(_) => None,
+        let Api::Server(server) = &*self.api else { return None };
+        if !server.access.settings.enabled {
+            return Some(server.store.watch(topics));
+        }
+        let secret = if self.token.is_empty() { server.access.token(TokenUse::Default) } else { self.token.clone() };
+        if server.access.is_of_primary(&server.store, &secret) {
+            return None;
+        }
+        let token = server.access.cached(&server.store, &secret).ok().flatten();
+        let permissions = agent_core::acl::resolve::topics(token.as_ref().map(|token| token.accessor.as_str()));
+        Some(server.store.watch(&[topics, &permissions].concat()))
+    }
+
+    /// Resolves when the agent's default token is replaced, if calls use it.
+    pub fn default_token_changed(&self) -> BoxFuture<'_, ()> {
+        match self.api.access.settings.enabled && self.token.is_empty() {
+            true => Box::pin(self.api.access.token_changed(TokenUse::Default)),
+            false => Box::pin(std::future::pending()),
         }
     }
 

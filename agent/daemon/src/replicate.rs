@@ -93,6 +93,8 @@ struct Progress {
     index: u64,
     /// Since when something may be missing here; `None` while everything is known to be here.
     behind_since: Option<Instant>,
+    /// Whether ACLs have hidden keys since the last full comparison.
+    filtered: bool,
     /// Why it does not go on.
     error: String,
     /// How often in a row it did not.
@@ -118,6 +120,9 @@ pub struct ProgressView {
     pub index: u64,
     /// For how long something may have been missing here; zero while everything is here.
     pub behind_ms: u64,
+    /// Whether the source has keys that the replication token may not read, and that are therefore not replicated.
+    #[serde(rename = "FilteredByACLs")]
+    pub filtered: bool,
     /// Why it does not go on; empty while it does.
     pub error: String,
     /// When it last went on.
@@ -222,7 +227,8 @@ impl Replication {
 
 impl Copy {
     fn view(&self) -> ProgressView {
-        let Progress { index, behind_since, error, failures: _, succeeded_ms, failed_ms } = self.progress().clone();
+        let Progress { index, behind_since, filtered, error, failures: _, succeeded_ms, failed_ms } =
+            self.progress().clone();
         let behind = behind_since.map_or(Duration::ZERO, |since| since.elapsed());
         let (kind, source, destination) = match &self.what {
             What::Keys(rule) => ("keys", rule.source.clone(), rule.destination().to_owned()),
@@ -236,6 +242,7 @@ impl Copy {
             destination,
             index,
             behind_ms: u64::try_from(behind.as_millis()).unwrap_or(u64::MAX),
+            filtered,
             error,
             succeeded_ms,
             failed_ms,
@@ -254,6 +261,8 @@ impl Copy {
             tokio::select! {
                 biased;
                 () = restored => {}
+                // Another token may read other keys.
+                () = deps.access.token_changed(TokenUse::Replication) => {}
                 never = self.go_on(deps) => match never {},
             }
         }
@@ -303,7 +312,11 @@ impl Copy {
             tracing::info!(datacenter = %self.what.datacenter(), path = %self.what.path(), "another data centre is copied again");
         }
         let succeeded_ms = Some(deps.env.clock.wall_ms());
-        *progress = Progress { index, succeeded_ms, failed_ms: progress.failed_ms, ..Progress::default() };
+        let filtered = is_partial || progress.filtered && !News::is_reset(&news);
+        if filtered && !progress.filtered {
+            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.path(), "some keys are not replicated because acl.tokens.replication may not read them");
+        }
+        *progress = Progress { index, filtered, succeeded_ms, failed_ms: progress.failed_ms, ..Progress::default() };
         Ok(())
     }
 

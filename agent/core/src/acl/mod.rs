@@ -5,6 +5,7 @@
 //! Who logs in gets a token by [`login`], for a proof that [`jwt`] verifies.
 
 pub mod effect;
+pub mod enforcement;
 pub mod jwt;
 pub mod login;
 pub mod record;
@@ -13,6 +14,7 @@ pub mod rights;
 mod rule_table;
 pub mod rules;
 pub mod templated;
+pub mod token_cache;
 
 pub use resolve::Resolved;
 pub use rights::{Default, Rights};

@@ -9,15 +9,11 @@ use super::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
 use super::rights::{Default, Rights};
 use super::rules::{Grant, Kind, Notation, Rule, parse};
 use super::templated::{NODE, SERVICE, rules_of};
-use crate::level::ACLS;
 use crate::order::Gather;
 use crate::plugin::digest::Digest;
-use crate::reconcile::SERVER_SERVICE;
 use crate::state::State;
 use crate::state::tables::{Collection, Index, UnixMs};
-
-/// The setting that says when the first token was made. It also says that access control holds.
-pub const BOOTSTRAP_ID: &str = "acl-bootstrap";
+use crate::watch::Topic;
 
 /// Where rights are asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +35,9 @@ pub struct Resolved {
     pub accessor: String,
     /// When the token ends; zero for never.
     pub expires_ms: UnixMs,
+    /// The last change of the token, its roles or its policies. Not sent: an index has no meaning in another cluster.
+    #[serde(skip)]
+    pub modify_index: Index,
 }
 
 impl Resolved {
@@ -47,7 +46,25 @@ impl Resolved {
     pub fn new(rules: Vec<Rule>, default: Default, accessor: &str) -> Resolved {
         let rights = Rights::new(rules, default);
         let mark = Digest::of(&postcard::to_allocvec(&rights).unwrap_or_default());
-        Resolved { rights, mark, accessor: accessor.to_owned(), expires_ms: 0 }
+        Resolved { rights, mark, accessor: accessor.to_owned(), expires_ms: 0, modify_index: 0 }
+    }
+
+    /// The permissions of a token that could not be resolved.
+    #[must_use]
+    pub fn by_down_policy(default: Default) -> Resolved {
+        Resolved::new(Vec::new(), default, "")
+    }
+
+    /// Whether this came from [`Resolved::by_down_policy`].
+    #[must_use]
+    pub fn is_by_down_policy(&self) -> bool {
+        self.accessor.is_empty()
+    }
+
+    /// Whether the token has not expired.
+    #[must_use]
+    pub fn is_live(&self, now_ms: UnixMs) -> bool {
+        self.expires_ms == 0 || now_ms < self.expires_ms
     }
 }
 
@@ -57,23 +74,11 @@ pub fn version(state: &State) -> Index {
     state.rights_changed()
 }
 
-/// Whether the first token was made.
+/// The topics that signal a change of a token's permissions, or of any token's if the accessor is not known.
 #[must_use]
-pub fn is_bootstrapped(state: &State) -> bool {
-    state.document(Collection::Setting, BOOTSTRAP_ID).value.is_some()
-}
-
-/// Whether access control holds: from the first token on. Before that it holds as long as there is nothing that it could lock
-/// away, so that a data centre which never had it goes on until somebody makes that token. While servers are upgraded that do
-/// not know it, it waits for the last of them.
-#[must_use]
-pub fn holds(state: &State) -> bool {
-    let waits = (1..ACLS).contains(&state.level());
-    let is_empty = || {
-        let is_own = |name: &str| name == SERVER_SERVICE;
-        state.kv.is_empty() && state.sessions.is_empty() && state.services.values().all(|service| is_own(&service.name))
-    };
-    is_bootstrapped(state) || !waits && is_empty()
+pub fn topics(accessor: Option<&str>) -> [Topic; 3] {
+    let token = accessor.map_or(Topic::documents(Collection::AclToken), |id| Topic::document(Collection::AclToken, id));
+    [token, Topic::documents(Collection::AclRole), Topic::documents(Collection::AclPolicy)]
 }
 
 /// What the token with a secret may do; an empty one is the anonymous token's. `None`: there is no such token.
@@ -81,28 +86,40 @@ pub fn holds(state: &State) -> bool {
 pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &Place) -> Option<Resolved> {
     let secret = if secret.is_empty() { ANONYMOUS_SECRET } else { secret };
     let token = Record::named(state, Collection::AclToken, secret).filter(|token| token.is_live(now_ms))?;
-    let resolved = Resolved::new(rules_of_token(state, &token, &place.datacenter), place.default, &token.id);
-    Some(Resolved { expires_ms: token.expires_ms, ..resolved })
+    let mut modify_index = token.modify_index;
+    let resolved = match rules_of_token(state, &token, &place.datacenter, &mut modify_index) {
+        Some(rules) => Resolved::new(rules, place.default, &token.id),
+        // A rule that this version cannot parse may be a restriction.
+        None => {
+            let denied = rules_of_management().into_iter().map(|rule| Rule { grant: Grant::Deny, ..rule });
+            Resolved::new(denied.collect(), Default::Deny, &token.id)
+        }
+    };
+    Some(Resolved { expires_ms: token.expires_ms, modify_index, ..resolved })
 }
 
-/// All rules of a token.
-fn rules_of_token(state: &State, token: &Record, datacenter: &str) -> Vec<Rule> {
+/// All rules of a token, or `None` if some cannot be parsed. Raises `modify_index` to that of each role and policy.
+fn rules_of_token(state: &State, token: &Record, datacenter: &str, modify_index: &mut Index) -> Option<Vec<Rule>> {
     match token.text("Type") {
         "" => {}
-        "management" => return rules_of_management(),
-        _ => return read(token.text("Rules"), Notation::Legacy),
+        "management" => return Some(rules_of_management()),
+        _ => return parse(token.text("Rules"), Notation::Legacy).ok(),
     }
-    let roles = token.texts("Roles").filter_map(|id| Record::by_id(state, Collection::AclRole, id));
+    let mut linked = |collection: Collection, id: &str| {
+        *modify_index = state.document(collection, id).index.max(*modify_index);
+        Record::by_id(state, collection, id)
+    };
+    let roles = token.texts("Roles").filter_map(|id| linked(Collection::AclRole, id));
     let holders: Vec<Record> = roles.chain([token.clone()]).collect();
     let mut rules = Vec::new();
     let policies: BTreeSet<&str> = holders.iter().flat_map(|holder| holder.texts("Policies")).gather();
     for id in policies {
         if id == MANAGEMENT_ID {
             rules.extend(rules_of_management());
-        } else if let Some(policy) = Record::by_id(state, Collection::AclPolicy, id)
+        } else if let Some(policy) = linked(Collection::AclPolicy, id)
             && holds_in(policy.list("Datacenters"), datacenter)
         {
-            rules.extend(read(policy.text("Rules"), Notation::Current));
+            rules.extend(parse(policy.text("Rules"), Notation::Current).ok()?);
         }
     }
     let mut add = |template: &Value, name: &Value| {
@@ -119,20 +136,11 @@ fn rules_of_token(state: &State, token: &Record, datacenter: &str) -> Vec<Rule> 
         let nodes = holder.list("NodeIdentities").iter().filter(|identity| identity["Datacenter"] == datacenter);
         nodes.for_each(|identity| add(&NODE.into(), &identity["NodeName"]));
     }
-    rules
+    Some(rules)
 }
 
 fn holds_in(named: &[Value], datacenter: &str) -> bool {
     named.is_empty() || named.iter().any(|named| named == datacenter)
-}
-
-/// Rules were read before they were stored. Should this version not understand them, they refuse everything: one of them may have
-/// refused something.
-fn read(rules: &str, notation: Notation) -> Vec<Rule> {
-    parse(rules, notation).unwrap_or_else(|_| {
-        let refused = |rule| Rule { grant: Grant::Deny, ..rule };
-        rules_of_management().into_iter().map(refused).collect()
-    })
 }
 
 /// The rules that allow everything.
@@ -151,7 +159,7 @@ mod tests {
     use super::super::record::ANONYMOUS_ID;
     use super::super::{Access, Resource};
     use super::*;
-    use crate::state::command::{KvOp, KvWrite};
+    use crate::state::command::DocumentOp;
     use crate::state::{Command, Proposal, Reply, apply};
 
     fn write(state: &mut State, command: Command) {
@@ -244,13 +252,25 @@ mod tests {
     }
 
     #[test]
-    fn what_was_there_before_access_control_stays_open_until_the_first_token() {
+    fn an_unreadable_policy_overrides_the_other_policies_of_its_token() {
         let mut state = State::default();
-        assert!(holds(&state), "there is nothing that it could lock away");
-        let key = KvWrite { key: "a".to_owned(), ..KvWrite::default() };
-        write(&mut state, Command::Kv(KvOp::Set(key)));
-        assert!(!holds(&state));
-        put(&mut state, Collection::Setting, BOOTSTRAP_ID, "", json!({}));
-        assert!(holds(&state));
+        put(&mut state, Collection::AclPolicy, "p1", "p1", json!({"Rules": "key \"a\" { policy = \"read\" }"}));
+        put(&mut state, Collection::AclPolicy, "p2", "p2", json!({"Rules": "key \"a\" { policy = \"never\" }"}));
+        put(&mut state, Collection::AclToken, "t", "secret", json!({"Policies": ["p1", "p2"]}));
+        assert!(resolve(&state, "secret", 1, &place(Default::Allow)).unwrap().rights.are_none());
+    }
+
+    #[test]
+    fn the_index_of_a_token_follows_only_its_own_roles_and_policies() {
+        let mut state = State::default();
+        let index = |state: &State| resolve(state, "secret", 1, &place(Default::Deny)).unwrap().modify_index;
+        put(&mut state, Collection::AclToken, "t", "secret", json!({"Roles": ["r"]}));
+        put(&mut state, Collection::AclRole, "r", "r", json!({"Policies": ["p"]}));
+        put(&mut state, Collection::AclPolicy, "p", "p", json!({}));
+        put(&mut state, Collection::AclPolicy, "other", "other", json!({}));
+        assert_eq!(index(&state), 3);
+        let delete = DocumentOp::Delete { collection: Collection::AclPolicy, id: "p".into(), cas: None };
+        write(&mut state, Command::Documents(vec![delete]));
+        assert_eq!(index(&state), 5);
     }
 }

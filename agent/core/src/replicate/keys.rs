@@ -55,6 +55,14 @@ struct Entry {
     value: Option<String>,
 }
 
+impl News {
+    /// Whether an encoded response lists every key instead of the changes.
+    #[must_use]
+    pub fn is_reset(encoded: &[u8]) -> bool {
+        serde_json::from_slice::<News>(encoded).is_ok_and(|news| news.reset)
+    }
+}
+
 impl Rule {
     /// What keys begin with here.
     #[must_use]
@@ -91,9 +99,8 @@ impl Rule {
                 there.insert(here);
             }
         }
-        let gone: Vec<String> = match news.reset {
+        let gone: Vec<String> = match news.reset && !news.is_partial {
             false => news.deleted.iter().filter_map(|key| self.here(key)).collect(),
-            true if news.is_partial => Vec::new(),
             true => {
                 let ours = state.kv_list(self.destination()).value.into_iter().map(|entry| entry.key.to_string());
                 let is_kept = |here: &String| {

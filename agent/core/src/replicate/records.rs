@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::acl::enforcement::{BOOTSTRAP_ID, is_bootstrapped};
 use crate::acl::record::Record;
-use crate::acl::resolve::{BOOTSTRAP_ID, holds, is_bootstrapped};
 use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Answer, Command, State};
@@ -48,7 +48,8 @@ pub fn news(state: &State, collections: &[Collection], since: Index) -> Answer<N
 }
 
 /// Whether a token is for its own data centre alone.
-fn is_local(record: &Record) -> bool {
+#[must_use]
+pub fn is_local(record: &Record) -> bool {
     record.members.get("Local").is_some_and(|local| *local == true)
 }
 
@@ -95,7 +96,7 @@ pub fn plan(news: News, collections: &[Collection], datacenter: &str, state: &St
         gone.into_iter().map(|(collection, id)| DocumentOp::Delete { collection, id, cas: None }).collect();
     ops.extend(written);
     // Somebody who has copies of tokens needs no first one, and must not get it.
-    if collections == ACCESS && !ops.is_empty() && !is_bootstrapped(state) && holds(state) {
+    if collections == ACCESS && !ops.is_empty() && !is_bootstrapped(state) {
         let marker = Document::new(Collection::Setting, BOOTSTRAP_ID, "{}".into());
         ops.push(DocumentOp::Put { document: Box::new(marker), cas: None });
     }

@@ -6,8 +6,6 @@ use std::sync::Arc;
 use agent_core::acl::Resolved;
 use agent_core::state::tables::Index;
 
-use tokio::time::Instant;
-
 /// An entry besides its secret and its rights, roughly, in bytes.
 const ENTRY_BYTES: usize = 160;
 
@@ -21,7 +19,7 @@ pub(super) struct Kept {
     found: BTreeMap<u64, Vec<Entry>>,
 }
 
-type Entry = (Box<str>, Arc<Resolved>, Instant);
+type Entry = (Box<str>, Arc<Resolved>);
 
 fn first_bytes(secret: &str) -> u64 {
     secret.as_bytes().first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
@@ -43,11 +41,7 @@ impl Kept {
     }
 
     pub(super) fn find(&self, secret: &str, version: Index) -> Option<Arc<Resolved>> {
-        (self.version == version).then(|| self.entry(secret).map(|(_, resolved, _)| Arc::clone(resolved)))?
-    }
-
-    pub(super) fn last(&self, secret: &str) -> Option<(Arc<Resolved>, Instant)> {
-        self.entry(secret).map(|(_, resolved, told)| (Arc::clone(resolved), *told))
+        (self.version == version).then(|| self.entry(secret).map(|(_, resolved)| Arc::clone(resolved)))?
     }
 
     pub(super) fn keep(&mut self, secret: &str, version: Index, resolved: Arc<Resolved>) {
@@ -58,15 +52,15 @@ impl Kept {
         }
         if bytes <= self.bytes_max {
             self.bytes += bytes;
-            self.found.entry(first_bytes(secret)).or_default().push((secret.into(), resolved, Instant::now()));
+            self.found.entry(first_bytes(secret)).or_default().push((secret.into(), resolved));
         }
     }
 
-    pub(super) fn forget(&mut self, secret: &str) {
+    fn forget(&mut self, secret: &str) {
         if let Some(entries) = self.found.get_mut(&first_bytes(secret))
             && let Some(place) = entries.iter().position(|(known, ..)| **known == *secret)
         {
-            let (_, resolved, _) = entries.swap_remove(place);
+            let (_, resolved) = entries.swap_remove(place);
             self.bytes -= size(secret, &resolved);
         }
     }
@@ -96,7 +90,7 @@ mod tests {
             kept.keep(&secret, 1, Arc::new(Resolved::new(rules, Default::Deny, "a")));
             assert!(kept.bytes <= 1 << 20 && kept.find(&secret, 1).is_some());
         }
-        let really = kept.found.values().flatten().map(|(secret, resolved, _)| size(secret, resolved)).sum::<usize>();
+        let really = kept.found.values().flatten().map(|(secret, resolved)| size(secret, resolved)).sum::<usize>();
         assert_eq!(kept.bytes, really);
         assert!(kept.find(&format!("{:036}", 9_999), 2).is_none(), "something has changed");
     }

@@ -1,41 +1,38 @@
-//! Who may do what: from the token of a request to its rights.
+//! Resolves the token of a request to its permissions.
 //!
-//! Servers find them in their own state; clients ask a server, and keep the answer for the time without one. What is kept is
-//! bounded in bytes, and anything in it can be found again.
+//! A server resolves tokens from its own state. A client agent has a server resolve them, and a secondary datacenter
+//! without token replication the primary: see [`remote`]. Both caches are bounded in bytes.
 
 mod kept;
+mod remote;
 mod tokens;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use agent_core::acl::resolve::{holds, is_bootstrapped, resolve, version};
+use agent_core::acl::enforcement::{is_bootstrapped, is_left_open};
+use agent_core::acl::resolve::{resolve, version};
 use agent_core::acl::rules::{Grant, Kind, Rule};
+use agent_core::acl::token_cache::TokenCache;
 use agent_core::acl::{Default as ByDefault, Resolved, resolve::Place};
 use agent_core::state::Command;
 use agent_core::state::command::Register;
-use agent_core::state::tables::Index;
 use agent_core::store::Store;
 use arc_swap::ArcSwap;
+use tokio::sync::watch;
 
 use crate::env::Env;
 use kept::Kept;
 
 pub use crate::message::authorize::{DENIED, Rights, UnknownToken};
+pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
+pub use remote::Primary;
 pub use tokens::{AgentTokens, Secret, TokenUse};
 
-/// What a client does with a token while no server answers (`acl.down_policy`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DownPolicy {
-    /// Everything is allowed.
-    Allow,
-    /// Nothing is.
-    Deny,
-    /// What the token was last allowed; nothing to one that was never seen.
-    ExtendCache,
-}
+/// How long a request waits for a just upgraded server to learn whether its datacenter was left open.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What configuration says about access control.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,6 +90,22 @@ impl AccessSettings {
         Some(self.primary.as_str()).filter(|primary| self.enabled && self.copies && !primary.is_empty())
     }
 
+    /// The primary datacenter, if it resolves the tokens that this one does not have.
+    pub fn resolved_at(&self) -> Option<&str> {
+        Some(self.primary.as_str()).filter(|primary| self.enabled && !self.copies && !primary.is_empty())
+    }
+
+    /// Whether a datacenter that an earlier version left open may stay so. It may not if it has a management token,
+    /// configured or replicated, which any caller could read.
+    pub fn may_stay_open(&self) -> bool {
+        self.enabled && self.first_secret.0.is_empty() && self.copied_from().is_none()
+    }
+
+    /// Whether cached responses are served while the token that requested them cannot be checked.
+    pub fn serves_cached(&self) -> bool {
+        !self.enabled || self.down_policy != DownPolicy::Deny
+    }
+
     /// The file by which the first token can be made once more.
     pub fn reset_file(&self) -> Option<PathBuf> {
         Some(self.data_dir.as_ref()?.join("acl-bootstrap-reset"))
@@ -110,7 +123,13 @@ pub struct AccessControl {
     configured: ArcSwap<AgentTokens>,
     /// Those that were set by the API, which win: somebody did so later.
     set: ArcSwap<AgentTokens>,
+    /// Signals a change of the agent's own tokens.
+    tokens_changed: watch::Sender<()>,
     kept: Mutex<Kept>,
+    remote: Mutex<TokenCache>,
+    primary: OnceLock<Box<dyn Primary>>,
+    /// Whether this server was just upgraded and has yet to learn whether its datacenter was left open.
+    upgrading: watch::Sender<bool>,
     /// It holds, and will for good.
     holds: AtomicBool,
 }
@@ -132,6 +151,10 @@ impl AccessControl {
             configured: ArcSwap::from_pointee(settings.tokens.clone()),
             set: ArcSwap::from_pointee(set),
             kept: Mutex::new(Kept::new(kept_bytes_max)),
+            tokens_changed: watch::Sender::new(()),
+            remote: Mutex::new(TokenCache::new(settings.token_ttl, settings.down_policy, kept_bytes_max)),
+            primary: OnceLock::new(),
+            upgrading: watch::Sender::new(false),
             holds: AtomicBool::new(false),
             settings,
         }
@@ -178,12 +201,20 @@ impl AccessControl {
         tokens.set(wanted, token);
         let tokens = Arc::new(tokens);
         self.set.store(Arc::clone(&tokens));
+        self.tokens_changed.send_replace(());
         tokens
     }
 
     /// Takes the tokens of a configuration that was read again.
     pub fn reload(&self, tokens: AgentTokens) {
         self.configured.store(Arc::new(tokens));
+        self.tokens_changed.send_replace(());
+    }
+
+    /// Resolves when one of the agent's own tokens differs from its value at this call.
+    pub fn token_changed(&self, wanted: TokenUse) -> impl Future<Output = ()> {
+        let (mut changes, before) = (self.tokens_changed.subscribe(), self.token(wanted));
+        async move { while changes.changed().await.is_ok() && self.token(wanted) == before {} }
     }
 
     /// Whether a token is the one for the time without servers, which only this agent knows; and what it may do here.
@@ -200,36 +231,58 @@ impl AccessControl {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last change of any rights, on a server.
-    pub fn version(&self, store: &Store) -> Index {
-        if self.settings.enabled { store.read(version) } else { 0 }
-    }
-
-    /// Whether access control holds on a server.
+    /// Whether this server enforces ACLs.
     pub fn holds(&self, store: &Store) -> bool {
         self.settings.enabled
             && (self.holds.load(Ordering::Relaxed) || {
                 self.holds.store(store.read(is_bootstrapped), Ordering::Relaxed);
-                store.read(holds)
+                !(self.settings.may_stay_open() && store.read(is_left_open))
             })
     }
 
-    /// What the token with a secret may do, on a server; an empty one is that of whoever has none.
-    ///
-    /// # Errors
-    /// [`UnknownToken`].
-    pub fn on_server(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
-        self.at(self.version(store), store, secret)
+    /// Holds requests back, or releases them, while it is not known whether the datacenter was left open.
+    pub fn set_upgrading(&self, upgrading: bool) {
+        self.upgrading.send_replace(upgrading);
     }
 
-    /// The same when the last change of any rights is known.
+    /// The permissions of a token, on a server. An empty secret is the anonymous token.
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub fn at(&self, version: Index, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+    pub async fn resolve(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+        if self.is_undecided(store) {
+            let mut upgrading = self.upgrading.subscribe();
+            // ACLs are enforced if no decision arrives.
+            let _ = Box::pin(tokio::time::timeout(UPGRADE_TIMEOUT, upgrading.wait_for(|upgrading| !upgrading))).await;
+        }
+        match self.is_of_primary(store, secret) {
+            true => Box::pin(self.at_primary(store, secret)).await,
+            false => self.local(store, secret),
+        }
+    }
+
+    fn is_undecided(&self, store: &Store) -> bool {
+        !self.holds.load(Ordering::Relaxed) && *self.upgrading.borrow() && !store.read(is_bootstrapped)
+    }
+
+    /// As [`AccessControl::resolve`], without waiting: a token of the primary datacenter has the permissions of its
+    /// last lookup, however old. Use it only after `resolve`, or where nothing is authorized.
+    ///
+    /// # Errors
+    /// [`UnknownToken`].
+    pub fn cached(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+        match self.is_of_primary(store, secret) {
+            true => self.permissions(self.last_lookup(secret).ok_or(UnknownToken)?.0),
+            false => self.local(store, secret),
+        }
+    }
+
+    /// Resolves a token from this datacenter's own state.
+    fn local(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
         if !self.holds(store) {
             return Ok(None);
         }
+        let version = store.read(version);
         if let Some(resolved) = self.kept().find(secret, version)
             && (resolved.expires_ms == 0 || self.env.clock.wall_ms() < resolved.expires_ms)
         {
@@ -241,42 +294,27 @@ impl AccessControl {
         Ok(Some(resolved))
     }
 
-    /// What DNS may tell by a token, on a server. One that is not known is worth as much as none.
+    /// The permissions for a DNS query, on a server. An unknown token is treated as the anonymous token.
     pub fn for_dns(&self, store: &Store, token: &str) -> Rights {
-        let found = self.on_server(store, token).or_else(|UnknownToken| self.on_server(store, ""));
-        found.unwrap_or_default()
+        let found = self.cached(store, token).or_else(|UnknownToken| self.cached(store, ""));
+        found.unwrap_or_else(|UnknownToken| Some(Arc::new(Resolved::by_down_policy(ByDefault::Deny))))
     }
 
-    /// What a client was last told about a token, and whether it may go by that without asking.
-    pub fn last_told(&self, secret: &str) -> Option<(Arc<Resolved>, bool)> {
-        let (resolved, told) = self.kept().last(secret)?;
-        let is_live = resolved.expires_ms == 0 || self.env.clock.wall_ms() < resolved.expires_ms;
-        is_live.then(|| (resolved, told.elapsed() < self.settings.token_ttl))
+    /// Whether [`AccessControl::prepare_dns`] must run before [`AccessControl::for_dns`].
+    pub fn dns_must_wait(&self, store: &Store, token: &str) -> bool {
+        let is_stale = |secret: &str| {
+            self.is_of_primary(store, secret) && self.last_lookup(secret).is_none_or(|(_, is_fresh)| !is_fresh)
+        };
+        let falls_back = || self.settings.resolved_at().is_some() && self.cached(store, token).is_err();
+        self.settings.enabled && (self.is_undecided(store) || is_stale(token) || falls_back() && is_stale(""))
     }
 
-    /// Keeps what a client is told about a token.
-    pub fn told(&self, secret: &str, resolved: &Arc<Resolved>) {
-        self.kept().keep(secret, 0, Arc::clone(resolved));
-    }
-
-    /// What a token may do on a client while no server answers. What was told last counts for another while, so that not every
-    /// request waits for the servers.
-    pub fn without_servers(&self, secret: &str) -> Rights {
-        match (self.settings.down_policy, self.last_told(secret)) {
-            (DownPolicy::Allow, _) => None,
-            (DownPolicy::ExtendCache, Some((resolved, _))) => {
-                self.told(secret, &resolved);
-                Some(resolved)
-            }
-            (DownPolicy::Deny | DownPolicy::ExtendCache, _) => {
-                Some(Arc::new(Resolved::new(Vec::new(), ByDefault::Deny, "")))
-            }
+    /// Resolves the tokens that [`AccessControl::for_dns`] uses.
+    pub async fn prepare_dns(&self, store: &Store, token: &str) {
+        if self.dns_must_wait(store, token) && self.resolve(store, token).await.is_err() {
+            // The result is read from the cache.
+            let _ = self.resolve(store, "").await;
         }
-    }
-
-    /// Forgets a token that servers do not know any more.
-    pub fn forget(&self, secret: &str) {
-        self.kept().forget(secret);
     }
 }
 
@@ -313,7 +351,7 @@ mod tests {
         token.set("Policies", serde_json::json!(["p"]));
         put(&store, &token);
         let may = || {
-            let rights = control.on_server(&store, "secret").expect("it is there").expect("there are limits");
+            let rights = control.cached(&store, "secret").expect("it is there").expect("there are limits");
             rights.rights.allows(Access::Read, Resource::Key("a"))
         };
         assert!(!may());
@@ -321,20 +359,7 @@ mod tests {
         policy.set("Rules", "key \"a\" { policy = \"read\" }".into());
         put(&store, &policy);
         assert!(may());
-        assert_eq!(control.on_server(&store, "other"), Err(UnknownToken));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn without_servers_the_last_answer_counts_for_another_while() {
-        let control = control(AccessSettings::default(), AgentTokens::default());
-        let resolved = Arc::new(Resolved::new(vec![Rule::all(Kind::Key, Grant::Read)], ByDefault::Deny, "a"));
-        control.told("seen", &resolved);
-        tokio::time::advance(control.settings.token_ttl).await;
-        assert_eq!(control.last_told("seen"), Some((Arc::clone(&resolved), false)));
-        assert_eq!(control.without_servers("seen"), Some(Arc::clone(&resolved)));
-        assert_eq!(control.last_told("seen"), Some((resolved, true)));
-        let never_seen = control.without_servers("other").expect("there are limits");
-        assert!(!never_seen.rights.allows(Access::Read, Resource::Key("a")));
+        assert_eq!(control.cached(&store, "other"), Err(UnknownToken));
     }
 
     #[test]

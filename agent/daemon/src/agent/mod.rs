@@ -5,6 +5,7 @@
 //! process around it (flags, signals, exit code); the simulator calls
 //! [`Agent::start`] directly.
 
+mod acl;
 mod address;
 mod banner;
 mod changed_files;
@@ -472,9 +473,10 @@ async fn start_dns(
     certificate: &Arc<PortTls>,
 ) -> Result<DnsServer, AgentError> {
     let source = match prepared {
-        Prepared::Server(prepared) => {
-            dns::Source::Here(Arc::clone(&prepared.store), Some(Arc::new(SitesDns(Arc::clone(&prepared.wan)))))
-        }
+        Prepared::Server(prepared) => dns::Source::Here(
+            Arc::clone(&prepared.store),
+            Some(Arc::new(SitesDns(Arc::clone(&prepared.wan), Arc::clone(access)))),
+        ),
         Prepared::Client(parts) => dns::Source::Servers(Arc::new(ServersDns(Arc::clone(&parts.servers)))),
     };
     let mut addresses = settings.dns_addresses.clone();

@@ -1,7 +1,6 @@
 //! The parts that only a server has: the replicated state, Raft, the leader's duties, and answers to other agents.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use agent_core::level;
 use agent_core::state::State;
@@ -9,12 +8,12 @@ use agent_core::store::Store;
 use agent_raft::{Consensus, Server};
 use tokio::sync::mpsc;
 
+use super::acl::AclStartup;
 use super::{AgentError, Running, Settings};
 use crate::access::AccessControl;
 use crate::agent_requests::AgentRequests;
 use crate::dns::DnsResponder;
 use crate::env::{Env, ListenAddress, Listener, boxed};
-use crate::http::acl::make_configured;
 use crate::http::{self, AgentApi, ServerApi};
 use crate::levels::Levels;
 use crate::replicate;
@@ -47,6 +46,7 @@ pub(super) struct ServerParts {
     prepared: Prepared,
     consensus: Consensus,
     catalog: Arc<RaftCatalog>,
+    acl: AclStartup,
 }
 
 impl Prepared {
@@ -123,7 +123,8 @@ impl Prepared {
         let (access, node) = (Arc::clone(&self.access), identity.node_name.clone());
         let catalog = RaftCatalog { consensus: consensus.clone(), levels, store, metrics, access, node };
         let catalog = Arc::new(catalog);
-        Ok(ServerParts { prepared: self, consensus, catalog })
+        let acl = AclStartup::prepare(&self.access, consensus.cluster().is_some()).await;
+        Ok(ServerParts { prepared: self, consensus, catalog, acl })
     }
 }
 
@@ -145,12 +146,8 @@ impl ServerParts {
         who: gossip::MemberIdentity,
         running: &mut Running,
     ) -> Arc<ServerApi> {
-        let ServerParts { prepared, consensus, catalog } = self;
+        let ServerParts { prepared, consensus, catalog, acl } = self;
         let Prepared { store, levels, listener, identity, pool, book, cluster, wan, access } = prepared;
-        if access.settings.enabled {
-            // Before anything else wants a lower level: while the data centre had that, everything would be open.
-            levels.want(level::ACLS);
-        }
         let known_cluster = Arc::clone(&cluster);
         book.open(agent.gossip.clone(), settings.identity.datacenter.clone());
         let (renewed, renewals) = mpsc::channel(RENEWALS);
@@ -194,6 +191,7 @@ impl ServerParts {
             replication: Arc::new(settings.replication()),
             mesh_authority: settings.mesh_authority.clone(),
         });
+        running.spawn_until_stopped(acl.run(Arc::clone(&api)));
         run_beside(&api, &identity.tls, &access, running);
         #[cfg(feature = "mesh")]
         running.spawn_until_stopped(http::mesh::config_entry::begin(Arc::clone(&api), settings.mesh_entries.clone()));
@@ -223,9 +221,6 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
         wan: Arc::clone(&api.wan),
     };
     running.spawn_until_stopped(Arc::clone(&api.replication).run(copying));
-    if access.settings.enabled {
-        running.spawn_until_stopped(begin_access_control(Arc::clone(api)));
-    }
     running.spawn_until_stopped(enforce_tls(Arc::clone(&api.levels), Arc::clone(tls)));
     running.spawn_until_stopped(enrolment::server::run(Arc::clone(api), Arc::clone(tls)));
     running.spawn_until_stopped(enrolment::site::prepare(Arc::clone(api), Arc::clone(tls)));
@@ -244,22 +239,6 @@ async fn link_sites(api: Arc<ServerApi>, tls: Arc<AgentTls>, serve: Arc<dyn rpc:
     };
     if let Err(error) = Arc::clone(&api.wan).run(deps).await {
         tracing::error!(%error, "no other data centre can be reached");
-    }
-}
-
-/// How long to wait before the first token is tried to be made again.
-const FIRST_TOKEN_PAUSE: Duration = Duration::from_secs(1);
-
-/// Makes the first token if configuration names it, or says how it is made where everything is open until then.
-async fn begin_access_control(api: Arc<ServerApi>) {
-    while let Err(error) = make_configured(&api).await {
-        tracing::debug!(%error, "the first ACL token could not be made yet");
-        tokio::time::sleep(FIRST_TOKEN_PAUSE).await;
-    }
-    if !api.access.holds(&api.store) {
-        tracing::warn!(
-            "ACLs are enabled, but this data centre has data from before: everything stays open until `lictor acl bootstrap` makes the first token"
-        );
     }
 }
 

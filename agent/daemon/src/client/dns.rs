@@ -25,7 +25,10 @@ impl AskServers for ServersDns {
             let patience = Patience { until: Instant::now(), repeatable: true, limit: Some(LIMIT) };
             let token = servers.token(|access| access.token(TokenUse::Dns));
             let answered = servers.ask(patience, |to| servers.pool.forward_dns(to, question.clone(), &token)).await;
-            servers.seen_dns.or_seen(&question, answered)
+            match servers.access.settings.serves_cached() {
+                true => servers.seen_dns.or_seen(&question, &servers.access.token(TokenUse::Dns), answered),
+                false => answered.ok(),
+            }
         })
     }
 }

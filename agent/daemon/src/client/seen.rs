@@ -54,6 +54,9 @@ impl<T: Clone> LastAnswers<T> {
 impl SeenAnswers {
     /// Keeps an answer, if it is one that may be given again.
     pub(crate) fn remember(&self, question: &str, response: &Response) {
+        if response.status == StatusCode::FORBIDDEN {
+            return self.kept().forget(question.as_bytes());
+        }
         let Content::Whole(body) = &response.body else { return };
         if response.status.is_server_error() || !response.headers.contains_key(&names::INDEX) {
             return;
@@ -63,9 +66,18 @@ impl SeenAnswers {
         self.kept().keep(self.env.now(), question.as_bytes(), seen, size);
     }
 
+    /// Evicts the responses whose question ends with `suffix`.
+    pub(crate) fn evict_ending_with(&self, suffix: &str) {
+        self.kept().forget_ending_with(suffix.as_bytes());
+    }
+
     /// The newest answer to a question and its age in milliseconds.
     pub(crate) fn recall(&self, question: &str) -> Option<(Seen, u64)> {
         let (seen, since) = self.kept().find(question.as_bytes())?;
+        let expires_ms = seen.headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
+        if expires_ms.is_some_and(|expires_ms| self.env.clock.wall_ms() >= expires_ms) {
+            return None;
+        }
         let age = self.env.now().saturating_since(since);
         Some((seen, u64::try_from(age.as_millis()).unwrap_or(u64::MAX)))
     }
@@ -76,9 +88,10 @@ impl SeenDns {
     pub(crate) fn or_seen<E: fmt::Display>(
         &self,
         question: &DnsQuestion,
+        token: &str,
         answered: Result<DnsAnswer, E>,
     ) -> Option<DnsAnswer> {
-        let key = key(question);
+        let key = [&token.len().to_be_bytes()[..], token.as_bytes(), &key(question)].concat();
         match answered {
             Ok(answer) => {
                 let size = answer.packet.len() + size_of::<DnsAnswer>();

@@ -71,9 +71,11 @@ pub(super) fn config(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Acc
         first_secret: Secret(first.to_owned()),
         tokens,
     };
-    if settings.enabled && !settings.primary.is_empty() && !settings.copies {
-        let primary = &settings.primary;
-        warnings.push(format!("tokens of {primary} count here only with acl.enable_token_replication = true"));
+    if let Some(primary) = settings.resolved_at().filter(|_| document.bool("server") == Some(true)) {
+        warnings.push(format!(
+            "tokens of {primary} are resolved over the WAN connection, and acl.down_policy applies while it is down: \
+             set acl.enable_token_replication = true to replicate them"
+        ));
     }
     settings
 }

@@ -183,8 +183,12 @@ pub(super) async fn finish(
     reply: &mut Vec<u8>,
 ) {
     let config = responder.config();
+    let next = match next {
+        Next::Authorize => Box::pin(responder.authorize(request, transport, reply)).await,
+        next => next,
+    };
     match next {
-        Next::Drop | Next::Send => {}
+        Next::Drop | Next::Send | Next::Authorize => {}
         Next::Forward => {
             if let Some(answer) = recursors.ask(&config, request, transport).await {
                 *reply = answer;

@@ -58,6 +58,8 @@ pub enum Next {
     },
     /// Have other data centres carry a prepared query out. The buffer holds what to send if they find nothing either.
     Failover(Box<Query>),
+    /// Resolve the DNS token at the primary datacenter, then respond again. The buffer holds SERVFAIL.
+    Authorize,
     /// Ask servers, who have the catalog. The buffer holds what to send if none can be reached.
     Ask {
         /// It is about the name of an address: what servers do not know, recursors may.
@@ -287,6 +289,28 @@ impl Responder {
         cache: Option<&mut Cache>,
         out: &mut Vec<u8>,
     ) -> Next {
+        let needs_catalog =
+            |request: Request| parse(&request.name, request.kind, &self.config.load()) != Question::Foreign;
+        if let Catalog::Here(store) = &self.catalog
+            && self.access.settings.enabled
+            && self.access.dns_must_wait(store, &self.access.token(TokenUse::Dns))
+            && packet::decode(bytes).is_ok_and(needs_catalog)
+        {
+            fail(bytes, out);
+            return Next::Authorize;
+        }
+        self.authorized(bytes, transport, cache, out)
+    }
+
+    /// Carries out [`Next::Authorize`].
+    pub(super) async fn authorize(&self, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> Next {
+        if let Catalog::Here(store) = &self.catalog {
+            self.access.prepare_dns(store, &self.access.token(TokenUse::Dns)).await;
+        }
+        self.authorized(bytes, transport, None, out)
+    }
+
+    fn authorized(&self, bytes: &[u8], transport: Transport, cache: Option<&mut Cache>, out: &mut Vec<u8>) -> Next {
         let started = tokio::time::Instant::now();
         let seed = self.env.random.u64();
         let responded = match &self.catalog {

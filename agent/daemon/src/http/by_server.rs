@@ -13,10 +13,11 @@ use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use tokio::time::Instant;
 
+use super::encoded::token_suffix;
 use super::read::{Consistency, ReadOptions};
 use super::routes::elsewhere;
 use super::{ClientApi, ServerApi, question_of};
-use crate::access::{Rights, UnknownToken};
+use crate::access::{Lookup, Rights, UnknownToken};
 use crate::client::{Patience, Servers, Unanswered};
 #[cfg(feature = "mesh")]
 use crate::env::Stream;
@@ -45,7 +46,8 @@ impl ClientApi {
             Method::GET => ReadOptions::parse(self, request).ok(),
             _ => None,
         };
-        let question = options.as_ref().filter(|_| may_be_kept(request)).map(|_| question_of(request));
+        let is_cached = may_be_kept(request) && self.access.settings.serves_cached();
+        let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
         let patience = patience(servers, request, options.as_ref(), question.as_deref());
         let head = Head::Http(HttpHead::of(request, &self.identity.node_name));
         let is_elsewhere = elsewhere(self, request).is_some();
@@ -66,6 +68,9 @@ impl ClientApi {
         });
         match (answered.await, question) {
             (Ok(response), question) => {
+                if rejects_token(request, &response) && !is_elsewhere {
+                    self.evict(request.authorizer.token());
+                }
                 if let Some(question) = question {
                     servers.seen.remember(&question, &response);
                 }
@@ -113,10 +118,10 @@ impl ClientApi {
     /// # Errors
     /// There is no such token.
     pub async fn rights(&self, secret: &str) -> Result<Rights, UnknownToken> {
-        let last = self.access.last_told(secret);
-        if let Some((resolved, true)) = &last {
-            return Ok(Some(Arc::clone(resolved)));
-        }
+        let last = match self.access.fresh_or_last(secret) {
+            Ok(fresh) => return self.access.permissions(fresh),
+            Err(last) => last,
+        };
         let uri = "/v1/internal/acl/rights?stale".into();
         let agent = &self.identity.node_name;
         let head = Head::Http(HttpHead { method: "GET", uri, token: secret, agent, peer: None });
@@ -127,29 +132,44 @@ impl ClientApi {
         };
         let patience = Patience { until, repeatable: true, limit: Some(limit) };
         let answered = self.servers.ask(patience, |to| self.servers.pool.forward_http(to, &head, Bytes::new())).await;
-        let answer = answered.map(|response| (response.status, response.whole().to_vec()));
-        match answer {
-            Ok((StatusCode::OK, body)) => match postcard::from_bytes::<Option<Resolved>>(&body) {
-                Ok(None) => return Ok(None),
-                Ok(Some(resolved)) => {
-                    let resolved = Arc::new(resolved);
-                    self.access.told(secret, &resolved);
-                    return Ok(Some(resolved));
+        let lookup = match answered {
+            Ok(response) if response.status == StatusCode::OK => {
+                match postcard::from_bytes::<Option<Resolved>>(response.whole()) {
+                    Ok(None) => return Ok(None),
+                    Ok(Some(token)) if token.is_by_down_policy() => Lookup::Unreachable,
+                    Ok(Some(token)) => Lookup::Found(Arc::new(token)),
+                    Err(error) => {
+                        tracing::warn!(%error, "could not decode the token permissions that a server sent");
+                        Lookup::Unknown
+                    }
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "a server says what a token may do in a way that is not understood")
-                }
-            },
-            Ok((StatusCode::FORBIDDEN, _)) => {
-                self.access.forget(secret);
+            }
+            Ok(response) if is_unknown_token(&response) => {
+                self.evict(secret);
                 return Err(UnknownToken);
             }
             // Servers without access control have no such endpoint.
-            Ok((StatusCode::NOT_FOUND, _)) => return Ok(None),
-            Ok(_) | Err(_) => {}
-        }
-        Ok(self.access.without_servers(secret))
+            Ok(response) if response.status == StatusCode::NOT_FOUND => return Ok(None),
+            Ok(_) | Err(_) => Lookup::Unreachable,
+        };
+        self.access.record(secret, lookup)
     }
+
+    /// Drops everything that is cached for a token that the servers no longer know.
+    fn evict(&self, secret: &str) {
+        self.servers.seen.evict_ending_with(&token_suffix(secret));
+        // The result is always "unknown token".
+        let _ = self.access.record(secret, Lookup::Unknown);
+    }
+}
+
+fn is_unknown_token(response: &Response) -> bool {
+    response.status == StatusCode::FORBIDDEN && response.whole() == UnknownToken.to_string().as_bytes()
+}
+
+/// Whether a response says that the request's own token is unknown. The ACL API uses the same words for a missing record.
+fn rejects_token(request: &Request, response: &Response) -> bool {
+    is_unknown_token(response) && (!request.path.starts_with("/v1/acl/") || request.path == "/v1/acl/token/self")
 }
 
 impl ServerApi {
@@ -170,12 +190,17 @@ impl ServerApi {
             Method::GET => ReadOptions::parse(self, request).ok(),
             _ => None,
         };
-        let question = options.as_ref().filter(|_| may_be_kept(request)).map(|_| question_of(request));
+        // A request for a peer was authorized here; one for another datacenter is authorized there.
+        let is_cached = may_be_kept(request) && (!matches!(to, Far::Site(_)) || self.access.settings.serves_cached());
+        let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
         let may_be_old = may_be_old(options.as_ref());
         let has_older =
             may_be_old && question.as_ref().is_some_and(|question| self.wan.seen.recall(question).is_some());
         match (self.wan.http(to, request, has_older).await, question) {
             (Ok(response), question) => {
+                if rejects_token(request, &response) {
+                    self.wan.seen.evict_ending_with(&token_suffix(request.authorizer.token()));
+                }
                 if let Some(question) = question {
                     self.wan.seen.remember(&question, &response);
                 }
@@ -270,7 +295,7 @@ mod tests {
 
     fn options(consistency: Consistency, index: u64) -> ReadOptions {
         let wait = Duration::from_secs(300);
-        ReadOptions { consistency, index, wait, node_meta: [].into(), filter: String::new() }
+        ReadOptions { consistency, index, index_min: 0, wait, node_meta: [].into(), filter: String::new() }
     }
 
     fn answer(index: u64) -> Response {
@@ -295,6 +320,17 @@ mod tests {
         assert_eq!((header("x-consul-lastcontact"), header("age")), ("2500".into(), "2".into()));
         assert_eq!((header("x-consul-knownleader"), header("x-consul-index")), ("false".into(), "5".into()));
         assert!(servers.seen.recall(&question_of(&request("/v1/kv/b?stale"))).is_none());
+    }
+
+    #[tokio::test]
+    async fn a_cached_response_is_not_served_after_its_token_expires() {
+        let servers = nobody();
+        for (expires_ms, is_served) in [(1, false), (u64::MAX, true)] {
+            let mut response = answer(5);
+            response.header(&names::TOKEN_EXPIRES, expires_ms.into());
+            servers.seen.remember("question", &response);
+            assert_eq!(servers.seen.recall("question").is_some(), is_served);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -119,12 +119,15 @@ fn key_for(request: &Request, whose: &str) -> String {
     let decides = |name: &str| name != "token" && !TIMING.contains(&name);
     let parameters = request.query.iter().filter(|(name, _)| decides(name));
     // Lengths keep a separator within a value from looking like one between values.
-    for (name, value) in parameters.map(|(name, value)| (name.as_str(), value.as_str())).chain([("token", whose)]) {
-        if !value.is_empty() || name != "token" {
-            key.push_str(&format!("\0{}\0{name}={value}", name.len()));
-        }
+    for (name, value) in parameters {
+        key.push_str(&format!("\0{}\0{name}\0{}\0{value}", name.len(), value.len()));
     }
-    key
+    key + &token_suffix(whose)
+}
+
+/// The end of every [`key`] of a token.
+pub(super) fn token_suffix(token: &str) -> String {
+    format!("\0token={token}")
 }
 
 #[cfg(test)]

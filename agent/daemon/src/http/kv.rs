@@ -162,6 +162,8 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     if request.has("recurse") {
         return Box::pin(recurse(api, request, &options)).await;
     }
+    // One key is not filtered, and clients use its index for check-and-set.
+    let options = ReadOptions { index_min: 0, ..options };
     let names = Names::new(key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
     let (is_raw, pretty) = (request.has("raw"), api.limits.pretty || request.has("pretty"));
     let ask = |state: &State| {
@@ -199,11 +201,16 @@ pub(super) const NO_CHANGES: &[u8] = br#"{"Reset":false,"Deleted":[],"Changed":[
 async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, since: u64) -> Result<Response, ApiError> {
     let prefix = request.rest();
     may_list(api, request, prefix)?;
-    let key = shared_key(request);
+    // Keys that have not changed may have become readable, or hidden.
+    let permissions_changed = since < options.index_min;
+    let key = format!("{permissions_changed}{}", shared_key(request));
     let encode = |state: &State| {
         let found = state.kv_since(prefix, since);
-        let is_reset = found.is_none();
-        let (mut changed, mut deleted) = found.unwrap_or_else(|| (state.kv_list(prefix).value, Vec::new()));
+        let is_reset = found.is_none() || permissions_changed;
+        let (mut changed, mut deleted) = found.unwrap_or_default();
+        if is_reset {
+            changed = state.kv_list(prefix).value;
+        }
         let may_read = |key: &str| request.authorizer.allows(Access::Read, Resource::Key(key));
         changed.retain(|entry| may_read(&entry.key));
         deleted.retain(|key| may_read(key));

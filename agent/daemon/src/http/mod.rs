@@ -15,6 +15,7 @@ mod encoded;
 mod event;
 pub mod gauges;
 mod health;
+mod identify;
 pub mod invitation;
 mod keyring;
 mod kv;

@@ -55,6 +55,8 @@ pub struct ReadOptions {
     pub consistency: Consistency,
     /// Wait until the answer's index is past this; zero answers at once.
     pub index: Index,
+    /// The smallest index of the answer: the last change of the token's permissions, on which filtered results depend.
+    pub index_min: Index,
     /// How long to wait, jitter included.
     pub wait: Duration,
     /// Only nodes with all of this metadata.
@@ -81,7 +83,8 @@ impl ReadOptions {
         let pairs = request.parameters("node-meta").map(|pair| pair.split_once(':').unwrap_or((pair, "")));
         let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).gather();
         let filter = request.parameter("filter").unwrap_or_default().to_owned();
-        Ok(ReadOptions { consistency, index, wait, node_meta, filter })
+        let index_min = request.authorizer.resolved().map_or(0, |token| token.modify_index);
+        Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter })
     }
 }
 
@@ -166,7 +169,13 @@ pub async fn read<T>(
         // The leader answered for this.
         Consistency::Default | Consistency::Consistent => 0,
     };
-    Ok(Found { value, index: index.max(1), known_leader, last_contact_ms, consistency: options.consistency })
+    Ok(Found {
+        value,
+        index: index.max(options.index_min).max(1),
+        known_leader,
+        last_contact_ms,
+        consistency: options.consistency,
+    })
 }
 
 /// Answers a query with a body that is encoded once per change and shared: see [`super::encoded`].
@@ -204,7 +213,8 @@ pub async fn read_shared(
         Some(value) => Answer { index: found.index, value },
         None => api.store.read(answer),
     };
-    let found = Found { value: (), index: index.max(1), known_leader, last_contact_ms, consistency };
+    let found =
+        Found { value: (), index: index.max(options.index_min).max(1), known_leader, last_contact_ms, consistency };
     let mut response = found.with_headers(Response::encoded_json(body));
     response.header(&names::CONSISTENCY, found.effective_consistency());
     Ok(response)
@@ -225,7 +235,7 @@ fn wait_past<'a, T>(
         loop {
             barrier(api, options.consistency).await?;
             let answer = api.store.read(&ask);
-            if answer.index > options.index {
+            if answer.index.max(options.index_min) > options.index {
                 return Ok(answer);
             }
             // In a box, since few have to find that out.

@@ -12,7 +12,8 @@ use agent_core::order::{Gather, Order};
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 
-use super::read::{Consistency, ReadOptions, barrier, check_namespace};
+use super::identify::{self, identify, identify_here};
+use super::read::{ReadOptions, check_namespace};
 use super::{
     AgentApi, Api, ServerApi, acl, agent, autopilot, catalog, coordinate, event, health, invitation, keyring, kv,
     operator, plugin, query, session, snapshot, status, txn, ui, wan, wan_addresses,
@@ -30,12 +31,15 @@ pub type Answering<'a> = BoxFuture<'a, Result<Response, ApiError>>;
 #[derive(Clone, Copy)]
 pub enum Handler {
     /// Whatever agent is asked: it is about the agent itself, or its pool.
-    Here(for<'a> fn(&'a Api, &'a Request) -> Answering<'a>),
+    Here(LocalHandler),
     /// Any member of the data centre that is asked: it is about its pool.
     Member(MemberHandler),
     /// A server: it is about the replicated state. A client has one answer.
     Server(ServerHandler),
 }
+
+/// Answers a request about the agent itself.
+pub type LocalHandler = for<'a> fn(&'a Api, &'a Request) -> Answering<'a>;
 
 /// Answers a request with what every agent has.
 pub type MemberHandler = for<'a> fn(&'a AgentApi, &'a Request) -> Answering<'a>;
@@ -272,10 +276,9 @@ fn find(path: &str) -> Option<(&'static str, &'static Endpoint)> {
     below(busy).or_else(exact).or_else(|| below(others))
 }
 
-/// The largest body for a method and decoded path.
-pub fn body_limit(method: &Method, path: &str) -> BodyLimit {
-    let route = find(path).and_then(|(_, endpoint)| endpoint.routes.iter().find(|route| route.method == *method));
-    route.map_or(BodyLimit::Other, |route| route.body)
+/// The route for a method and decoded path.
+pub fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
+    find(path)?.1.routes.iter().copied().find(|route| route.method == *method)
 }
 
 /// Finds the endpoint and answers the request. Also returns the place of the route's name among [`names`].
@@ -367,6 +370,9 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
         (Handler::Here(handler), api) => {
             identify_here(api, request, route).await?;
             match check(api, request, route)? {
+                None if api.access.settings.enabled && identify::may_block(request) => {
+                    Box::pin(identify::blocking_here(api, request, route, handler)).await
+                }
                 None => handler(api, request).await,
                 Some(_) => Err(no_path_to_datacenter()),
             }
@@ -388,44 +394,6 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
             as_wanted(api, request, answered).await
         }
     }
-}
-
-/// Finds out what the token of a request may do that this agent answers itself.
-async fn identify_here(api: &Api, request: &mut Request, route: &Route) -> Result<(), ApiError> {
-    if !api.access.settings.enabled {
-        return Ok(());
-    }
-    if let Some(resolved) = api.access.recovery(request.authorizer.token()) {
-        request.authorizer.limit(Ok(Some(resolved)), 0);
-        return Ok(());
-    }
-    match api {
-        Api::Server(server) => identify(server, request, route).await,
-        Api::Client(client) => {
-            let found = Box::pin(client.rights(request.authorizer.token())).await;
-            let is_known = found.is_ok() || route.right == Right::Nothing;
-            request.authorizer.limit(found, 0);
-            if is_known { Ok(()) } else { Err(request.refusal()) }
-        }
-    }
-}
-
-/// Finds out what the token of a request may do. Another data centre decides by its own tokens.
-async fn identify(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
-    if !api.access.settings.enabled || route.reach != Reach::Here && elsewhere(api, request).is_some() {
-        return Ok(());
-    }
-    let mut version = api.access.version(&api.store);
-    let mut found = api.access.at(version, &api.store, request.authorizer.token());
-    if found.is_err() && route.right != Right::Nothing {
-        // It may be so new that this server has not heard of it.
-        Box::pin(barrier(api, Consistency::Default)).await?;
-        version = api.access.version(&api.store);
-        found = api.access.at(version, &api.store, request.authorizer.token());
-    }
-    let is_known = found.is_ok() || route.right == Right::Nothing;
-    request.authorizer.limit(found, version);
-    if is_known { Ok(()) } else { Err(request.refusal()) }
 }
 
 /// The answer of another data centre with the addresses that are wanted of it.
@@ -471,6 +439,9 @@ async fn answer_at_server(
     if let Some(peer) = named_peer(request) {
         return Box::pin(super::mesh::exported::of_peer(api, request, route, peer)).await;
     }
+    if let Some(primary) = acl::delegated_to(api, request)? {
+        return Box::pin(api.by_site(primary, request)).await;
+    }
     if route.reach == Reach::Primary
         && let Some(primary) = belongs_to(api, request)
     {
@@ -481,13 +452,10 @@ async fn answer_at_server(
     {
         return answer;
     }
-    let answered = handler(api, request).await;
-    let may_have_waited = request.method == Method::GET && request.parameter("index").is_some();
-    if !may_have_waited || request.authorizer.version() == api.access.version(&api.store) {
-        return answered;
+    match api.access.settings.enabled && identify::may_block(request) {
+        true => Box::pin(identify::blocking_at_server(api, request, route, handler)).await,
+        false => handler(api, request).await,
     }
-    // In a box, so that the many requests that wait don't carry room for it.
-    Box::pin(answer_anew(api, request, route, handler, answered)).await
 }
 
 /// The data centre that a written record belongs to, if that is another one.
@@ -499,28 +467,8 @@ fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     acl::belongs_to(api, request)
 }
 
-/// Somebody's rights have changed since the request came: what was answered may show what its token has lost.
-async fn answer_anew(
-    api: &ServerApi,
-    request: &mut Request,
-    route: &Route,
-    handler: ServerHandler,
-    answered: Result<Response, ApiError>,
-) -> Result<Response, ApiError> {
-    let mark = |request: &Request| request.authorizer.resolved().map(|resolved| resolved.mark);
-    let before = mark(request);
-    identify(api, request, route).await?;
-    if mark(request) == before {
-        return answered;
-    }
-    // It has waited already.
-    request.query.retain(|(name, _)| name != "index");
-    check(api, request, route)?;
-    handler(api, request).await
-}
-
 /// The other data centre that a request is for, if it is for one. Fails where the token lacks the right.
-fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> Result<Option<&'a str>, ApiError> {
+pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> Result<Option<&'a str>, ApiError> {
     if named_peer(request).is_some() && (route.reach != Reach::Peers || cfg!(not(feature = "mesh"))) {
         let why = format!("{} is never about a peer: leave ?peer= out", route.pattern);
         return Err(ApiError::bad_request(why));
@@ -569,6 +517,9 @@ fn shown(request: &Request, answered: Result<Response, ApiError>) -> Response {
         Ok(mut response) => {
             if request.method == Method::GET && request.authorizer.has_refused() && response.status.is_success() {
                 response.header(&names::FILTERED, HeaderValue::from_static("true"));
+            }
+            if let Some(token) = request.authorizer.resolved().filter(|token| token.expires_ms > 0) {
+                response.header(&names::TOKEN_EXPIRES, token.expires_ms.into());
             }
             response
         }

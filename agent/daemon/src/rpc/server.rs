@@ -108,8 +108,13 @@ pub trait Serve: Send + Sync + 'static {
     ///
     /// # Errors
     /// Why it is refused.
-    fn dns_of_site(&self, _head: &DnsHead, _packet: &[u8], _wan_addresses: bool) -> Result<DnsAnswer, String> {
-        Err("this server answers no other data centre".to_owned())
+    fn dns_of_site(
+        &self,
+        _head: DnsHead,
+        _packet: Bytes,
+        _wan_addresses: bool,
+    ) -> BoxFuture<'_, Result<DnsAnswer, String>> {
+        Box::pin(std::future::ready(Err("this server serves no other datacenter".to_owned())))
     }
 
     /// Opens a connection to a proxy of the service mesh, for another data centre or for the peer of this name.

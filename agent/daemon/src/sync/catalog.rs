@@ -90,7 +90,7 @@ impl RaftCatalog {
         }
         // A follower that lags behind knows neither a new token nor the current owner of a record.
         self.consensus.barrier(ReadMode::Lease).await.map_err(|_| WriteError::NoLeader)?;
-        let found = self.access.on_server(&self.store, token);
+        let found = self.access.resolve(&self.store, token).await;
         let resolved = match found {
             Ok(None) => return Ok(None),
             Ok(Some(resolved)) => resolved,
@@ -113,7 +113,7 @@ impl RaftCatalog {
     ) -> Result<(Index, Remote), ReadError> {
         let (index, mut remote) = self.read(name, past).await?;
         let owns = own_node.is_some_and(|own| own.eq_ignore_ascii_case(name));
-        let rights = self.access.on_server(&self.store, token);
+        let rights = self.access.resolve(&self.store, token).await;
         if !owns && rights != Ok(None) {
             let sees = |resource: Resource<'_>| {
                 let resolved = rights.as_ref().ok().and_then(Option::as_ref);
@@ -121,10 +121,10 @@ impl RaftCatalog {
             };
             let sees_node = sees(Resource::Node(name));
             remote.node = remote.node.filter(|_| sees_node);
-            remote.services.retain(|_, service| sees(Resource::Service(&service.name)));
+            remote.services.retain(|_, service| sees_node && sees(Resource::Service(&service.name)));
             remote.checks.retain(|_, check| match check.service_name.as_str() {
                 "" => sees_node,
-                service => sees(Resource::Service(service)),
+                service => sees_node && sees(Resource::Service(service)),
             });
         }
         Ok((index, remote))

@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use super::consul::Retry;
 use super::files::within;
 use crate::api_call::{Answer, Caller};
-use crate::env::boxed_work;
+use crate::env::{BoxFuture, boxed_work};
 use crate::file_watch::FileWatch;
 
 /// How often to ask where a question can't wait for a change.
@@ -34,6 +34,11 @@ pub trait Ask: Caller {
     /// Waits for changes of a dependency, where that takes no question. Tells one too often rather than one too few.
     fn changes(&self, _: &Dependency) -> Option<Watch> {
         None
+    }
+
+    /// Resolves when calls begin to use another token, which may read other records.
+    fn token_changed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
     }
 }
 
@@ -83,6 +88,21 @@ pub enum News {
 ///
 /// Thousands of these wait at a time: what is only needed while asking is in a box, and gone while waiting.
 pub async fn follow(ask: Arc<dyn Ask>, dependency: Arc<Dependency>, terms: Arc<Terms>, news: mpsc::Sender<News>) {
+    loop {
+        tokio::select! {
+            biased;
+            () = ask.token_changed() => {}
+            () = follow_with_token(Arc::clone(&ask), Arc::clone(&dependency), Arc::clone(&terms), &news) => return,
+        }
+    }
+}
+
+async fn follow_with_token(
+    ask: Arc<dyn Ask>,
+    dependency: Arc<Dependency>,
+    terms: Arc<Terms>,
+    news: &mpsc::Sender<News>,
+) {
     // Before the first answer, so that no change falls in between.
     let changes = ask.changes(&dependency);
     let turns = Arc::clone(&terms);
@@ -96,7 +116,7 @@ pub async fn follow(ask: Arc<dyn Ask>, dependency: Arc<Dependency>, terms: Arc<T
             Some(_) => turns.turns.acquire().await.ok(),
             None => None,
         };
-        let goes_on = Box::pin(follower.turn(&news)).await;
+        let goes_on = Box::pin(follower.turn(news)).await;
         drop(turn);
         if !goes_on {
             return;

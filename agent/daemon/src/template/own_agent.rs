@@ -7,9 +7,14 @@ use agent_core::template::Dependency;
 use agent_core::watch::Topic;
 
 use super::follow::Ask;
+use crate::env::BoxFuture;
 use crate::own_api::OwnApi;
 
 impl Ask for OwnApi {
+    fn token_changed(&self) -> BoxFuture<'_, ()> {
+        self.default_token_changed()
+    }
+
     fn changes(&self, dependency: &Dependency) -> Option<Watch> {
         let (own, _) = self.identity();
         let is_ours = |datacenter: &str| datacenter.is_empty() || datacenter == own;

@@ -145,9 +145,9 @@ impl Wan {
     ///
     /// # Errors
     /// [`FarError`].
-    pub async fn dns(&self, datacenter: &str, question: &DnsQuestion) -> Result<DnsAnswer, FarError> {
+    pub async fn dns(&self, datacenter: &str, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, FarError> {
         let links = self.links.get().ok_or(FarError::NoPath)?;
-        let ask = |path: Path| self.dns_by(path, question);
+        let ask = |path: Path| self.dns_by(path, question, token);
         ask_each(links, Far::Site(datacenter), true, Some(DNS_TIMEOUT), ask).await
     }
 
@@ -169,7 +169,34 @@ impl Wan {
         ask_each(links, far, true, Some(ANSWER_TIMEOUT), ask).await
     }
 
-    async fn dns_by(&self, path: Path, question: &DnsQuestion) -> Result<DnsAnswer, CallError> {
+    /// Sends a DNS query with a token. It travels as an HTTP request, which 0.6 relays, or answers with 404: then the
+    /// result is `None`.
+    async fn dns_with_token(
+        &self,
+        path: Path,
+        question: &DnsQuestion,
+        token: &str,
+    ) -> Result<Option<DnsAnswer>, CallError> {
+        let query = (&question.head, self.settings.wan_addresses, &question.packet[..]);
+        let body = postcard::to_allocvec(&query).map_err(lost)?.into();
+        let head = HttpHead { method: "GET", uri: "/v1/internal/dns".into(), token, ..HttpHead::default() };
+        let response = http_by(path, &head, &body, true).await?;
+        match response.status {
+            StatusCode::OK => {
+                let (head, packet): (_, Vec<u8>) = postcard::from_bytes(response.whole()).map_err(lost)?;
+                Ok(Some(DnsAnswer { head, packet: packet.into() }))
+            }
+            StatusCode::NOT_FOUND => Ok(None),
+            status => Err(CallError::Refused(format!("the DNS query failed with status {status}"))),
+        }
+    }
+
+    async fn dns_by(&self, path: Path, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, CallError> {
+        if !token.is_empty()
+            && let Some(answer) = self.dns_with_token(path.clone(), question, token).await?
+        {
+            return Ok(answer);
+        }
         let asks = Asks::Dns { head: question.head.clone(), wan_addresses: self.settings.wan_addresses };
         let (answer, _) = again_if_late(&path, || begin(&path, asks.clone(), &question.packet)).await?;
         match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)? {

@@ -7,16 +7,18 @@ use agent_core::state::catalog::HealthInstance;
 
 use super::Wan;
 use super::failover::instance;
+use crate::access::{AccessControl, AccessSettings, TokenUse};
 use crate::dns::{AskServers, AskSites, Found};
 use crate::env::BoxFuture;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 
 /// What a server's DNS asks about other data centres.
-pub struct SitesDns(pub Arc<Wan>);
+pub struct SitesDns(pub Arc<Wan>, pub Arc<AccessControl>);
 
 impl AskSites for SitesDns {
     fn servers(&self, datacenter: &str) -> Option<Arc<dyn AskServers>> {
-        let site = || SiteDns { wan: Arc::clone(&self.0), datacenter: datacenter.to_owned() };
+        let site =
+            || SiteDns { wan: Arc::clone(&self.0), access: Arc::clone(&self.1), datacenter: datacenter.to_owned() };
         self.0.knows(datacenter).then(|| Arc::new(site()) as Arc<dyn AskServers>)
     }
 
@@ -28,13 +30,17 @@ impl AskSites for SitesDns {
 
 struct SiteDns {
     wan: Arc<Wan>,
+    access: Arc<AccessControl>,
     datacenter: String,
 }
 
 impl AskServers for SiteDns {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         let (wan, datacenter) = (Arc::clone(&self.wan), self.datacenter.clone());
-        Box::pin(async move { wan.dns_or_seen(&datacenter, &question).await })
+        let access = Arc::clone(&self.access);
+        Box::pin(async move {
+            wan.dns_or_seen(&datacenter, &question, &access.token(TokenUse::Dns), &access.settings).await
+        })
     }
 }
 
@@ -54,7 +60,14 @@ impl Wan {
     }
 
     /// The answer of another data centre, or its last one while none of its servers can be reached.
-    pub async fn dns_or_seen(&self, datacenter: &str, question: &DnsQuestion) -> Option<DnsAnswer> {
-        self.seen_dns.or_seen(question, self.dns(datacenter, question).await)
+    pub async fn dns_or_seen(
+        &self,
+        datacenter: &str,
+        question: &DnsQuestion,
+        token: &str,
+        acl: &AccessSettings,
+    ) -> Option<DnsAnswer> {
+        let answered = self.dns(datacenter, question, token).await;
+        if acl.serves_cached() { self.seen_dns.or_seen(question, token, answered) } else { answered.ok() }
     }
 }

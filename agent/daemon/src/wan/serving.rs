@@ -145,7 +145,7 @@ async fn begin(
             write(&mut stream, &ReplyHead::Done, &links.known()).await.map_err(words)?;
         }
         Asks::Dns { head, wan_addresses } => {
-            let answer = match links.deps.serve.dns_of_site(&head, &payload, wan_addresses) {
+            let answer = match links.deps.serve.dns_of_site(head, payload, wan_addresses).await {
                 Ok(answer) => write(&mut stream, &ReplyHead::Dns(answer.head), &answer.packet).await,
                 Err(why) => write(&mut stream, &refusal(why), &[]).await,
             };

@@ -17,8 +17,18 @@ use crate::own_api::OwnApi;
 pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
     let Watch { plan, handler } = watch;
     let mut progress = Progress::default();
+    let mut token_changed = api.default_token_changed();
     loop {
-        match ask(&api, &plan, progress.index()).await {
+        let answered = tokio::select! {
+            biased;
+            // Another token may read other records at the same index.
+            () = &mut token_changed, if plan.token.is_empty() => {
+                (progress, token_changed) = (Progress::default(), api.default_token_changed());
+                continue;
+            }
+            answered = ask(&api, &plan, progress.index()) => answered,
+        };
+        match answered {
             Ok((index, value)) => {
                 if let Some(news) = progress.answered(index, value) {
                     handle(&*prober, &handler, index, news).await;

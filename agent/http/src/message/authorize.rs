@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_core::acl::Resolved;
 pub use agent_core::acl::{Access, Resource};
-use agent_core::state::tables::Index;
 
 /// What is said to who may not do something.
 pub const DENIED: &str = "Permission denied";
@@ -32,8 +31,6 @@ pub type Rights = Option<Arc<Resolved>>;
 pub struct Authorizer {
     token: String,
     limits: Option<Limits>,
-    /// The last change of any rights when it was found out what the token may do.
-    version: Index,
 }
 
 /// What a token may do, where that is not everything.
@@ -48,12 +45,11 @@ struct Limits {
 impl Authorizer {
     /// The authorizer of a token that may do everything; empty is the anonymous one.
     pub fn new(token: String) -> Self {
-        Authorizer { token, limits: None, version: 0 }
+        Authorizer { token, limits: None }
     }
 
-    /// From now on the token may do no more than this, which holds as of the last change of any rights.
-    pub fn limit(&mut self, found: Result<Rights, UnknownToken>, version: Index) {
-        self.version = version;
+    /// From now on the token may do no more than this.
+    pub fn limit(&mut self, found: Result<Rights, UnknownToken>) {
         let limits = |resolved| Limits { resolved, refused: AtomicBool::new(false) };
         self.limits = match found {
             Ok(None) => None,
@@ -72,11 +68,6 @@ impl Authorizer {
         if self.token.is_empty() {
             self.token = token();
         }
-    }
-
-    /// See [`Authorizer::limit`].
-    pub fn version(&self) -> Index {
-        self.version
     }
 
     /// What the token may do; `None` for everything, or where there is no such token.

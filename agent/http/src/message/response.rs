@@ -23,6 +23,8 @@ pub mod names {
     pub static LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
     /// Whether something was left out that the token may not see.
     pub static FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
+    /// When the token expires, in Unix milliseconds. An agent does not serve the response from its cache after that.
+    pub static TOKEN_EXPIRES: HeaderName = HeaderName::from_static("x-lictor-token-expires");
     /// How fresh the answer was asked to be.
     pub static CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
 }

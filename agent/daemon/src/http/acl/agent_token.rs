@@ -1,5 +1,6 @@
 //! `/v1/agent/token`: the tokens that this agent uses itself.
 
+use agent_core::local::Input;
 use hyper::StatusCode;
 use tokio::task::spawn_blocking;
 
@@ -16,6 +17,8 @@ pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiErr
     let word = request.rest();
     let unknown = || ApiError::not_found(format!("Token {word:?} is unknown"));
     let tokens = api.access.set_token(TokenUse::parse(word).ok_or_else(unknown)?, text_of(&body, "Token"));
+    // Registrations that ACLs blocked may now succeed.
+    api.local.send(Input::ServersChanged).await?;
     if let Some(folder) = api.access.settings.tokens_folder() {
         let kept = spawn_blocking(boxed_work(move || tokens.keep(&folder))).await;
         let kept = kept.map_err(|panic| panic.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));

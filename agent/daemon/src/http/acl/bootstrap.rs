@@ -1,9 +1,9 @@
-//! `/v1/acl/bootstrap`: the first token, which may do everything. From then on access control holds.
+//! `/v1/acl/bootstrap`: creates the first management token, once, unless the configuration provides it.
 
 use std::path::{Path, PathBuf};
 
-use agent_core::acl::record::{MANAGEMENT_ID, Record};
-use agent_core::acl::resolve::BOOTSTRAP_ID;
+use agent_core::acl::enforcement::{BOOTSTRAP_ID, is_bootstrapped};
+use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
 use agent_core::go::uuid_fault;
 use agent_core::level::ACLS;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
@@ -35,7 +35,10 @@ async fn make(api: &ServerApi, secret: &str, about: &str, reset: Index) -> Resul
         return Ok(Err(before));
     }
     let secret = if secret.is_empty() { api.env.uuid() } else { secret.to_owned() };
-    let mut first = Record::new(Collection::AclToken, &api.env.uuid(), &secret);
+    // A token with this secret may have been created while the datacenter was open.
+    let existing = api.store.read(|state| Record::named(state, Collection::AclToken, &secret));
+    let (id, modify_index) = existing.map_or_else(|| (api.env.uuid(), 0), |token| (token.id, token.modify_index));
+    let mut first = Record { modify_index, ..Record::new(Collection::AclToken, &id, &secret) };
     let now = time(api.env.clock.wall_ms());
     first.set("Description", about.into());
     first.set("Policies", json!([MANAGEMENT_ID]));
@@ -49,14 +52,14 @@ async fn make(api: &ServerApi, secret: &str, about: &str, reset: Index) -> Resul
     Ok(if applied.reply == Reply::Bool(false) { Err(made(api)) } else { Ok(first.id) })
 }
 
-/// Makes the token that configuration names, once there is nothing else and nothing that it could lock away.
+/// Installs `acl.tokens.initial_management`, unless the datacenter is already bootstrapped.
 ///
 /// # Errors
 /// It can't be written yet.
 pub async fn make_configured(api: &ServerApi) -> Result<(), ApiError> {
     barrier(api, Consistency::Default).await?;
     let secret = &api.access.settings.first_secret.0;
-    if !secret.is_empty() && api.access.holds(&api.store) && make(api, secret, "Master Token", 0).await?.is_ok() {
+    if !secret.is_empty() && secret != ANONYMOUS_SECRET && make(api, secret, "Master Token", 0).await?.is_ok() {
         tracing::info!("Created the ACL token of acl.tokens.initial_management");
     }
     Ok(())
@@ -64,6 +67,15 @@ pub async fn make_configured(api: &ServerApi) -> Result<(), ApiError> {
 
 pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
+    if !api.access.settings.first_secret.0.is_empty() {
+        // The caller must not get ahead of the configured token.
+        make_configured(api).await?;
+    }
+    let primary = &api.access.settings.primary;
+    if !primary.is_empty() && api.access.holds(&api.store) && !api.store.read(is_bootstrapped) {
+        let why = format!("Permission denied: a secondary datacenter cannot be bootstrapped: use a token of {primary}");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, why));
+    }
     // An older leader does not know the question; who writes says that it is in the way.
     if api.levels.reached(ACLS)
         && let Some(answer) = Box::pin(api.by_leader(request)).await
@@ -81,8 +93,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         Some(file) => reset_index(file.clone()).await,
         None => 0,
     };
-    let secret = if wanted.is_empty() { &api.access.settings.first_secret.0 } else { wanted };
-    let made = match make(api, secret, BY_HAND, 0).await? {
+    let made = match make(api, wanted, BY_HAND, 0).await? {
         Err(before) if before == reset => make(api, wanted, BY_HAND, reset).await?,
         made => made,
     };

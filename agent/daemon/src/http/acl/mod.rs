@@ -14,6 +14,7 @@ mod method;
 mod policy;
 mod replication;
 mod role;
+mod secondary;
 mod templated_policy;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,8 @@ pub use bootstrap::make_configured;
 pub(super) use replication::belongs_to;
 #[cfg(feature = "mesh")]
 pub(super) use replication::news_of;
+pub use secondary::PrimaryOverWan;
+pub(super) use secondary::delegated_to;
 
 use super::read::{Consistency, ReadOptions, barrier, read};
 use super::routes::{Reach, Route, route};
@@ -102,6 +105,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/acl/info/" => legacy::info).open(),
     route!(POST "/v1/internal/acl/authorize" => authorize::authorize),
     route!(GET "/v1/internal/acl/rights" => authorize::rights),
+    route!(GET "/v1/internal/acl/resolve" => secondary::resolve_for_secondary),
     route!(here PUT "/v1/agent/token/" => agent_token::set).needs_agent(Access::Write),
 ];
 

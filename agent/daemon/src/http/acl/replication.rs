@@ -2,6 +2,7 @@
 
 use agent_core::acl::record::Record;
 use agent_core::replicate::records::{ACCESS, news, source};
+use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use hyper::{Method, StatusCode};
@@ -12,7 +13,7 @@ use crate::http::ServerApi;
 use crate::http::kv::uint;
 use crate::http::read::{ReadOptions, read};
 use crate::http::view;
-use crate::message::decode::first_value;
+use crate::message::decode::{first_value, member_of};
 use crate::message::{ApiError, Request, Response};
 
 /// What has changed since an index, for other data centres: with the secrets.
@@ -26,7 +27,12 @@ pub async fn news_of(api: &ServerApi, request: &Request, collections: &[Collecti
     let options = ReadOptions::parse(api, request)?;
     let since = uint(request, "since")?.unwrap_or(0);
     let topics = || collections.iter().copied().map(Topic::documents).collect();
-    let found = read(api, &options, topics, |state| news(state, collections, since)).await?;
+    // The index that the caller presents may be that of its token, which is not an index of these collections.
+    let ask = |state: &State| {
+        let changed = collections.iter().map(|collection| state.documents_changed(*collection)).max().unwrap_or(0);
+        news(state, collections, if since == options.index_min { since.min(changed) } else { since })
+    };
+    let found = read(api, &options, topics, ask).await?;
     let encoded = postcard::to_allocvec(&found.value).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(found.with_headers(Response::text(StatusCode::OK, encoded)))
 }
@@ -69,10 +75,11 @@ pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
             None => Some(primary.to_owned()),
         };
     }
-    let is_local = || {
-        let body = first_value(&request.body).unwrap_or_default();
-        body.get("Local").is_some_and(|local| *local == Value::Bool(true))
-    };
-    let stays = request.method == Method::PUT && collection == Collection::AclToken && is_local();
+    let stays = request.method == Method::PUT && collection == Collection::AclToken && wants_local_token(request);
     (!stays).then(|| primary.to_owned())
+}
+
+/// Whether the body of a token write sets `Local`.
+pub(super) fn wants_local_token(request: &Request) -> bool {
+    member_of(&first_value(&request.body).unwrap_or_default(), "Local") == Some(&Value::Bool(true))
 }

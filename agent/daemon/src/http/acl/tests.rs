@@ -207,16 +207,16 @@ async fn the_catalog_is_changed_with_the_right_of_the_service() {
 }
 
 #[tokio::test]
-async fn what_is_there_already_stays_open_until_the_first_token() {
+async fn acls_are_enforced_before_the_bootstrap_which_can_be_reset() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let api = agent(Some(folder.path().to_owned())).await;
     let Api::Server(server) = &*api else { unreachable!("it is a server") };
     let status = async |token: &str| send(&api, token, Method::PUT, "/v1/kv/a", "x").await.status.as_u16();
-    assert_eq!(status("").await, 403, "there is nothing yet that it could lock away");
+    assert_eq!(status("").await, 403);
     let write = agent_core::state::command::KvWrite { key: "old".to_owned(), ..Default::default() };
     let write = agent_core::state::Command::Kv(agent_core::state::command::KvOp::Set(write));
     server.consensus.write(write).await.expect("it leads");
-    assert_eq!(status("").await, 200);
+    assert_eq!(status("").await, 403);
 
     let bootstrap = async || {
         let response = send(&api, "", Method::PUT, "/v1/acl/bootstrap", "").await;

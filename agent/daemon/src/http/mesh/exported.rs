@@ -52,7 +52,7 @@ pub async fn answer(
         let changed = api.store.watch(&topics);
         let (exports, rights) = api.store.read(|state| (state.exports_changed(), state.rights_of_peer(peer)));
         let mark = rights.mark;
-        request.authorizer.limit(Ok(Some(Arc::new(rights))), exports);
+        request.authorizer.limit(Ok(Some(Arc::new(rights))));
         if exports > seen {
             request.query.retain(|(name, _)| name != "index");
         }

@@ -65,7 +65,7 @@ pub async fn open(
 pub async fn open_far(api: &ServerApi, to: Far<'_>, proxy: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, String> {
     let mut proxy = proxy.clone();
     if matches!(to, Far::Peer(_)) {
-        let rights = api.access.on_server(&api.store, &proxy.token).map_err(|error| error.to_string())?;
+        let rights = api.access.resolve(&api.store, &proxy.token).await.map_err(|error| error.to_string())?;
         if !rights.is_none_or(|known| known.rights.allows(Access::Read, Resource::Service(&proxy.service))) {
             return Err(DENIED.to_owned());
         }

@@ -238,8 +238,7 @@ async fn here(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u
         true => None,
         false => {
             let mut authorizer = Authorizer::new(query.token.clone());
-            let version = api.access.version(&api.store);
-            authorizer.limit(Ok(api.access.at(version, &api.store, &query.token)?), version);
+            authorizer.limit(Ok(api.access.resolve(&api.store, &query.token).await?));
             Some(authorizer)
         }
     };

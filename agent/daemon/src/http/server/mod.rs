@@ -5,6 +5,7 @@
 
 mod linger;
 mod origin;
+mod upload;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,7 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::routes::{BodyLimit, OTHER_BYTES_MAX, SNAPSHOT_BYTES_MAX, body_limit};
+use super::routes::{BodyLimit, OTHER_BYTES_MAX, SNAPSHOT_BYTES_MAX, route_of};
 use super::{Api, respond, stream};
 use crate::accept;
 use crate::env::{Listener, Stream, boxed};
@@ -124,11 +125,12 @@ async fn read_body<'a>(
     api: &'a Api,
     request: &mut Request,
     body: Incoming,
-) -> Result<Option<SemaphorePermit<'a>>, ApiError> {
+) -> Result<[Option<SemaphorePermit<'a>>; 2], ApiError> {
     if body.is_end_stream() {
-        return Ok(None);
+        return Ok([None, None]);
     }
-    let (max, setting) = match body_limit(&request.method, &request.path) {
+    let route = route_of(&request.method, &request.path);
+    let (max, setting) = match route.map_or(BodyLimit::Other, |route| route.body) {
         BodyLimit::KvValue => (api.limits.kv_value_bytes_max, "kv_max_value_size"),
         BodyLimit::Txn => (api.limits.txn_bytes_max, "txn_max_req_len"),
         BodyLimit::Snapshot => (SNAPSHOT_BYTES_MAX, "snapshot"),
@@ -138,13 +140,18 @@ async fn read_body<'a>(
     if announced > max as u64 {
         return Err(ApiError::too_large(announced, max, setting));
     }
-    let room = api.shedding.room_for(body.size_hint().exact().unwrap_or(max as u64))?;
+    let bytes = body.size_hint().exact().unwrap_or(max as u64);
+    let unverified = match bytes > upload::UNCHECKED_BYTES_MAX {
+        true => Box::pin(upload::admit(api, request, route, bytes)).await?,
+        false => None,
+    };
+    let room = [api.shedding.room_for(bytes)?, unverified];
     // In a box, so that the many requests without a body don't carry room for reading one.
     let read = Box::pin(async {
         let body = Limited::new(body, max).collect();
         match room {
-            Some(_) => timeout(BODY_TIMEOUT, body).await.unwrap_or_else(|_| Err("timed out".into())),
-            None => body.await,
+            [None, None] => body.await,
+            _ => timeout(BODY_TIMEOUT, body).await.unwrap_or_else(|_| Err("timed out".into())),
         }
     });
     match read.await {

@@ -68,7 +68,7 @@ async fn rights(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let accessor = named(request, "accessor")?;
     let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, accessor));
     let token = token.ok_or(UnknownToken)?;
-    let rights = api.access.on_server(&api.store, &token.name)?;
+    let rights = api.access.resolve(&api.store, &token.name).await?;
     let rules = rights.iter().flat_map(|resolved| resolved.rights.rules());
     let shown = rules.map(|rule| {
         json!({"Resource": rule.kind.word(), "Name": rule.name, "IsPrefix": rule.is_prefix, "Access": rule.grant.word()})

@@ -1,0 +1,76 @@
+//! Whether ACLs are enforced in a datacenter that has them enabled.
+//!
+//! They are, with one exception. Up to 0.6, a datacenter that had data when ACLs were enabled stayed open until it was
+//! bootstrapped. An upgrade must not lock out its clients, so the first upgraded server records whether the datacenter
+//! was in that state. Without that record, ACLs are enforced.
+
+use serde_json::json;
+
+use super::record::Record;
+use crate::level::ACLS;
+use crate::reconcile::SERVER_SERVICE;
+use crate::state::tables::{Collection, Document, DocumentOp};
+use crate::state::{Command, State};
+
+/// The setting that records the creation of the bootstrap token.
+pub const BOOTSTRAP_ID: &str = "acl-bootstrap";
+
+/// The setting that records the state of a datacenter that was upgraded before it was bootstrapped.
+const UPGRADE_ID: &str = "acl-upgrade";
+
+/// Whether the bootstrap token was created.
+#[must_use]
+pub fn is_bootstrapped(state: &State) -> bool {
+    state.document(Collection::Setting, BOOTSTRAP_ID).value.is_some()
+}
+
+/// Whether the datacenter was open when it was upgraded, and has not been bootstrapped since.
+#[must_use]
+pub fn is_left_open(state: &State) -> bool {
+    let was_open = |record: Record| record.members.get("Open").is_some_and(|open| *open == true);
+    !is_bootstrapped(state) && Record::by_id(state, Collection::Setting, UPGRADE_ID).is_some_and(was_open)
+}
+
+/// The command that a server proposes on its first start after an upgrade, before it raises the feature level: a level
+/// below [`ACLS`] shows that the previous version ran without ACLs. `None` if there is nothing to record.
+#[must_use]
+pub fn record_upgrade(state: &State) -> Option<Command> {
+    if is_bootstrapped(state) || state.document(Collection::Setting, UPGRADE_ID).value.is_some() {
+        return None;
+    }
+    let has_services = state.services.values().any(|service| service.name != SERVER_SERVICE);
+    let has_data = has_services || !state.kv.is_empty() || !state.sessions.is_empty();
+    let text = json!({"Open": has_data && state.level() >= ACLS}).to_string();
+    let document = Box::new(Document::new(Collection::Setting, UPGRADE_ID, text.into()));
+    Some(Command::Documents(vec![DocumentOp::Put { document, cas: Some(0) }]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::level::{TLS, raise};
+    use crate::state::command::{KvOp, KvWrite};
+    use crate::state::{Proposal, apply};
+
+    fn write(state: &mut State, command: impl FnOnce(&State) -> Command) {
+        let (index, command) = (state.index + 1, command(state));
+        apply(state, index, &Proposal { id: 1, now_ms: 1, command });
+    }
+
+    #[test]
+    fn only_a_datacenter_that_was_open_before_the_upgrade_stays_open() {
+        for (level, has_data, expected) in [(ACLS, true, true), (ACLS, false, false), (TLS, true, false)] {
+            let mut state = State::default();
+            write(&mut state, |state| raise(state, level));
+            if has_data {
+                write(&mut state, |_| Command::Kv(KvOp::Set(KvWrite { key: "a".into(), ..KvWrite::default() })));
+            }
+            assert!(!is_left_open(&state));
+            write(&mut state, |state| record_upgrade(state).unwrap());
+            assert_eq!(is_left_open(&state), expected);
+            assert_eq!(record_upgrade(&state), None, "the first server decides");
+            write(&mut state, |_| Command::Documents(vec![Record::new(Collection::Setting, BOOTSTRAP_ID, "").put()]));
+            assert!(!is_left_open(&state));
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Tokens that another agent resolves: a server for a client agent, the primary datacenter for a secondary one.
+//!
+//! Decides when a token must be looked up again, and what it may do while lookups fail. Bounded in bytes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Default as DefaultPolicy, Resolved};
+use crate::Instant;
+use crate::last_seen::LastSeen;
+use crate::state::tables::UnixMs;
+
+/// How long the down policy applies after a failed lookup before the next attempt.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// What a token may do while it cannot be resolved (`acl.down_policy`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DownPolicy {
+    /// Everything except managing ACLs.
+    Allow,
+    /// Nothing.
+    Deny,
+    /// What it was last allowed; nothing if it is not cached.
+    ExtendCache,
+}
+
+/// The result of a lookup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// The token's permissions.
+    Found(Arc<Resolved>),
+    /// There is no such token.
+    Unknown,
+    /// No response arrived.
+    Unreachable,
+}
+
+/// The last lookup of each token.
+pub struct TokenCache {
+    ttl: Duration,
+    down_policy: DownPolicy,
+    found: LastSeen<Lookup>,
+    /// Separate, so that invalid secrets cannot evict valid tokens during an outage.
+    failed: LastSeen<Lookup>,
+}
+
+impl TokenCache {
+    /// An empty cache whose entries are fresh for `ttl`.
+    #[must_use]
+    pub fn new(ttl: Duration, down_policy: DownPolicy, bytes_max: usize) -> TokenCache {
+        TokenCache { ttl, down_policy, found: LastSeen::new(bytes_max), failed: LastSeen::new(bytes_max / 8) }
+    }
+
+    /// The last lookup of a token, and whether it is still fresh.
+    pub fn last(&mut self, now: Instant, secret: &str) -> Option<(Lookup, bool)> {
+        let (lookup, at) = self.found.find(secret.as_bytes()).or_else(|| self.failed.find(secret.as_bytes()))?;
+        let ttl = if lookup == Lookup::Unreachable { RETRY.min(self.ttl) } else { self.ttl };
+        Some((lookup, now.saturating_since(at) < ttl))
+    }
+
+    /// Stores a lookup and returns the one that applies: with `extend-cache`, a failure renews the cached entry.
+    pub fn record(&mut self, now: Instant, secret: &str, mut lookup: Lookup) -> Lookup {
+        let key = secret.as_bytes();
+        if lookup == Lookup::Unreachable && self.down_policy == DownPolicy::ExtendCache {
+            lookup = self.found.find(key).map_or(lookup, |(cached, _)| cached);
+        }
+        self.found.forget(key);
+        self.failed.forget(key);
+        match &lookup {
+            Lookup::Found(token) => self.found.keep(now, key, lookup.clone(), token.rights.size()),
+            Lookup::Unknown | Lookup::Unreachable => self.failed.keep(now, key, lookup.clone(), 0),
+        }
+        lookup
+    }
+
+    /// The permissions that follow from a lookup; `None` for an unknown or expired token.
+    #[must_use]
+    pub fn permissions(&self, lookup: Lookup, now_ms: UnixMs) -> Option<Arc<Resolved>> {
+        let default = match (lookup, self.down_policy) {
+            (Lookup::Found(token), _) => return token.is_live(now_ms).then_some(token),
+            (Lookup::Unknown, _) => return None,
+            (Lookup::Unreachable, DownPolicy::Allow) => DefaultPolicy::Allow,
+            (Lookup::Unreachable, DownPolicy::Deny | DownPolicy::ExtendCache) => DefaultPolicy::Deny,
+        };
+        Some(Arc::new(Resolved::by_down_policy(default)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::acl::rules::{Grant, Kind, Rule};
+    use crate::acl::{Access, Resource};
+
+    const TTL: Duration = Duration::from_secs(30);
+
+    fn reader() -> Lookup {
+        let token = Resolved::new(vec![Rule::all(Kind::Key, Grant::Read)], DefaultPolicy::Deny, "accessor");
+        Lookup::Found(Arc::new(Resolved { expires_ms: 100, ..token }))
+    }
+
+    #[test]
+    fn the_down_policy_decides_once_an_entry_is_stale() {
+        let policies = [DownPolicy::ExtendCache, DownPolicy::Deny, DownPolicy::Allow];
+        for (policy, expected) in policies.into_iter().zip([[true, false], [false, false], [true, true]]) {
+            let (mut cache, start) = (TokenCache::new(TTL, policy, 1 << 20), Instant::default());
+            cache.record(start, "cached", reader());
+            assert_eq!(cache.last(start + TTL, "cached"), Some((reader(), false)));
+            let allowed = ["cached", "other"].map(|secret| {
+                let lookup = cache.record(start + TTL, secret, Lookup::Unreachable);
+                assert_eq!(cache.last(start + TTL, secret), Some((lookup.clone(), true)), "not every request waits");
+                let token = cache.permissions(lookup, 99).unwrap();
+                assert!(!token.rights.allows(Access::Read, Resource::Acl));
+                token.rights.allows(Access::Read, Resource::Key("a"))
+            });
+            assert_eq!(allowed, expected, "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn an_outage_extends_neither_a_deleted_nor_an_expired_token() {
+        let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
+        cache.record(now, "deleted", reader());
+        cache.record(now, "deleted", Lookup::Unknown);
+        assert_eq!(cache.record(now, "deleted", Lookup::Unreachable), Lookup::Unreachable);
+        assert_eq!(cache.permissions(reader(), 100), None);
+    }
+
+    #[test]
+    fn invalid_secrets_evict_no_valid_token() {
+        let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
+        cache.record(now, "valid", reader());
+        (0..5_000).for_each(|number| drop(cache.record(now, &number.to_string(), Lookup::Unreachable)));
+        assert_eq!(cache.last(now, "valid"), Some((reader(), true)));
+    }
+}

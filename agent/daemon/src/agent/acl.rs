@@ -1,0 +1,110 @@
+//! Starts ACLs on a server: records the state that an upgrade found, installs the configured management token, and
+//! reports a datacenter that was left open. The rules are in [`agent_core::acl::enforcement`].
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::acl::enforcement::{is_bootstrapped, record_upgrade};
+use agent_core::level::ACLS;
+use agent_core::watch::Topic;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::access::AccessControl;
+use crate::env::boxed_work;
+use crate::http::ServerApi;
+use crate::http::acl::{PrimaryOverWan, make_configured};
+use crate::http::read::{Consistency, barrier};
+use crate::message::ApiError;
+use crate::persist::replace_secret;
+
+/// An empty file in the data directory. Its absence identifies the first start after an upgrade from 0.6 or earlier.
+const MARKER_FILE: &str = "acl-upgrade-done";
+
+const RETRY: Duration = Duration::from_secs(1);
+
+/// How often an open datacenter is reported.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The ACL work that needs a leader.
+pub(super) struct AclStartup {
+    /// The marker file, if the upgrade must be recorded before it is written.
+    pending_marker: Option<PathBuf>,
+}
+
+impl AclStartup {
+    /// Call before any request is served. `is_member` is whether the server already belongs to a cluster.
+    pub(super) async fn prepare(access: &AccessControl, is_member: bool) -> AclStartup {
+        let mut pending_marker = None;
+        if let Some(marker) = access.settings.data_dir.as_ref().map(|directory| directory.join(MARKER_FILE))
+            && tokio::fs::try_exists(&marker).await.is_ok_and(|exists| !exists)
+        {
+            match is_member && access.settings.may_stay_open() {
+                true => pending_marker = Some(marker),
+                false => write_marker(marker).await,
+            }
+        }
+        access.set_upgrading(pending_marker.is_some());
+        AclStartup { pending_marker }
+    }
+
+    /// Runs for as long as it is polled, if ACLs are enabled.
+    pub(super) async fn run(self, api: Arc<ServerApi>) {
+        if !api.access.settings.enabled {
+            return;
+        }
+        api.access.connect(Box::new(PrimaryOverWan(Arc::downgrade(&api))));
+        if let Some(marker) = self.pending_marker {
+            while let Err(error) = propose_upgrade(&api).await {
+                tracing::debug!(%error, "could not record the ACL state of the upgrade; retrying");
+                sleep(RETRY).await;
+            }
+            api.access.set_upgrading(false);
+            write_marker(marker).await;
+        }
+        api.levels.want(ACLS);
+        loop {
+            // A restored snapshot may be from before ACLs were enabled.
+            let restored = api.store.watch(&[Topic::Everything]);
+            while let Err(error) = make_configured(&api).await {
+                tracing::debug!(%error, "could not install the initial management token; retrying");
+                sleep(RETRY).await;
+            }
+            report(&api).await;
+            restored.await;
+        }
+    }
+}
+
+async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
+    barrier(api, Consistency::Default).await?;
+    if let Some(command) = api.store.read(record_upgrade) {
+        api.write(command).await?;
+        barrier(api, Consistency::Default).await?;
+    }
+    Ok(())
+}
+
+/// Logs what the operator still has to do. Returns once ACLs are enforced.
+async fn report(api: &ServerApi) {
+    while !api.access.holds(&api.store) {
+        tracing::error!(
+            "ACLs are enabled but NOT enforced: an earlier version left this datacenter open. \
+             Run `lictor acl bootstrap` or set acl.tokens.initial_management"
+        );
+        sleep(REPORT_INTERVAL).await;
+    }
+    let settings = &api.access.settings;
+    if settings.primary.is_empty() && !api.store.read(is_bootstrapped) {
+        tracing::warn!("ACLs are not bootstrapped: the first caller of `lictor acl bootstrap` gets a management token");
+    } else if !settings.first_secret.0.is_empty() && api.access.cached(&api.store, &settings.first_secret.0).is_err() {
+        tracing::warn!("acl.tokens.initial_management is not installed because ACLs are already bootstrapped");
+    }
+}
+
+async fn write_marker(path: PathBuf) {
+    if let Ok(Err(error)) = spawn_blocking(boxed_work(move || replace_secret(&path, b""))).await {
+        tracing::warn!(%error, "could not write {MARKER_FILE} in the data directory");
+    }
+}
