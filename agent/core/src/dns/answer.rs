@@ -296,8 +296,11 @@ fn reverse(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Option<Answer> {
     let node = nodes.find(|node| same(&node.address) && view.shows(Resource::Node(&node.name)));
     let name = node.map(|node| node_name(view, node)).or_else(|| {
         let mut services = view.state.services.values();
-        let service =
-            services.find(|service| same(&service.address) && view.shows(Resource::Service(&service.name)))?;
+        let service = services.find(|service| {
+            same(&service.address)
+                && view.shows(Resource::Service(&service.name))
+                && view.shows(Resource::Node(&service.node))
+        })?;
         Some(format!("{}.service.{}.{}", service.name, view.datacenter, view.config.domain))
     })?;
     let mut answer = Answer::empty(Code::NoError);

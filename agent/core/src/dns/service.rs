@@ -19,6 +19,9 @@ pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, kind: Kind,
 
 /// Where a service is reached through the mesh.
 pub(super) fn connect(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
+    if !view.shows(Resource::Service(name)) {
+        return missing(view);
+    }
     let instances = well(view, view.state.mesh_instances(name));
     of_instances(view, &instances, kind, view.config.service_ttl_s(name), depth)
 }

@@ -78,12 +78,17 @@ impl State {
     ///
     /// As in Consul the index moves with every change below the prefix, not only when names do.
     pub fn kv_keys(&self, prefix: &str, separator: &str) -> Answer<Vec<String>> {
+        self.kv_keys_where(prefix, separator, &|_| true)
+    }
+
+    /// As [`State::kv_keys`], among the keys that are `visible`. A directory is listed if it has a visible key.
+    pub fn kv_keys_where(&self, prefix: &str, separator: &str, visible: &dyn Fn(&str) -> bool) -> Answer<Vec<String>> {
         let mut value: Vec<String> = Vec::new();
         let mut newest = None;
         for entry in self.kv.under(prefix) {
             newest = newest.max(Some(entry.modify_index));
             let name = cut_after(&entry.key, prefix.len(), separator);
-            if value.last().is_none_or(|last| last != name) {
+            if value.last().is_none_or(|last| last != name) && visible(&entry.key) {
                 value.push(name.to_string());
             }
         }

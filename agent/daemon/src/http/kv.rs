@@ -236,9 +236,13 @@ async fn recurse(api: &ServerApi, request: &Request, options: &ReadOptions) -> R
         return Box::pin(changes(api, request, options, since)).await;
     }
     let names = Names::new(request.rest(), |prefix| may_list(api, request, prefix))?;
-    let ask = |state: &State| names.ask(|prefix| state.kv_list(prefix), Vec::is_empty);
-    let mut found = read(api, options, || names.topics(Topic::KvPrefix), ask).await?;
-    found.value.retain(|entry| request.authorizer.allows(Access::Read, Resource::Key(&entry.key)));
+    let readable = |state: &State, prefix: &str| {
+        let mut listed = state.kv_list(prefix);
+        listed.value.retain(|entry| request.authorizer.allows(Access::Read, Resource::Key(&entry.key)));
+        listed
+    };
+    let ask = |state: &State| names.ask(|prefix| readable(state, prefix), Vec::is_empty);
+    let found = read(api, options, || names.topics(Topic::KvPrefix), ask).await?;
     if found.value.is_empty() {
         return Ok(found.not_found());
     }
@@ -248,9 +252,9 @@ async fn recurse(api: &ServerApi, request: &Request, options: &ReadOptions) -> R
 async fn keys(api: &ServerApi, request: &Request, options: &ReadOptions) -> Result<Response, ApiError> {
     let names = Names::new(request.rest(), |prefix| may_list(api, request, prefix))?;
     let separator = request.parameter("separator").unwrap_or_default();
-    let ask = |state: &State| names.ask(|prefix| state.kv_keys(prefix, separator), Vec::is_empty);
-    let mut found = read(api, options, || names.topics(Topic::KvPrefix), ask).await?;
-    found.value.retain(|key| request.authorizer.allows(Access::Read, Resource::Key(key)));
+    let may_read = |key: &str| request.authorizer.allows(Access::Read, Resource::Key(key));
+    let ask = |state: &State| names.ask(|prefix| state.kv_keys_where(prefix, separator, &may_read), Vec::is_empty);
+    let found = read(api, options, || names.topics(Topic::KvPrefix), ask).await?;
     // The root is always there, even when nothing is below it.
     if found.value.is_empty() && !names.written.is_empty() {
         return Ok(found.not_found());

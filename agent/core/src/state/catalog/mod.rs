@@ -17,7 +17,7 @@ mod wan_address;
 use std::ops::Bound;
 use std::sync::Arc;
 
-pub use queries::{CheckState, HealthInstance, Instance};
+pub use queries::{CheckState, HealthInstance, Instance, tagged};
 pub use records::{
     Check, CheckDefinition, CheckId, Node, NodeName, Register, Service, ServiceAddress, ServiceId, ServiceName, Status,
     Weights,

@@ -65,9 +65,18 @@ impl State {
 
     /// Every service name with the tags of all its instances, on nodes that carry every pair of `meta`. Topic: `Services`.
     pub fn service_list(&self, meta: &BTreeMap<String, String>) -> Answer<BTreeMap<String, BTreeSet<String>>> {
+        self.service_list_where(meta, &|_| true)
+    }
+
+    /// As [`State::service_list`], among the instances that are `visible`.
+    pub fn service_list_where(
+        &self,
+        meta: &BTreeMap<String, String>,
+        visible: &dyn Fn(&Service) -> bool,
+    ) -> Answer<BTreeMap<String, BTreeSet<String>>> {
         let mut value: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for ((node, _), service) in &self.services {
-            if meta.is_empty() || self.nodes.get(node).is_some_and(|node| carries(node, meta)) {
+            if visible(service) && (meta.is_empty() || self.nodes.get(node).is_some_and(|node| carries(node, meta))) {
                 value.entry(service.name.clone()).or_default().extend(service.tags.iter().cloned());
             }
         }
@@ -220,7 +229,8 @@ fn carries(node: &Node, meta: &BTreeMap<String, String>) -> bool {
     meta.iter().all(|(key, value)| node.meta.get(key) == Some(value))
 }
 
-fn tagged(service: &Service, tags: &[String]) -> bool {
+/// Whether an instance has all of `tags`, ignoring case.
+pub fn tagged(service: &Service, tags: &[String]) -> bool {
     tags.iter().all(|wanted| service.tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted)))
 }
 

@@ -27,9 +27,11 @@ struct Report<'a> {
     checks: Option<Vec<AgentCheckView<'a>>>,
 }
 
-fn report<'a>(view: &'a LocalView, local: &'a LocalService) -> (Verdict, Report<'a>) {
-    let checks = deciding_checks(view, &local.service.id);
+/// The status includes the node's checks, which are listed only if the token may read the node.
+fn report<'a>(api: &Api, request: &Request, view: &'a LocalView, local: &'a LocalService) -> (Verdict, Report<'a>) {
+    let mut checks = deciding_checks(view, &local.service.id);
     let verdict = Verdict::over(checks.iter().copied());
+    checks.retain(|check| request.authorizer.allows(Access::Read, super::check::resource(api, check)));
     let report = Report {
         aggregated_status: verdict.as_str(),
         service: Some(AgentServiceView::new(&local.service, None)),
@@ -77,7 +79,7 @@ async fn by_id(api: &Api, request: &Request) -> Result<Response, ApiError> {
         return Ok(answer(api, request, 404, &reason, &nothing));
     };
     request.require(Access::Read, Resource::Service(&local.service.name))?;
-    let (verdict, report) = report(&view, local);
+    let (verdict, report) = report(api, request, &view, local);
     Ok(answer(api, request, verdict.code(), verdict.as_str(), &report))
 }
 
@@ -91,7 +93,7 @@ async fn by_name(api: &Api, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Read, Resource::Service(name))?;
     let view = api.local.view();
     let named = view.services.values().filter(|local: &&Arc<LocalService>| local.service.name == name);
-    let (verdicts, reports): (Vec<_>, Vec<_>) = named.map(|local| report(&view, local)).unzip();
+    let (verdicts, reports): (Vec<_>, Vec<_>) = named.map(|local| report(api, request, &view, local)).unzip();
     Ok(match verdicts.into_iter().max() {
         Some(worst) => answer(api, request, worst.code(), worst.as_str(), &reports),
         None => answer(api, request, 404, &format!("ServiceName {name} Not Found"), &reports),

@@ -4,6 +4,8 @@
 //! catalog and health families. Reads a state and gives back shared records;
 //! printing them is for [`crate::http::view`]. Every index covers all that could
 //! change the list.
+//!
+//! ACLs are applied first. Otherwise the header that reports filtered results would reveal whether a hidden record matches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use agent_core::filter::{Family, Filter, HealthRow, InstanceRow, NodeRow};
 use agent_core::go::parse_bool;
 use agent_core::order::{Gather, Order};
 use agent_core::state::Answer;
-use agent_core::state::catalog::{CheckState, HealthInstance, Instance};
+use agent_core::state::catalog::{CheckState, HealthInstance, Instance, tagged};
 use agent_core::state::tables::{Check, Node, Service, State, Status};
 
 use crate::http::ServerApi;
@@ -85,9 +87,9 @@ impl<'a> Listing<'a> {
 
     /// All nodes. Topic: `Nodes`.
     pub fn nodes(&self, state: &State) -> Answer<Vec<Arc<Node>>> {
-        let Answer { index, mut value } = state.node_list(&self.node_meta);
+        let Answer { index, mut value } = state.node_list(&BTreeMap::new());
         value.retain(|node| {
-            self.sees_node(&node.name) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
+            self.carried_by(node) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
         });
         self.near.nearest_first(&mut value, |node| &node.name);
         Answer { index, value }
@@ -95,21 +97,21 @@ impl<'a> Listing<'a> {
 
     /// The instances of a service. Topic: `ServiceInstances`.
     pub fn instances(&self, state: &State, service: &str) -> Answer<Vec<Instance>> {
-        let Answer { index, value } = state.service_instances(service, &self.tags);
-        Answer { index, value: self.select_instances(value) }
+        let Answer { index, value } = state.service_instances(service, &[]);
+        Answer { index, value: self.select_instances(value, &self.tags) }
     }
 
     /// The instances that speak the mesh protocol for a service: native ones and proxies, whatever their tags.
     /// Topics: [`State::mesh_topics`].
     pub fn mesh_instances(&self, state: &State, service: &str) -> Answer<Vec<Instance>> {
-        let found = state.mesh_instances(service).into_iter();
+        let found = self.mesh_capable(state, service).into_iter();
         let value = found.map(|HealthInstance { node, service, .. }| Instance { node, service }).collect();
-        Answer { index: state.mesh_index(service), value: self.select_instances(value) }
+        Answer { index: state.mesh_index(service), value: self.select_instances(value, &[]) }
     }
 
-    fn select_instances(&self, mut found: Vec<Instance>) -> Vec<Instance> {
+    fn select_instances(&self, mut found: Vec<Instance>, tags: &[String]) -> Vec<Instance> {
         found.retain(|Instance { node, service }| {
-            let sees = self.carried_by(node) && self.sees_service(&service.name);
+            let sees = self.sees_service(&service.name) && self.carried_by(node) && tagged(service, tags);
             sees && self.filter.matches(&InstanceRow { node, service, datacenter: &self.datacenter })
         });
         self.near.nearest_first(&mut found, |instance| &instance.node.name);
@@ -118,22 +120,27 @@ impl<'a> Listing<'a> {
 
     /// The instances of a service with their health. Topic: `Service`.
     pub fn health(&self, state: &State, service: &str) -> Answer<Vec<HealthInstance>> {
-        let Answer { index, value } = state.health_instances(service, &self.tags);
-        Answer { index, value: self.select_health(value) }
+        let Answer { index, value } = state.health_instances(service, &[]);
+        Answer { index, value: self.select_health(value, &self.tags) }
     }
 
     /// The instances that speak the mesh protocol for a service, whatever their tags, with their health.
     /// Topics: [`State::mesh_topics`].
     pub fn mesh_health(&self, state: &State, service: &str) -> Answer<Vec<HealthInstance>> {
-        let value = self.select_health(state.mesh_instances(service));
+        let value = self.select_health(self.mesh_capable(state, service), &[]);
         Answer { index: state.mesh_index(service), value }
     }
 
-    fn select_health(&self, mut found: Vec<HealthInstance>) -> Vec<HealthInstance> {
+    /// Proxies are listed only to a token that may read their destination.
+    fn mesh_capable(&self, state: &State, service: &str) -> Vec<HealthInstance> {
+        if self.sees_service(service) { state.mesh_instances(service) } else { Vec::new() }
+    }
+
+    fn select_health(&self, mut found: Vec<HealthInstance>, tags: &[String]) -> Vec<HealthInstance> {
         found.retain(|HealthInstance { node, service, checks }| {
             let passes = !self.passing || checks.iter().all(|check| check.status == Status::Passing);
             let row = HealthRow { node, service, checks, datacenter: &self.datacenter };
-            let sees = self.carried_by(node) && self.sees_service(&service.name);
+            let sees = self.sees_service(&service.name) && self.carried_by(node) && tagged(service, tags);
             passes && sees && self.filter.matches(&row)
         });
         self.near.nearest_first(&mut found, |instance| &instance.node.name);
@@ -170,7 +177,9 @@ impl<'a> Listing<'a> {
 
     fn select_checks(&self, state: &State, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
         if !self.node_meta.is_empty() {
-            found.retain(|check| state.node(&check.node).value.is_some_and(|node| self.carried_by(&node)));
+            found.retain(|check| {
+                self.sees_check(check) && state.node(&check.node).value.is_some_and(|node| self.carried_by(&node))
+            });
         }
         self.visible_checks(found)
     }
@@ -181,13 +190,14 @@ impl<'a> Listing<'a> {
         found
     }
 
-    /// A node with its instances: `None` instead of them when it has none at all, whoever asks for which.
+    /// A node with its instances: `None` instead of them when the token may read none.
     /// Topic: `NodeServices`.
     pub fn node_services(&self, state: &State, node: &str) -> Answer<Option<(Arc<Node>, Option<Vec<Arc<Service>>>)>> {
         let Answer { index, value } = state.node_services(node);
         let value = value.filter(|(node, _)| self.sees_node(&node.name)).map(|(node, mut services)| {
+            services.retain(|service| self.sees_service(&service.name));
             let has_any = !services.is_empty();
-            services.retain(|service| self.sees_service(&service.name) && self.filter.matches(&**service));
+            services.retain(|service| self.filter.matches(&**service));
             (node, has_any.then_some(services))
         });
         Answer { index, value }
@@ -223,6 +233,10 @@ impl Near {
         match near {
             "" => Ok(Near::default()),
             "_agent" => Near::node(api, request.agent_name(&api.identity.node_name)).await,
+            // The order would reveal where that node is.
+            node if !request.authorizer.allows(Access::Read, Resource::Node(node)) && request.has("near") => {
+                Ok(Near::default())
+            }
             node => Near::node(api, node).await,
         }
     }

@@ -5,7 +5,7 @@ pub mod listing;
 pub(super) mod write;
 
 use agent_core::filter::Family;
-use agent_core::state::tables::fold;
+use agent_core::state::tables::{Service, fold};
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
 use serde::Serialize;
@@ -87,8 +87,12 @@ async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     };
     let index = |state: &State| state.service_list_index(meta);
     let encode = |state: &State| {
-        let mut found = state.service_list(meta).value;
-        found.retain(|name, _| request.authorizer.allows(Access::Read, Resource::Service(name)));
+        let may_read = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
+        // Matching on node metadata reveals it, so that requires access to the node.
+        let visible = |service: &Service| {
+            may_read(Resource::Service(&service.name)) && (meta.is_empty() || may_read(Resource::Node(&service.node)))
+        };
+        let found = state.service_list_where(meta, &visible).value;
         Response::json_body(request, api.limits.pretty, &found)
     };
     let response = read_shared(api, request, &options, topics, index, encode).await?;

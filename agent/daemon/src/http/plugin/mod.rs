@@ -43,7 +43,9 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     request.require(Access::List, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
     let topics = || vec![Topic::PLUGINS, Topic::KvPrefix(plugin::KEY_PREFIX.to_owned())];
     let found = read(api, &options, topics, State::plugin_list).await?;
-    let views: Vec<PluginView> = found.value.iter().map(PluginView::new).collect();
+    let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Key(&plugin::key(name)));
+    let readable = found.value.iter().filter(|one| may_read(&one.plugin.name));
+    let views: Vec<PluginView> = readable.map(PluginView::new).collect();
     Ok(found.json(api, request, &views))
 }
 
