@@ -85,6 +85,7 @@ pub fn check_settings(settings: &Map<String, Value>) -> Result<(), String> {
     if let Some(unknown) = settings.keys().find(|name| !SETTINGS.contains(&name.as_str())) {
         return Err(format!("error decoding config: 1 error(s) decoding:\n\n* '' has invalid keys: {unknown}"));
     }
+    check_types(settings)?;
     let is_set =
         |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), Some("")) && !value.is_null());
     let sources = ["JWTValidationPubKeys", "JWKSURL", "OIDCDiscoveryURL"];
@@ -107,14 +108,38 @@ pub fn check_settings(settings: &Map<String, Value>) -> Result<(), String> {
     }
 }
 
+/// Rejects settings of the wrong type, which would otherwise restrict nothing.
+fn check_types(settings: &Map<String, Value>) -> Result<(), String> {
+    for (name, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
+        let (is_valid, expected) = match name.as_str() {
+            "BoundIssuer" => (value.is_string(), "a string"),
+            "BoundAudiences" | "JWTSupportedAlgs" | "JWTValidationPubKeys" => {
+                (items(Some(value)).iter().all(Value::is_string), "a list of strings")
+            }
+            "ClaimMappings" | "ListClaimMappings" => {
+                (value.as_object().is_some_and(|names| names.values().all(Value::is_string)), "a map of strings")
+            }
+            _ => continue,
+        };
+        if !is_valid {
+            return Err(format!("error decoding config: {name} must be {expected}"));
+        }
+    }
+    Ok(())
+}
+
+/// The items of a list. A single value is a list of one.
+fn items(value: Option<&Value>) -> &[Value] {
+    match value {
+        Some(Value::Array(items)) => items,
+        None | Some(Value::Null) => &[],
+        Some(one) => std::slice::from_ref(one),
+    }
+}
+
 /// One text, or a list of them.
 fn texts(value: Option<&Value>) -> Vec<String> {
-    let list = match value {
-        Some(Value::Array(items)) => items.as_slice(),
-        Some(one) => std::slice::from_ref(one),
-        None => &[],
-    };
-    list.iter().filter_map(text).collect()
+    items(value).iter().filter_map(text).collect()
 }
 
 fn text(value: &Value) -> Option<String> {
@@ -136,6 +161,8 @@ pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Res
     if token.len() > TOKEN_BYTES_MAX {
         return Err(format!("error parsing token: it is longer than {TOKEN_BYTES_MAX} bytes"));
     }
+    // Earlier versions stored auth methods without this check.
+    check_types(settings)?;
     let parse = |why: &str| format!("error parsing token: {why}");
     let [header, payload, signed] = token.split('.').collect::<Vec<_>>()[..] else {
         return Err(parse("square/go-jose: compact JWS format must have three parts"));
@@ -143,6 +170,10 @@ pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Res
     let object =
         |part: &str| -> Option<Map<String, Value>> { serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok() };
     let header = object(header).ok_or_else(|| parse("its header is not JSON"))?;
+    // RFC 7515, section 4.1.11: a critical extension must be understood, and none is implemented.
+    if header.contains_key("crit") {
+        return Err(parse("critical header extensions (crit) are not supported"));
+    }
     let claims = object(payload).ok_or_else(|| parse("its claims are not JSON"))?;
     let signature = URL_SAFE_NO_PAD.decode(signed).map_err(|_| parse("its signature is not base64"))?;
     let algorithm = header.get("alg").and_then(Value::as_str).unwrap_or_default();
@@ -156,11 +187,22 @@ pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Res
         return Err("no known key successfully validated the token signature".to_owned());
     }
     check_claims(&claims, settings, now_ms / 1000)?;
-    Ok(identity(&claims, settings))
+    identity(&claims.into(), settings)
 }
 
 fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s: u64) -> Result<(), String> {
     let invalid = |what: &str| Err(format!("error validating claims: {what}"));
+    for (name, value) in claims.iter().filter(|(_, value)| !value.is_null()) {
+        let (is_valid, expected) = match name.as_str() {
+            "iss" | "sub" | "jti" => (value.is_string(), "a string"),
+            "aud" => (items(Some(value)).iter().all(Value::is_string), "a string or a list of strings"),
+            "exp" | "nbf" | "iat" => (value.as_f64().is_some_and(|seconds| seconds >= 0.0), "a non-negative number"),
+            _ => continue,
+        };
+        if !is_valid {
+            return invalid(&format!("{name} must be {expected}"));
+        }
+    }
     let issuer = settings.get("BoundIssuer").and_then(Value::as_str).unwrap_or_default();
     if !issuer.is_empty() && claims.get("iss").and_then(Value::as_str) != Some(issuer) {
         return invalid("invalid issuer (iss)");
@@ -217,23 +259,24 @@ fn leeway_s(settings: &Map<String, Value>, name: &str, usual_s: u64) -> Result<u
     }
 }
 
-fn identity(claims: &Map<String, Value>, settings: &Map<String, Value>) -> Identity {
-    let claim = |path: &str| match path.starts_with('/') {
-        true => Value::Object(claims.clone()).pointer(path).cloned(),
-        false => claims.get(path).cloned(),
-    };
+/// The mapped claims. A claim of the wrong type is an error: dropping it could satisfy a negative selector.
+fn identity(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, String> {
+    let claim = |path: &str| if path.starts_with('/') { claims.pointer(path) } else { claims.get(path) };
     let mapped = |setting: &str| {
         let mappings = settings.get(setting).and_then(Value::as_object).into_iter().flatten();
-        mappings.filter_map(|(path, name)| Some((name.as_str()?.to_owned(), claim(path)?)))
+        mappings.filter_map(|(path, name)| {
+            Some((path, name.as_str()?.to_owned(), claim(path).filter(|value| !value.is_null())?))
+        })
     };
     let (mut values, mut lists) = (BTreeMap::new(), BTreeMap::new());
-    for (name, value) in mapped("ClaimMappings") {
-        values.extend(text(&value).map(|text| (name, text)));
+    for (path, name, value) in mapped("ClaimMappings") {
+        values.insert(name, text(value).ok_or_else(|| format!("error converting claim {path:?} to a string"))?);
     }
-    for (name, value) in mapped("ListClaimMappings") {
-        lists.insert(name, texts(Some(&value)));
+    for (path, name, value) in mapped("ListClaimMappings") {
+        let list: Option<Vec<String>> = items(Some(value)).iter().map(text).collect();
+        lists.insert(name, list.ok_or_else(|| format!("error converting claim {path:?} to a list of strings"))?);
     }
-    Identity { values, lists }
+    Ok(Identity { values, lists })
 }
 
 #[cfg(test)]
@@ -295,12 +338,35 @@ mod tests {
             ("exp", json!(now_s - 200), "expired"),
             ("nbf", json!(now_s + 200), "not valid yet"),
             ("iat", json!(now_s + 200), "not valid yet"),
+            ("exp", json!("1"), "exp must be"),
+            ("exp", json!(-1), "exp must be"),
+            ("nbf", json!((now_s + 200).to_string()), "nbf must be"),
+            ("aud", json!(["lictor", {}]), "aud must be"),
+            ("sub", json!(["alice"]), "sub must be"),
+            ("more", json!({"age": [7]}), "converting claim"),
+            ("groups", json!([["banned"]]), "converting claim"),
         ] {
             let mut claims = claims.clone();
             claims[change] = value;
             let refused = verify(&signed("ES256", &claims, sign), &settings, NOW_MS).expect_err(why);
             assert!(refused.contains(why), "{refused}");
         }
+        for (name, value) in [
+            ("BoundIssuer", json!(["them"])),
+            ("BoundAudiences", json!({"a": "b"})),
+            ("JWTSupportedAlgs", json!([["RS256"]])),
+            ("ClaimMappings", json!(["sub"])),
+            ("ListClaimMappings", json!({"groups": 1})),
+        ] {
+            let mut settings = settings.clone();
+            settings.insert(name.to_owned(), value);
+            assert!(check_settings(&settings).expect_err(name).contains(name));
+            assert!(verify(&signed("ES256", &claims, sign), &settings, NOW_MS).expect_err(name).contains(name));
+        }
+        let header = encode(br#"{"alg": "ES256", "crit": ["x"], "x": 1}"#);
+        let message = format!("{header}.{}", encode(claims.to_string().as_bytes()));
+        let critical = format!("{message}.{}", encode(&sign(message.as_bytes())));
+        assert!(verify(&critical, &settings, NOW_MS).expect_err("the extension is unknown").contains("crit"));
         let other = Ed25519KeyPair::from_pkcs8(Ed25519KeyPair::generate_pkcs8(&random).unwrap().as_ref()).unwrap();
         for token in [
             signed("ES256", &claims, |message| other.sign(message).as_ref().to_vec()),

@@ -23,14 +23,11 @@ pub struct Identity {
 
 impl Selectable for Identity {
     fn select(&self, path: &[String]) -> filter::Value<'_> {
+        // An absent claim is empty, not `Missing`, which would satisfy every `matches` selector.
         match path {
             [kind] if kind == "value" => filter::Value::TextMap(&self.values),
-            [kind, name] if kind == "value" => {
-                self.values.get(name).map_or(filter::Value::Missing, |text| text.as_str().into())
-            }
-            [kind, name] if kind == "list" => {
-                self.lists.get(name).map_or(filter::Value::Missing, |texts| filter::Value::Texts(texts))
-            }
+            [kind, name] if kind == "value" => self.values.get(name).map_or("", String::as_str).into(),
+            [kind, name] if kind == "list" => filter::Value::Texts(self.lists.get(name).map_or(&[], Vec::as_slice)),
             _ => filter::Value::Unset,
         }
     }
@@ -116,6 +113,7 @@ mod tests {
             ("3", "role", "gone", ""),
             ("4", "node", "${value.name}", "value.name != alice"),
             ("5", "service", "${value.nope}", ""),
+            ("6", "service", "admin", "value.absent matches \"^admin$\""),
         ] {
             let mut rule = Record::new(Collection::BindingRule, id, "");
             for (member, text) in [("AuthMethod", "m"), ("BindType", bind), ("BindName", name), ("Selector", selector)]
