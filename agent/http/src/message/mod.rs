@@ -7,6 +7,7 @@ pub mod decode;
 mod error;
 pub mod json;
 pub mod path;
+mod redact;
 pub mod request;
 pub mod response;
 

@@ -130,21 +130,6 @@ impl Request {
         if self.authorizer.is_unknown() { UnknownToken.into() } else { ApiError::denied() }
     }
 
-    /// The URL for the log, without the token.
-    pub fn shown_url(&self) -> String {
-        let mut url = self.path.clone();
-        for (place, (name, value)) in self.query.iter().enumerate() {
-            let value = if name == "token" { "<hidden>" } else { value };
-            url.push(if place == 0 { '?' } else { '&' });
-            url.push_str(name);
-            if !value.is_empty() {
-                url.push('=');
-                url.push_str(value);
-            }
-        }
-        url
-    }
-
     /// The sender for the log.
     pub fn shown_peer(&self) -> String {
         self.peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string())

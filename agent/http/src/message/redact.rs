@@ -1,0 +1,87 @@
+//! Keeps the secrets in a request's URL out of the log.
+
+use agent_core::go::uuid_fault;
+use agent_core::invitation;
+
+use super::Request;
+
+const HIDDEN: &str = "<hidden>";
+
+impl Request {
+    /// The URL for the log, without secrets.
+    pub fn shown_url(&self) -> String {
+        let mut url = hide(self.path.clone(), path_secret(&self.path));
+        for (place, (name, value)) in self.query.iter().enumerate() {
+            url.push(if place == 0 { '?' } else { '&' });
+            url.push_str(name);
+            if !value.is_empty() {
+                url.push('=');
+                url.push_str(if is_secret_parameter(name) { HIDDEN } else { value });
+            }
+        }
+        url
+    }
+
+    /// An error message for the log, without the secrets of the URL that it may quote.
+    pub fn without_secrets(&self, message: String) -> String {
+        let parameter = self.query.iter().find(|(name, _)| is_secret_parameter(name));
+        hide(message, path_secret(&self.path).into_iter().chain(parameter.map(|(_, value)| value.as_str())))
+    }
+}
+
+/// `q` holds a whole URL for `/v1/stream`.
+fn is_secret_parameter(name: &str) -> bool {
+    name.eq_ignore_ascii_case("token") || name == "q"
+}
+
+/// The part of a path that is a credential. Mistyped paths are logged too, so repeated slashes do not matter.
+fn path_secret(path: &str) -> Option<&str> {
+    if let Some((_, invitation)) = path.split_once(invitation::PREFIX) {
+        return Some(invitation.trim());
+    }
+    let mut segments =
+        path.split('/').filter(|segment| !matches!(*segment, "" | ".")).skip_while(|segment| *segment != "v1");
+    let is_uuid = |segment: &&str| uuid_fault(segment).is_none();
+    match (segments.nth(1)?, segments.next()?) {
+        // Legacy token IDs are secrets, and may contain slashes.
+        ("acl", action @ ("info" | "clone" | "destroy")) => Some(path.split_once(action)?.1.trim_matches('/')),
+        // A secret ID is easily passed in place of the accessor ID.
+        ("acl", "token") => segments.next().filter(|id| *id != "self"),
+        // The ID of a prepared query runs it with the token stored in it.
+        ("query", id) => Some(id).filter(is_uuid),
+        _ => None,
+    }
+}
+
+fn hide<'a>(mut text: String, secrets: impl IntoIterator<Item = &'a str>) -> String {
+    for secret in secrets.into_iter().filter(|secret| !secret.is_empty()) {
+        text = text.replace(secret, HIDDEN);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::{HeaderMap, Method};
+
+    use super::*;
+
+    #[test]
+    fn secrets_are_hidden_in_urls_and_errors() {
+        let secret = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+        for url in [
+            "/v1/acl/info/$",
+            "//v1/acl//clone/$/",
+            "/v1/acl/destroy/$?dc=dc2",
+            "/v1/acl/token/$/clone",
+            "/v1/query/$/execute",
+            "/v1/agent/join/lictor-invitation:$?wan=1",
+            "/v1/kv/acl/info/key?Token=$",
+        ] {
+            let uri = url.replace('$', secret).parse().unwrap();
+            let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).unwrap();
+            assert_eq!(request.shown_url(), url.replace('$', HIDDEN));
+            assert_eq!(request.without_secrets(format!("no {secret}")), "no <hidden>");
+        }
+    }
+}
