@@ -7,6 +7,7 @@
  *   refused    the agent said no, and why
  *   broken     the agent could not, and why (no leader, for one)
  */
+import { pageKey } from './page-key.js';
 import { visitor } from './visitor.js';
 
 export class Failure extends Error {
@@ -37,7 +38,9 @@ export function there(path) {
 export async function open(path, { method = 'GET', body, signal } = {}) {
   try {
     // The header proves that a page of the agent itself asks: no other site's page can send it.
-    return await fetch(ROOT + path, { method, body, signal, headers: { 'X-Lictor-UI': visitor.SignedIn ? 'signed-in' : 'visitor' } });
+    const headers = { 'X-Lictor-UI': visitor.SignedIn ? 'signed-in' : 'visitor' };
+    if (method !== 'GET' && path.startsWith('/v1/acl/')) headers['X-Lictor-UI-Key'] = await pageKey();
+    return await fetch(ROOT + path, { method, body, signal, headers });
   } catch (error) {
     if (signal?.aborted) throw error;
     throw new Failure('lost', 'The agent does not answer.');

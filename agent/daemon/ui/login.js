@@ -1,6 +1,7 @@
 /** Signing in with a token. The agent keeps it and gives the browser a cookie that scripts cannot read. */
 import { ask } from './api.js';
 import { html, useState } from './html.js';
+import { savePageKey } from './page-key.js';
 
 const PATH = '/v1/internal/ui/login';
 
@@ -14,7 +15,8 @@ export function SignIn({ onDone, onCancel }) {
     event.preventDefault();
     setBusy(true);
     try {
-      await ask(PATH, { method: 'POST', body: { Token: event.target.elements.token.value, Encrypted: location.protocol === 'https:' } });
+      const { data } = await ask(PATH, { method: 'POST', body: { Token: event.target.elements.token.value, Encrypted: location.protocol === 'https:' } });
+      await savePageKey(data.PageKey);
       onDone();
     } catch (error) {
       setFailure(error.kind === 'denied' ? 'The agent does not know this token.' : error.message);

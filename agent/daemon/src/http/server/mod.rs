@@ -61,8 +61,8 @@ async fn connection(stream: Box<dyn Stream>, peer: Option<SocketAddr>, api: Arc<
         let (head, body) = message.into_parts();
         let request = origin::check(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
-            api.sessions.recognise(&mut request, &head.headers);
             request.follows = stream::wanted(&request, &head.headers).map(Box::new);
+            api.sessions.recognise(&mut request, &head.headers)?;
             Ok(request)
         });
         Box::pin(answer(api, request, body))

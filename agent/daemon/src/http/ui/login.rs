@@ -58,8 +58,9 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
         }
     }
     let is_encrypted = member_of(&body, "Encrypted").is_some_and(|value| *value == true);
-    let mut response = Response::json(request, false, &json!({}));
-    response.set_header("set-cookie", &api.sessions.begin(token, is_encrypted));
+    let page_key = api.env.uuid();
+    let mut response = Response::json(request, false, &json!({"PageKey": page_key}));
+    response.set_header("set-cookie", &api.sessions.begin(token, &page_key, is_encrypted));
     Ok(response)
 }
 

@@ -3,6 +3,7 @@
 mod files;
 mod links;
 mod login;
+pub(super) mod scope;
 pub mod sessions;
 
 use std::path::PathBuf;

@@ -2,6 +2,9 @@
 //!
 //! The browser holds a random name in a cookie that no script reads; the token stays here, in memory. The cookie counts only
 //! beside a header that pages of other sites can't send: by itself a browser sends cookies for any page.
+//!
+//! Browsers also send the cookie to every other port of the host. Changing ACLs therefore requires a second value, the
+//! page key, which the page stores for its own origin. [`super::scope`] limits everything else.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,9 +12,10 @@ use std::time::Duration;
 use hyper::header::{COOKIE, HeaderMap, HeaderName};
 use tokio::time::Instant;
 
+use super::scope;
 use crate::access::Secret;
 use crate::env::Env;
-use crate::message::Request;
+use crate::message::{ApiError, Request};
 
 /// How long one stays signed in.
 const LIFETIME: Duration = Duration::from_secs(12 * 3600);
@@ -28,6 +32,9 @@ const SIGNED_IN: &str = "signed-in";
 /// What only pages of this agent send.
 static OWN_PAGE: HeaderName = HeaderName::from_static("x-lictor-ui");
 
+/// The header with the page key.
+static PAGE_KEY: HeaderName = HeaderName::from_static("x-lictor-ui-key");
+
 /// Who has signed in.
 pub struct Sessions {
     env: Env,
@@ -40,6 +47,7 @@ pub struct Sessions {
 struct Session {
     name: String,
     token: Secret,
+    page_key: Secret,
     until: Instant,
 }
 
@@ -58,13 +66,18 @@ impl Sessions {
     }
 
     /// Signs somebody in; returns the cookie to set. `is_encrypted` tells whether the browser may send it in the clear.
-    pub fn begin(&self, token: &str, is_encrypted: bool) -> String {
+    pub fn begin(&self, token: &str, page_key: &str, is_encrypted: bool) -> String {
         let name = self.env.uuid();
         let (mut open, until) = (self.open(), Instant::now() + LIFETIME);
         if open.len() >= SESSIONS_MAX {
             open.remove(0);
         }
-        open.push(Session { name: name.clone(), token: Secret(token.to_owned()), until });
+        open.push(Session {
+            name: name.clone(),
+            token: Secret(token.to_owned()),
+            page_key: Secret(page_key.to_owned()),
+            until,
+        });
         self.cookie(&name, LIFETIME, is_encrypted)
     }
 
@@ -81,21 +94,28 @@ impl Sessions {
     }
 
     /// Gives a request without a token that of whoever has signed in, if it comes from one of the pages.
-    pub fn recognise(&self, request: &mut Request, headers: &HeaderMap) {
+    ///
+    /// # Errors
+    /// 403 for a request that a session may not make.
+    pub fn recognise(&self, request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
         if !request.authorizer.token().is_empty() {
-            return;
+            return Ok(());
         }
-        let Some(page) = headers.get(&OWN_PAGE) else { return };
+        let Some(page) = headers.get(&OWN_PAGE) else { return Ok(()) };
         let sent = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
         let mut pairs = sent.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
         let name = pairs.find(|(cookie, _)| *cookie == self.cookie).map(|(_, name)| name);
         if name.is_none() && page != SIGNED_IN {
-            return;
+            return Ok(());
         }
         let open = self.open();
         let session = open.iter().find(|session| Some(session.name.as_str()) == name);
+        if let Some(session) = session {
+            scope::check(request, headers.get(&PAGE_KEY).is_some_and(|key| *key == session.page_key.0))?;
+        }
         request.session = session.map(|session| Box::new(session.name.clone()));
         request.authorizer.or_token(|| session.map_or(ENDED.to_owned(), |session| session.token.0.clone()));
+        Ok(())
     }
 }
 
@@ -114,14 +134,14 @@ mod tests {
         }
         let uri = "/v1/agent/self".parse().expect("a URI");
         let mut request = Request::new(Method::GET, &uri, &map, Bytes::new(), None).expect("a good request");
-        sessions.recognise(&mut request, &map);
+        sessions.recognise(&mut request, &map).expect("a session may read this");
         request.authorizer.token().to_owned()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_cookie_counts_beside_the_header_of_own_pages_and_for_a_time() {
         let sessions = Sessions::new(Env::real(), "n1");
-        let cookie = sessions.begin("secret", true);
+        let cookie = sessions.begin("secret", "key", true);
         assert!(cookie.contains("HttpOnly; SameSite=Strict; Secure") && !cookie.contains("secret"), "{cookie}");
         let sent = format!("other=1; {}", cookie.split(';').next().unwrap_or_default());
         let own = ("x-lictor-ui", "1");
@@ -140,7 +160,7 @@ mod tests {
     fn there_is_room_for_some_and_the_newest_stay() {
         let sessions = Sessions::new(Env::real(), "n1");
         let cookies: Vec<String> =
-            (0..=SESSIONS_MAX).map(|number| sessions.begin(&number.to_string(), false)).collect();
+            (0..=SESSIONS_MAX).map(|number| sessions.begin(&number.to_string(), "key", false)).collect();
         let own = |cookie: &str| token(&sessions, &[("cookie", cookie), ("x-lictor-ui", "1")]);
         assert_eq!((own(&cookies[0]).as_str(), own(&cookies[1]).as_str()), (ENDED, "1"));
         let name = cookies[1].split(['=', ';']).nth(1).expect("it has a value");

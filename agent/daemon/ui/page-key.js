@@ -1,0 +1,22 @@
+/**
+ * The key that a session needs, besides its cookie, to change ACLs. It is useless without the cookie.
+ * Unlike the cookie, it is stored for this origin only, so other ports of the host never receive it.
+ */
+let unstored = '';
+
+const finished = request => new Promise((resolve, reject) => {
+  request.onsuccess = () => resolve(request.result);
+  request.onerror = () => reject(request.error);
+});
+
+async function withStore(use) {
+  const opening = indexedDB.open('lictor');
+  opening.onupgradeneeded = () => opening.result.createObjectStore('page-keys');
+  const database = await finished(opening);
+  return finished(use(database.transaction('page-keys', 'readwrite').objectStore('page-keys'))).finally(() => database.close());
+}
+
+/** Keys are stored by path, because a proxy may serve several agents. Without storage, a key lasts until the page reloads. */
+export const savePageKey = key => withStore(store => store.put(key, location.pathname)).catch(() => (unstored = key));
+
+export const pageKey = async () => unstored || (await withStore(store => store.get(location.pathname)).catch(() => '')) || '';
