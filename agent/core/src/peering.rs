@@ -226,8 +226,11 @@ impl State {
 
     /// The peer whose service mesh has this trust domain. Our own is nobody else's.
     pub fn peer_of(&self, trust_domain: &str) -> Option<Kept> {
-        let is_ours = self.mesh_authority().is_some_and(|ours| ours.content.known.trust_domain == trust_domain);
-        let found = self.peers().into_iter().find(|peer| peer.content.known.trust_domain == trust_domain);
+        let is_ours = self
+            .mesh_authority()
+            .is_some_and(|ours| ours.content.known.trust_domain.eq_ignore_ascii_case(trust_domain));
+        let found =
+            self.peers().into_iter().find(|peer| peer.content.known.trust_domain.eq_ignore_ascii_case(trust_domain));
         found.filter(|_| !is_ours && !trust_domain.is_empty())
     }
 
@@ -240,6 +243,7 @@ impl State {
     fn written_exports(&self, peer: &str) -> BTreeSet<String> {
         let entry = Entry::find(self, EXPORTS.0, EXPORTS.1);
         let services = entry.iter().flat_map(|entry| entry.list_of("Services"));
+        let services = services.filter(|service| matches!(service["Namespace"].as_str(), None | Some("default" | "*")));
         let is_for = |service: &&serde_json::Value| {
             let consumers = service["Consumers"].as_array().into_iter().flatten();
             consumers.into_iter().any(|one| one["Peer"].as_str().is_some_and(|named| named.eq_ignore_ascii_case(peer)))
@@ -253,15 +257,16 @@ impl State {
         let all = self.service_list(&BTreeMap::new()).value;
         let is_exported = |name: &&String| {
             let is_it = |written: &String| written.eq_ignore_ascii_case(name);
-            written.iter().any(is_it) || written.contains("*") && *name != SERVER_SERVICE
+            written.iter().any(is_it) || written.contains("*") && !name.eq_ignore_ascii_case(SERVER_SERVICE)
         };
         all.keys().filter(is_exported).cloned().gather()
     }
 
     /// Whether a service is exported to a peer.
     pub fn exports(&self, peer: &str, service: &str) -> bool {
-        let is_it =
-            |written: &String| written == "*" && service != SERVER_SERVICE || written.eq_ignore_ascii_case(service);
+        let is_it = |written: &String| {
+            written == "*" && !service.eq_ignore_ascii_case(SERVER_SERVICE) || written.eq_ignore_ascii_case(service)
+        };
         self.written_exports(peer).iter().any(is_it)
     }
 
@@ -327,6 +332,9 @@ mod tests {
             [true, false, true]
         );
         assert!(state.exports_changed() > 3);
+        assert!(!state.exports("west", "Consul"));
+        export(&mut state, json!([{"Name": "db", "Namespace": "team", "Consumers": to("east")}]));
+        assert!(!state.exports("east", "db"), "that is the db of another namespace");
     }
 
     #[test]
@@ -334,7 +342,7 @@ mod tests {
         let mut state = State::default();
         let peer = Peer { trust_domain: "a.consul".to_owned(), ..Peer::default() };
         write(&mut state, Command::Documents(vec![put("east", &Content::new(peer), 0)]));
-        assert_eq!(state.peer_of("a.consul").map(|peer| peer.name), Some("east".to_owned()));
+        assert_eq!(state.peer_of("A.consul").map(|peer| peer.name), Some("east".to_owned()));
         assert_eq!((state.peer_of(""), state.peer("EAST").is_some(), state.site_authorities().len()), (None, true, 0));
         write(&mut state, Command::Documents(vec![delete("east")]));
         assert_eq!(state.peers(), []);

@@ -17,6 +17,7 @@ use crate::env::BoxFuture;
 #[cfg(feature = "mesh")]
 use crate::env::Stream;
 use crate::http::{ServerApi, respond_to_agent};
+use crate::load_shedding::rate::Budget;
 use crate::message::{Request, Response};
 #[cfg(feature = "mesh")]
 use crate::rpc::frame::ProxyAddress;
@@ -39,6 +40,14 @@ pub struct AgentRequests {
     pub catalog: Arc<RaftCatalog>,
     /// Answers DNS questions.
     pub dns: DnsResponder,
+}
+
+impl AgentRequests {
+    /// Counts a request against `limits.request_limits`.
+    fn admit(&self, budget: Budget) -> Result<(), String> {
+        let api = &self.api;
+        api.limits.rates.admit(budget, api.env.now(), &api.metrics).map_err(|error| error.to_string())
+    }
 }
 
 impl Serve for AgentRequests {
@@ -74,6 +83,9 @@ impl Serve for AgentRequests {
         head: CatalogHead,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+        if let Err(error) = self.admit(if matches!(head, CatalogHead::Write) { Budget::Write } else { Budget::Read }) {
+            return Box::pin(std::future::ready(Err(error)));
+        }
         let (catalog, who, token) = (Arc::clone(&self.catalog), who.cloned(), token.to_owned());
         let datacenter = self.api.identity.datacenter.clone();
         Box::pin(async move { answer_agent(&catalog, who.as_ref(), &token, &datacenter, head, &payload).await })
@@ -160,6 +172,7 @@ impl Serve for AgentRequests {
     }
 
     fn dns(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Result<DnsAnswer, String> {
+        self.admit(Budget::Read)?;
         self.dns.answer(token, head, packet, false)
     }
 

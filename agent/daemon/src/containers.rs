@@ -16,6 +16,7 @@ use agent_core::state::tables::{Service, ServiceId, Status};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
+use crate::access::Secret;
 use crate::container_engine::Engine;
 use crate::definition::{Defaults, decode_meta, decode_service};
 use crate::sync::{LocalError, LocalHandle};
@@ -32,6 +33,8 @@ pub struct Source {
     pub rules: Rules,
     /// Where services are registered.
     pub local: LocalHandle,
+    /// The ACL token for the registrations; empty for the default token.
+    pub token: Secret,
 }
 
 impl Source {
@@ -94,7 +97,7 @@ impl Source {
         let mut specs = Vec::new();
         for service in &found {
             match decode_service(service, &Defaults::http()) {
-                Ok(spec) => specs.push(spec),
+                Ok(spec) => specs.push(ServiceSpec { token: self.token.0.clone(), ..spec }),
                 Err(error) => tracing::warn!(container = mark(id), %error, "could not register a container's service"),
             }
         }
@@ -125,7 +128,12 @@ impl Source {
 
     async fn register(&self, spec: ServiceSpec) {
         // What has not changed is not written to disk again.
-        if self.local.view().services.get(&spec.service.id).is_some_and(|known| is_same(&known.service, &spec.service))
+        if self
+            .local
+            .view()
+            .services
+            .get(&spec.service.id)
+            .is_some_and(|known| known.token == spec.token && is_same(&known.service, &spec.service))
         {
             return;
         }

@@ -3,6 +3,8 @@
 //! The level is [`agent_core::pressure`]'s, set by [`crate::memory`]. An agent without a limit refuses nothing, and pays
 //! nothing for it. Refused connections are closed: what they hold is most of what there is to get back.
 
+pub mod rate;
+
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -103,10 +103,10 @@ impl OwnApi {
         self.as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?).await
     }
 
-    async fn as_agent(&self, request: Request) -> Result<Response, ApiError> {
+    async fn as_agent(&self, mut request: Request) -> Result<Response, ApiError> {
         match &*self.api {
             Api::Server(server) => Ok(respond_to_agent(Arc::clone(server), request).await),
-            Api::Client(client) => client.by_server(&request).await,
+            Api::Client(client) => client.by_server(http::for_server(client, &mut request)).await,
         }
     }
 

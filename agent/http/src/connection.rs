@@ -19,6 +19,9 @@ use crate::request_line::RequestLines;
 /// How long a connection may take to send a request's head, idle time between requests included.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The smallest buffer that hyper accepts.
+const BUFFER_BYTES_MIN: usize = 8 << 10;
+
 /// A byte stream, whatever carries it.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -48,7 +51,8 @@ pub fn serve<'a>(
         let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)
-            .max_buf_size(head_bytes_max)
+            .max_buf_size(head_bytes_max.max(BUFFER_BYTES_MIN))
+            .max_header_size(head_bytes_max)
             .title_case_headers(true)
             .serve_connection(TokioIo::new(RequestLines::new(stream, &bodiless)), service);
         let ended = eagerly(&mut connection).await;

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use real::address::own_address;
-use real::agent::{Agent, Binary, config_file};
+use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::http::{get, get_until, request};
 use real::pool::until;
 use serde_json::{Value, json};
@@ -203,4 +203,20 @@ fn a_check_runs_in_its_container() {
     });
     assert_eq!(get(strict.address, checks)[0]["Status"], "critical");
     fs::remove_file(&engine.socket).expect("it is there");
+}
+
+#[test]
+fn containers_are_registered_with_the_configured_token() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = Engine::start(folder.path());
+    let containers = format!(r#"-hcl=containers {{ socket = "{}" token = "root" }}"#, engine.socket.display());
+    let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=box", acl, &containers]);
+    agent.wait_for_leadership();
+    let catalog = || request(agent.address, "GET", "/v1/catalog/service/web?token=root", b"");
+    until(PATIENCE, "the management token", || (catalog().status == 200).then_some(()));
+
+    engine.run("aaaaaaaaaaaaaaaa", "one", &["SERVICE_NAME=web"], 8001);
+
+    until(PATIENCE, "the service in the catalog", || catalog().text().contains("ServiceID").then_some(()));
 }

@@ -167,6 +167,60 @@ fn an_agent_runs_its_proxies_through_a_change_of_the_root_and_ends_what_is_denie
     assert!(connect(address).is_none(), "nobody new comes in either");
 }
 
+/// An agent that runs the proxies of `db` and `web`, with one open connection between them.
+fn agent_with_proxies() -> (Agent, TcpStream) {
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-hcl=connect { sidecars = true }"]);
+    agent.wait_for_leadership();
+    shout(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
+    register(agent.address);
+    let open = until(PATIENCE, "a connection through the agent's proxies", || connect(agent.address));
+    (agent, open)
+}
+
+/// Writes a config entry and waits until new connections succeed or fail as expected.
+fn expect_after(agent: &Agent, entry: &Value, connects: bool) {
+    write(agent.address, "PUT", "/v1/config", entry);
+    until(PATIENCE, &format!("effect of {entry}"), || (connect(agent.address).is_some() == connects).then_some(()));
+}
+
+#[test]
+fn proxies_enforce_the_tls_settings_of_the_mesh_entry() {
+    let (agent, _open) = agent_with_proxies();
+    let tls13 = json!({"TLSMinVersion": "TLSv1_3"});
+    let [aes128, aes256] = ["AES_128_GCM_SHA256", "AES_256_GCM_SHA384"]
+        .map(|cipher| json!({"TLSMaxVersion": "TLSv1_2", "CipherSuites": [format!("TLS_ECDHE_ECDSA_WITH_{cipher}")]}));
+    for (incoming, outgoing) in [(&tls13, &aes128), (&aes128, &tls13), (&aes256, &aes128)] {
+        expect_after(&agent, &json!({"Kind": "mesh", "TLS": {"Incoming": incoming, "Outgoing": outgoing}}), false);
+        expect_after(&agent, &json!({"Kind": "mesh", "TLS": {"Incoming": incoming, "Outgoing": incoming}}), true);
+    }
+}
+
+#[test]
+fn proxies_enforce_connection_limits() {
+    let (agent, _open) = agent_with_proxies();
+    for (kind, name, field, limit) in [
+        ("service-defaults", "db", "MaxInboundConnections", json!(1)),
+        ("proxy-defaults", "global", "Config", json!({"max_inbound_connections": 1})),
+        ("service-defaults", "web", "UpstreamConfig", json!({"Defaults": {"Limits": {"MaxConnections": 1}}})),
+    ] {
+        expect_after(&agent, &json!({"Kind": kind, "Name": name, field: limit}), false);
+        expect_after(&agent, &json!({"Kind": kind, "Name": name}), true);
+    }
+}
+
+#[test]
+fn an_intention_with_a_jwt_denies_and_config_write_says_so() {
+    let (agent, _open) = agent_with_proxies();
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let entry = r#"Kind = "service-intentions" Name = "DB" JWT { Providers = [{ Name = "idp" }] }
+        Sources = [{ Name = "web" Action = "allow" }]"#;
+
+    let (succeeded, output) = agent.command(&["config", "write", &config_file(folder.path(), "db.hcl", entry)]);
+
+    assert!(succeeded && output.contains("JWT is not supported, so this entry denies"), "{output}");
+    until(PATIENCE, "a denied connection", || connect(agent.address).is_none().then_some(()));
+}
+
 /// Whether a process has these words in its memory.
 fn remembers(process: u32, wanted: &str) -> bool {
     const PAGE_BYTES: u64 = 4096;

@@ -159,3 +159,41 @@ fn a_service_reaches_one_that_a_peer_exports() {
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
     assert!(connect().is_none(), "nobody new comes in either");
 }
+
+#[test]
+fn disabling_peering_cuts_off_an_existing_peer() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let address = real::address::own_address();
+    let start = |setting: &str| {
+        let mut agent = Agent::start_member(folder.path(), "w1", address, &[], &["-server", "-bootstrap", setting]);
+        agent.wait_for_leadership();
+        agent
+    };
+    let (west, east) = (start("-hcl=peering { enabled = true }"), cluster("e1"));
+    peer(&west, &east);
+    west.signal(rustix::process::Signal::TERM);
+    west.wait();
+
+    let west = start("-hcl=peering { enabled = false }");
+
+    until(2 * PATIENCE, "the rejection", || {
+        get(east.address, "/v1/peering/west")["LastError"].to_string().contains("peering.enabled").then_some(())
+    });
+    for (method, path) in [("POST", "/v1/peering/token"), ("GET", "/v1/health/service/web?peer=east")] {
+        assert!(request(west.address, method, path, b"").text().contains("peering.enabled"), "{path}");
+    }
+}
+
+#[test]
+fn the_services_of_a_peer_are_never_confused_with_local_ones() {
+    let agent = cluster("w1");
+    let body =
+        json!({"Target": "db", "Peer": "deleted", "ClientCertURI": "spiffe://x.consul/ns/default/dc/dc1/svc/web"});
+    let decision = request(agent.address, "POST", "/v1/agent/connect/authorize", body.to_string().as_bytes()).text();
+    assert!(decision.contains("false") && decision.contains("was deleted"), "{decision}");
+
+    let exact = "/v1/connect/intentions/exact?source=web&destination=db";
+    write(&agent, "PUT", exact, &json!({"Action": "deny"}));
+    write(&agent, "PUT", exact, &json!({"Action": "allow", "SourcePeer": "east"}));
+    assert_eq!(get(agent.address, exact)["Action"], "deny");
+}

@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::ca_config::{ROOT_TTL_MS, root_ttl_ms};
 use crate::duration;
 use crate::go::unescape_path;
 use crate::state::State;
@@ -20,6 +21,12 @@ const LEAF_TTL_MS: u64 = 72 * 3600 * 1000;
 /// The bounds of what people may say, in Consul's words where it has them.
 const LEAF_TTL_MS_MIN: u64 = 3600 * 1000;
 const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
+
+/// How long before it would start to shorten leaf certificates a root is due for renewal.
+const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
+
+/// The shortest time between two renewals of a leaf certificate.
+const LEAF_RENEWAL_MS_MIN: u64 = 60_000;
 
 /// A root: it signs, or it did, and is trusted as long as what it has signed may be in use.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,16 +102,33 @@ impl Authority {
         leaf_ttl_ms(&self.config).unwrap_or(LEAF_TTL_MS)
     }
 
+    /// Whether the active root has expired or is about to.
+    #[must_use]
+    pub fn root_needs_renewal(&self, now_ms: UnixMs) -> bool {
+        let half_life_ms = root_ttl_ms(&self.config).unwrap_or(ROOT_TTL_MS) / 2;
+        let window_ms = (self.leaf_ttl_ms() + ROOT_RENEWAL_MARGIN_MS).min(half_life_ms);
+        self.active().is_some_and(|root| root.until_ms.saturating_sub(now_ms) <= window_ms)
+    }
+
     /// Has this root sign from now on. Those before it are trusted as long as what they have signed: change how long that holds later.
     pub fn begin(&mut self, root: Root, now_ms: UnixMs) {
         let trusted_until_ms = now_ms.saturating_add(self.leaf_ttl_ms());
         self.roots.retain(|root| root.trusted_until_ms == 0 || now_ms < root.trusted_until_ms);
         for before in self.roots.iter_mut().filter(|root| root.trusted_until_ms == 0) {
-            before.trusted_until_ms = trusted_until_ms;
+            before.trusted_until_ms = trusted_until_ms.min(before.until_ms).max(1);
             before.private_key.clear();
         }
         self.roots.insert(0, root);
     }
+}
+
+/// When an agent renews a leaf certificate: halfway between signing and expiry. Backdating does not count.
+///
+/// `received_ms` and the result use the agent's clock, which may disagree with the signing server's.
+#[must_use]
+pub fn leaf_renewal_ms(signed_ms: UnixMs, until_ms: UnixMs, received_ms: UnixMs) -> UnixMs {
+    let halfway_ms = signed_ms.min(received_ms) + until_ms.saturating_sub(signed_ms) / 2;
+    halfway_ms.max(received_ms + LEAF_RENEWAL_MS_MIN)
 }
 
 /// How long people say that certificates of services should hold.
@@ -177,7 +201,15 @@ mod tests {
 
     fn root(serial: u64) -> Root {
         let (certificate, private_key) = (format!("root {serial}"), "key".to_owned());
-        Root { certificate, private_key, vouched: String::new(), serial, from_ms: 0, until_ms: 9, trusted_until_ms: 0 }
+        Root {
+            certificate,
+            private_key,
+            vouched: String::new(),
+            serial,
+            from_ms: 0,
+            until_ms: ROOT_TTL_MS,
+            trusted_until_ms: 0,
+        }
     }
 
     #[test]
@@ -219,5 +251,21 @@ mod tests {
         ] {
             assert_eq!(ServiceName::parse(uri), None, "{uri}");
         }
+    }
+
+    #[test]
+    fn a_new_leaf_is_never_due_whatever_the_clocks_say() {
+        let minute = 60_000;
+        let renewal = |received| leaf_renewal_ms(1000 * minute, 1060 * minute, received * minute) / minute;
+        assert_eq!([1000, 0, 1045, 9000].map(renewal), [1030, 30, 1046, 9001]);
+    }
+
+    #[test]
+    fn a_root_is_due_before_it_shortens_leaves_but_never_when_new() {
+        let (mut authority, day) = (Authority::default(), 24 * 3_600_000);
+        authority.begin(root(1), 0);
+        assert_eq!([34, 33, 0].map(|days| authority.root_needs_renewal(ROOT_TTL_MS - days * day)), [false, true, true]);
+        authority.config.insert("RootCertTTL".to_owned(), "96h".into());
+        assert_eq!([4, 2].map(|days| authority.root_needs_renewal(ROOT_TTL_MS - days * day)), [false, true]);
     }
 }

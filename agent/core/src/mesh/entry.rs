@@ -41,6 +41,15 @@ pub fn kind(name: &str) -> Result<&'static str, String> {
     found.map(|(known, _)| *known).ok_or_else(|| format!("invalid config entry kind: {name}"))
 }
 
+/// The name under which an entry is stored. Kinds with a single entry have a fixed name.
+fn stored_name<'a>(kind: &str, name: &'a str) -> &'a str {
+    match kind {
+        "proxy-defaults" | "mesh" => GLOBAL,
+        "exported-services" => "default",
+        _ => name,
+    }
+}
+
 /// The members of a kind in the order in which people expect them.
 #[must_use]
 pub fn order(kind: &str) -> Vec<&'static str> {
@@ -100,12 +109,7 @@ impl Entry {
         if let Some(meta) = meta {
             members.insert("Meta".to_owned(), meta);
         }
-        let name = match kind {
-            "proxy-defaults" | "mesh" => GLOBAL,
-            "exported-services" => "default",
-            _ => text("Name"),
-        };
-        Ok(Entry { members, ..Entry::new(kind, name) })
+        Ok(Entry { members, ..Entry::new(kind, stored_name(kind, text("Name"))) })
     }
 
     /// What a document says; `None` where a later version wrote it.
@@ -122,6 +126,8 @@ impl Entry {
     /// Its id among the documents. The case of a service's name says nothing.
     #[must_use]
     pub fn id(kind: &str, name: &str) -> String {
+        // Consul's clients address the `mesh` entry as `mesh/mesh`.
+        let name = if (kind, name) == ("mesh", "mesh") { GLOBAL } else { name };
         format!("{kind}/{}", name.to_lowercase())
     }
 
@@ -174,6 +180,11 @@ impl Entry {
     #[must_use]
     pub fn text(&self, member: &str) -> &str {
         self.members.get(member).and_then(Value::as_str).unwrap_or_default()
+    }
+
+    /// The non-empty values at a dotted path, including paths inside free-form fields.
+    pub(super) fn select(&self, path: &str) -> Vec<&Value> {
+        shape::select_in(&self.members, path)
     }
 
     /// A member that is a list; empty when it is missing.

@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::entry::{Entry, items, text_in};
+use super::entry::{Entry, text_in};
 use super::namespaced::{DEFAULT, Namespaced};
+use super::shape::select;
+use super::unsupported;
 use crate::filter;
 use crate::go::error_list;
 use crate::order::Order;
@@ -34,6 +36,8 @@ pub struct Intention {
     pub destination: Namespaced,
     /// `allow` or `deny`; empty where it depends on the request.
     pub action: String,
+    /// The field with a condition that proxies cannot evaluate. Such an intention denies.
+    pub unsupported: Option<&'static str>,
     /// What it is for.
     pub description: String,
     /// What people noted.
@@ -61,12 +65,15 @@ fn is_same(one: &str, other: &str) -> bool {
 impl Intention {
     fn of(entry: &Entry, source: &Value) -> Intention {
         let text = |member: &str| text_in(source, member).to_owned();
+        let (action, unsupported) = (text("Action"), unsupported::condition(entry, source));
         Intention {
             id: text("LegacyID"),
             source: Namespaced::new(text_in(source, "Namespace"), text_in(source, "Name")),
             peer: text("Peer"),
             destination: Namespaced::of_entry(&entry.name),
-            action: text("Action"),
+            // Native applications evaluate the action themselves, so the API must not report `allow`.
+            action: if unsupported.is_some() && action == "allow" { "deny".to_owned() } else { action },
+            unsupported,
             description: text("Description"),
             meta: source
                 .get("LegacyMeta")
@@ -116,6 +123,9 @@ impl Intention {
                 wrong.push(format!("{side}Name must be set"));
             }
             for (part, text) in [("NS", namespace), ("Name", name)] {
+                if text.contains(char::is_control) {
+                    wrong.push(format!("{side}{part} must not contain control characters"));
+                }
                 if text != ALL && text.contains(ALL) {
                     wrong.push(format!("{side}{part}: wildcard character '*' cannot be used with partial values"));
                 }
@@ -160,8 +170,19 @@ impl Intention {
     /// The one for exactly these names.
     #[must_use]
     pub fn exact(state: &State, source: &Namespaced, destination: &Namespaced) -> Option<Intention> {
+        Intention::exact_for_peer(state, source, "", destination)
+    }
+
+    /// The intention for exactly these names and this source peer. An empty `peer` means this cluster.
+    #[must_use]
+    pub fn exact_for_peer(
+        state: &State,
+        source: &Namespaced,
+        peer: &str,
+        destination: &Namespaced,
+    ) -> Option<Intention> {
         let entry = Entry::find(state, KIND, &destination.entry())?;
-        Intention::in_entry(&entry).find(|one| one.source.is(source) && one.peer.is_empty())
+        Intention::in_entry(&entry).find(|one| one.source.is(source) && is_same(&one.peer, peer))
     }
 
     /// Those that a connection from or to a service may depend on, the most exact first.
@@ -177,7 +198,7 @@ impl Intention {
     /// # Errors
     /// There is another one for its names.
     pub fn write(&self, state: &State, before: Option<&Intention>) -> Result<Vec<DocumentOp>, String> {
-        let other = Intention::exact(state, &self.source, &self.destination);
+        let other = Intention::exact_for_peer(state, &self.source, &self.peer, &self.destination);
         if let Some(other) = other.filter(|other| before.is_none_or(|before| before.id != other.id)) {
             return Err(format!("duplicate intention found: {}", other.line()));
         }
@@ -254,19 +275,35 @@ pub struct Verdict {
 pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Namespaced, otherwise: bool) -> Verdict {
     let of_namespace = Namespaced::new(&destination.namespace, ALL);
     let names = [destination.entry(), of_namespace.entry(), Namespaced::new(ALL, ALL).entry()];
-    let mut entries = names.iter().filter_map(|name| Entry::find(state, KIND, name));
-    let found = entries.find_map(|entry| {
-        let fits = |one: &Intention| is_same(&one.peer, peer) && one.source.covers(source);
-        Intention::in_entry(&entry).filter(fits).max_by_key(Intention::precedence)
-    });
-    match found {
-        None => Verdict { allowed: otherwise, reason: String::new() },
-        Some(one) if one.action.is_empty() => Verdict {
-            allowed: false,
-            reason: format!("{} depends on the request, which a proxy of connections does not read", one.line()),
-        },
-        Some(one) => Verdict { allowed: one.action == "allow", reason: format!("Matched intention: {}", one.line()) },
+    let denied = |field: &str, place: &str| Verdict {
+        allowed: false,
+        reason: format!("Denied because {place} uses {field}, which is not supported"),
+    };
+    for (kind, name) in [("service-defaults", destination.name.as_str()), ("proxy-defaults", "global")] {
+        if Entry::find(state, kind, name).is_some_and(|entry| unsupported::has_external_authorization(&entry)) {
+            return denied("EnvoyExtensions", &Entry::id(kind, name));
+        }
     }
+    for entry in names.iter().filter_map(|name| Entry::find(state, KIND, name)) {
+        // The requirement protects the destination, including from sources that the entry does not list.
+        if unsupported::requires_jwt(&entry) {
+            return denied("JWT", &Entry::id(KIND, &entry.name));
+        }
+        let Some(one) = best_match(&entry, source, peer) else { continue };
+        return match one.unsupported {
+            Some(field) => denied(field, one.line().trim_start()),
+            None => Verdict { allowed: one.action == "allow", reason: format!("Matched intention: {}", one.line()) },
+        };
+    }
+    Verdict { allowed: otherwise, reason: String::new() }
+}
+
+/// The matching intention of an entry with the highest precedence. A deny wins a tie.
+fn best_match(entry: &Entry, source: &Namespaced, peer: &str) -> Option<Intention> {
+    // The members of a sameness group are unknown, so any peer may be one.
+    let matches_peer = |one: &&Value| is_same(text_in(one, "Peer"), peer) || !text_in(one, "SamenessGroup").is_empty();
+    let candidates = entry.list_of("Sources").iter().filter(matches_peer).map(|one| Intention::of(entry, one));
+    candidates.filter(|one| one.source.covers(source)).max_by_key(|one| (one.precedence(), one.action != "allow"))
 }
 
 /// Checks an entry of intentions that somebody has written.
@@ -280,7 +317,10 @@ pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
     }
     let (mut checked, mut seen) = (Vec::new(), std::collections::BTreeSet::new());
     for (place, source) in sources.iter().enumerate() {
-        let permissions = items(source.get("Permissions"));
+        if !matches!(text_in(source, "Type"), "" | "consul") {
+            return Err(format!("Sources[{place}].Type must be set to 'consul'"));
+        }
+        let permissions = select(source, "Permissions");
         let action = text_in(source, "Action");
         if !permissions.is_empty() && !action.is_empty() {
             return Err(format!("Sources[{place}].Action must be omitted if Permissions are specified"));
@@ -445,5 +485,52 @@ mod tests {
         let found = ["Name", "LegacyID", "LegacyCreateTime", "LegacyUpdateTime"].map(|member| text_in(source, member));
         assert_eq!((found, source["Precedence"].as_u64()), (["web", "new", "then", "now"], Some(9)));
         assert!(written("maybe").expect_err("no action").contains("Sources[1]: 1 error occurred"));
+    }
+
+    /// A state with an entry that was stored without validation, as by an earlier version.
+    fn stored(entry: &Value) -> State {
+        let mut state = State::default();
+        write(&mut state, vec![Entry::read(entry).expect("a well-formed entry").put(None)]);
+        state
+    }
+
+    #[test]
+    fn a_stored_intention_with_an_unsupported_condition_denies() {
+        for (field, value, allowed) in [
+            ("Partition", json!("team"), false),
+            ("Partition", json!("default"), true),
+            ("SamenessGroup", json!("group"), false),
+            ("Permissions", json!({"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}), false),
+        ] {
+            let state = stored(
+                &json!({"Kind": KIND, "Name": "db", "Sources": {"Name": "web", "Action": "allow", field: value}}),
+            );
+            assert_eq!(decide(&state, &named("WEB"), "", &named("DB"), true).allowed, allowed, "{field}");
+            assert_eq!(Intention::all(&state)[0].action == "allow", allowed, "{field}");
+        }
+    }
+
+    #[test]
+    fn stored_restrictions_cover_every_source_that_they_could_apply_to() {
+        let allow = json!({"Name": "web", "Action": "allow"});
+        for entry in [
+            json!({"Kind": KIND, "Name": "db", "jwt": [{"providers": [{"name": "idp"}]}], "Sources": allow}),
+            json!({"Kind": KIND, "Name": "db", "Sources": {"Name": "*", "SamenessGroup": "g", "Action": "deny"}}),
+            json!({"Kind": "service-defaults", "Name": "db", "EnvoyExtensions": [{"Name": "builtin/ext-authz"}]}),
+        ] {
+            let state = stored(&entry);
+            for (source, peer) in [("web", ""), ("api", ""), ("web", "east")] {
+                assert!(!decide(&state, &named(source), peer, &named("db"), true).allowed, "{source} {peer} {entry}");
+            }
+            assert!(decide(&state, &named("web"), "", &named("log"), true).allowed);
+        }
+    }
+
+    #[test]
+    fn a_deny_wins_over_another_spelling_of_its_source() {
+        let sources =
+            json!([{"Name": "web", "Action": "deny"}, {"Name": "Web", "Namespace": "default", "Action": "allow"}]);
+        let state = stored(&json!({"Kind": KIND, "Name": "db", "Sources": sources}));
+        assert!(!decide(&state, &named("Web"), "", &named("db"), true).allowed);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::entry::{Entry, items, text_in};
-use super::intention;
+use super::{intention, unsupported};
 use crate::duration;
 use crate::filter::{Family, Filter};
 
@@ -20,6 +20,10 @@ pub fn check(entry: &mut Entry) -> Result<(), String> {
     if entry.name.is_empty() {
         return Err("Name is required".to_owned());
     }
+    if entry.name.contains(char::is_control) {
+        return Err("Name must not contain control characters".to_owned());
+    }
+    unsupported::check(entry)?;
     match entry.kind {
         "service-defaults" => {
             let protocol = entry.text("Protocol").to_lowercase();

@@ -71,6 +71,25 @@ fn is_same(written: &str, name: &str) -> bool {
     letters.map(|byte| byte.to_ascii_lowercase()).eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
 }
 
+/// The non-empty values at a dotted path inside a free-form value, however its field names are spelled.
+/// Lists are flattened, and `*` matches every field.
+pub(super) fn select<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
+    match value {
+        Value::Array(items) => items.iter().flat_map(|item| select(item, path)).collect(),
+        _ if says_nothing(value) => Vec::new(),
+        _ if path.is_empty() => vec![value],
+        Value::Object(fields) => select_in(fields, path),
+        _ => Vec::new(),
+    }
+}
+
+/// As [`select`], starting from the fields of an object.
+pub(super) fn select_in<'a>(fields: &'a Map<String, Value>, path: &str) -> Vec<&'a Value> {
+    let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+    let matching = fields.iter().filter(|(written, _)| name == "*" || is_same(written, name));
+    matching.flat_map(|(_, value)| select(value, rest)).collect()
+}
+
 fn below(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }

@@ -68,8 +68,11 @@ impl State {
     /// Another cluster has that trust domain.
     pub fn peer_by_its_words(&self, name: &str, about: About) -> Result<Peer, String> {
         let About { datacenter, trust_domain } = about;
-        let is_ours = self.mesh_authority().is_some_and(|ours| ours.content.known.trust_domain == trust_domain);
-        let is_its = |peer: &Kept| peer.name != name && peer.content.known.trust_domain == trust_domain;
+        let is_ours = self
+            .mesh_authority()
+            .is_some_and(|ours| ours.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain));
+        let is_its =
+            |peer: &Kept| peer.name != name && peer.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain);
         if !trust_domain.is_empty() && (is_ours || self.peers().iter().any(is_its)) {
             return Err(format!("the trust domain {trust_domain} is that of another cluster, or of this one"));
         }

@@ -42,7 +42,8 @@ impl ClientParts {
                 Arc::clone(access),
                 settings.hold_time,
                 settings.resources.seen_bytes_max,
-            ),
+            )
+            .with_rate_limit(Arc::clone(&settings.limits.rates)),
         }
     }
 

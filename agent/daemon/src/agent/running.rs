@@ -100,7 +100,8 @@ impl Running {
                 explicit: containers.explicit,
                 tags: containers.tags.clone(),
             };
-            let source = Source { engine: Engine::at(socket), rules, local: local.clone() };
+            let source =
+                Source { engine: Engine::at(socket), rules, local: local.clone(), token: containers.token.clone() };
             self.spawn_until_stopped(source.follow());
         }
     }
@@ -108,7 +109,7 @@ impl Running {
     /// Says that this build registers none.
     #[cfg(not(feature = "extras"))]
     fn follow_containers(&mut self, containers: &Containers, _: &LocalHandle) {
-        let Containers { socket, address: _, internal: _, explicit: _, tags: _ } = containers;
+        let Containers { socket, address: _, internal: _, explicit: _, tags: _, token: _ } = containers;
         if socket.is_some() {
             tracing::warn!("containers has no effect in this build: install the full one");
         }

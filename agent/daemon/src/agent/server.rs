@@ -194,7 +194,7 @@ impl ServerParts {
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
         run_beside(&api, &identity.tls, &access, running);
         #[cfg(feature = "mesh")]
-        running.spawn_until_stopped(http::mesh::config_entry::begin(Arc::clone(&api), settings.mesh_entries.clone()));
+        running.spawn_until_stopped(http::mesh::run(Arc::clone(&api), settings.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);
         let requests: Arc<dyn rpc::Serve> = Arc::new(AgentRequests { consensus, api: Arc::clone(&api), catalog, dns });
         running.spawn_until_stopped(link_sites(

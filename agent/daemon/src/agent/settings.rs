@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::dns::DnsConfig;
@@ -24,6 +25,7 @@ use crate::enrolment::joining::Applicant;
 use crate::env::{Env, ListenAddress, hostname};
 use crate::gossip;
 use crate::http::{Adjustable, AgentIdentity, Limits, Ui};
+use crate::load_shedding::rate::RateLimiter;
 use crate::persist::Persist;
 use crate::plugin::HostOptions;
 use crate::replicate::Replication;
@@ -320,7 +322,8 @@ fn wan_of(config: &Config) -> WanSettings {
         is_open: config.wan.bind.is_some() || config.wan.advertise.is_some(),
         data_dir: config.data_dir.clone(),
         wan_addresses: config.http.translate_wan_addrs,
-        ..WanSettings::default()
+        allowed: config.wan.allowed.clone(),
+        peering_enabled: !config.mesh_switches.peering_disabled,
     }
 }
 
@@ -378,7 +381,7 @@ fn limits(config: &Config) -> Limits {
     Limits {
         kv_value_bytes_max: bytes(config.limits.kv_value_bytes_max),
         txn_bytes_max: bytes(config.limits.txn_bytes_max),
-        buffer_bytes_max: config.resources.http_buffer_bytes_max,
+        buffer_bytes_max: config.limits.header_bytes_max,
         wait_default_ms: ms(config.limits.query_time_default),
         wait_max_ms: ms(config.limits.query_time_max),
         session_ttl_min_ms: ms(config.limits.session_ttl_min),
@@ -391,6 +394,8 @@ fn limits(config: &Config) -> Limits {
         plugin_trust: config.plugins.trusted.clone(),
         memory_bytes_max: config.limits.memory_bytes_max.unwrap_or(0),
         ui: ui(&config.web_ui),
+        mesh: config.mesh_switches,
+        rates: Arc::new(RateLimiter::new(config.rates)),
     }
 }
 

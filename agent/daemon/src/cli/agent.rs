@@ -53,7 +53,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let format = Format::parse(invocation.flags.last("config-format").unwrap_or_default())
         // The missing quote is Consul's, and only here.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
-    let warnings = config::validate(&paths, format).map_err(invalid)?;
+    let warnings = config::validate(&paths, format).map_err(invalid)?.warnings;
     for warning in warnings {
         invocation.remark(&warning);
     }

@@ -36,7 +36,7 @@ impl ServersCatalog {
         // Registrations say how things are, not how they change: twice is as good as once.
         let patience = Patience { until: Instant::now() + servers.hold_time, repeatable: true, limit };
         let head = by(token, head);
-        let answer = servers.ask(patience, |to| servers.pool.ask(to, Lane::Requests, &head, payload.clone()));
+        let answer = servers.ask_limited(patience, |to| servers.pool.ask(to, Lane::Requests, &head, payload.clone()));
         let answer = answer.await?;
         postcard::from_bytes(&answer).map_err(|error| Unanswered::Unknown(error.to_string()))
     }

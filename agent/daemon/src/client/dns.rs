@@ -24,7 +24,8 @@ impl AskServers for ServersDns {
             // Resolvers ask again by themselves.
             let patience = Patience { until: Instant::now(), repeatable: true, limit: Some(LIMIT) };
             let token = servers.token(|access| access.token(TokenUse::Dns));
-            let answered = servers.ask(patience, |to| servers.pool.forward_dns(to, question.clone(), &token)).await;
+            let answered =
+                servers.ask_limited(patience, |to| servers.pool.forward_dns(to, question.clone(), &token)).await;
             match servers.access.settings.serves_cached() {
                 true => servers.seen_dns.or_seen(&question, &servers.access.token(TokenUse::Dns), answered),
                 false => answered.ok(),

@@ -21,7 +21,7 @@ use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use agent_core::asking::may_ask_again;
@@ -35,6 +35,7 @@ use tokio::time::Instant;
 use crate::access::AccessControl;
 use crate::env::{Env, boxed};
 use crate::gossip::GossipHandle;
+use crate::load_shedding::rate::{Budget, RateLimiter};
 use crate::roster;
 use crate::rpc::{CallError, Pool};
 use crate::telemetry::{Counter, Metrics};
@@ -72,6 +73,7 @@ pub struct Servers {
     access: Arc<AccessControl>,
     /// All servers understand messages with a token.
     take_tokens: AtomicBool,
+    rates: OnceLock<Arc<RateLimiter>>,
 }
 
 /// How often something happened.
@@ -164,7 +166,26 @@ impl Servers {
             seen_dns,
             access,
             take_tokens,
+            rates: OnceLock::new(),
         })
+    }
+
+    /// Applies `limits.rpc_rate` to DNS queries and anti-entropy. The HTTP API applies it to its own requests.
+    pub fn with_rate_limit(self: Arc<Self>, rates: Arc<RateLimiter>) -> Arc<Servers> {
+        self.rates.get_or_init(|| rates);
+        self
+    }
+
+    /// As [`Servers::ask`], within `limits.rpc_rate`.
+    async fn ask_limited<T, F>(&self, patience: Patience, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
+        if let Some(rates) = self.rates.get() {
+            let admitted = rates.admit(Budget::Rpc, self.env.now(), &self.metrics);
+            admitted.map_err(|error| Unanswered::Unreachable(error.to_string()))?;
+        }
+        self.ask(patience, call).await
     }
 
     /// How many servers gossip hears of.

@@ -62,7 +62,11 @@ pub(super) fn config(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Acc
         enabled: bool(&["acl.enabled"]).unwrap_or(!text(&["acl_datacenter"]).is_empty()),
         default,
         down_policy,
-        token_ttl: reader.duration("acl.token_ttl", old_ttl),
+        token_ttl: {
+            // A token is cached together with its policies and roles, so the shortest lifetime applies.
+            let token_ttl = reader.duration("acl.token_ttl", old_ttl);
+            token_ttl.min(reader.duration("acl.policy_ttl", i64::MAX)).min(reader.duration("acl.role_ttl", i64::MAX))
+        },
         key_list_policy: bool(&["acl_enable_key_list_policy", "acl.enable_key_list_policy"]).unwrap_or(false),
         keeps_tokens: bool(&["acl.enable_token_persistence"]).unwrap_or(false),
         primary: if primary.eq_ignore_ascii_case(datacenter) { String::new() } else { primary.to_ascii_lowercase() },

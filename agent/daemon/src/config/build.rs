@@ -29,6 +29,7 @@ use super::gossip;
 use super::interfaces::Interface;
 use super::mesh;
 use super::network;
+use super::rates;
 use super::raw::Document;
 use super::resources::Resources;
 use super::tls;
@@ -79,6 +80,8 @@ pub(super) fn config(
     let resources = resources(&mut reader);
     let limits = limits(&mut reader, &resources);
     let http = http(&mut reader);
+    let rates = rates::config(&mut reader);
+    let mesh_switches = mesh::switches(&mut reader);
     let access = access::config(&mut reader, warnings);
     let https_tls = tls::https(&mut reader);
     let checks = checks(&mut reader);
@@ -114,6 +117,7 @@ pub(super) fn config(
         pid_file: path(document, "pid_file"),
         dns,
         limits,
+        rates,
         access,
         resources,
         http,
@@ -125,8 +129,9 @@ pub(super) fn config(
         plugins,
         containers,
         runs_sidecars: document.bool("connect.sidecars").unwrap_or(false),
-        mesh_authority: mesh::authority(document, dev, warnings),
-        mesh_entries: mesh::entries(document, warnings),
+        mesh_authority: mesh::authority(document, dev, warnings)?,
+        mesh_entries: mesh::entries(document, warnings)?,
+        mesh_switches,
         log,
         leave,
         gossip,
@@ -240,6 +245,10 @@ fn limits(reader: &mut Reader<'_>, resources: &Resources) -> Limits {
     let bytes = |path: &str| document_bytes(reader.document, path, 512 * 1024);
     Limits {
         kv_value_bytes_max: bytes("limits.kv_max_value_size"),
+        header_bytes_max: match positive(reader.document, "http_config.max_header_bytes", 0) {
+            0 => resources.http_buffer_bytes_max,
+            configured => configured.min(resources.http_buffer_bytes_max),
+        },
         txn_bytes_max: bytes("limits.txn_max_req_len"),
         http_conns_per_client_max: positive(
             reader.document,

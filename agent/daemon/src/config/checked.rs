@@ -22,6 +22,8 @@ use crate::access::{AccessSettings, Secret};
 use crate::dns::EncryptedAddresses;
 use crate::env::ListenAddress;
 pub use crate::gossip::RetryJoin;
+use crate::http::MeshSwitches;
+use crate::load_shedding::rate::RateLimits;
 use crate::plugin::Declared;
 use crate::telemetry::{Level, SyslogOptions};
 use crate::tls::{AgentTlsSettings, PortTlsSettings};
@@ -49,6 +51,8 @@ pub struct Config {
     pub dns: DnsConfig,
     /// Bounds of requests.
     pub limits: Limits,
+    /// Request rate limits.
+    pub rates: RateLimits,
     /// Access control.
     pub access: AccessSettings,
     /// Habits of the HTTP API.
@@ -73,6 +77,8 @@ pub struct Config {
     pub mesh_authority: Option<Secret>,
     /// Entries of the mesh that are written where there are none of their names.
     pub mesh_entries: Vec<Value>,
+    /// Settings that restrict the mesh and peering.
+    pub mesh_switches: MeshSwitches,
     /// What it takes of the host (`profile`).
     pub resources: Resources,
     /// Logs.
@@ -179,6 +185,8 @@ pub struct Limits {
     pub kv_value_bytes_max: u64,
     /// Bytes of the body of a transaction.
     pub txn_bytes_max: u64,
+    /// Bytes of a request's line and headers (`http_config.max_header_bytes`).
+    pub header_bytes_max: usize,
     /// Connections of one address; zero for no limit.
     pub http_conns_per_client_max: usize,
     /// How long a blocking query may wait.
@@ -302,6 +310,8 @@ pub struct Wan {
     pub join: Vec<String>,
     /// The longest pause between two attempts to reach one.
     pub retry_interval: Duration,
+    /// Networks that WAN connections may come from; empty for all (`serf_wan_allowed_cidrs`).
+    pub allowed: Vec<Cidr>,
     /// What is copied from them.
     pub replicate: Vec<Rule>,
 }
@@ -319,6 +329,8 @@ pub struct Containers {
     pub explicit: bool,
     /// Tags that all of them have.
     pub tags: Vec<String>,
+    /// The ACL token that they are registered with; empty for the default token.
+    pub token: Secret,
 }
 
 /// Metrics.

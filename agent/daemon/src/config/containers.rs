@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::build::Reader;
 use super::checked::Containers;
+use crate::access::Secret;
 
 /// Reads them. Mistakes go to the reader.
 pub(super) fn config(reader: &mut Reader<'_>) -> Containers {
@@ -21,6 +22,7 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Containers {
         address: document.text("containers.address").unwrap_or_default().to_owned(),
         internal: document.bool("containers.internal").unwrap_or(false),
         explicit: document.bool("containers.explicit").unwrap_or(false),
+        token: Secret(document.text("containers.token").unwrap_or_default().to_owned()),
         tags: document.list("containers.tags"),
     }
 }

@@ -33,10 +33,27 @@ fn with(key: Option<(&str, &Value)>) -> Option<(Config, Definitions, Vec<Watch>,
 fn values(kind: Kind) -> Vec<Value> {
     const KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
     const ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+    const SUITE: &str = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
     match kind {
-        Kind::Text => ["x", "/x", "10.1.2.3", "77m", "warn", "random", "daemon", "edge", "deny", "TLSv1_3", KEY, ID]
-            .map(Value::from)
-            .to_vec(),
+        Kind::Text => [
+            "x",
+            "/x",
+            "10.1.2.3",
+            "77m",
+            "warn",
+            "random",
+            "daemon",
+            "edge",
+            "deny",
+            "TLSv1_3",
+            "7s",
+            "enforcing",
+            KEY,
+            ID,
+            SUITE,
+        ]
+        .map(Value::from)
+        .to_vec(),
         Kind::Bool => vec![json!(true), json!(false)],
         Kind::Int => vec![json!(7), json!(30_000)],
         Kind::Float => vec![json!(0.7)],

@@ -47,7 +47,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
     Ok(Gossip {
         bind,
         timing: timing(reader),
-        allowed: allowed(&document.list("serf_lan_allowed_cidrs"))?,
+        allowed: allowed(reader, "serf_lan_allowed_cidrs")?,
         key,
         verify_incoming: bool("encrypt_verify_incoming", true),
         verify_outgoing: bool("encrypt_verify_outgoing", true),
@@ -88,9 +88,9 @@ pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, Conf
     }
 }
 
-fn allowed(texts: &[String]) -> Result<Vec<Cidr>, ConfigError> {
+pub(super) fn allowed(reader: &Reader<'_>, key: &str) -> Result<Vec<Cidr>, ConfigError> {
     let (mut networks, mut mistakes) = (Vec::new(), Vec::new());
-    for text in texts {
+    for text in &reader.document.list(key) {
         match Cidr::parse(text) {
             Some(network) => networks.push(network),
             None => mistakes.push(format!("invalid cidr: {text}")),
@@ -99,7 +99,7 @@ fn allowed(texts: &[String]) -> Result<Vec<Cidr>, ConfigError> {
     if mistakes.is_empty() {
         return Ok(networks);
     }
-    Err(ConfigError::new(format!("serf_lan_allowed_cidrs: {}", error_list(&mistakes))))
+    Err(ConfigError::new(format!("{key}: {}", error_list(&mistakes))))
 }
 
 fn timing(reader: &mut Reader<'_>) -> Timing {

@@ -1,69 +1,103 @@
-//! What the authority of the service mesh begins with.
+//! The mesh settings: the initial CA configuration, bootstrap config entries, and switches.
 //!
 //! Part of `build`; owns nothing but these rules.
 
-use agent_core::mesh::authority::leaf_ttl_ms;
+use agent_core::acl::Default as DefaultPolicy;
+use agent_core::mesh::ca_config;
 #[cfg(feature = "mesh")]
-use agent_core::mesh::{Entry, check};
+use agent_core::mesh::{Entry, check, unsupported};
 use serde_json::{Map, Value};
 
+use super::ConfigError;
+use super::build::Reader;
 use super::raw::Document;
 use crate::access::Secret;
+use crate::http::MeshSwitches;
 
 /// Where files have entries.
 const ENTRIES: &str = "config_entries.bootstrap";
 
-/// The settings that Consul knows, by the names of its API. Files write them with underscores.
-const NAMES: [&str; 11] = [
-    "ClusterID",
-    "CSRMaxConcurrent",
-    "CSRMaxPerSecond",
-    "IntermediateCertTTL",
-    "LeafCertTTL",
-    "PrivateKey",
-    "PrivateKeyBits",
-    "PrivateKeyType",
-    "RootCert",
-    "RotationPeriod",
-    "SkipValidate",
-];
+/// Kinds of config entries that exist to restrict something. Skipping an invalid one would fail open.
+#[cfg(feature = "mesh")]
+const RESTRICTIVE_KINDS: [&str; 3] = ["service-intentions", "mesh", "control-plane-request-limit"];
 
-/// What the authority begins with, if there is to be a mesh: with `connect.enabled`, which `-dev` implies, and so does running proxies.
-pub(super) fn authority(document: &Document, dev: bool, warnings: &mut Vec<String>) -> Option<Secret> {
-    let settings = settings(document, warnings);
-    let runs_sidecars = document.bool("connect.sidecars").unwrap_or(false);
-    document.bool("connect.enabled").unwrap_or(dev || runs_sidecars).then_some(settings)
+/// Reads the settings that restrict the mesh and peering. Errors go to the reader.
+pub(super) fn switches(reader: &mut Reader<'_>) -> MeshSwitches {
+    let document = reader.document;
+    let default_intention_policy = match document.text("default_intention_policy").unwrap_or_default() {
+        "" => None,
+        "allow" => Some(DefaultPolicy::Allow),
+        "deny" => Some(DefaultPolicy::Deny),
+        other => {
+            reader.mistakes.push(format!("default_intention_policy: {other:?} should be one of: allow, deny"));
+            Some(DefaultPolicy::Deny)
+        }
+    };
+    MeshSwitches {
+        default_intention_policy,
+        peering_disabled: document.bool("peering.enabled") == Some(false),
+        connect_disabled: document.bool("connect.enabled") == Some(false),
+    }
 }
 
-/// The entries that are written where there are none of their names (`config_entries.bootstrap`). What makes no sense is a warning.
+/// What the authority begins with, if there is to be a mesh: with `connect.enabled`, which `-dev` implies, and so does running proxies.
+pub(super) fn authority(
+    document: &Document,
+    dev: bool,
+    warnings: &mut Vec<String>,
+) -> Result<Option<Secret>, ConfigError> {
+    let runs_sidecars = document.bool("connect.sidecars").unwrap_or(false);
+    let is_enabled = document.bool("connect.enabled").unwrap_or(dev || runs_sidecars);
+    let runs_ca = cfg!(feature = "mesh") && is_enabled && document.bool("server") == Some(true);
+    let settings = match settings(document, warnings) {
+        Ok(settings) => settings,
+        Err(why) if runs_ca => return Err(ConfigError::new(why)),
+        Err(why) => {
+            warnings.push(why);
+            Secret::default()
+        }
+    };
+    Ok(is_enabled.then_some(settings))
+}
+
+/// The entries that are written where there are none of their names (`config_entries.bootstrap`).
+/// An invalid entry is skipped with a warning, unless that would drop a restriction.
 #[cfg(feature = "mesh")]
-pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Vec<Value> {
+pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result<Vec<Value>, ConfigError> {
     let mut found = Vec::new();
     for (place, written) in document.definitions(ENTRIES).into_iter().enumerate() {
         match Entry::read(&written).and_then(|mut entry| check(&mut entry)) {
             Ok(()) => found.push(written),
+            Err(why) if document.bool("server") == Some(true) && restricts(&written) => {
+                return Err(ConfigError::new(format!("{ENTRIES}[{place}]: {why}")));
+            }
             Err(why) => warnings.push(format!("{ENTRIES}[{place}] is ignored: {why}")),
         }
     }
-    found
+    Ok(found)
+}
+
+#[cfg(feature = "mesh")]
+fn restricts(entry: &Value) -> bool {
+    RESTRICTIVE_KINDS.contains(&crate::message::decode::text_of(entry, "Kind"))
+        || Entry::read(entry).is_ok_and(|entry| unsupported::check(&entry).is_err())
 }
 
 #[cfg(not(feature = "mesh"))]
-pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Vec<Value> {
+pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result<Vec<Value>, ConfigError> {
     if !document.definitions(ENTRIES).is_empty() {
         warnings.push(format!("{ENTRIES} has no effect in this build: install the full one"));
     }
-    Vec::new()
+    Ok(Vec::new())
 }
 
-/// Reads `connect.ca_config`: an object as JSON, by the names of the API. What has no effect is a warning, for the mesh does without it.
-fn settings(document: &Document, warnings: &mut Vec<String>) -> Secret {
+/// Reads `connect.ca_config`: an object as JSON, by the names of the API.
+fn settings(document: &Document, warnings: &mut Vec<String>) -> Result<Secret, String> {
     let provider = document.text("connect.ca_provider").unwrap_or_default();
     if !matches!(provider, "" | "consul") {
-        warnings.push(format!(
-            "connect.ca_provider: {provider:?} is not supported, and connect.ca_config is ignored with it: to have a root of yours, leave the provider out and write root_cert and private_key"
+        return Err(format!(
+            "connect.ca_provider: {provider:?} is not supported: remove it, and set root_cert and private_key in connect.ca_config to use your own root"
         ));
-        return Secret::default();
     }
     let mut settings = Map::new();
     for written in document.definitions("connect.ca_config") {
@@ -72,18 +106,14 @@ fn settings(document: &Document, warnings: &mut Vec<String>) -> Secret {
             continue;
         };
         for (name, value) in members {
-            let plain = name.replace('_', "");
-            match NAMES.iter().find(|known| known.eq_ignore_ascii_case(&plain)) {
-                Some(known) => _ = settings.insert((*known).to_owned(), value),
+            match ca_config::canonical_name(&name) {
+                Some(known) => _ = settings.insert(known.to_owned(), value),
                 None => warnings.push(format!("connect.ca_config: unknown setting {name:?}: ignored")),
             }
         }
     }
-    if let Err(why) = leaf_ttl_ms(&settings) {
-        warnings.push(format!("connect.ca_config: {why}: leaf_cert_ttl is ignored"));
-        settings.remove("LeafCertTTL");
-    }
-    Secret(if settings.is_empty() { String::new() } else { Value::Object(settings).to_string() })
+    ca_config::check(&settings).map_err(|why| format!("connect.ca_config: {why}"))?;
+    Ok(Secret(if settings.is_empty() { String::new() } else { Value::Object(settings).to_string() }))
 }
 
 #[cfg(test)]
@@ -97,7 +127,7 @@ mod tests {
         let read = |connect: Value| {
             let mut warnings = Vec::new();
             let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");
-            (settings(&document, &mut warnings), warnings.len())
+            (authority(&document, true, &mut warnings).unwrap().unwrap(), warnings.len())
         };
         let (settings, warned) =
             read(json!({"ca_config": {"private_key": "k", "leaf_cert_ttl": "7h", "csr_max_concurrent": 1}}));
@@ -116,7 +146,7 @@ mod tests {
         let written = agent_core::hcl::parse(text).expect("it is HCL");
         let document = Document::decode("test", written).expect("the keys are known");
         let mut warnings = Vec::new();
-        let found = entries(&document, &mut warnings);
+        let found = entries(&document, &mut warnings).unwrap();
         let entry = Entry::read(&found[0]).expect("it is one");
         assert_eq!(
             (found.len(), entry.kind, &entry.members["Config"]["protocol"]),
@@ -129,7 +159,7 @@ mod tests {
     fn there_is_a_mesh_where_somebody_wants_one() {
         let has_mesh = |connect: Value, dev: bool| {
             let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");
-            authority(&document, dev, &mut Vec::new()).is_some()
+            authority(&document, dev, &mut Vec::new()).unwrap().is_some()
         };
         let (on, off, sidecars) = (json!({"enabled": true}), json!({"enabled": false}), json!({"sidecars": true}));
         assert_eq!([has_mesh(json!({}), false), has_mesh(json!({}), true)], [false, true]);

@@ -18,12 +18,14 @@ mod gossip;
 pub(crate) mod interfaces;
 mod mesh;
 mod network;
+mod rates;
 mod raw;
 mod reload;
 mod resources;
 mod schema;
 mod sockaddr;
 mod tls;
+mod unsupported;
 mod wan;
 
 use std::fmt;
@@ -145,15 +147,15 @@ pub(crate) fn host_addresses(expression: &str) -> Result<String, String> {
 }
 
 /// Checks the files as an agent that is started with nothing else would.
-/// Returns the warnings; the command prints `Config validation failed: ` before an error and exits 1.
+/// The command prints `Config validation failed: ` before an error and exits 1.
 ///
 /// # Errors
 /// As [`load`].
-pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<Vec<String>, ConfigError> {
+pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<Loaded, ConfigError> {
     let mut warnings = Vec::new();
     let mut document = Document::default();
     files::read(paths, format, &mut document, &mut warnings)?;
-    finish(&document, false, &interfaces::all(), warnings).map(|loaded| loaded.warnings)
+    finish(&document, false, &interfaces::all(), warnings)
 }
 
 /// The services that files and folders define, as they are written, and warnings about files passed over.
@@ -216,6 +218,7 @@ fn finish(
     mut warnings: Vec<String>,
 ) -> Result<Loaded, ConfigError> {
     let config = build::config(document, dev, host, &mut warnings)?;
+    unsupported::check(document, &config)?;
     let services = definitions(document, "services", definition::decode_services)?.into_iter().flatten().collect();
     let checks = definitions(document, "checks", definition::decode_check)?;
     let watches = definitions(document, "watches", |written, _| Watch::parse(written))?;

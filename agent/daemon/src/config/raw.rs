@@ -92,6 +92,11 @@ impl Document {
         self.get(path, Kind::Int)?.as_i64()
     }
 
+    /// A number that may have a fraction.
+    pub(super) fn float(&self, path: &str) -> Option<f64> {
+        self.get(path, Kind::Float)?.as_f64()
+    }
+
     /// A size in bytes, as it is written; `None` when it is not set or an empty text.
     pub(super) fn size(&self, path: &str) -> Option<&Value> {
         self.get(path, Kind::Size).filter(|value| value.as_str() != Some(""))

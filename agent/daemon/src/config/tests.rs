@@ -285,7 +285,7 @@ fn localhost_is_both_loopback_addresses_unless_addresses_are_written() {
 #[test]
 fn a_folder_is_read_in_order_and_merged() {
     let folder = testdata("folder").display().to_string();
-    let loaded = load_with(&["-config-dir", &folder, "-recursor", "3.3.3.3"]).expect("a good folder");
+    let loaded = load_with(&["-config-dir", &folder, "-recursor", "3.3.3.3"]).expect("a good folder").warnings;
     assert_eq!(loaded.config.identity.node_name, "second");
     assert_eq!(loaded.config.identity.node_meta.values().collect::<Vec<_>>(), ["1", "2"]);
     let recursors: Vec<String> = loaded.config.dns.recursors.iter().map(ToString::to_string).collect();

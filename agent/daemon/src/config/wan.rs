@@ -12,7 +12,7 @@ use super::address;
 use super::build::Reader;
 use super::checked::Wan;
 use super::fallback::Fallbacks;
-use super::gossip::own_address;
+use super::gossip::{allowed, own_address};
 use super::interfaces::Interface;
 
 /// Reads them. Mistakes go to the reader.
@@ -27,6 +27,10 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
         bind: own_address(reader, host, "serf_wan"),
         advertise: advertise(reader, host),
         join,
+        allowed: allowed(reader, "serf_wan_allowed_cidrs").unwrap_or_else(|error| {
+            reader.mistakes.push(error.to_string());
+            Vec::new()
+        }),
         retry_interval: reader.duration("retry_interval_wan", 30 * duration::SECOND),
         replicate: replicate(reader),
     }

@@ -16,7 +16,7 @@ use super::duration::milliseconds;
 use super::{DEREGISTER_MS_MIN, DecodeError, Defaults, Fields, INTERVAL_MS_MIN, Source, invalid};
 
 /// Fields of every check.
-const FIELDS: &[&str] = &[
+pub(super) const FIELDS: &[&str] = &[
     "Name",
     "Notes",
     "Status",

@@ -1,13 +1,14 @@
-//! The `Proxy` part of a service: kept for those who read it back, never acted on.
+//! The `Proxy` part of a service. Restrictions that proxies cannot enforce are rejected.
 //!
 //! Stored as JSON text with canonical field names, so the views need not know
 //! how the client spelled them.
 
+use agent_core::mesh::unsupported::check_extensions;
 use agent_core::order::Gather;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{DecodeError, Fields, Source};
+use super::{DecodeError, Fields, Source, invalid};
 
 /// What a mesh proxy stands for and connects to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -66,7 +67,7 @@ pub struct MeshGateway {
     pub mode: String,
 }
 
-const FIELDS: &[&str] = &[
+pub(super) const FIELDS: &[&str] = &[
     "DestinationServiceName",
     "DestinationServiceID",
     "LocalServiceAddress",
@@ -84,7 +85,7 @@ const FIELDS: &[&str] = &[
     "LocalServiceSocketPath",
 ];
 
-const UPSTREAM_FIELDS: &[&str] = &[
+pub(super) const UPSTREAM_FIELDS: &[&str] = &[
     "DestinationType",
     "DestinationNamespace",
     "DestinationName",
@@ -104,9 +105,10 @@ impl Proxy {
     /// Decodes the object a client sent.
     ///
     /// # Errors
-    /// [`DecodeError::Shape`].
+    /// [`DecodeError`]: the shape is wrong, or a restriction is not supported.
     pub fn decode(value: &Value, source: Source) -> Result<Proxy, DecodeError> {
         let fields = Fields::open(value, FIELDS, source, "structs.ConnectProxyConfig")?;
+        fields.get("EnvoyExtensions").map_or(Ok(()), check_extensions).map_err(invalid)?;
         let upstreams = fields.list("Upstreams", "structs.Upstreams")?;
         Ok(Proxy {
             destination_service_name: fields.string("DestinationServiceName")?,
@@ -148,6 +150,15 @@ impl Proxy {
 impl Upstream {
     fn decode(value: &Value, source: Source) -> Result<Upstream, DecodeError> {
         let fields = Fields::open(value, UPSTREAM_FIELDS, source, "structs.Upstream")?;
+        let unsupported = |field, remedy| Err(invalid(format!("{} is not supported: {remedy}", fields.written(field))));
+        for field in ["DestinationNamespace", "DestinationPartition"] {
+            if !matches!(fields.string(field)?.as_str(), "" | "default") {
+                return unsupported(field, "remove it or use \"default\"");
+            }
+        }
+        if !fields.string("LocalBindSocketPath")?.is_empty() {
+            return unsupported("LocalBindSocketPath", "use local_bind_port, which every local user can connect to");
+        }
         Ok(Upstream {
             destination_type: fields.string("DestinationType")?,
             destination_namespace: fields.string("DestinationNamespace")?,

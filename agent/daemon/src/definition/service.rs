@@ -20,7 +20,7 @@ const META_VALUE_BYTES_MAX: usize = 512;
 /// Keys that start so belong to the agent itself.
 const META_RESERVED_PREFIX: &str = "consul-";
 
-const FIELDS: &[&str] = &[
+pub(super) const FIELDS: &[&str] = &[
     "Kind",
     "ID",
     "Name",

@@ -1,12 +1,26 @@
 //! Bounds and habits of the API that configuration sets.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::acl;
 use agent_core::cidr::Cidr;
 use agent_core::plugin::signature::PublicKey;
 
 use super::Ui;
+use crate::load_shedding::rate::RateLimiter;
+
+/// Settings that restrict the mesh and peering.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MeshSwitches {
+    /// The decision when no intention matches; `None` uses the default ACL policy.
+    pub default_intention_policy: Option<acl::Default>,
+    /// Whether `peering.enabled` is set to false.
+    pub peering_disabled: bool,
+    /// Whether `connect.enabled` is set to false, which also disables an existing CA.
+    pub connect_disabled: bool,
+}
 
 /// Bounds and habits that configuration sets.
 #[derive(Clone, Debug)]
@@ -41,6 +55,10 @@ pub struct Limits {
     pub memory_bytes_max: u64,
     /// The web UI; `None` where there is none.
     pub ui: Option<Ui>,
+    /// Settings that restrict the mesh and peering.
+    pub mesh: MeshSwitches,
+    /// Request rate limits, shared by everything that counts against them.
+    pub rates: Arc<RateLimiter>,
 }
 
 impl Default for Limits {
@@ -61,6 +79,8 @@ impl Default for Limits {
             plugin_trust: Vec::new(),
             memory_bytes_max: 0,
             ui: None,
+            mesh: MeshSwitches::default(),
+            rates: Arc::default(),
         }
     }
 }

@@ -5,6 +5,7 @@
 //! the families are one file or folder each. [`handle`] is the whole API without sockets.
 
 pub mod acl;
+mod admission;
 pub mod agent;
 mod api;
 mod autopilot;
@@ -60,7 +61,7 @@ use crate::message::{Request, Response};
 pub use agent::process::gauges_now;
 pub use api::{Adjustable, AgentApi, AgentIdentity, Api, ClientApi, ServerApi};
 pub use encoded::{Encoded, key as question_of};
-pub use limits::Limits;
+pub use limits::{Limits, MeshSwitches};
 pub use stream::shared::NextEvents;
 pub use ui::Ui;
 pub use ui::sessions::Sessions;
@@ -78,6 +79,14 @@ pub async fn respond(api: &Api, request: &mut Request) -> Response {
     }
 }
 
+/// Adds the settings of a client agent that a server needs in order to answer on its behalf.
+#[cfg_attr(not(feature = "mesh"), expect(unused_variables, reason = "only the mesh has such settings"))]
+pub fn for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
+    #[cfg(feature = "mesh")]
+    mesh::settings::forward_default_policy(api, request);
+    request
+}
+
 /// The span of a request that may write: it has the write's id once there is one, and so has every line within.
 fn write_span() -> Span {
     tracing::trace_span!("request", trace_id = Empty)
@@ -86,6 +95,7 @@ fn write_span() -> Span {
 async fn finish(api: &Api, request: &mut Request) -> Response {
     let started = tokio::time::Instant::now();
     let (mut response, route) = routes::dispatch(api, request).await;
+    ui::scope::hide_secret(request, &mut response);
     for (name, value) in &api.limits.response_headers {
         response.set_header(name, value);
     }

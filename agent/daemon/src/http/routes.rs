@@ -308,6 +308,12 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
             ApiError::new(StatusCode::FORBIDDEN, "Access is restricted").response()
         }
         Some(route) => {
+            if let Err(error) = super::admission::direct(api, request, route) {
+                return (error.response(), endpoint.place);
+            }
+            if let Api::Client(client) = api {
+                super::for_server(client, request);
+            }
             let answered = answer(api, request, route).await;
             shown(request, answered)
         }
@@ -333,6 +339,9 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
     let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
         return other_method(&request.method, endpoint);
     };
+    if let Err(error) = super::admission::forwarded(api, request, route) {
+        return error.response();
+    }
     #[cfg(feature = "mesh")]
     if let Some(peer) = request.of_peer.clone() {
         let answered = Box::pin(answer_peer(api, request, route, &peer)).await;
@@ -436,8 +445,8 @@ async fn answer_at_server(
         return Box::pin(api.by_site(datacenter, request)).await;
     }
     #[cfg(feature = "mesh")]
-    if let Some(peer) = named_peer(request) {
-        return Box::pin(super::mesh::exported::of_peer(api, request, route, peer)).await;
+    if let Some(peer) = named_peer(request).map(str::to_owned) {
+        return Box::pin(super::mesh::exported::of_peer(api, request, route, &peer)).await;
     }
     if let Some(primary) = acl::delegated_to(api, request)? {
         return Box::pin(api.by_site(primary, request)).await;
@@ -525,10 +534,11 @@ fn shown(request: &Request, answered: Result<Response, ApiError>) -> Response {
         }
         Err(error) => {
             let (url, from) = (request.shown_url(), request.shown_peer());
+            let message = request.without_secrets(error.to_string());
             if error.status().is_server_error() {
-                tracing::warn!(method = %request.method, url = %url, from = %from, error = %error, "Request error");
+                tracing::warn!(method = %request.method, url = %url, from = %from, error = %message, "Request error");
             } else {
-                tracing::debug!(method = %request.method, url = %url, from = %from, error = %error, "Request refused");
+                tracing::debug!(method = %request.method, url = %url, from = %from, error = %message, "Request refused");
             }
             error.response()
         }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use agent_core::mesh::proxy_policy::{inbound_limit, upstream_limit};
 use serde_json::Value;
 
 use crate::api_call::text;
@@ -32,6 +33,8 @@ pub struct Inbound {
     pub listen: String,
     /// Where the service is, `HOST:PORT`.
     pub local: String,
+    /// The connection limit in the registration.
+    pub connections_max: Option<usize>,
 }
 
 /// A service that the proxied one reaches.
@@ -45,6 +48,8 @@ pub struct Upstream {
     pub peer: String,
     /// Where connections to it come in, `IP:PORT`.
     pub listen: String,
+    /// The connection limit in the registration.
+    pub connections_max: Option<usize>,
 }
 
 fn or<'a>(text: &'a str, otherwise: &'a str) -> &'a str {
@@ -63,15 +68,24 @@ impl Proxied {
         let listen = joined(or(&bind, own_address), or(&own_port, &port.to_string()));
         let local = joined(or(&proxy.local_service_address, HERE), proxy.local_service_port);
         let upstreams = proxy.upstreams.iter().filter(|upstream| upstream.destination_type != "prepared_query");
+        // Earlier versions stored upstreams for other namespaces, and Unix socket upstreams as port 0.
+        let upstreams = upstreams.filter(|upstream| {
+            upstream.local_bind_port != 0 && matches!(upstream.destination_namespace.as_str(), "" | "default")
+        });
         Proxied {
             service: proxy.destination_service_name.clone(),
-            inbound: (proxy.local_service_port > 0).then_some(Inbound { listen, local }),
+            inbound: (proxy.local_service_port > 0).then_some(Inbound {
+                listen,
+                local,
+                connections_max: inbound_limit(&config),
+            }),
             upstreams: upstreams
                 .map(|upstream| Upstream {
                     service: upstream.destination_name.clone(),
                     datacenter: upstream.datacenter.clone(),
                     peer: upstream.destination_peer.clone(),
                     listen: joined(or(&upstream.local_bind_address, HERE), upstream.local_bind_port),
+                    connections_max: upstream_limit(&upstream.config.clone().unwrap_or_default().into()),
                 })
                 .collect(),
         }
@@ -85,12 +99,17 @@ mod tests {
     #[test]
     fn a_proxy_does_what_its_registration_says() {
         let proxy = r#"{"DestinationServiceName": "web", "LocalServicePort": 80, "LocalServiceAddress": "::1",
-            "Config": {"bind_port": 9000}, "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191, "Datacenter": "dc2"}]}"#;
+            "Config": {"bind_port": 9000, "max_inbound_connections": 3}, "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191, "Datacenter": "dc2",
+            "Config": {"limits": {"max_connections": 4}}}, {"DestinationName": "socket"}]}"#;
         let [service, datacenter, listen] = ["db", "dc2", "127.0.0.1:9191"].map(str::to_owned);
         let expected = Proxied {
             service: "web".to_owned(),
-            inbound: Some(Inbound { listen: "0.0.0.0:9000".to_owned(), local: "[::1]:80".to_owned() }),
-            upstreams: vec![Upstream { service, datacenter, peer: String::new(), listen }],
+            inbound: Some(Inbound {
+                listen: "0.0.0.0:9000".to_owned(),
+                local: "[::1]:80".to_owned(),
+                connections_max: Some(3),
+            }),
+            upstreams: vec![Upstream { service, datacenter, peer: String::new(), listen, connections_max: Some(4) }],
         };
         assert_eq!(Proxied::new("web.example", 21000, proxy), expected);
         assert_eq!(Proxied::new("", 21000, r#"{"DestinationServiceName": "web"}"#).inbound, None);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use agent_core::go::escape_path;
+use agent_core::mesh::proxy_policy::TlsPolicy;
 use rustls::pki_types::CertificateDer;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -17,7 +18,7 @@ use crate::tls::mesh::MeshTls;
 /// What a proxy proves. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Identity {
-    own: watch::Receiver<Option<Arc<MeshTls>>>,
+    own: watch::Receiver<Option<Result<Arc<MeshTls>, String>>>,
     far: Arc<FarRoots>,
 }
 
@@ -36,7 +37,7 @@ impl Identity {
     pub(super) async fn now(&self) -> Result<Arc<MeshTls>, String> {
         let mut heard = self.own.clone();
         let found = heard.wait_for(Option::is_some).await.map_err(|_| "the proxy ends".to_owned())?;
-        found.clone().ok_or_else(|| "there is no certificate".to_owned())
+        found.clone().ok_or_else(|| "there is no certificate".to_owned())?
     }
 
     /// The names that the other side's certificate is valid for, wherever it is, and its peer; empty for a service of this cluster.
@@ -53,23 +54,28 @@ async fn follow(
     api: Arc<dyn Caller>,
     mut leaves: Question,
     mut roots: Question,
-    told: watch::Sender<Option<Arc<MeshTls>>>,
+    told: watch::Sender<Option<Result<Arc<MeshTls>, String>>>,
 ) {
-    let (mut leaf, mut trusted) = tokio::join!(leaves.next(&*api), roots.next(&*api));
+    let mut entries = Question::entry("mesh", "global");
+    let (mut leaf, mut trusted, mut mesh) = tokio::join!(leaves.next(&*api), roots.next(&*api), entries.next(&*api));
     loop {
-        match tls(&leaf, &trusted) {
-            Ok(tls) => _ = told.send_replace(Some(Arc::new(tls))),
-            Err(error) => tracing::error!(%error, "the certificate of the proxy's service can't be used"),
+        // The previous configuration is not a fallback: it may allow what the `mesh` entry now forbids.
+        let current = tls(&leaf, &trusted, &mesh).map(Arc::new);
+        if let Err(error) = &current {
+            tracing::error!(%error, "the proxy rejects new connections: its certificate or the mesh entry is unusable");
         }
+        told.send_replace(Some(current));
         tokio::select! {
             biased;
+            next = entries.next(&*api) => mesh = next,
             next = roots.next(&*api) => trusted = next,
             next = leaves.next(&*api) => leaf = next,
         }
     }
 }
 
-fn tls(leaf: &Value, roots: &Value) -> Result<MeshTls, String> {
+fn tls(leaf: &Value, roots: &Value, mesh: &Value) -> Result<MeshTls, String> {
+    let policy = TlsPolicy::read(&mesh["TLS"])?;
     let roots: Vec<String> = list(&roots["Roots"]).iter().map(|root| text(root, "RootCert")).collect();
-    MeshTls::new(&text(leaf, "CertPEM"), &text(leaf, "PrivateKeyPEM"), roots.iter().map(String::as_str))
+    MeshTls::new(&text(leaf, "CertPEM"), &text(leaf, "PrivateKeyPEM"), roots.iter().map(String::as_str), &policy)
 }

@@ -12,8 +12,9 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::identity::Identity;
+use super::limits::ConnectionLimits;
 use super::question::Question;
-use super::{CONNECTIONS_MAX, DRAIN, HANDSHAKE_TIME, Proxied, carry};
+use super::{DRAIN, HANDSHAKE_TIME, Inbound, Proxied, carry};
 use crate::accept;
 use crate::api_call::{Answer, Call, Caller, text};
 use crate::dial::connect;
@@ -80,7 +81,7 @@ impl LetsIn {
     }
 
     /// Whether the service of a certificate may come in.
-    async fn allows(&self, uri: &str) -> Result<bool, String> {
+    async fn allows(&self, uri: &str, peer: &str) -> Result<bool, String> {
         let changes = *self.changed.borrow();
         let known = lock(&self.verdicts).get(uri).copied().filter(|known| known.changes == changes);
         if let Some(Verdict { allowed, .. }) = known.filter(|known| known.at.elapsed() < VERDICT_AGE_MAX) {
@@ -88,8 +89,10 @@ impl LetsIn {
         }
         let allowed = match known {
             // A server that is away is not waited for.
-            Some(known) => timeout(PATIENCE, self.ask(uri)).await.ok().and_then(Result::ok).unwrap_or(known.allowed),
-            None => self.ask(uri).await?,
+            Some(known) => {
+                timeout(PATIENCE, self.ask(uri, peer)).await.ok().and_then(Result::ok).unwrap_or(known.allowed)
+            }
+            None => self.ask(uri, peer).await?,
         };
         let mut verdicts = lock(&self.verdicts);
         if verdicts.len() >= VERDICTS_MAX {
@@ -99,8 +102,8 @@ impl LetsIn {
         Ok(allowed)
     }
 
-    async fn ask(&self, uri: &str) -> Result<bool, String> {
-        let body = json!({"Target": &*self.service, "ClientCertURI": uri});
+    async fn ask(&self, uri: &str, peer: &str) -> Result<bool, String> {
+        let body = json!({"Target": &*self.service, "ClientCertURI": uri, "Peer": peer});
         let call = Call::new("POST", "/v1/agent/connect/authorize").body(body.to_string().into_bytes());
         let verdict: Value = self.api.call(call).await.and_then(Answer::ok)?.json()?;
         if verdict["Authorized"] != true {
@@ -115,7 +118,7 @@ impl LetsIn {
     }
 
     /// Ends when the service of a certificate may not be here any more.
-    async fn until_refused(&self, uri: &str) {
+    async fn until_refused(&self, uri: &str, peer: &str) {
         let mut changed = self.changed.clone();
         changed.mark_unchanged();
         loop {
@@ -123,7 +126,7 @@ impl LetsIn {
                 std::future::pending::<()>().await;
             }
             // An agent that does not answer ends no connection.
-            if self.allows(uri).await == Ok(false) {
+            if self.allows(uri, peer).await == Ok(false) {
                 return;
             }
         }
@@ -136,16 +139,22 @@ fn lock<T>(verdicts: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Takes connections for as long as it is polled.
-pub(super) async fn serve(listener: Box<dyn Listener>, lets_in: LetsIn, local: String) {
+pub(super) async fn serve(
+    listener: Box<dyn Listener>,
+    lets_in: LetsIn,
+    inbound: Inbound,
+    mut limits: ConnectionLimits,
+) {
+    if !limits.loaded().await {
+        return;
+    }
     let admit = |open: &mut JoinSet<()>, stream: Box<dyn Stream>, _| {
-        if open.len() >= CONNECTIONS_MAX {
-            tracing::warn!(
-                service = &*lets_in.service,
-                "the proxy has {CONNECTIONS_MAX} connections and takes no more"
-            );
+        let limit = limits.inbound(&inbound);
+        if open.len() >= limit {
+            tracing::warn!(service = &*lets_in.service, limit, "connection rejected: the proxy is at its limit");
             return;
         }
-        let (lets_in, local) = (lets_in.clone(), local.clone());
+        let (lets_in, local) = (lets_in.clone(), inbound.local.clone());
         open.spawn(boxed(async move {
             if let Err(error) = connection(&lets_in, stream, &local).await {
                 tracing::debug!(service = &*lets_in.service, error, "a connection to the proxy came to nothing");
@@ -159,16 +168,17 @@ async fn connection(lets_in: &LetsIn, stream: Box<dyn Stream>, local: &str) -> R
     let tls = lets_in.identity.now().await?;
     let shaken = timeout(HANDSHAKE_TIME, TlsAcceptor::from(Arc::clone(&tls.incoming)).accept(stream)).await;
     let secured = shaken.map_err(|_| "it did not finish its handshake")?.map_err(|error| error.to_string())?;
-    let (names, _) = lets_in.identity.names(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
+    let (names, peer) =
+        lets_in.identity.names(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
     let uri = names.iter().find(|name| ServiceName::parse(name).is_some()).ok_or("its certificate names no service")?;
-    if !lets_in.allows(uri).await? {
+    if !lets_in.allows(uri, &peer).await? {
         return Ok(());
     }
     let service = connect(&lets_in.env, local, CONNECT_TIME).await?;
     tokio::select! {
         biased;
         () = carry(secured, service) => {}
-        () = lets_in.until_refused(uri) => {}
+        () = lets_in.until_refused(uri, &peer) => {}
     }
     Ok(())
 }

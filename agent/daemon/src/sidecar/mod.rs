@@ -14,6 +14,7 @@ mod destinations;
 mod elsewhere;
 mod identity;
 mod inbound;
+mod limits;
 mod outbound;
 mod question;
 pub mod supervisor;
@@ -35,9 +36,6 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// How long another proxy may take to prove who it is.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
 
-/// How many connections a listener has at a time.
-const CONNECTIONS_MAX: usize = 8192;
-
 /// How long open connections may go on when a proxy ends.
 const DRAIN: Duration = Duration::from_secs(1);
 
@@ -53,17 +51,26 @@ pub async fn run(
 ) -> Result<(), String> {
     let mut tasks = JoinSet::new();
     let identity = identity::Identity::follow(&mut tasks, Arc::clone(&api), &what.service);
+    let limits = limits::ConnectionLimits::watch(&mut tasks, Arc::clone(&api), &what.service);
     if let Some(inbound) = &what.inbound {
         let listener = listen(env, &inbound.listen).await?;
         tracing::info!(service = what.service, address = %listener.local_address(), to = inbound.local, "Proxy takes connections");
         let lets_in = inbound::LetsIn::new(&mut tasks, Arc::clone(&api), env.clone(), identity.clone(), what);
-        tasks.spawn(boxed(inbound::serve(listener, lets_in, inbound.local.clone())));
+        tasks.spawn(boxed(inbound::serve(listener, lets_in, inbound.clone(), limits.clone())));
     }
     for upstream in &what.upstreams {
         let listener = listen(env, &upstream.listen).await?;
         tracing::info!(service = what.service, address = %listener.local_address(), to = upstream.service, "Proxy leads to a service");
         let destinations = destinations::Destinations::follow(&mut tasks, Arc::clone(&api), upstream);
-        tasks.spawn(boxed(outbound::serve(listener, Arc::clone(&api), env.clone(), identity.clone(), destinations)));
+        tasks.spawn(boxed(outbound::serve(
+            listener,
+            Arc::clone(&api),
+            env.clone(),
+            identity.clone(),
+            destinations,
+            upstream.clone(),
+            limits.clone(),
+        )));
     }
     stop.await;
     // The tasks end with the set.

@@ -12,7 +12,8 @@ use tokio_rustls::client::TlsStream;
 
 use super::destinations::Destinations;
 use super::identity::Identity;
-use super::{CONNECTIONS_MAX, DRAIN, HANDSHAKE_TIME, carry};
+use super::limits::ConnectionLimits;
+use super::{DRAIN, HANDSHAKE_TIME, Upstream, carry};
 use crate::accept;
 use crate::api_call::Caller;
 use crate::dial::connect;
@@ -32,10 +33,16 @@ pub(super) async fn serve(
     env: Env,
     identity: Identity,
     destinations: Destinations,
+    upstream: Upstream,
+    mut limits: ConnectionLimits,
 ) {
+    if !limits.loaded().await {
+        return;
+    }
     let admit = |open: &mut JoinSet<()>, stream: Box<dyn Stream>, _| {
-        if open.len() >= CONNECTIONS_MAX {
-            tracing::warn!("the proxy has {CONNECTIONS_MAX} connections to a service and takes no more");
+        let limit = limits.upstream(&upstream);
+        if open.len() >= limit {
+            tracing::warn!(upstream = upstream.service, limit, "connection rejected: the upstream is at its limit");
             return;
         }
         let (api, env, identity, destinations) =

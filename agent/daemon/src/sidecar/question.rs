@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use agent_core::go::escape_path;
 use serde_json::Value;
 
 use crate::api_call::{Answer, Call, Caller};
@@ -23,11 +24,26 @@ pub(super) struct Question {
     call: Call,
     /// The index of the last answer; `None` before the first.
     index: Option<u64>,
+    /// Whether the query is for a config entry, which need not exist.
+    is_entry: bool,
 }
 
 impl Question {
     pub(super) fn new(call: Call) -> Question {
-        Question { call, index: None }
+        Question { call, index: None, is_entry: false }
+    }
+
+    /// A query for a config entry. The result is null while the entry does not exist.
+    pub(super) fn entry(kind: &str, name: &str) -> Question {
+        let call = Call::new("GET", format!("/v1/config/{kind}/{}", escape_path(name)));
+        Question { is_entry: true, ..Question::new(call) }
+    }
+
+    fn decode(&self, answer: Answer) -> Result<(u64, Value), String> {
+        // Consul before 1.10 has no `mesh` entry.
+        let is_absent = answer.status == 404 || answer.status == 500 && answer.body.ends_with(b"entry kind: mesh");
+        let index = answer.index;
+        Ok((index, if self.is_entry && is_absent { Value::Null } else { answer.ok()?.json()? }))
     }
 
     /// The index of the last answer, which says whether anything has changed: a server that is back says the same again.
@@ -46,7 +62,7 @@ impl Question {
                 Some(index) => self.call.clone().with("index", index.to_string()).with("wait", WAIT),
                 None => self.call.clone(),
             };
-            match api.call(call).await.and_then(Answer::ok).and_then(|answer| Ok((answer.index, answer.json()?))) {
+            match api.call(call).await.and_then(|answer| self.decode(answer)) {
                 Ok((index, value)) => {
                     let is_news = self.index != Some(index) || index == 0;
                     self.index = Some(index);

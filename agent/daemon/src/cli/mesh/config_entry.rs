@@ -3,6 +3,7 @@
 use agent_core::go::escape_path;
 use agent_core::hcl;
 use agent_core::mesh::entry::{Entry, order};
+use agent_core::mesh::unsupported::warnings;
 use serde_json::Value;
 
 use super::text_of_file;
@@ -111,6 +112,9 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
         Value::Bool(false) => Err(Failure::new(format!("Error writing config entry {id}: it has changed meanwhile"))),
         _ => {
             run.line(&format!("Config entry written: {id}"));
+            for warning in warnings(&entry) {
+                run.remark(&format!("Warning: {warning}"));
+            }
             Ok(())
         }
     }

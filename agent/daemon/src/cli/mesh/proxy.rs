@@ -58,7 +58,13 @@ fn upstream(written: &str) -> Result<Upstream, Failure> {
     let (service, address) = written.split_once(':').ok_or_else(refused)?;
     let listen = if address.contains(':') { address.to_owned() } else { format!("127.0.0.1:{address}") };
     let is_address = listen.parse::<std::net::SocketAddr>().is_ok();
-    let found = Upstream { service: service.to_owned(), datacenter: String::new(), peer: String::new(), listen };
+    let found = Upstream {
+        service: service.to_owned(),
+        datacenter: String::new(),
+        peer: String::new(),
+        listen,
+        connections_max: None,
+    };
     if is_address && !service.is_empty() { Ok(found) } else { Err(refused()) }
 }
 
@@ -85,7 +91,9 @@ fn wanted(run: &Invocation, client: &Client) -> Result<Proxied, Failure> {
                 "-service-addr must be specified with -listen so the proxy knows the backend service address.",
             ));
         }
-        (listen, local) => Some(Inbound { listen: whole(listen, "0.0.0.0"), local: whole(local, "127.0.0.1") }),
+        (listen, local) => {
+            Some(Inbound { listen: whole(listen, "0.0.0.0"), local: whole(local, "127.0.0.1"), connections_max: None })
+        }
     };
     let upstreams = run.flags.all("upstream").iter().map(|written| upstream(written)).collect::<Result<_, _>>()?;
     Ok(Proxied { service: flag("service").to_owned(), inbound, upstreams })

@@ -1,6 +1,7 @@
 //! `/v1/connect/ca`: the authority of the service mesh. It is made when somebody first asks for it.
 
-use agent_core::mesh::authority::{Authority, Kept, Root, leaf_ttl_ms, put};
+use agent_core::mesh::authority::{Authority, Kept, Root, put};
+use agent_core::mesh::ca_config;
 use agent_core::state::document::Content;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::state::{Answer, State};
@@ -8,6 +9,7 @@ use agent_core::watch::Topic;
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 
+use super::root::{CERTIFICATE, KEY, new_root};
 use super::{overtaken, write};
 use crate::http::ServerApi;
 use crate::http::read::{Found, ReadOptions, read};
@@ -16,8 +18,7 @@ use crate::http::view::time;
 use crate::message::authorize::{Access, Resource};
 use crate::message::decode::{first_value, member_of, text_of};
 use crate::message::{ApiError, Request, Response};
-use crate::tls::issue::mesh::{check_root, marks, root, vouch};
-use crate::tls::issue::{Issued, Validity};
+use crate::tls::issue::mesh::marks;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/connect/ca/roots" => roots).open().reaching(Reach::Peers),
@@ -26,12 +27,6 @@ pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/connect/ca/configuration" => configure).needs(Access::Write, Resource::Operator),
 ];
 
-/// How long a root holds.
-const ROOT_LIFE_MS: UnixMs = 10 * 365 * 24 * 3600 * 1000;
-
-/// Clocks of small hosts are slow sometimes, by years when they have no battery.
-const ROOT_EARLIER_MS: UnixMs = 2 * 365 * 24 * 3600 * 1000;
-
 /// What is said where there is no mesh: Consul's words, and what to do.
 const NOT_ENABLED: &str =
     "Connect must be enabled in order to use this endpoint: write connect { enabled = true } on the servers";
@@ -39,16 +34,14 @@ const NOT_ENABLED: &str =
 /// The member that the authority keeps for whoever sets it, and shows again as its state.
 const STATE: &str = "test_state";
 
-/// The member of the settings with the key of a root that somebody brings; it is not shown again.
-const KEY: &str = "PrivateKey";
-/// The member with its certificate.
-const CERTIFICATE: &str = "RootCert";
-
 /// The authority, made now if there is none.
 ///
 /// # Errors
 /// It can't be written down.
-pub(super) async fn authority(api: &ServerApi) -> Result<Kept, ApiError> {
+pub async fn authority(api: &ServerApi) -> Result<Kept, ApiError> {
+    if api.limits.mesh.connect_disabled {
+        return Err(ApiError::internal(NOT_ENABLED));
+    }
     if let Some(kept) = api.store.read(State::mesh_authority) {
         return Ok(kept);
     }
@@ -74,42 +67,6 @@ pub(super) async fn authority(api: &ServerApi) -> Result<Kept, ApiError> {
 /// As [`authority`].
 pub(super) async fn trust_domain(api: &ServerApi) -> Result<String, ApiError> {
     authority(api).await.map(|kept| kept.content.known.trust_domain)
-}
-
-/// The root that comes after those of an authority: by what somebody brings, or with a new key.
-fn new_root(authority: &Authority, brought: &Map<String, Value>, now_ms: UnixMs) -> Result<Root, String> {
-    let text = |member: &str| brought.get(member).and_then(Value::as_str).filter(|text| !text.is_empty());
-    let serial = authority.roots.iter().map(|root| root.serial).max().unwrap_or(0) + 1;
-    let from_ms = now_ms.saturating_sub(ROOT_EARLIER_MS);
-    let validity = Validity { from_ms, until_ms: now_ms.saturating_add(ROOT_LIFE_MS) };
-    let domain = &authority.trust_domain;
-    let issued = match (text(CERTIFICATE), text(KEY)) {
-        (Some(certificate), Some(key)) => {
-            let issued = Issued { certificate: certificate.to_owned(), key: key.to_owned() };
-            check_root(&issued, Validity { from_ms: now_ms, until_ms: now_ms.saturating_add(3_600_000) })?;
-            issued
-        }
-        (Some(_), None) => return Err(format!("{CERTIFICATE} needs its {KEY}")),
-        (None, key) => {
-            let name = format!("lictor mesh {serial} {}", domain.split('-').next().unwrap_or_default());
-            root(&name, domain, serial, key, validity)?
-        }
-    };
-    let before = authority.active().filter(|root| !root.private_key.is_empty());
-    let vouched = before.map(|before| {
-        let before = Issued { certificate: before.certificate.clone(), key: before.private_key.clone() };
-        vouch(&before, &issued, domain, validity)
-    });
-    let (from_ms, until_ms) = crate::tls::life_of(&issued.certificate).unwrap_or((validity.from_ms, validity.until_ms));
-    Ok(Root {
-        certificate: issued.certificate,
-        private_key: issued.key,
-        vouched: vouched.transpose()?.unwrap_or_default(),
-        serial,
-        from_ms,
-        until_ms,
-        trusted_until_ms: 0,
-    })
 }
 
 fn seconds(at_ms: UnixMs) -> String {
@@ -169,6 +126,8 @@ async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, A
             .into_iter()
             .collect();
     config.extend(kept.content.known.config.clone());
+    // Earlier versions stored a key that was written as `private_key`.
+    config.retain(|name, _| ca_config::canonical_name(name) != Some(KEY));
     let state = config.get(STATE).cloned();
     let view = json!({
         "Provider": "consul", "Config": config, "State": state, "ForceWithoutCrossSigning": false,
@@ -187,20 +146,25 @@ async fn configure(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     }
     let mut config = match member_of(&body, "Config") {
         None => Map::new(),
-        Some(Value::Object(config)) => config.clone(),
+        Some(Value::Object(config)) => {
+            let canonical = |name: &str| ca_config::canonical_name(name).unwrap_or(name).to_owned();
+            config.iter().map(|(name, value)| (canonical(name), value.clone())).collect()
+        }
         Some(_) => return Err(undecoded("Config is an object".to_owned())),
     };
     let wrong = |why: String| ApiError::internal(format!("error configuring provider: {why}"));
-    leaf_ttl_ms(&config).map_err(wrong)?;
-    if config.get("PrivateKeyType").is_some_and(|kind| !matches!(kind.as_str(), Some("" | "ec"))) {
-        return Err(wrong("PrivateKeyType must be \"ec\": bring an RSA root as RootCert and PrivateKey".to_owned()));
-    }
+    ca_config::check(&config).map_err(wrong)?;
     let Kept { mut content, modify_index, .. } = authority(api).await?;
     let is_new = [KEY, CERTIFICATE].iter().any(|member| config.get(*member).is_some_and(|value| *value != ""));
     if is_new {
         let now_ms = api.env.clock.wall_ms();
         let next = new_root(&content.known, &config, now_ms).map_err(wrong)?;
-        let is_same = content.known.active().is_some_and(|active| active.private_key.trim() == next.private_key.trim());
+        // A supplied certificate may extend the life of the current key.
+        let has_certificate = config.get(CERTIFICATE).and_then(Value::as_str).is_some_and(|pem| !pem.is_empty());
+        let is_same = content.known.active().is_some_and(|active| match has_certificate {
+            true => active.certificate.trim() == next.certificate.trim(),
+            false => active.private_key.trim() == next.private_key.trim(),
+        });
         if !is_same {
             content.known.begin(next, now_ms);
         }

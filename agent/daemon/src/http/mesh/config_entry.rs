@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_core::level;
 use agent_core::mesh::entry::{Entry, kind};
-use agent_core::mesh::{chain, check, intention};
+use agent_core::mesh::{chain, check, intention, unsupported};
 use agent_core::order::Order;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{Answer, State};
@@ -13,13 +13,12 @@ use agent_core::watch::Topic;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use super::{overtaken, write};
+use super::{may_read, overtaken, require_write, write};
 use crate::http::ServerApi;
 use crate::http::kv::uint;
 use crate::http::read::{Consistency, ReadOptions, barrier, check_namespace, read};
 use crate::http::routes::{Reach, Route, route};
 use crate::http::view::time;
-use crate::message::authorize::{Access, Resource};
 use crate::message::decode::first_value;
 use crate::message::{ApiError, Request, Response};
 
@@ -32,31 +31,12 @@ pub(super) const ROUTES: &[Route] = &[
 /// How soon it is tried again to write the entries of the configuration while nobody leads.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What somebody must be allowed to do with an entry.
-fn needs<'a>(access: Access, kind: &str, name: &'a str) -> Option<Resource<'a>> {
-    match (kind, access) {
-        ("service-intentions", _) => Some(Resource::Intention(name)),
-        ("proxy-defaults" | "mesh", Access::Read) => None,
-        ("proxy-defaults" | "mesh" | "exported-services", _) => Some(Resource::Operator),
-        ("ingress-gateway" | "terminating-gateway", Access::Write) => Some(Resource::Operator),
-        _ => Some(Resource::Service(name)),
-    }
-}
-
-fn allows(request: &Request, access: Access, kind: &str, name: &str) -> bool {
-    needs(access, kind, name).is_none_or(|resource| request.authorizer.allows(access, resource))
-}
-
-fn require(request: &Request, access: Access, kind: &str, name: &str) -> Result<(), ApiError> {
-    if allows(request, access, kind, name) { Ok(()) } else { Err(request.refusal()) }
-}
-
 async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decoding failed: {why}"));
     let written = first_value(&request.body).map_err(undecoded)?;
     let mut entry = Entry::read(&written).map_err(undecoded)?;
-    require(request, Access::Write, entry.kind, &entry.name)?;
+    require_write(api, request, &entry)?;
     let cas = uint(request, "cas")?;
     check(&mut entry).map_err(ApiError::internal)?;
     let done = store(api, entry, cas).await?;
@@ -73,11 +53,30 @@ async fn store(api: &ServerApi, mut entry: Entry, cas: Option<Index>) -> Result<
     if chain::KINDS.contains(&entry.kind) {
         check_chains(api, &entry, true)?;
     }
-    write(api, vec![entry.put(cas)]).await
+    let is_written = write(api, vec![entry.put(cas)]).await?;
+    if is_written {
+        report_unsupported(&entry);
+    }
+    Ok(is_written)
 }
 
-/// Writes the entries that configuration has, where there are none of their names and no other data centre has the entries.
-pub async fn begin(api: Arc<ServerApi>, written: Vec<Value>) {
+/// Logs the fields of a stored entry that do not behave as written.
+fn report_unsupported(entry: &Entry) {
+    for problem in unsupported::check(entry).err().into_iter().chain(unsupported::warnings(entry)) {
+        tracing::warn!(kind = entry.kind, name = entry.name, "config entry: {problem}");
+    }
+}
+
+/// Logs stored entries with unsupported fields, once the state is current.
+pub(super) async fn report_stored(api: &ServerApi) {
+    while barrier(api, Consistency::Default).await.is_err() {
+        tokio::time::sleep(PAUSE).await;
+    }
+    api.store.read(|state| Entry::list(state, None)).iter().for_each(report_unsupported);
+}
+
+/// Writes the entries of `config_entries.bootstrap` that do not exist, unless entries are replicated to this datacenter.
+pub(super) async fn bootstrap(api: Arc<ServerApi>, written: Vec<Value>) {
     if written.is_empty() || api.replication.entries_from().is_some() {
         return;
     }
@@ -126,11 +125,13 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
             value: Entry::list(state, kind),
         };
         let found = read(api, &options, topics, ask).await?;
-        let seen = found.value.iter().filter(|entry| allows(request, Access::Read, entry.kind, &entry.name));
+        let seen = found.value.iter().filter(|entry| may_read(request, entry.kind, &entry.name));
         let views: Vec<_> = seen.map(Entry::view).collect();
         return Ok(found.json(api, request, &views));
     };
-    require(request, Access::Read, kind, name)?;
+    if !may_read(request, kind, name) {
+        return Err(request.refusal());
+    }
     let id = Entry::id(kind, name);
     let topics = || vec![Topic::document(Collection::ConfigEntry, &id)];
     let ask = |state: &State| {
@@ -139,6 +140,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     };
     let found = read(api, &options, topics, ask).await?;
     Ok(match &found.value {
+        Some(entry) if !may_read(request, kind, &entry.name) => return Err(request.refusal()),
         Some(entry) => found.json(api, request, &entry.view()),
         None => {
             let why = format!("Config entry not found for {kind:?} / {name:?}");
@@ -153,7 +155,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         return Err(ApiError::not_found("Must provide both a kind and name to delete"));
     };
     let kind = kind(wanted).map_err(ApiError::bad_request)?;
-    require(request, Access::Write, kind, name)?;
+    require_write(api, request, &Entry::new(kind, name))?;
     let cas = uint(request, "cas")?;
     let entry = api.store.read(|state| Entry::find(state, kind, name)).unwrap_or_else(|| Entry::new(kind, name));
     if chain::KINDS.contains(&kind) {

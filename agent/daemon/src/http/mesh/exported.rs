@@ -5,11 +5,13 @@ use std::sync::Arc;
 use agent_core::mesh::Entry;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::watch::Topic;
+use serde_json::{Map, Value};
 
 use crate::http::ServerApi;
+use crate::http::identify::identify;
 use crate::http::routes::{Route, ServerHandler};
 use crate::message::authorize::{Access, Resource};
-use crate::message::response::names;
+use crate::message::response::{Content, names};
 use crate::message::{ApiError, Request, Response};
 use crate::wan::{Far, PEER_PARAMETERS};
 
@@ -17,18 +19,29 @@ use crate::wan::{Far, PEER_PARAMETERS};
 ///
 /// # Errors
 /// There is no such peer, or none of its servers answers.
-pub async fn of_peer(api: &ServerApi, request: &Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
-    match route.pattern {
-        "/v1/connect/ca/roots" => {}
-        "/v1/catalog/services" => request.require(Access::Read, Resource::Operator)?,
-        _ => request.require(Access::Read, Resource::Service(request.rest()))?,
-    }
+pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
+    let authorize = |request: &Request| match route.pattern {
+        "/v1/connect/ca/roots" => Ok(()),
+        "/v1/catalog/services" => request.require(Access::Read, Resource::Peering),
+        _ => request.require(Access::Read, Resource::Service(request.rest())),
+    };
+    authorize(request)?;
     if api.store.read(|state| state.peer(peer).is_none()) {
         return Err(ApiError::internal(format!(
             "there is no peer {peer:?}: `lictor peering list` shows those there are"
         )));
     }
-    api.by_far(Far::Peer(peer), request).await
+    let mut response = api.by_far(Far::Peer(peer), request).await?;
+    // The token may have lost permissions while the peer held a blocking query.
+    identify(api, request, route).await?;
+    authorize(request)?;
+    if route.pattern == "/v1/catalog/services" && response.status.is_success() {
+        let mut services: Map<String, Value> = serde_json::from_slice(response.whole())
+            .map_err(|error| ApiError::internal(format!("could not decode the services of peer {peer:?}: {error}")))?;
+        services.retain(|name, _| request.authorizer.allows(Access::Read, Resource::Service(name)));
+        response.body = Content::Whole(Response::json_body(request, api.limits.pretty, &services).into());
+    }
+    Ok(response)
 }
 
 fn index_of(response: &Response) -> Index {

@@ -1,7 +1,8 @@
 //! `/v1/connect/intentions`: who may talk to whom.
 
 use agent_core::filter::{Family, Filter};
-use agent_core::mesh::intention::{Intention, decide};
+use agent_core::mesh::Entry;
+use agent_core::mesh::intention::{Intention, KIND, decide};
 use agent_core::mesh::namespaced::Namespaced;
 use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::Collection;
@@ -12,7 +13,8 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 
-use super::{overtaken, write};
+use super::settings::default_decision;
+use super::{overtaken, require_write, write};
 use crate::definition::{Fields, Source};
 use crate::http::ServerApi;
 use crate::http::read::{Consistency, ReadOptions, barrier, check_namespace, read};
@@ -97,7 +99,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         value: Intention::all(state),
     };
     let found = read(api, &options, topics, ask).await?;
-    let seen = found.value.iter().filter(|one| filter.matches(*one) && is_seen(request, one));
+    let seen = found.value.iter().filter(|one| is_seen(request, one) && filter.matches(*one));
     let views: Vec<Value> = seen.map(view).collect();
     Ok(found.json(api, request, &views))
 }
@@ -119,6 +121,11 @@ fn written(request: &Request) -> Result<Intention, ApiError> {
             "Permissions depend on the request: write them into a service-intentions entry",
         ));
     }
+    for field in ["SourcePartition", "DestinationPartition"] {
+        if !matches!(text(field)?.as_str(), "" | "default") {
+            return Err(ApiError::bad_request(format!("{field} is not supported: remove it or use \"default\"")));
+        }
+    }
     let one = Intention {
         id: text("ID")?,
         source: Namespaced::new(&text("SourceNS")?, &text("SourceName")?),
@@ -132,8 +139,8 @@ fn written(request: &Request) -> Result<Intention, ApiError> {
     Ok(one)
 }
 
-fn require(request: &Request, destination: &Namespaced) -> Result<(), ApiError> {
-    request.require(Access::Write, Resource::Intention(&destination.name))
+fn require(api: &ServerApi, request: &Request, destination: &Namespaced) -> Result<(), ApiError> {
+    require_write(api, request, &Entry::new(KIND, &destination.entry()))
 }
 
 /// Writes an intention in the place of the one before.
@@ -150,7 +157,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     if !one.id.is_empty() {
         return Err(ApiError::internal("ID must be empty when creating a new intention"));
     }
-    require(request, &one.destination)?;
+    require(api, request, &one.destination)?;
     let id = api.env.uuid();
     store(api, Intention { id: id.clone(), ..one }, None).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({"ID": id})))
@@ -182,10 +189,10 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let id = request.rest();
     let one = written(request)?;
-    require(request, &one.destination)?;
+    require(api, request, &one.destination)?;
     let before = api.store.read(|state| Intention::by_id(state, id));
     let before = before.ok_or_else(|| ApiError::internal(format!("Cannot modify non-existent intention: '{id}'")))?;
-    require(request, &before.destination)?;
+    require(api, request, &before.destination)?;
     store(api, Intention { id: before.id.clone(), ..one }, Some(&before)).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({"ID": before.id})))
 }
@@ -200,7 +207,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 }
 
 async fn remove(api: &ServerApi, request: &Request, before: &Intention) -> Result<(), ApiError> {
-    require(request, &before.destination)?;
+    require(api, request, &before.destination)?;
     let ops = api.store.read(|state| before.delete(state));
     if ops.is_empty() || write(api, ops).await? { Ok(()) } else { Err(overtaken()) }
 }
@@ -225,7 +232,12 @@ fn exact(api: &ServerApi, request: &Request) -> Result<(Namespaced, Namespaced, 
 
 async fn show_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
-    match exact(api, request)?.2 {
+    let (source, destination, found) = exact(api, request)?;
+    // Otherwise the status would reveal whether the intention exists.
+    if !is_seen(request, &Intention { source, destination, ..Intention::default() }) {
+        return Err(request.refusal());
+    }
+    match found {
         None => Err(ApiError::not_found("Intention not found")),
         Some(one) if !is_seen(request, &one) => Err(request.refusal()),
         Some(one) => Ok(Response::json(request, api.limits.pretty, &view(&one))),
@@ -233,8 +245,9 @@ async fn show_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiE
 }
 
 async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (source, destination, before) = exact(api, request)?;
+    let (source, destination) = (named(request, "source")?, named(request, "destination")?);
     let one = written(request)?;
+    let before = api.store.read(|state| Intention::exact_for_peer(state, &source, &one.peer, &destination));
     for (given, wanted) in [(&one.source, &source), (&one.destination, &destination)] {
         if !given.name.is_empty() && !given.is(wanted) {
             return Err(ApiError::bad_request(format!(
@@ -242,7 +255,7 @@ async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
             )));
         }
     }
-    require(request, &destination)?;
+    require(api, request, &destination)?;
     let id = before.as_ref().map_or_else(|| api.env.uuid(), |before| before.id.clone());
     store(api, Intention { id, source, destination, ..one }, before.as_ref()).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
@@ -252,7 +265,7 @@ async fn delete_exact(api: &ServerApi, request: &Request) -> Result<Response, Ap
     let (_, destination, before) = exact(api, request)?;
     match before {
         Some(before) => remove(api, request, &before).await?,
-        None => require(request, &destination)?,
+        None => require(api, request, &destination)?,
     }
     Ok(Response::json(request, api.limits.pretty, &true))
 }
@@ -282,12 +295,6 @@ async fn matching(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     Ok(found.json(api, request, &found.value))
 }
 
-/// What holds for a connection that no intention is about.
-pub(super) fn otherwise(api: &ServerApi) -> bool {
-    let settings = &api.access.settings;
-    !settings.enabled || settings.default == agent_core::acl::Default::Allow
-}
-
 async fn check(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (source, destination) = (named(request, "source")?, named(request, "destination")?);
     if let Some(kind) = request.parameter("source-type").filter(|kind| !matches!(*kind, "" | "consul")) {
@@ -295,6 +302,7 @@ async fn check(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     }
     request.require(Access::Read, Resource::Service(&destination.name))?;
     barrier(api, Consistency::Default).await?;
-    let verdict = api.store.read(|state| decide(state, &source, "", &destination, otherwise(api)));
+    let (by_default, _) = default_decision(api, request);
+    let verdict = api.store.read(|state| decide(state, &source, "", &destination, by_default));
     Ok(Response::json(request, api.limits.pretty, &json!({"Allowed": verdict.allowed})))
 }

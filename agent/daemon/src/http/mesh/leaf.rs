@@ -3,10 +3,11 @@
 //! The agent makes the key, and a server signs its public half. An agent keeps what it has until half of its life is over, or there is a new root.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::authority::{ServiceName, leaf_renewal_ms};
 use agent_core::mesh::intention::{Verdict, decide};
 use agent_core::mesh::namespaced::Namespaced;
 use agent_core::state::State;
@@ -21,7 +22,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::authority::authority;
-use super::intention::otherwise;
+use super::root::{REPLACE, renewed};
+use super::settings::{PEERING_DISABLED, default_decision};
+use super::signing_limits::SigningLimits;
 use crate::http::read::{Consistency, barrier, parse_wait};
 use crate::http::routes::{Reach, Route, route};
 use crate::http::view::time;
@@ -60,32 +63,44 @@ struct Leaf {
     uri: String,
     from_ms: UnixMs,
     until_ms: UnixMs,
-    /// What the mesh's authority was when it was signed.
+    /// The index of the roots when it was requested.
     authority: Index,
-    /// Later ones have a greater one.
+    /// The index for blocking queries. A server sets it to the time of signing.
     index: Index,
+    /// The period, by this agent's clock, in which the certificate is served from the cache.
+    #[serde(skip)]
+    fresh_ms: Range<UnixMs>,
 }
 
 /// The certificates that an agent keeps, by service.
 #[derive(Default)]
-pub struct Leaves(Mutex<BTreeMap<String, Arc<Leaf>>>);
+pub struct Leaves {
+    cached: Mutex<BTreeMap<String, Arc<Leaf>>>,
+    /// Used only on servers.
+    signing: SigningLimits,
+}
 
 impl Leaves {
-    fn find(&self, service: &str) -> Option<Arc<Leaf>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(service).cloned()
+    /// The expiry of every cached leaf certificate, by service.
+    pub fn expiries(&self) -> Vec<(String, UnixMs)> {
+        let cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        cached.iter().map(|(service, leaf)| (service.clone(), leaf.until_ms)).collect()
     }
 
-    /// Keeps one, and returns the newest, which another request may have brought meanwhile.
+    fn find(&self, service: &str) -> Option<Arc<Leaf>> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner).get(service).cloned()
+    }
+
+    /// Caches a new certificate. Its index grows even if the signing server's clock is behind.
     fn keep(&self, service: &str, leaf: Leaf) -> Arc<Leaf> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.len() >= KEPT_MAX && !kept.contains_key(service) {
-            kept.clear();
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if cached.len() >= KEPT_MAX && !cached.contains_key(service) {
+            cached.clear();
         }
-        let newest = kept.entry(service.to_owned()).or_insert_with(|| Arc::new(leaf.clone()));
-        if leaf.index > newest.index {
-            *newest = Arc::new(leaf);
-        }
-        Arc::clone(newest)
+        let index = cached.get(service).map_or(0, |previous| previous.index + 1).max(leaf.index);
+        let leaf = Arc::new(Leaf { index, ..leaf });
+        cached.insert(service.to_owned(), Arc::clone(&leaf));
+        leaf
     }
 }
 
@@ -112,16 +127,11 @@ async fn authority_index(api: &Api, after: Index, wait: Duration) -> Result<Inde
     Ok(index.unwrap_or(1))
 }
 
-/// When the next certificate is due.
-fn is_due(leaf: &Leaf, now_ms: UnixMs) -> bool {
-    now_ms >= leaf.from_ms + (leaf.until_ms - leaf.from_ms) / 2
-}
-
 /// The certificate of a service under the authority of this index.
 async fn current(api: &Api, service: &str, token: &str, authority: Index) -> Result<Arc<Leaf>, ApiError> {
     if let Some(kept) = api.leaves.find(service)
         && kept.authority == authority
-        && !is_due(&kept, api.env.clock.wall_ms())
+        && kept.fresh_ms.contains(&api.env.clock.wall_ms())
     {
         return Ok(kept);
     }
@@ -130,7 +140,9 @@ async fn current(api: &Api, service: &str, token: &str, authority: Index) -> Res
     let response = ask(api, Method::POST, "/v1/internal/connect/sign", token, body.to_string().into_bytes()).await?;
     let Content::Whole(signed) = &response.body else { return Err(ApiError::internal("the answer never ends")) };
     let signed: Leaf = serde_json::from_slice(signed).map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok(api.leaves.keep(service, Leaf { key: key.ec_pem(), ..signed }))
+    let now_ms = api.env.clock.wall_ms();
+    let fresh_ms = now_ms..leaf_renewal_ms(signed.index, signed.until_ms, now_ms);
+    Ok(api.leaves.keep(service, Leaf { key: key.ec_pem(), fresh_ms, authority, ..signed }))
 }
 
 async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
@@ -149,7 +161,7 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
             break leaf;
         }
         let now_ms = api.env.clock.wall_ms();
-        let due = Duration::from_millis((leaf.from_ms + (leaf.until_ms - leaf.from_ms) / 2).saturating_sub(now_ms));
+        let due = Duration::from_millis(leaf.fresh_ms.end.saturating_sub(now_ms));
         authority = authority_index(api, authority, left.min(due).min(LOOK)).await?;
     };
     let marks = marks(&leaf.chain).map_err(ApiError::internal)?;
@@ -173,9 +185,16 @@ async fn sign(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let public_key =
         STANDARD.decode(text_of(&body, "PublicKey")).map_err(|error| ApiError::bad_request(error.to_string()))?;
     barrier(api, Consistency::Default).await?;
-    let kept = authority(api).await?;
+    let kept = renewed(api, authority(api).await?).await?;
     let (known, now_ms) = (&kept.content.known, api.env.clock.wall_ms());
     let root = known.active().ok_or_else(|| ApiError::internal("the mesh has no root"))?;
+    if root.until_ms <= now_ms {
+        return Err(ApiError::internal(format!(
+            "the mesh root certificate expired at {}: {REPLACE}",
+            time(root.until_ms)
+        )));
+    }
+    let _permit = api.leaves.signing.admit(&known.config, api.env.now())?;
     let trust_domain = known.trust_domain.clone();
     let short = trust_domain.split('-').next().unwrap_or_default();
     let common_name: String = format!("{service}.svc.default.{short}.consul").chars().take(64).collect();
@@ -198,6 +217,7 @@ async fn sign(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         authority: kept.modify_index,
         // Time goes on where nothing is written.
         index: now_ms,
+        fresh_ms: 0..0,
     };
     Ok(Response::json(request, false, &signed))
 }
@@ -215,20 +235,24 @@ async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     request.require(Access::Write, Resource::Service(target))?;
     barrier(api, Consistency::Default).await?;
     let peer = api.store.read(|state: &State| state.peer_of(&client.trust_domain)).map(|peer| peer.name);
+    // The peer whose roots the proxy verified the certificate with. Without this check, the services of a deleted
+    // peer would be treated as local services with the same names.
+    let verified_peer = text_of(&body, "Peer");
+    let (by_default, default_reason) = default_decision(api, request);
     let verdict = api.store.read(|state: &State| match &peer {
+        peer if !verified_peer.is_empty() && peer.as_deref() != Some(verified_peer) => {
+            Verdict { allowed: false, reason: format!("the peering with {verified_peer} was deleted") }
+        }
+        Some(_) if api.limits.mesh.peering_disabled => Verdict { allowed: false, reason: PEERING_DISABLED.to_owned() },
         Some(peer) if !state.exports(peer, target) => {
             Verdict { allowed: false, reason: format!("{target} is not exported to peer {peer}") }
         }
         peer => {
             let (source, target) = (Namespaced::new("", &client.service), Namespaced::new("", target));
-            decide(state, &source, peer.as_deref().unwrap_or_default(), &target, otherwise(api))
+            decide(state, &source, peer.as_deref().unwrap_or_default(), &target, by_default)
         }
     });
-    let reason = match verdict.reason.as_str() {
-        "" if api.access.settings.enabled => "Default behavior configured by ACLs",
-        "" => "ACLs disabled, access is allowed by default",
-        reason => reason,
-    };
+    let reason = if verdict.reason.is_empty() { default_reason } else { &verdict.reason };
     let view = json!({"Authorized": verdict.allowed, "Reason": reason});
     Ok(Response::json(request, api.limits.pretty, &view))
 }

@@ -19,6 +19,7 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
 use super::authority::trust_domain;
+use super::settings::PEERING_DISABLED;
 use super::write;
 use crate::dial::joined;
 use crate::http::ServerApi;
@@ -31,11 +32,11 @@ use crate::message::{ApiError, Request, Response};
 use crate::wan::{Far, PORT_IS_OFF};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(POST "/v1/peering/token" => generate).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
-    route!(POST "/v1/peering/establish" => establish).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
-    route!(GET "/v1/peering/" => show).needs(Access::Read, Resource::Operator),
-    route!(DELETE "/v1/peering/" => remove).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
-    route!(GET "/v1/peerings" => list).needs(Access::Read, Resource::Operator),
+    route!(POST "/v1/peering/token" => generate).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),
+    route!(POST "/v1/peering/establish" => establish).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),
+    route!(GET "/v1/peering/" => show).needs(Access::Read, Resource::Peering),
+    route!(DELETE "/v1/peering/" => remove).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),
+    route!(GET "/v1/peerings" => list).needs(Access::Read, Resource::Peering),
     route!(GET "/v1/internal/connect/peer" => of_trust_domain).open().reaching(Reach::Ours),
 ];
 
@@ -172,6 +173,9 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
 /// # Errors
 /// Why it has to stay out.
 pub async fn admit(api: &ServerApi, who: &Introduction) -> Result<String, String> {
+    if api.limits.mesh.peering_disabled {
+        return Err(PEERING_DISABLED.to_owned());
+    }
     barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?;
     let Admitted { name, change } = api.store.read(|state| state.admit_peer(who))?;
     if let Some(change) = change

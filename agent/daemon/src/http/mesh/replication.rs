@@ -6,6 +6,7 @@ use agent_core::mesh::namespaced::Namespaced;
 use agent_core::replicate::records::ENTRIES;
 use serde_json::Value;
 
+use super::may_read;
 use crate::http::ServerApi;
 use crate::http::acl::news_of;
 use crate::http::routes::{Route, route};
@@ -16,9 +17,19 @@ use crate::message::{ApiError, Request, Response};
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/internal/config/records" => records).needs(Access::Read, Resource::Operator)];
 
-/// What has changed since an index, for other data centres.
+/// The changes since an index, for other datacenters. The result is all or nothing: a filtered copy would lack denies.
 async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    news_of(api, request, ENTRIES).await
+    let response = news_of(api, request, ENTRIES).await?;
+    let reads_all = || {
+        let entries = api.store.read(|state| Entry::list(state, None));
+        entries.iter().all(|entry| may_read(request, entry.kind, &entry.name))
+    };
+    // A token with `acl = "write"`, such as the replication token, can grant itself anything.
+    if request.authorizer.allows(Access::Write, Resource::Acl) || reads_all() {
+        Ok(response)
+    } else {
+        Err(request.refusal())
+    }
 }
 
 /// The data centre that a written entry or intention belongs to, if that is another one: the primary one has all but those that were made here

@@ -113,6 +113,13 @@ pub fn marks(pem: &str) -> Result<Marks, String> {
     })
 }
 
+/// The common name of the first certificate in a PEM string.
+pub fn common_name(pem: &str) -> Option<String> {
+    let der = certificate(pem).ok()?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
+    parsed.subject().iter_common_name().next()?.as_str().ok().map(str::to_owned)
+}
+
 impl NewKey {
     /// Its text in the form that Consul uses, which some programs expect (RFC 5915).
     pub fn ec_pem(&self) -> String {

@@ -1,0 +1,91 @@
+//! The settings of the mesh CA, from `connect.ca_config` or the API.
+
+use serde_json::{Map, Value};
+
+use super::authority::leaf_ttl_ms;
+use crate::duration;
+
+/// The lifetime of a generated root, unless `RootCertTTL` is set.
+pub const ROOT_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
+
+/// The settings by their API names. Files write them with underscores.
+const NAMES: [&str; 12] = [
+    "ClusterID",
+    "CSRMaxConcurrent",
+    "CSRMaxPerSecond",
+    "IntermediateCertTTL",
+    "LeafCertTTL",
+    "PrivateKey",
+    "PrivateKeyBits",
+    "PrivateKeyType",
+    "RootCert",
+    "RootCertTTL",
+    "RotationPeriod",
+    "SkipValidate",
+];
+
+/// The API name of a setting in any spelling; `None` for an unknown setting.
+#[must_use]
+pub fn canonical_name(written: &str) -> Option<&'static str> {
+    let plain = written.replace('_', "");
+    NAMES.into_iter().find(|name| name.eq_ignore_ascii_case(&plain))
+}
+
+/// Rejects settings that the CA could not honor.
+///
+/// # Errors
+/// Names the setting and the remedy.
+pub fn check(config: &Map<String, Value>) -> Result<(), String> {
+    leaf_ttl_ms(config)?;
+    root_ttl_ms(config)?;
+    number(config, "CSRMaxPerSecond")?;
+    number(config, "CSRMaxConcurrent")?;
+    if let Some(name) =
+        ["RootCert", "PrivateKey"].iter().find(|name| get(config, name).is_some_and(|pem| !pem.is_string()))
+    {
+        return Err(format!("{name} must be a PEM string"));
+    }
+    if get(config, "PrivateKey").is_some() {
+        return Ok(());
+    }
+    if get(config, "PrivateKeyType").is_some_and(|kind| kind != "ec") {
+        return Err("PrivateKeyType must be \"ec\": supply any other key as PrivateKey".to_owned());
+    }
+    if number(config, "PrivateKeyBits")?.is_some_and(|bits| bits > 256.0) {
+        return Err("PrivateKeyBits must be 256: supply a larger key as PrivateKey".to_owned());
+    }
+    Ok(())
+}
+
+/// The lifetime of a generated root.
+///
+/// # Errors
+/// `RootCertTTL` is not a duration, or is shorter than the lifetime of a leaf certificate.
+pub fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
+    let ttl_ms = match get(config, "RootCertTTL") {
+        None => Some(0),
+        Some(Value::String(text)) => duration::parse_ms(text).ok(),
+        Some(nanoseconds) => nanoseconds.as_u64().map(|nanoseconds| nanoseconds.div_ceil(1_000_000)),
+    };
+    match ttl_ms {
+        Some(0) => Ok(ROOT_TTL_MS),
+        Some(ttl_ms) if ttl_ms >= leaf_ttl_ms(config)? => Ok(ttl_ms),
+        _ => Err("RootCertTTL must be a duration of at least LeafCertTTL".to_owned()),
+    }
+}
+
+/// A numeric setting; `None` if it is absent or zero.
+///
+/// # Errors
+/// The setting is negative or not a number.
+pub fn number(config: &Map<String, Value>, name: &str) -> Result<Option<f64>, String> {
+    let Some(value) = get(config, name) else { return Ok(None) };
+    match value.as_f64().or_else(|| value.as_str()?.parse().ok()) {
+        Some(number) if number >= 0.0 => Ok((number > 0.0).then_some(number)),
+        _ => Err(format!("{name} must be a non-negative number")),
+    }
+}
+
+fn get<'a>(config: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
+    config.get(name).filter(|value| !value.is_null() && *value != "")
+}

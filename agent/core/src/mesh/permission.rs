@@ -1,0 +1,78 @@
+//! The ACL permissions required to read or change a config entry.
+
+use super::entry::Entry;
+use super::intention;
+use super::namespaced::Namespaced;
+use crate::acl::{Access, Resource};
+use crate::state::State;
+use crate::state::tables::fold;
+
+/// Decides whether a token has one permission.
+pub type Allows<'a> = dyn Fn(Access, Resource<'_>) -> bool + 'a;
+
+/// The fields through which an entry sends traffic to another service.
+const REFERENCES: [&str; 5] = [
+    "Routes.Destination.Service",
+    "Splits.Service",
+    "Redirect.Service",
+    "Failover.*.Service",
+    "Failover.*.Targets.Service",
+];
+
+/// Whether a token may read the entry with this kind and name.
+#[must_use]
+pub fn may_read(allows: &Allows<'_>, kind: &str, name: &str) -> bool {
+    may_access(allows, Access::Read, kind, name)
+}
+
+/// Whether a token may write or delete an entry. This requires write access to the entry and to the stored entry that
+/// it replaces, and read access to every service that it routes to.
+#[must_use]
+pub fn may_write(allows: &Allows<'_>, state: &State, entry: &Entry) -> bool {
+    let replaced = Entry::find(state, entry.kind, &entry.name);
+    let mut referenced = REFERENCES.iter().flat_map(|path| entry.select(path)).filter_map(|name| name.as_str());
+    may_access(allows, Access::Write, entry.kind, &entry.name)
+        && replaced.is_none_or(|replaced| may_access(allows, Access::Write, replaced.kind, &replaced.name))
+        && referenced.all(|service| allows(Access::Read, Resource::Service(service)))
+}
+
+fn may_access(allows: &Allows<'_>, access: Access, kind: &str, name: &str) -> bool {
+    let allows_name = |name: &str| match (kind, access) {
+        (intention::KIND, _) => allows(access, Resource::Intention(&Namespaced::of_entry(name).name)),
+        ("proxy-defaults" | "mesh", Access::Read) => true,
+        ("proxy-defaults" | "mesh" | "exported-services", _)
+        | ("ingress-gateway" | "terminating-gateway", Access::Write) => allows(access, Resource::Mesh),
+        _ => allows(access, Resource::Service(name)),
+    };
+    // Entry IDs fold Unicode case, while service names fold only ASCII: the Kelvin sign addresses the entry for "k".
+    let stored_as = name.to_lowercase();
+    allows_name(name) && (stored_as == fold(name) || allows_name(&stored_as))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn no_spelling_or_reference_reaches_a_denied_service() {
+        let allows = |_, resource: Resource<'_>| {
+            !matches!(resource, Resource::Service("kafka") | Resource::Intention("kafka" | "*"))
+        };
+        let kafka = json!({"Service": "kafka"});
+        for (written, expected) in [
+            (json!({"Kind": "service-resolver", "Name": "web", "Redirect": {"Service": "db"}}), true),
+            (json!({"Kind": "service-resolver", "Name": "web", "Redirect": kafka}), false),
+            (json!({"Kind": "service-resolver", "Name": "web", "Failover": {"*": kafka}}), false),
+            (json!({"Kind": "service-resolver", "Name": "web", "Failover": {"v1": {"Targets": [kafka]}}}), false),
+            (json!({"Kind": "service-splitter", "Name": "web", "Splits": [kafka]}), false),
+            (json!({"Kind": "service-router", "Name": "web", "Routes": [{"Destination": kafka}]}), false),
+            (json!({"Kind": "service-intentions", "Name": "\u{212a}afka"}), false),
+            (json!({"Kind": "service-intentions", "Name": "*\0*"}), false),
+        ] {
+            let entry = Entry::read(&written).expect("a well-formed entry");
+            assert_eq!(may_write(&allows, &State::default(), &entry), expected, "{written}");
+        }
+    }
+}

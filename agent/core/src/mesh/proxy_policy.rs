@@ -1,0 +1,150 @@
+//! The restrictions that proxies enforce besides intentions: TLS parameters and connection limits.
+//!
+//! These fields are stored as written, so every reader accepts all the spellings that Consul does.
+
+use serde_json::Value;
+
+use super::shape::Shape::{List, Object, Text};
+use super::shape::Shown::IfSet;
+use super::shape::{self, Member, Shape, select};
+
+const DIRECTION: Shape = Object(&[
+    Member("TLSMinVersion", Text, IfSet),
+    Member("TLSMaxVersion", Text, IfSet),
+    Member("CipherSuites", List(&Text), IfSet),
+]);
+
+const TLS: &[Member] = &[Member("Incoming", DIRECTION, IfSet), Member("Outgoing", DIRECTION, IfSet)];
+
+/// The TLS 1.2 cipher suites that work with leaf certificates, whose keys are ECDSA.
+const CIPHER_SUITES: [&str; 3] = [
+    "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
+    "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+];
+
+/// The TLS parameters allowed in one direction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsParameters {
+    /// Whether TLS 1.2 is allowed.
+    pub tls12: bool,
+    /// Whether TLS 1.3 is allowed.
+    pub tls13: bool,
+    /// The allowed TLS 1.2 cipher suites by IANA name; empty for all. TLS 1.3 suites are not configurable.
+    pub cipher_suites: Vec<String>,
+}
+
+/// The `TLS` field of the `mesh` entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsPolicy {
+    /// For connections that a proxy accepts.
+    pub incoming: TlsParameters,
+    /// For connections that a proxy opens.
+    pub outgoing: TlsParameters,
+}
+
+impl TlsPolicy {
+    /// Reads the `TLS` field. Null allows everything that proxies support.
+    ///
+    /// # Errors
+    /// The field is malformed, or no connection could satisfy it.
+    pub fn read(tls: &Value) -> Result<TlsPolicy, String> {
+        let tls = Value::Object(shape::read(tls, TLS).map_err(|why| format!("TLS: {why}"))?);
+        let read =
+            |direction: &str| TlsParameters::read(&tls[direction]).map_err(|why| format!("TLS.{direction}.{why}"));
+        Ok(TlsPolicy { incoming: read("Incoming")?, outgoing: read("Outgoing")? })
+    }
+}
+
+impl TlsParameters {
+    fn read(fields: &Value) -> Result<TlsParameters, String> {
+        let minor_version = |field: &str, automatic: u8| match fields[field].as_str() {
+            None | Some("TLS_AUTO") => Ok(automatic),
+            Some("TLSv1_0") => Ok(0),
+            Some("TLSv1_1") => Ok(1),
+            Some("TLSv1_2") => Ok(2),
+            Some("TLSv1_3") => Ok(3),
+            Some(other) => Err(format!("{field}: unknown TLS version {other:?}: use TLSv1_2 or TLSv1_3")),
+        };
+        let allowed = minor_version("TLSMinVersion", 2)?..=minor_version("TLSMaxVersion", 3)?;
+        let (tls12, tls13) = (allowed.contains(&2), allowed.contains(&3));
+        if !tls12 && !tls13 {
+            return Err("TLSMaxVersion must be at least TLSv1_2 and at least TLSMinVersion".to_owned());
+        }
+        let names = select(fields, "CipherSuites").into_iter().filter_map(Value::as_str);
+        let cipher_suites: Vec<String> = names.map(str::to_owned).collect();
+        let is_usable = cipher_suites.iter().any(|name| CIPHER_SUITES.contains(&name.as_str()));
+        if tls12 && !cipher_suites.is_empty() && !is_usable {
+            return Err(format!("CipherSuites must include one of {}", CIPHER_SUITES.join(", ")));
+        }
+        Ok(TlsParameters { tls12, tls13, cipher_suites })
+    }
+}
+
+/// The inbound connection limit in a `service-defaults` entry, or in the `Config` of a proxy or of `proxy-defaults`.
+#[must_use]
+pub fn inbound_limit(settings: &Value) -> Option<usize> {
+    limit(settings, "MaxInboundConnections")
+}
+
+/// The connection limit in the `Config` of an upstream.
+#[must_use]
+pub fn upstream_limit(settings: &Value) -> Option<usize> {
+    limit(settings, "Limits.MaxConnections")
+}
+
+/// The connection limit that a `service-defaults` entry sets for one upstream.
+#[must_use]
+pub fn default_upstream_limit(service_defaults: &Value, service: &str, peer: &str) -> Option<usize> {
+    let is = |settings: &Value, field: &str, wanted: &str| {
+        select(settings, field).into_iter().find_map(Value::as_str).unwrap_or_default().eq_ignore_ascii_case(wanted)
+    };
+    let overrides = select(service_defaults, "UpstreamConfig.Overrides").into_iter();
+    let matching = overrides.filter(|settings| is(settings, "Name", service) && is(settings, "Peer", peer));
+    matching.chain(select(service_defaults, "UpstreamConfig.Defaults")).find_map(upstream_limit)
+}
+
+/// Zero means no limit. A malformed limit allows no connections.
+fn limit(settings: &Value, path: &str) -> Option<usize> {
+    select(settings, path).into_iter().map(count).filter(|limit| *limit != Some(0)).map(Option::unwrap_or_default).min()
+}
+
+/// A non-negative number, which may be written as a string.
+pub(super) fn count(value: &Value) -> Option<usize> {
+    let number = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())?;
+    (number >= 0.0).then_some(number as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn tls_settings_are_read_in_any_spelling_or_rejected() {
+        let policy = TlsPolicy::read(&json!([{"incoming": [{"tls_min_version": "TLSv1_3"}]}])).expect("valid settings");
+        assert_eq!([policy.incoming.tls12, policy.incoming.tls13, policy.outgoing.tls12], [false, true, true]);
+        for (field, value) in [
+            ("TLSMinVersion", json!("1.3")),
+            ("TLSMaxVersion", json!("TLSv1_1")),
+            ("CipherSuites", json!(["TLS_RSA_WITH_AES_128_CBC_SHA"])),
+            ("MinVersion", json!("TLSv1_3")),
+        ] {
+            let error = TlsPolicy::read(&json!({"Outgoing": {field: value}})).expect_err(field);
+            assert!(error.contains(&format!("Outgoing.{field}")), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_upstream_override_wins_over_the_default() {
+        let entry = json!({"UpstreamConfig": {
+            "defaults": {"limits": {"max_connections": "5"}},
+            "Overrides": [{"Name": "DB", "Limits": {"MaxConnections": 9}}],
+        }});
+        let limits =
+            [("db", ""), ("db", "east"), ("log", "")].map(|(name, peer)| default_upstream_limit(&entry, name, peer));
+        assert_eq!(limits, [Some(9), Some(5), Some(5)]);
+        assert_eq!(default_upstream_limit(&Value::Null, "db", ""), None);
+    }
+}

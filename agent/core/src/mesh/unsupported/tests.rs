@@ -1,0 +1,94 @@
+//! The audit of config entry fields. A field added to a kind must be classified here.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
+use super::*;
+use crate::mesh::kinds::KINDS;
+use crate::mesh::shape::{Member, Shape};
+
+/// Fields that take effect.
+const IMPLEMENTED: &str = "Action Consumers Datacenter Datacenters DefaultSubset Failover Filter MaxInboundConnections
+    Name OnlyPassing Peer Protocol Redirect Routes Service ServiceSubset Services Sources Splits Subsets TLS Targets
+    Type Weight";
+
+/// Fields whose restrictions are enforced, rejected, turned into a deny or reported by this module.
+const INSPECTED: &str = "Config EnvoyExtensions HTTP JWT Namespace Partition Permissions RateLimits RequestHeaders
+    ResponseHeaders SamenessGroup TransparentProxy UpstreamConfig";
+
+/// Fields that can only relax what proxies always require.
+const RELAXING: &str = "AllowEnablingPermissiveMutualTLS Checks Expose ExternalSNI ListenerPort LocalPathPort
+    MutualTLSMode ParsedFromCheck Path Paths";
+
+/// Routing, tuning and metadata.
+const UNRESTRICTIVE: &str = "AccessLogs BalanceInboundConnections CaseInsensitive ConnectTimeout Contains Description
+    Destination Exact FailoverPolicy Header IdleTimeout IgnoreCase Invert LegacyCreateTime LegacyID LegacyMeta
+    LegacyUpdateTime LoadBalancer LocalConnectTimeoutMs LocalRequestTimeoutMs Match MeshGateway Methods Mode NumRetries
+    PathExact PathPrefix PathRegex Peering Policy Precedence Prefix PrefixRewrite Present PrioritizeByLocality
+    QueryParam Regex RequestTimeout RetryOn RetryOnConnectFailure RetryOnStatusCodes Suffix";
+
+/// Kinds that configure only listeners which lictor does not have.
+const GATEWAYS: [&str; 2] = ["ingress-gateway", "terminating-gateway"];
+
+#[test]
+fn every_field_is_classified() {
+    let mut fields = BTreeSet::new();
+    for (_, members) in KINDS.iter().filter(|(kind, _)| !GATEWAYS.contains(kind)) {
+        collect(&Shape::Object(members), &mut fields);
+    }
+    let classified =
+        [IMPLEMENTED, INSPECTED, RELAXING, UNRESTRICTIVE].into_iter().flat_map(str::split_whitespace).collect();
+    assert_eq!(fields.symmetric_difference(&classified).collect::<Vec<_>>(), Vec::<&&str>::new());
+}
+
+#[test]
+fn an_unenforceable_restriction_is_rejected_by_name() {
+    for (kind, field, value) in [
+        ("service-defaults", "RateLimits", json!({"instance_level": {"requests_per_second": 5}})),
+        ("service-defaults", "EnvoyExtensions", json!([{"name": "builtin/ext-authz"}])),
+        ("proxy-defaults", "EnvoyExtensions", json!({"Name": "other", "Required": true})),
+        ("proxy-defaults", "Config", json!({"bind_address": "10.0.0.1"})),
+        ("proxy-defaults", "Config", json!({"max_inbound_connections": "many"})),
+        ("mesh", "HTTP", json!({"SanitizeXForwardedClientCert": true})),
+        ("mesh", "TLS", json!({"Incoming": {"TLSMinVersion": "TLSv9"}})),
+        ("service-resolver", "Redirect", json!({"Service": "db", "Partition": "team"})),
+        ("service-resolver", "Failover", json!({"*": {"Targets": [{"Namespace": "team"}]}})),
+        ("exported-services", "Services", json!([{"Name": "db", "Namespace": "team"}])),
+    ] {
+        let error = check(&entry(kind, field, &value)).expect_err(field);
+        assert!(error.starts_with(field), "{error}");
+    }
+}
+
+#[test]
+fn values_that_restrict_nothing_are_accepted() {
+    for (kind, field, value) in [
+        ("service-defaults", "RateLimits", json!({"InstanceLevel": {"RequestsPerSecond": 0, "Routes": null}})),
+        ("proxy-defaults", "EnvoyExtensions", json!([{"Name": "builtin/otel-access-logging", "Required": false}])),
+        ("proxy-defaults", "Config", json!({"bind_address": "0.0.0.0", "max_inbound_connections": 0})),
+        ("mesh", "HTTP", json!({"SanitizeXForwardedClientCert": false})),
+        ("service-resolver", "Redirect", json!({"Service": "db", "Namespace": "default"})),
+        ("service-intentions", "JWT", json!({"Providers": []})),
+    ] {
+        let entry = entry(kind, field, &value);
+        assert_eq!((check(&entry), warnings(&entry)), (Ok(()), Vec::new()), "{field}");
+    }
+}
+
+fn entry(kind: &str, field: &str, value: &Value) -> Entry {
+    Entry::read(&json!({"Kind": kind, "Name": "web", field: value})).expect("a well-formed entry")
+}
+
+fn collect(shape: &Shape, fields: &mut BTreeSet<&'static str>) {
+    match shape {
+        Shape::Object(members) => {
+            for Member(name, shape, _) in *members {
+                fields.insert(name);
+                collect(shape, fields);
+            }
+        }
+        Shape::List(item) | Shape::Map(item) => collect(item, fields),
+        Shape::Text | Shape::Flag | Shape::Integer | Shape::Number | Shape::Duration | Shape::Any => {}
+    }
+}

@@ -1,0 +1,29 @@
+//! Reads `limits.request_limits`, `limits.rpc_rate` and `limits.rpc_max_burst`.
+
+use super::build::Reader;
+use crate::load_shedding::rate::{Mode, RateLimits};
+
+/// Reads the limits. A negative rate means no limit. Errors go to the reader.
+pub(super) fn config(reader: &mut Reader<'_>) -> RateLimits {
+    let document = reader.document;
+    let rate = |key: &str| document.float(key).filter(|rate| *rate >= 0.0);
+    let mode = match document.text("limits.request_limits.mode").unwrap_or_default() {
+        "" | "disabled" => Mode::Disabled,
+        "permissive" => Mode::Permissive,
+        "enforcing" => Mode::Enforcing,
+        other => {
+            reader.mistakes.push(format!(
+                "limits.request_limits.mode: {other:?} should be one of: disabled, permissive, enforcing"
+            ));
+            Mode::Enforcing
+        }
+    };
+    RateLimits {
+        mode,
+        read_rate: rate("limits.request_limits.read_rate"),
+        write_rate: rate("limits.request_limits.write_rate"),
+        // Consul treats zero as unset for these two.
+        rpc_rate: rate("limits.rpc_rate").filter(|rate| *rate > 0.0),
+        rpc_burst: document.int("limits.rpc_max_burst").filter(|burst| *burst > 0).unwrap_or(1000) as f64,
+    }
+}

@@ -1,0 +1,50 @@
+//! Rejects settings that would restrict something but are not implemented.
+//!
+//! Other settings without effect only cause a warning. The tests classify all of them.
+
+use agent_core::duration;
+use agent_core::go::error_list;
+use serde_json::Value;
+
+use super::raw::Document;
+use super::{Config, ConfigError};
+use crate::message::decode::member_of;
+
+/// The age of a server's data above which Consul refuses to rejoin by default.
+const REJOIN_AGE_DEFAULT: i64 = 168 * duration::HOUR;
+
+/// Fails if the configuration asks for a restriction that this agent would drop.
+pub(super) fn check(document: &Document, config: &Config) -> Result<(), ConfigError> {
+    let text = |key: &str| document.text(key).unwrap_or_default();
+    let is_on = |key: &str| document.bool(key) == Some(true);
+    let block_sets = |key: &str, field: &str| {
+        let is_set = |value: &Value| *value != false && value != "";
+        document.definitions(key).iter().any(|block| member_of(block, field).is_some_and(is_set))
+    };
+    let is_server = config.server.enabled;
+    let templates_use_token = config.access.enabled && !document.definitions("templates").is_empty();
+    let limits_rejoin = duration::parse(text("server_rejoin_age_max")).is_ok_and(|age| age < REJOIN_AGE_DEFAULT);
+
+    let isolate = "run a separate datacenter to isolate these agents";
+    let every_server_votes = "every server is a voter, so run this agent as a client";
+    let template_token = "templates use acl.tokens.default, so run `lictor template` to use another token";
+    let restrictions = [
+        ("partition", !matches!(text("partition"), "" | "default"), isolate),
+        ("segment", !text("segment").is_empty(), isolate),
+        ("segments", block_sets("segments", "name"), isolate),
+        ("non_voting_server", is_server && is_on("non_voting_server"), every_server_votes),
+        ("read_replica", is_server && is_on("read_replica"), every_server_votes),
+        ("server_rejoin_age_max", is_server && limits_rejoin, "delete the data directory of a retired server"),
+        ("audit", block_sets("audit", "enabled"), "record requests in a reverse proxy"),
+        ("auto_config.enabled", is_on("auto_config.enabled"), "secure this agent with `lictor invite` or auto_encrypt"),
+        ("consul.token", templates_use_token && block_sets("consul", "token"), template_token),
+        ("consul.token_file", templates_use_token && block_sets("consul", "token_file"), template_token),
+    ];
+    let requested = restrictions.iter().filter(|(_, is_requested, _)| *is_requested);
+    let errors: Vec<String> =
+        requested.map(|(key, _, remedy)| format!("{key} is not supported and must be removed: {remedy}")).collect();
+    if errors.is_empty() { Ok(()) } else { Err(ConfigError::new(error_list(&errors))) }
+}
+
+#[cfg(test)]
+mod tests;

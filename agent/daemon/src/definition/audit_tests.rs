@@ -1,0 +1,49 @@
+//! The audit of definition fields: a field that is accepted but never read must be listed here with a reason.
+
+use serde_json::json;
+
+use super::{Proxy, Source, check, proxy, service};
+
+/// Accepted fields that no decoder reads, and why that drops no restriction.
+const IGNORED: [(&str, &str); 10] = [
+    ("Locality", "a routing hint"),
+    ("Shell", "commands are always given as arguments"),
+    ("ProxyHTTP", "for exposed paths, which proxies never open"),
+    ("ProxyGRPC", "for exposed paths, which proxies never open"),
+    ("Mode", "there is no transparent proxy listener"),
+    ("TransparentProxy", "there is no transparent proxy listener"),
+    ("MutualTLSMode", "mTLS is always required"),
+    ("AccessLogs", "logging"),
+    ("LocalServiceSocketPath", "the address of the local service"),
+    ("LocalBindSocketMode", "applies to LocalBindSocketPath, which is rejected"),
+];
+
+#[test]
+fn every_accepted_field_is_read_or_classified() {
+    let decoders = [
+        (service::FIELDS, include_str!("service.rs")),
+        (check::FIELDS, include_str!("check.rs")),
+        (proxy::FIELDS, include_str!("proxy.rs")),
+        (proxy::UPSTREAM_FIELDS, include_str!("proxy.rs")),
+    ];
+    for (fields, source) in decoders {
+        for field in fields {
+            // One mention is the list of accepted fields.
+            let is_read = source.matches(&format!("{field:?}")).count() > 1;
+            assert!(is_read || IGNORED.iter().any(|(name, _)| name == field), "{field} is not classified");
+        }
+    }
+}
+
+#[test]
+fn an_unenforceable_proxy_restriction_is_rejected_by_name() {
+    for (field, written) in [
+        ("EnvoyExtensions", json!({"EnvoyExtensions": [{"Name": "builtin/ext-authz"}]})),
+        ("LocalBindSocketPath", json!({"Upstreams": [{"LocalBindSocketPath": "/run/db.sock"}]})),
+        ("DestinationPartition", json!({"Upstreams": [{"DestinationPartition": "team"}]})),
+        ("DestinationNamespace", json!({"Upstreams": [{"DestinationNamespace": "team"}]})),
+    ] {
+        let error = Proxy::decode(&written, Source::Http).expect_err(field).to_string();
+        assert!(error.starts_with(field), "{error}");
+    }
+}

@@ -1,0 +1,59 @@
+//! Enforces `CSRMaxPerSecond` and `CSRMaxConcurrent` of the mesh CA on one server.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use agent_core::Instant;
+use agent_core::mesh::ca_config::number;
+use agent_core::token_bucket::{Rate, TokenBucket};
+use hyper::StatusCode;
+use serde_json::{Map, Value};
+
+use crate::message::ApiError;
+
+/// The recent and current signing activity.
+#[derive(Default)]
+pub(super) struct SigningLimits {
+    bucket: Mutex<TokenBucket>,
+    /// Every signature in flight holds a clone.
+    in_flight: Arc<()>,
+}
+
+impl SigningLimits {
+    /// Admits one signature, which is in flight until the returned permit is dropped.
+    ///
+    /// # Errors
+    /// 429, naming the setting.
+    pub(super) fn admit(&self, config: &Map<String, Value>, now: Instant) -> Result<Arc<()>, ApiError> {
+        let limit = |name| number(config, name).ok().flatten();
+        let exceeded = |name| {
+            ApiError::new(StatusCode::TOO_MANY_REQUESTS, format!("Rate limit reached, try again later ({name})"))
+        };
+        let mut bucket = self.bucket.lock().unwrap_or_else(PoisonError::into_inner);
+        if limit("CSRMaxConcurrent").is_some_and(|max| Arc::strong_count(&self.in_flight) as f64 > max) {
+            return Err(exceeded("CSRMaxConcurrent"));
+        }
+        let rate = limit("CSRMaxPerSecond").map(|per_second| Rate { per_second, burst: per_second.max(1.0) });
+        if rate.is_some_and(|rate| !bucket.try_take(rate, now)) {
+            return Err(exceeded("CSRMaxPerSecond"));
+        }
+        Ok(Arc::clone(&self.in_flight))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn both_limits_apply() {
+        let (limits, config) = (SigningLimits::default(), json!({"CSRMaxConcurrent": 1, "CSRMaxPerSecond": 2}));
+        let admit = || limits.admit(config.as_object().unwrap(), Instant::START).map_err(|error| error.to_string());
+        let permit = admit().unwrap();
+        assert!(admit().unwrap_err().contains("CSRMaxConcurrent"));
+        drop(permit);
+        assert!(admit().is_ok());
+        assert!(admit().unwrap_err().contains("CSRMaxPerSecond"));
+    }
+}

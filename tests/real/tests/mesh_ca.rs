@@ -1,0 +1,125 @@
+//! The mesh CA over time: renewal of leaf certificates, and expiry of the root.
+
+use std::fs;
+use std::process::Command;
+
+use real::agent::{Agent, Binary};
+use real::http::{Response, get, request};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+const LEAF: &str = "/v1/agent/connect/ca/leaf/web";
+const ROOTS: &str = "/v1/connect/ca/roots";
+
+#[test]
+fn a_leaf_with_the_shortest_lifetime_is_not_signed_again_until_half_of_it_has_passed() {
+    let server = Server::start(r#"leaf_cert_ttl = "1h""#);
+    let first = server.get(LEAF);
+    let next = || server.get(&format!("{LEAF}?index={}&wait=100ms", first["ModifyIndex"]));
+    assert_eq!(next(), first);
+    server.set_clock("+31m");
+    assert_ne!(next(), first);
+}
+
+#[test]
+fn a_generated_root_is_renewed_before_and_after_its_expiry() {
+    let server = Server::start(r#"root_cert_ttl = "2400h""#);
+    assert_eq!(server.get(ROOTS)["Roots"][0]["SerialNumber"], 1);
+    for (offset, serial, trusted_roots) in [("+10d", 1, 1), ("+90d", 2, 2), ("+900d", 3, 1)] {
+        server.set_clock(offset);
+        let leaf = server.get(LEAF);
+        let roots = &server.get(ROOTS)["Roots"];
+        assert_eq!((&roots[0]["SerialNumber"], roots.as_array().map(Vec::len)), (&json!(serial), Some(trusted_roots)));
+        assert!(leaf["ValidBefore"].as_str() < roots[0]["NotAfter"].as_str());
+    }
+}
+
+#[test]
+fn a_supplied_root_is_reported_before_it_expires_and_rejected_afterwards() {
+    let mut server = Server::start("");
+    let root = server.create_root(&["ecparam", "-genkey", "-name", "prime256v1", "-noout"], "/CN=own");
+    assert_eq!(server.configure(&root).status, 200);
+    server.agent.wait_for_line("the mesh root certificate expires soon");
+    assert!(!server.get("/v1/connect/ca/configuration").to_string().contains("PRIVATE KEY"));
+
+    server.set_clock("+11d");
+
+    for response in [request(server.agent.address, "GET", LEAF, b""), server.configure(&root)] {
+        assert!(response.status == 500 && response.text().contains("expired at"), "{}", response.text());
+    }
+}
+
+#[test]
+fn roots_with_traditional_keys_and_repeated_name_parts_sign_and_cross_sign() {
+    let server = Server::start("");
+    for (key, subject) in [
+        (&["genrsa", "-traditional", "2048"][..], "/DC=com/DC=example/OU=a/OU=b/CN=rsa"),
+        (&["ecparam", "-genkey", "-name", "secp384r1"], "/DC=com/DC=example/CN=ec"),
+    ] {
+        server.save("previous.pem", &server.get(ROOTS)["Roots"][0]["RootCert"]);
+        let response = server.configure(&server.create_root(key, subject));
+        assert_eq!(response.status, 200, "{}", response.text());
+        server.save("current.pem", &server.get(ROOTS)["Roots"][0]["RootCert"]);
+        server.save("leaf.pem", &server.get(LEAF)["CertPEM"]);
+        for root in ["current.pem", "previous.pem"] {
+            server.openssl(&["verify", "-CAfile", root, "-untrusted", "leaf.pem", "leaf.pem"]);
+        }
+    }
+}
+
+/// A server whose wall clock the test controls.
+struct Server {
+    agent: Agent,
+    directory: TempDir,
+}
+
+impl Server {
+    fn start(ca_config: &str) -> Server {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let clock = directory.path().join("clock");
+        fs::write(&clock, "+0").expect("the directory is writable");
+        let variables = [
+            ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1".to_owned()),
+            ("FAKETIME_TIMESTAMP_FILE", clock.display().to_string()),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+            ("FAKETIME_NO_CACHE", "1".to_owned()),
+        ];
+        let config = format!("-hcl=connect {{ ca_config {{ {ca_config} }} }}");
+        let mut agent = Agent::start_with(Binary::Lictor, &variables, &["-dev", "-node=n1", &config]);
+        agent.wait_for_leadership();
+        Server { agent, directory }
+    }
+
+    fn set_clock(&self, offset: &str) {
+        let [staged, clock] = ["staged", "clock"].map(|name| self.directory.path().join(name));
+        fs::write(&staged, offset).and_then(|()| fs::rename(staged, clock)).expect("the directory is writable");
+    }
+
+    fn get(&self, path: &str) -> Value {
+        get(self.agent.address, path)
+    }
+
+    fn configure(&self, config: &Value) -> Response {
+        let body = json!({"Config": config}).to_string();
+        request(self.agent.address, "PUT", "/v1/connect/ca/configuration", body.as_bytes())
+    }
+
+    /// A CA configuration with a root that is valid for 10 days.
+    fn create_root(&self, key_command: &[&str], subject: &str) -> Value {
+        let key = self.openssl(key_command);
+        self.save("key.pem", &key);
+        let certificate = self.openssl(&["req", "-x509", "-key", "key.pem", "-days", "10", "-subj", subject]);
+        json!({"root_cert": certificate, "private_key": key})
+    }
+
+    fn save(&self, name: &str, pem: &Value) {
+        fs::write(self.directory.path().join(name), pem.as_str().expect("PEM")).expect("the directory is writable");
+    }
+
+    fn openssl(&self, arguments: &[&str]) -> Value {
+        let output =
+            Command::new("openssl").args(arguments).current_dir(&self.directory).output().expect("openssl runs");
+        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).into()
+    }
+}

@@ -1,0 +1,200 @@
+//! Restrictions on the HTTP API: mesh defaults and permissions, rate limits, web UI sessions and secrets in the log.
+
+use real::address::own_address;
+use real::agent::{Agent, Binary, PATIENCE};
+use real::http::{Connection, Response, get};
+use real::pool::until;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+const ROOT: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+const CHECK: &str = "/v1/connect/intentions/check?source=web&destination=db";
+const NONE: &Value = &Value::Null;
+
+#[test]
+fn the_default_intention_policy_overrides_the_acl_default() {
+    let denying = server(r#"default_intention_policy = "deny""#);
+    assert_eq!(get(denying.address, CHECK)["Allowed"], false);
+    let allowing = secured_server(r#"default_intention_policy = "allow""#);
+    assert_eq!(body(&send(&allowing, &token(ROOT), "GET", CHECK, NONE))["Allowed"], true);
+}
+
+#[test]
+fn a_client_agent_can_deny_by_default() {
+    let server = server("");
+    let (client, _data) = client(&server, r#"default_intention_policy = "deny""#);
+    let connection = json!({"Target": "db", "ClientCertURI": "spiffe://x.consul/ns/default/dc/dc1/svc/web"});
+    for (agent, expected) in [(&server, true), (&client, false)] {
+        assert_eq!(body(&send(agent, "", "POST", "/v1/agent/connect/authorize", &connection))["Authorized"], expected);
+    }
+}
+
+#[test]
+fn disabling_connect_stops_an_existing_ca() {
+    let (data, address) = (tempfile::tempdir().expect("a temporary directory"), own_address());
+    for (enabled, expected) in [(true, 200), (false, 500)] {
+        let arguments = ["-server", "-bootstrap", &format!("-hcl=connect {{ enabled = {enabled} }}")];
+        let mut agent = Agent::start_member(data.path(), "s1", address, &[], &arguments);
+        agent.wait_for_leadership();
+        assert_eq!(send(&agent, "", "GET", "/v1/agent/connect/ca/leaf/web", NONE).status, expected);
+    }
+}
+
+#[test]
+fn mesh_and_peering_rules_override_the_operator_rule() {
+    let agent = secured_server("");
+    for (name, rules, expected) in [
+        ("own", r#"mesh = "write" peering = "read""#, 200),
+        ("inherited", r#"operator = "write""#, 200),
+        ("denied", r#"operator = "write" mesh = "deny" peering = "deny""#, 403),
+    ] {
+        let token = token_with(&agent, name, rules);
+        assert_eq!(send(&agent, &token, "PUT", "/v1/config", &json!({"Kind": "mesh"})).status, expected, "{name}");
+        assert_eq!(send(&agent, &token, "GET", "/v1/peerings", NONE).status, expected, "{name}");
+    }
+}
+
+#[test]
+fn a_token_learns_nothing_about_a_hidden_service() {
+    let agent = secured_server("");
+    let exact = |source: &str| format!("/v1/connect/intentions/exact?source={source}&destination=db");
+    body(&send(&agent, &token(ROOT), "PUT", &exact("api"), &json!({"Action": "deny"})));
+    let web = token_with(&agent, "web", r#"operator = "read" service "web" { policy = "write" }"#);
+
+    for path in [exact("api"), exact("absent"), "/v1/internal/config/records".to_owned()] {
+        assert_eq!(send(&agent, &web, "GET", &path, NONE).status, 403, "{path}");
+    }
+    for source in ["api", "absent"] {
+        let listed =
+            send(&agent, &web, "GET", &format!("/v1/connect/intentions?filter=SourceName%3D%3D{source}"), NONE);
+        assert_eq!(listed.header("x-consul-results-filtered-by-acls"), Some("true"), "{source}");
+    }
+    let redirect = json!({"Kind": "service-resolver", "Name": "web", "Redirect": {"Service": "db"}});
+    assert_eq!(send(&agent, &web, "PUT", "/v1/config", &redirect).status, 403);
+}
+
+#[test]
+fn request_limits_apply_to_direct_and_forwarded_requests() {
+    for (mode, expected) in [("enforcing", [503, 429, 200]), ("permissive", [200; 3])] {
+        let server =
+            server(&format!(r#"limits {{ request_limits {{ mode = "{mode}" read_rate = 0 write_rate = 0 }} }}"#));
+        let (client, _data) = client(&server, "");
+        for agent in [&server, &client] {
+            let requests = [("PUT", "/v1/kv/a"), ("GET", "/v1/kv/a"), ("GET", "/v1/operator/raft/configuration")];
+            assert_eq!(requests.map(|(method, path)| send(agent, "", method, path, NONE).status), expected, "{mode}");
+        }
+        let metrics = send(&server, "", "GET", "/v1/agent/metrics?format=prometheus", NONE).text();
+        assert!(
+            metrics.lines().any(|line| line.starts_with("consul_rpc_rate_limit_exceeded") && !line.ends_with(" 0"))
+        );
+    }
+}
+
+#[test]
+fn an_agent_enforces_its_rpc_rate_and_header_size() {
+    let agent = server("limits { rpc_rate = 0.0001 rpc_max_burst = 2 } http_config { max_header_bytes = 1000 }");
+    assert_eq!([(); 3].map(|()| send(&agent, "", "GET", "/v1/catalog/nodes", NONE).status), [200, 200, 429]);
+    let with_header =
+        |bytes| send(&agent, &format!("X-Pad: {}\r\n", "a".repeat(bytes)), "GET", "/v1/agent/self", NONE).status;
+    assert_eq!([500, 1500].map(with_header), [200, 431]);
+}
+
+#[test]
+fn a_ui_cookie_leads_to_no_secret() {
+    let server = secured_server("");
+    let (client, _data) = client(&server, r#"acl { enabled = true default_policy = "deny" }"#);
+    for agent in [&server, &client] {
+        let login = send(agent, "", "POST", "/v1/internal/ui/login", &json!({"Token": ROOT}));
+        let cookie = login.header("set-cookie").and_then(|cookie| cookie.split(';').next()).expect("a cookie");
+        let session = format!("Cookie: {cookie}\r\nX-Lictor-UI: signed-in\r\n");
+        let own = body(&send(agent, &session, "GET", "/v1/acl/token/self", NONE));
+        let by_accessor = &*format!("/v1/acl/token/{}", own["AccessorID"].as_str().expect("an accessor"));
+
+        for path in ["/v1/acl/token/self", by_accessor, "/v1/acl/tokens", "/v1/agent/self"] {
+            assert!(!body(&send(agent, &session, "GET", path, NONE)).to_string().contains(ROOT), "{path}");
+        }
+        for (method, path) in [
+            ("GET", "/v1/acl/token/self?stream"),
+            ("GET", "/v1/stream?q=/v1/acl/token/self"),
+            ("GET", "/v1/acl/list"),
+            ("GET", "/v1/internal/acl/records"),
+            ("GET", "/v1/snapshot"),
+            ("GET", "/v1/query"),
+            ("GET", "/v1/operator/keyring"),
+            ("GET", "/v1/agent/connect/ca/leaf/web"),
+            ("POST", "/v1/peering/token"),
+            ("PUT", "/v1/acl/token"),
+            ("PUT", "/v1/internal/ui/../../acl/token"),
+            ("PUT", by_accessor),
+        ] {
+            assert_eq!(send(agent, &session, method, path, NONE).status, 403, "{method} {path}");
+        }
+
+        let page = format!("{session}X-Lictor-UI-Key: {}\r\n", body(&login)["PageKey"].as_str().expect("a key"));
+        assert!(body(&send(agent, &page, "PUT", "/v1/acl/token", &json!({})))["SecretID"].is_string());
+        assert!(!body(&send(agent, &page, "PUT", by_accessor, &own)).to_string().contains(ROOT));
+    }
+}
+
+#[test]
+fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
+    let mut agent = secured_server("");
+    for (method, path) in [("GET", "acl/info/"), ("PUT", "acl/clone/"), ("PUT", "acl/destroy/"), ("PUT", "acl/token/")]
+    {
+        send(&agent, &token(ROOT), method, &format!("/v1/{path}{ROOT}"), &json!({}));
+    }
+    for query in ["", "?wan=1"] {
+        send(&agent, &token(ROOT), "PUT", &format!("/v1/agent/join/lictor-invitation:{ROOT}{query}"), NONE);
+    }
+    let metrics = send(&agent, &token(ROOT), "GET", "/v1/agent/metrics?format=prometheus", NONE).text();
+    agent.wait_for_line("/v1/agent/metrics");
+    assert!(!metrics.contains(ROOT));
+    assert_eq!(agent.said().iter().find(|line| line.contains(ROOT)), None);
+}
+
+fn server(hcl: &str) -> Agent {
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=s1", &format!("-hcl={hcl}")]);
+    agent.wait_for_leadership();
+    agent
+}
+
+fn secured_server(hcl: &str) -> Agent {
+    let agent =
+        server(&format!(r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" }} }} {hcl}"#));
+    let has_token = || send(&agent, &token(ROOT), "GET", "/v1/acl/token/self", NONE).status == 200;
+    until(PATIENCE, "the management token", || has_token().then_some(()));
+    agent
+}
+
+fn client(server: &Agent, hcl: &str) -> (Agent, TempDir) {
+    let data = tempfile::tempdir().expect("a temporary directory");
+    let mut agent = Agent::start_member(data.path(), "c1", own_address(), &[server.address], &[&format!("-hcl={hcl}")]);
+    agent.wait_for_line("Adding server");
+    (agent, data)
+}
+
+/// The header line for a token.
+fn token(secret: &str) -> String {
+    format!("X-Consul-Token: {secret}\r\n")
+}
+
+/// The header line for a new token with these rules.
+fn token_with(agent: &Agent, name: &str, rules: &str) -> String {
+    body(&send(agent, &token(ROOT), "PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules})));
+    let created = body(&send(agent, &token(ROOT), "PUT", "/v1/acl/token", &json!({"Policies": [{"Name": name}]})));
+    token(created["SecretID"].as_str().expect("a secret"))
+}
+
+fn send(agent: &Agent, headers: &str, method: &str, path: &str, body: &Value) -> Response {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let message =
+        format!("{method} {path} HTTP/1.1\r\nHost: agent\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len());
+    let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
+    connection.send(message.as_bytes()).and_then(|()| connection.response()).expect("the agent responds")
+}
+
+#[track_caller]
+fn body(response: &Response) -> Value {
+    assert_eq!(response.status, 200, "{}", response.text());
+    serde_json::from_str(&response.text()).expect("JSON")
+}
