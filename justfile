@@ -69,6 +69,11 @@ properties CASES="40000" SEED=`od -An -N4 -tu4 /dev/urandom | tr -d ' '`:
     @echo "just properties {{CASES}} {{SEED}}"
     PROPTEST_CASES={{CASES}} PROPTEST_RNG_SEED={{SEED}} cargo nextest run --workspace -E 'not (package(sim) or package(real))'
 
+# Generated ACL cases, checked against a model and against Consul 1.8.7: CASES of them, starting at SEED.
+acl-cases CASES="10000" SEED="0":
+    cargo build --workspace --all-targets --quiet
+    CASES={{CASES}} SEED={{SEED}} cargo test --workspace --test authorization -- --nocapture property differential
+
 # The simulator alone; SEED=n runs one seed.
 sim *ARGS:
     cargo nextest run --workspace -E 'package(sim)' {{ARGS}}

@@ -59,7 +59,14 @@ async fn make(api: &ServerApi, secret: &str, about: &str, reset: Index) -> Resul
 pub async fn make_configured(api: &ServerApi) -> Result<(), ApiError> {
     barrier(api, Consistency::Default).await?;
     let secret = &api.access.settings.first_secret.0;
-    if !secret.is_empty() && secret != ANONYMOUS_SECRET && make(api, secret, "Master Token", 0).await?.is_ok() {
+    if secret.is_empty() || secret == ANONYMOUS_SECRET {
+        return Ok(());
+    }
+    // Restoring a snapshot from before ACLs were enabled leaves a bootstrapped datacenter without any token.
+    let state = api.store.snapshot();
+    let marker = state.document(Collection::Setting, BOOTSTRAP_ID).value;
+    let reset = marker.filter(|_| state.document_list(Collection::AclToken).value.is_empty());
+    if make(api, secret, "Master Token", reset.map_or(0, |marker| marker.modify_index)).await?.is_ok() {
         tracing::info!("Created the ACL token of acl.tokens.initial_management");
     }
     Ok(())

@@ -1,0 +1,116 @@
+//! Starts agents with ACLs and calls their API with a token.
+
+use std::net::Ipv4Addr;
+use std::process::Command;
+
+use real::agent::{Agent, Binary, PATIENCE};
+use real::http::{Response, request};
+use real::pool::until;
+use serde_json::{Value, json};
+
+/// The secret of the configured management token.
+pub const ROOT: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a01";
+
+/// The flag that enables ACLs with default deny and these further settings.
+pub fn deny(settings: &str) -> String {
+    format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {settings} }}"#)
+}
+
+/// The flag that makes [`ROOT`] the management and agent token.
+pub fn root_token() -> String {
+    format!(r#"-hcl=acl {{ tokens {{ master = "{ROOT}" agent = "{ROOT}" }} }}"#)
+}
+
+/// A development server named `agent` with default deny, and its API with the management token.
+pub fn server(binary: Binary, flags: &[&str]) -> (Agent, Api) {
+    let base = ["-dev", "-node=agent", "-log-level=info", r#"-hcl=primary_datacenter = "dc1" ports { grpc = -1 }"#];
+    let mut agent = Agent::start(binary, &[&base[..], &[&deny(""), &root_token()], flags].concat());
+    agent.wait_for_leadership();
+    let root = Api::of(&agent, ROOT);
+    eventually("management token", || root.status("PUT acl/token {}") == 200);
+    eventually("registered node", || root.call("GET catalog/node/agent").text().contains("consul-network-segment"));
+    (agent, root)
+}
+
+pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    until(PATIENCE, what, || holds().then_some(()));
+}
+
+pub fn dig(agent: &Agent, name: &str) -> String {
+    let output = Command::new("dig").args([&format!("@{}", agent.address), "-p", "8600", "+short", name]).output();
+    String::from_utf8_lossy(&output.expect("tests/setup installs dig").stdout).trim().to_owned()
+}
+
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// The API of one agent with one token. A request is written as `METHOD path [body]`, without `/v1/`.
+#[derive(Clone)]
+pub struct Api {
+    pub address: Ipv4Addr,
+    pub secret: String,
+}
+
+impl Api {
+    pub fn of(agent: &Agent, secret: &str) -> Api {
+        Api { address: agent.address, secret: secret.to_owned() }
+    }
+
+    pub fn at(&self, agent: &Agent) -> Api {
+        Api::of(agent, &self.secret)
+    }
+
+    pub fn call(&self, line: &str) -> Response {
+        let mut words = line.splitn(3, ' ');
+        let (method, path) = words.next().zip(words.next()).expect("a method and a path");
+        let path = format!("/v1/{path}{}token={}", if path.contains('?') { '&' } else { '?' }, self.secret);
+        request(self.address, method, &path, words.next().unwrap_or_default().as_bytes())
+    }
+
+    pub fn status(&self, line: &str) -> u16 {
+        self.call(line).status
+    }
+
+    /// The JSON body of a request that must succeed.
+    #[track_caller]
+    pub fn ok(&self, line: &str) -> Value {
+        let response = self.call(line);
+        assert_eq!(response.status, 200, "{line}: {}", response.text());
+        serde_json::from_slice(&response.body).unwrap_or_default()
+    }
+
+    /// The items of a list, or the values of an object; none for 404.
+    pub fn list(&self, path: &str) -> Vec<Value> {
+        let response = self.call(&format!("GET {path}"));
+        assert!(matches!(response.status, 200 | 404), "{path}: {}", response.text());
+        match serde_json::from_slice(&response.body) {
+            Ok(Value::Array(items)) => items,
+            Ok(Value::Object(fields)) => fields.into_iter().map(|(_, value)| value).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Creates a policy and a token that has it.
+    pub fn token(&self, policy: &str, rules: &str) -> Api {
+        self.ok(&format!("PUT acl/policy {}", json!({"Name": policy, "Rules": rules})));
+        self.token_from(&json!({"Policies": [{"Name": policy}]}))
+    }
+
+    pub fn token_from(&self, body: &Value) -> Api {
+        Api { secret: text(&self.ok(&format!("PUT acl/token {body}"))["SecretID"]).to_owned(), ..*self }
+    }
+
+    pub fn set_rules(&self, policy: &str, rules: &str) {
+        let found = self.ok(&format!("GET acl/policy/name/{policy}"));
+        self.ok(&format!("PUT acl/policy/{} {}", text(&found["ID"]), json!({"Name": policy, "Rules": rules})));
+    }
+
+    pub fn delete_token(&self, token: &Api) {
+        self.ok(&format!("DELETE acl/token/{}", text(&token.ok("GET acl/token/self")["AccessorID"])));
+    }
+
+    pub fn set_agent_token(&self, kind: &str, token: &Api) {
+        self.ok(&format!("PUT agent/token/{kind} {}", json!({"Token": token.secret})));
+    }
+}

@@ -1,0 +1,371 @@
+//! Generates (policy, state, request) cases from a seed, and sets them up on an agent.
+//!
+//! Every record of the state carries a unique number, its marker, so that it can be found in any response.
+
+use std::ops::Range;
+use std::{env, fmt};
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use real::agent::{Agent, Binary};
+use serde_json::{Value, json};
+
+use crate::api::{Api, server, text};
+use crate::policy::{KEY_PREFIXES, KEYS, NODES, Policy, SERVICES, pick};
+
+const SERVICE_IDS: &[&str] = &["s1", "s2", "s3", "web"];
+const CHECK_IDS: &[&str] = &["c1", "c2", "c3", "c4"];
+
+/// The seeds to run: `CASES` of them, starting at `SEED`.
+pub fn seeds(default_count: u64) -> Range<u64> {
+    let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let first = number("SEED").unwrap_or(0);
+    first..first + number("CASES").unwrap_or(default_count)
+}
+
+/// The part of the API that a case uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Family {
+    Catalog,
+    Agent,
+    Keys,
+    Queries,
+    Mesh,
+    Other,
+}
+
+/// A number in a record, and the resource that a token must be able to read to see it.
+pub struct Marker {
+    pub number: String,
+    pub kind: &'static str,
+    pub name: &'static str,
+}
+
+pub struct Case {
+    seed: u64,
+    random: StdRng,
+    pub family: Family,
+    pub default_allow: bool,
+    pub policy: Policy,
+    /// The requests that create the state.
+    state: Vec<String>,
+    pub markers: Vec<Marker>,
+    /// `$ID` stands for the last ID that the agent generated for the state.
+    pub request: String,
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Case { seed, default_allow, policy, state, request, .. } = self;
+        write!(
+            f,
+            "SEED={seed} CASES=1, default allow: {default_allow}\n{}{}\n>>> {request}",
+            policy.text,
+            state.join("\n")
+        )
+    }
+}
+
+impl Case {
+    pub fn new(seed: u64) -> Case {
+        use Family::{Agent, Catalog, Keys, Mesh, Other, Queries};
+        let mut random = StdRng::seed_from_u64(seed);
+        let family =
+            pick(&mut random, &[&[Catalog; 8][..], &[Agent; 4], &[Keys; 3], &[Queries, Mesh, Mesh, Other]].concat());
+        let (policy, default_allow) = (Policy::random(&mut random), random.random_bool(0.25));
+        let mut case = Case {
+            seed,
+            random,
+            family,
+            default_allow,
+            policy,
+            state: Vec::new(),
+            markers: Vec::new(),
+            request: String::new(),
+        };
+        let requests = match family {
+            Catalog => case.catalog(),
+            Agent => case.agent(),
+            Keys => case.keys(),
+            Queries => case.queries(),
+            Mesh => case.mesh(),
+            Other => case.other(),
+        };
+        case.request = requests[case.random.random_range(..requests.len())].clone();
+        case
+    }
+
+    fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        pick(&mut self.random, items)
+    }
+
+    fn marker(&mut self, kind: &'static str, name: &'static str) -> String {
+        let number = format!("77{:08}{:02}", self.seed % 100_000_000, self.markers.len());
+        self.markers.push(Marker { number: number.clone(), kind, name });
+        number
+    }
+
+    /// A service, sometimes a proxy. The catalog and the agent have different fields for the name.
+    fn service(&mut self, name_field: &str, id: &str, name: &'static str) -> Value {
+        let mut service = json!({"ID": id, name_field: name, "Port": 80, "Tags": [self.marker("service", name)]});
+        if self.random.random_bool(0.2) {
+            service["Kind"] = "connect-proxy".into();
+            service["Proxy"] = json!({"DestinationServiceName": self.pick(SERVICES)});
+        }
+        service
+    }
+
+    fn any_service(&mut self, name_field: &str) -> Value {
+        let (id, name) = (self.pick(&[SERVICE_IDS, &[""]].concat()), self.pick(SERVICES));
+        self.service(name_field, id, name)
+    }
+
+    fn any_check(&mut self, node: &str) -> Value {
+        let (id, service) = (self.pick(CHECK_IDS), self.pick(&["", "s1", "s2", "s3"]));
+        json!({"Node": node, "CheckID": self.pick(&[id, id, ""]), "Name": id, "ServiceID": service, "Status": "critical"})
+    }
+
+    fn any_node(&mut self) -> Value {
+        let id = self.pick(&[None, Some("n1"), Some("n2"), Some("n3")]).map(node_id).unwrap_or_default();
+        json!({"Node": self.pick(NODES), "ID": id, "Address": "10.0.0.9"})
+    }
+
+    fn catalog(&mut self) -> Vec<String> {
+        for node in ["n1", "n2"] {
+            let meta = json!({"m": self.marker("node", node)});
+            let own = json!({"CheckID": "c3", "Name": "c3", "Status": "passing", "Notes": self.marker("node", node)});
+            for (id, check) in [("s1", "c1"), ("s2", "c2")] {
+                let name = self.pick(SERVICES);
+                let check = json!({"CheckID": check, "Name": check, "ServiceID": id, "Status": "passing", "Notes": self.marker("service", name)});
+                let service = self.service("Service", id, name);
+                let body = json!({"Node": node, "ID": node_id(node), "Address": "10.0.0.1", "NodeMeta": meta,
+                    "Service": service, "Checks": [check, own]});
+                self.state.push(format!("PUT catalog/register {body}"));
+            }
+        }
+        let session = json!({"Node": "n2", "Name": self.marker("session", "n2"), "Checks": [], "NodeChecks": []});
+        self.state.push(format!("PUT session/create {session}"));
+        match self.random.random_range(0..10) {
+            0..3 => self.catalog_reads(),
+            3..6 => vec![self.registration()],
+            6..8 => {
+                let ops: Value = (0..self.pick(&[1, 1, 2, 3])).map(|_| self.catalog_operation()).collect();
+                vec![format!("PUT txn {ops}")]
+            }
+            _ => {
+                let node = self.pick(NODES);
+                let (service, check) = (self.pick(&["", "", "s1", "s3"]), self.pick(&["", "c2", "c3", "c4"]));
+                let removal =
+                    format!("PUT catalog/deregister {}", json!({"Node": node, "ServiceID": service, "CheckID": check}));
+                let create = format!("PUT session/create {}", json!({"Node": node, "Checks": [], "NodeChecks": []}));
+                [vec![removal; 4], vec![create, "PUT session/destroy/$ID".into(), "PUT session/renew/$ID".into()]]
+                    .concat()
+            }
+        }
+    }
+
+    fn catalog_reads(&mut self) -> Vec<String> {
+        let (node, service) = (self.pick(NODES), self.pick(SERVICES));
+        let lists = [
+            "catalog/nodes",
+            "catalog/services",
+            "health/state/any",
+            "session/list",
+            "session/info/$ID",
+            "internal/ui/overview",
+        ];
+        let of_node = ["catalog/node", "catalog/node-services", "health/node", "session/node"];
+        let of_service = [
+            "catalog/service",
+            "catalog/connect",
+            "health/service",
+            "health/connect",
+            "health/checks",
+            "internal/ui/service",
+        ];
+        let mut reads = lists.map(|path| format!("GET {path}")).to_vec();
+        reads.extend(of_node.map(|path| format!("GET {path}/{node}")));
+        reads.extend(of_service.map(|path| format!("GET {path}/{service}")));
+        reads.push(format!("GET catalog/node/{}", node_id(node)));
+        reads
+    }
+
+    fn registration(&mut self) -> String {
+        let mut body = self.any_node();
+        body["SkipNodeUpdate"] = self.random.random_bool(0.75).into();
+        if self.random.random_bool(0.6) {
+            body["Service"] = self.any_service("Service");
+        }
+        if self.random.random_bool(0.5) {
+            body["Check"] = self.any_check(text(&body["Node"]));
+        }
+        format!("PUT catalog/register {body}")
+    }
+
+    fn catalog_operation(&mut self) -> Value {
+        let (verb, node) = (self.pick(&["set", "set", "delete", "get", "cas"]), self.pick(NODES));
+        match self.random.random_range(0..5) {
+            0 => json!({"Node": {"Verb": verb, "Node": self.any_node()}}),
+            1 | 2 => json!({"Service": {"Verb": verb, "Node": node, "Service": self.any_service("Service")}}),
+            _ => json!({"Check": {"Verb": verb, "Check": self.any_check(node)}}),
+        }
+    }
+
+    fn agent(&mut self) -> Vec<String> {
+        for (id, check) in [("s1", "c1"), ("s2", "c2")] {
+            let name = self.pick(SERVICES);
+            let mut service = self.service("Name", id, name);
+            service["Check"] =
+                json!({"CheckID": check, "TTL": "1h", "Status": "passing", "Notes": self.marker("service", name)});
+            self.state.push(format!("PUT agent/service/register {service}"));
+        }
+        let own = json!({"Name": "c3", "TTL": "1h", "Status": "passing", "Notes": self.marker("node", "agent")});
+        self.state.push(format!("PUT agent/check/register {own}"));
+        let (id, check) = (self.pick(SERVICE_IDS), self.pick(CHECK_IDS));
+        let mut service = self.any_service("Name");
+        if self.random.random_bool(0.5) {
+            service["Check"] = json!({"CheckID": check, "TTL": "1h"});
+        }
+        let new_check = json!({"Name": check, "TTL": "1h", "ServiceID": self.pick(&["", "s1", "s2"])});
+        let others = vec![
+            format!("PUT agent/service/deregister/{id}"),
+            format!("PUT agent/service/maintenance/{id}?enable=true"),
+            format!("PUT agent/check/deregister/{check}"),
+            format!("PUT agent/check/fail/{check}"),
+            "PUT agent/maintenance?enable=true".to_owned(),
+            "GET agent/services".to_owned(),
+            "GET agent/checks".to_owned(),
+            format!("GET agent/service/{id}"),
+            format!("GET agent/health/service/id/{id}"),
+            format!("GET agent/health/service/name/{}", self.pick(SERVICES)),
+        ];
+        [
+            vec![format!("PUT agent/service/register {service}"); 6],
+            vec![format!("PUT agent/check/register {new_check}"); 3],
+            others,
+        ]
+        .concat()
+    }
+
+    fn keys(&mut self) -> Vec<String> {
+        for key in KEYS {
+            if self.random.random_bool(0.8) {
+                let marker = self.marker("key", key);
+                self.state.push(format!("PUT kv/{key}?flags={marker} {marker}"));
+            }
+        }
+        let (key, prefix) = (self.pick(KEYS), self.pick(KEY_PREFIXES));
+        let verbs = ["set", "cas", "get", "get-tree", "delete", "delete-tree", "check-not-exists"];
+        let ops = [key, self.pick(KEYS)].map(|key| json!({"KV": {"Verb": self.pick(&verbs), "Key": key}}));
+        vec![
+            format!("GET kv/{key}{}", self.pick(&["", "?raw"])),
+            format!("GET kv/{prefix}?recurse"),
+            format!("GET kv/{prefix}?keys"),
+            format!("GET kv/{prefix}?keys&separator=/"),
+            format!("PUT kv/{key}{} new", self.pick(&["", "?cas=0"])),
+            format!("DELETE kv/{key}"),
+            format!("DELETE kv/{prefix}?recurse"),
+            format!("PUT txn {}", json!(ops)),
+        ]
+    }
+
+    fn queries(&mut self) -> Vec<String> {
+        let names = [self.pick(SERVICES), self.pick(SERVICES)];
+        let [old, new] = names.map(|name| json!({"Name": name, "Service": {"Service": self.marker("query", name)}}));
+        self.state.push(format!("POST query {old}"));
+        let fixed = ["GET query", "GET query/$ID", "GET query/$ID/explain", "DELETE query/$ID"].map(str::to_owned);
+        [&fixed[..], &[format!("POST query {new}"), format!("PUT query/$ID {new}")]].concat()
+    }
+
+    fn mesh(&mut self) -> Vec<String> {
+        let names = [self.pick(SERVICES), self.pick(SERVICES)];
+        let [old_entry, entry] = names
+            .map(|name| json!({"Kind": "service-defaults", "Name": name, "ExternalSNI": self.marker("service", name)}));
+        // An intention is readable through its source or its destination; one name for both keeps the model simple.
+        let [old, new] = names.map(|name| {
+            let marker = self.marker("intention", name);
+            json!({"SourceName": name, "DestinationName": name, "Action": "deny", "Description": marker})
+        });
+        self.state.extend([format!("PUT config {old_entry}"), format!("POST connect/intentions {old}")]);
+        let name = names[1];
+        vec![
+            format!("PUT config {entry}"),
+            format!("{} config/service-defaults/{name}", self.pick(&["GET", "DELETE"])),
+            "GET config/service-defaults".to_owned(),
+            format!("POST connect/intentions {new}"),
+            format!("PUT connect/intentions/$ID {new}"),
+            format!("{} connect/intentions/$ID", self.pick(&["GET", "DELETE"])),
+            "GET connect/intentions".to_owned(),
+            format!("GET connect/intentions/match?by=destination&name={name}"),
+            format!("GET connect/intentions/check?source=web&destination={name}"),
+            format!("GET discovery-chain/{name}"),
+        ]
+    }
+
+    fn other(&mut self) -> Vec<String> {
+        let reads = [
+            "agent/self",
+            "agent/metrics",
+            "acl/policies",
+            "operator/raft/configuration",
+            "connect/ca/configuration",
+            "snapshot",
+        ];
+        let mut requests = reads.map(|path| format!("GET {path}")).to_vec();
+        requests.extend([
+            format!("PUT event/fire/{}", self.pick(SERVICES)),
+            "PUT acl/token {}".to_owned(),
+            r#"PUT config {"Kind": "proxy-defaults", "Name": "global"}"#.to_owned(),
+        ]);
+        requests
+    }
+}
+
+fn node_id(node: &str) -> String {
+    format!("11111111-2222-3333-4444-55555555555{}", &node[1..])
+}
+
+/// Two agents of one binary that run cases: with default deny, and with default allow.
+pub struct Subject([(Agent, Api, Api); 2]);
+
+impl Subject {
+    pub fn start(binary: Binary) -> Subject {
+        Subject(["deny", "allow"].map(|default| {
+            let (agent, root) = server(binary, &[&format!("-hcl=acl {{ default_policy = {default:?} }}")]);
+            let caller = root.token("case", "");
+            (agent, root, caller)
+        }))
+    }
+
+    /// Installs the policy and state of a case. Returns the management API, the caller's API and the request.
+    pub fn prepare(&self, case: &Case) -> (&Api, &Api, String) {
+        let (_, root, caller) = &self.0[usize::from(case.default_allow)];
+        root.set_rules("case", &case.policy.text);
+        clear(root, case.family);
+        let ids: Vec<Value> = case.state.iter().map(|line| root.ok(line)["ID"].clone()).collect();
+        (root, caller, case.request.replace("$ID", ids.last().map_or("", text)))
+    }
+}
+
+/// Removes what earlier cases left of a family.
+fn clear(root: &Api, family: Family) {
+    let remove = |list: &str, field: &str, request: &str| {
+        root.list(list).iter().for_each(|record| drop(root.ok(&format!("{request}/{}", text(&record[field])))));
+    };
+    match family {
+        Family::Catalog => ["n1", "n2", "n3"]
+            .iter()
+            .for_each(|node| drop(root.ok(&format!("PUT catalog/deregister {}", json!({"Node": node}))))),
+        Family::Agent => {
+            remove("agent/services", "ID", "PUT agent/service/deregister");
+            remove("agent/checks", "CheckID", "PUT agent/check/deregister");
+        }
+        Family::Keys => drop(root.ok("DELETE kv/?recurse")),
+        Family::Queries => remove("query", "ID", "DELETE query"),
+        Family::Mesh => {
+            remove("connect/intentions", "ID", "DELETE connect/intentions");
+            remove("config/service-defaults", "Name", "DELETE config/service-defaults");
+        }
+        Family::Other => {}
+    }
+}

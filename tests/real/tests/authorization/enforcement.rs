@@ -1,0 +1,92 @@
+//! Enabling ACLs on a server that has data, and upgrading one that 0.6 left open.
+
+use std::fs;
+use std::net::Ipv4Addr;
+
+use real::address::own_address;
+use real::agent::Agent;
+use real::http::request;
+use tempfile::TempDir;
+
+use crate::api::{Api, ROOT, deny, eventually, root_token, text};
+
+/// The data directory and address of a stopped server that has the key `a`.
+struct Stopped(TempDir, Ipv4Addr);
+
+impl Stopped {
+    fn with_data() -> Stopped {
+        let stopped = Stopped(tempfile::tempdir().expect("a temporary directory"), own_address());
+        let (_agent, anonymous) = stopped.start(&[]);
+        anonymous.ok("PUT kv/a 1");
+        stopped
+    }
+
+    /// What 0.6 leaves with ACLs enabled after the data: a raised feature level, no token and no marker file.
+    fn left_open() -> Stopped {
+        Stopped::with_data().with_raised_level().last_run_by_0_6()
+    }
+
+    fn with_raised_level(self) -> Stopped {
+        let (_agent, anonymous) = self.start(&[]);
+        anonymous.ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
+        self
+    }
+
+    fn last_run_by_0_6(self) -> Stopped {
+        fs::remove_file(self.0.path().join("s1/acl-upgrade-done")).expect("every start writes it");
+        self
+    }
+
+    fn start(&self, flags: &[&str]) -> (Agent, Api) {
+        let mut agent =
+            Agent::start_member(self.0.path(), "s1", self.1, &[], &[&["-server", "-bootstrap"], flags].concat());
+        agent.wait_for_leadership();
+        let anonymous = Api::of(&agent, "");
+        (agent, anonymous)
+    }
+}
+
+#[test]
+fn enabling_acls_enforces_them_at_once() {
+    for stopped in [Stopped::with_data().with_raised_level(), Stopped::with_data().last_run_by_0_6()] {
+        for _ in 0..2 {
+            let (_agent, anonymous) = stopped.start(&[&deny("")]);
+            assert_eq!(["GET kv/a", "PUT kv/b", "GET snapshot"].map(|line| anonymous.status(line)), [403; 3]);
+        }
+    }
+}
+
+#[test]
+fn the_configured_token_is_installed_and_never_returned() {
+    let stopped = Stopped::left_open();
+    let (agent, anonymous) = stopped.start(&[&deny(""), &root_token()]);
+    assert_eq!(anonymous.status("GET kv/a"), 403);
+    let response = anonymous.call("PUT acl/bootstrap");
+    assert!(response.status == 403 && !response.text().contains(ROOT), "{}", response.text());
+    Api::of(&agent, ROOT).ok("GET kv/a");
+}
+
+#[test]
+fn a_datacenter_that_was_left_open_logs_an_error_until_it_is_bootstrapped() {
+    let stopped = Stopped::left_open();
+    for _ in 0..2 {
+        let (mut agent, anonymous) = stopped.start(&[&deny("")]);
+        anonymous.ok("GET kv/a");
+        eventually("error", || agent.said().iter().any(|line| line.contains("ERROR") && line.contains("NOT enforced")));
+    }
+    let (agent, anonymous) = stopped.start(&[&deny("")]);
+    let root = Api::of(&agent, text(&anonymous.ok("PUT acl/bootstrap")["SecretID"]));
+    assert_eq!([anonymous.status("GET kv/a"), root.status("GET kv/a")], [403, 200]);
+}
+
+#[test]
+fn restoring_a_snapshot_without_tokens_does_not_open_the_datacenter() {
+    let stopped = Stopped::with_data();
+    let snapshot = stopped.start(&[]).1.call("GET snapshot").body;
+    let (agent, anonymous) = stopped.start(&[&deny(""), &root_token()]);
+    let root = Api::of(&agent, ROOT);
+    eventually("management token", || root.status("GET kv/a") == 200);
+    assert_eq!(request(agent.address, "PUT", &format!("/v1/snapshot?token={ROOT}"), &snapshot).status, 200);
+    assert_eq!(anonymous.status("GET kv/a"), 403);
+    eventually("reinstalled token", || root.status("GET kv/a") == 200);
+}

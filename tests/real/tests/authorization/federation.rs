@@ -1,0 +1,114 @@
+//! ACLs across datacenters: token resolution at the primary, DNS tokens and key replication.
+
+use real::address::own_address;
+use real::agent::{Agent, Binary};
+use serde_json::json;
+
+use crate::api::{Api, ROOT, deny, dig, eventually, server};
+
+const READ_KEYS: &str = r#"key_prefix "" { policy = "read" }"#;
+
+/// The server `s2` of `dc2`, connected to the primary. It does not replicate tokens, and caches them for 1 ms.
+fn secondary(primary: &Agent, flags: &[&str]) -> Agent {
+    let (invited, output) = primary.command(&["invite", "-wan", &format!("-token={ROOT}")]);
+    assert!(invited, "{output}");
+    let invitation = output.lines().next().expect("the invitation");
+    let acl = deny(r#"token_ttl = "1ms""#);
+    let base = [
+        "-dev",
+        "-node=s2",
+        "-datacenter=dc2",
+        r#"-hcl=primary_datacenter = "dc1""#,
+        &acl,
+        "-retry-join-wan",
+        invitation,
+    ];
+    let mut agent = Agent::start(Binary::Lictor, &[&base, flags].concat());
+    agent.wait_for_leadership();
+    assert_eq!(Api::of(&agent, "").status("PUT acl/bootstrap"), 403);
+    eventually("WAN connection", || Api::of(primary, ROOT).status("PUT kv/a?dc=dc2 1") == 200);
+    agent
+}
+
+#[test]
+fn a_secondary_resolves_tokens_at_the_primary() {
+    let (primary, root) = server(Binary::Lictor, &[]);
+    let dc2 = secondary(&primary, &[]);
+    let reader = root.at(&dc2).token("reader", READ_KEYS);
+    root.ok("GET acl/policy/name/reader");
+    assert_eq!(["GET kv/a", "PUT kv/a", "GET acl/token/self"].map(|line| reader.status(line)), [200, 403, 200]);
+    assert_eq!(Api::of(&dc2, "").status("GET kv/a"), 403);
+
+    let local = root.token_from(&json!({"Local": true, "Policies": [{"Name": "reader"}]}));
+    assert_eq!(local.at(&dc2).status("GET kv/a"), 403);
+    assert_eq!(root.at(&dc2).status(r#"PUT acl/token {"Local": true}"#), 400);
+    for (datacenter, expected) in [("dc1", 403), ("dc2", 200)] {
+        root.ok(&format!(
+            "PUT acl/policy {}",
+            json!({"Name": datacenter, "Rules": READ_KEYS, "Datacenters": [datacenter]})
+        ));
+        assert_eq!(root.token_from(&json!({"Policies": [{"Name": datacenter}]})).at(&dc2).status("GET kv/a"), expected);
+    }
+
+    let index = || reader.call("GET kv/?recurse").header("x-consul-index").unwrap().parse::<u64>().unwrap();
+    let before = index();
+    root.set_rules("reader", "");
+    eventually("new index for watchers", || index() > before);
+    root.delete_token(&reader);
+    eventually("rejection", || reader.call("GET kv/a").text() == "ACL not found");
+}
+
+#[test]
+fn the_down_policy_applies_without_the_primary_and_own_tokens_keep_working() {
+    const OWN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a02";
+    for (policy, expected) in [("extend-cache", [200, 403, 200]), ("deny", [403, 403, 200])] {
+        let (primary, root) = server(Binary::Lictor, &[]);
+        let dc2 =
+            secondary(&primary, &[&format!("-hcl=acl {{ down_policy = {policy:?} tokens {{ master = {OWN:?} }} }}")]);
+        let [cached, unused] = ["cached", "unused"].map(|name| root.token(name, READ_KEYS).at(&dc2));
+        cached.ok("GET kv/a");
+        let own = Api::of(&dc2, OWN).token("own", READ_KEYS);
+        primary.kill();
+        assert_eq!([cached, unused, own].map(|token| token.status("GET kv/a")), expected, "{policy}");
+    }
+}
+
+#[test]
+fn dns_uses_the_default_token_in_every_datacenter() {
+    let (primary, root) = server(Binary::Lictor, &[]);
+    let dc2 = secondary(&primary, &[]);
+    let directory = tempfile::tempdir().unwrap();
+    let mut client =
+        Agent::start_member(directory.path(), "c2", own_address(), &[dc2.address], &["-datacenter=dc2", &deny("")]);
+    client.wait_for_line("Adding server");
+    for agent in [&primary, &dc2, &client] {
+        let answers = || ["agent.node.dc1.consul", "s2.node.dc2.consul"].map(|name| dig(agent, name));
+        assert_eq!(answers(), ["", ""]);
+        let token = root.token_from(&json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}));
+        root.at(agent).set_agent_token("default", &token);
+        assert_eq!(answers(), [primary.address.to_string(), dc2.address.to_string()]);
+    }
+}
+
+#[test]
+fn replication_catches_up_when_keys_become_readable() {
+    let (primary, root) = server(Binary::Lictor, &[]);
+    let narrow = r#"key "app/1" { policy = "read" }"#;
+    let replicator = root.token("replicator", narrow);
+    (1..=3).for_each(|number| drop(root.ok(&format!("PUT kv/app/{number}"))));
+    let config = format!(
+        r#"-hcl=replicate {{ datacenter = "dc1" source = "app/" }} acl {{ tokens {{ replication = {:?} }} }}"#,
+        replicator.secret
+    );
+    let dc2 = secondary(&primary, &[&config]);
+    let there = root.at(&dc2);
+    let has = |keys: usize, is_filtered: bool| {
+        let status = there.list("operator/replication").pop().unwrap();
+        there.list("kv/app/?keys").len() == keys && status["FilteredByACLs"] == is_filtered
+    };
+    eventually("first key", || has(1, true));
+    root.set_rules("replicator", &format!(r#"{narrow} key "app/2" {{ policy = "read" }}"#));
+    eventually("key of the new policy", || has(2, true));
+    there.set_agent_token("replication", &root);
+    eventually("key of the new token", || has(3, false));
+}

@@ -1,0 +1,108 @@
+//! No record changes that the token may not write, and no response contains one that it may not read.
+//!
+//! The test compares the agent's records before and after each request. It knows nothing of what a request does.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use real::agent::Binary;
+use real::http::Response;
+use serde_json::Value;
+
+use crate::api::{Api, text};
+use crate::case::{Case, Subject, seeds};
+
+#[derive(Debug, PartialEq)]
+struct Record {
+    /// The kind and name of the resource that owns it.
+    owner: (&'static str, String),
+    /// The catalog node whose owner may remove it.
+    node: Option<String>,
+    content: Value,
+}
+
+/// Every record by identity. The agent's own node is read from the agent: its catalog entry follows asynchronously.
+fn records(root: &Api) -> BTreeMap<String, Record> {
+    let mut records = BTreeMap::new();
+    let mut add = |table: &str, items: Vec<Value>, id: &str, (kind, name): (&'static str, &str), node: Option<&str>| {
+        for content in items {
+            let (kind, name) =
+                if table == "check" && content["ServiceID"] == "" { ("node", "Node") } else { (kind, name) };
+            let (identity, owner) =
+                (format!("{table} {node:?} {}", content[id]), (kind, text(&content[name]).to_owned()));
+            records.insert(identity, Record { owner, node: node.map(str::to_owned), content });
+        }
+    };
+    for node in root.list("catalog/nodes").into_iter().filter(|node| node["Node"] != "agent") {
+        let name = &text(&node["Node"]).to_lowercase();
+        let services = root.ok(&format!("GET catalog/node-services/{name}"))["Services"].as_array().cloned();
+        add("node", vec![node], "Node", ("node", "Node"), None);
+        add("service", services.unwrap_or_default(), "ID", ("service", "Service"), Some(name));
+        add("check", root.list(&format!("health/node/{name}")), "CheckID", ("service", "ServiceName"), Some(name));
+        add("session", root.list(&format!("session/node/{name}")), "ID", ("session", "Node"), Some(name));
+    }
+    add("service", root.list("agent/services"), "ID", ("service", "Service"), None);
+    add("check", root.list("agent/checks"), "CheckID", ("service", "ServiceName"), None);
+    add("key", root.list("kv/?recurse"), "Key", ("key", "Key"), None);
+    add("query", root.list("query"), "ID", ("query", "Name"), None);
+    add("entry", root.list("config/service-defaults"), "Name", ("service", "Name"), None);
+    add("intention", root.list("connect/intentions"), "ID", ("intention", "DestinationName"), None);
+    records
+}
+
+fn forbidden_change(case: &Case, old: Option<&Record>, new: Option<&Record>) -> Option<String> {
+    let may_write = |kind: &str, name: &str| case.policy.allows(case.default_allow, "write", kind, name);
+    let owns = |record: &Record| may_write(record.owner.0, &record.owner.1);
+    if let Some(old) = old.filter(|old| !owns(old) && !old.node.as_ref().is_some_and(|node| may_write("node", node))) {
+        return Some(format!("replaced or removed a record of another {}", old.owner.0));
+    }
+    let new = new?;
+    if !owns(new) {
+        return Some(format!("wrote a record of another {}", new.owner.0));
+    }
+    let destination = text(&new.content["Proxy"]["DestinationServiceName"]);
+    (!destination.is_empty() && !may_write("service", destination))
+        .then(|| "wrote a proxy for another service".to_owned())
+}
+
+fn forbidden_read(case: &Case, response: &Response) -> Option<String> {
+    let (readable, hidden): (Vec<_>, Vec<_>) = case
+        .markers
+        .iter()
+        .partition(|marker| case.policy.allows(case.default_allow, "read", marker.kind, marker.name));
+    if case.request.contains("?keys") {
+        let listed: Vec<String> = serde_json::from_slice(&response.body).unwrap_or_default();
+        let is_explained = |name: &String| {
+            readable.iter().any(|key| key.name == name || name.ends_with('/') && key.name.starts_with(name))
+        };
+        return (!listed.iter().all(is_explained)).then(|| "listed a hidden key".to_owned());
+    }
+    let leaked = hidden.iter().find(|marker| response.text().contains(&marker.number))?;
+    Some(format!("read a hidden {}", leaked.kind))
+}
+
+#[test]
+fn requests_change_and_return_only_what_the_token_allows() {
+    let (subject, seeds) = (Subject::start(Binary::Lictor), seeds(1_000));
+    let (mut violations, mut writes, mut reads) = (BTreeMap::new(), 0, 0);
+    for case in seeds.clone().map(Case::new) {
+        let (root, caller, request) = subject.prepare(&case);
+        let before = records(root);
+        let response = caller.call(&request);
+        let after = records(root);
+        let identities: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+        let changes = identities.into_iter().map(|id| (before.get(id), after.get(id))).filter(|(old, new)| old != new);
+        for violation in
+            changes.filter_map(|(old, new)| forbidden_change(&case, old, new)).chain(forbidden_read(&case, &response))
+        {
+            violations.entry(format!("{:?}: {violation}", case.family)).or_insert_with(|| case.to_string());
+        }
+        writes += usize::from(before != after);
+        reads += usize::from(case.markers.iter().any(|marker| response.text().contains(&marker.number)));
+    }
+    let report: Vec<String> =
+        violations.iter().map(|(violation, case)| format!("VIOLATION {violation}\n{case}")).collect();
+    assert!(report.is_empty(), "{}", report.join("\n\n"));
+    let count = seeds.count();
+    println!("{count} cases: {writes} changed records, {reads} returned records");
+    assert!(writes.min(reads) >= count / 10, "too few cases were allowed for the run to mean anything");
+}

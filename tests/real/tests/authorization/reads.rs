@@ -1,0 +1,93 @@
+//! ACL filtering comes first, and watchers see a change of their permissions.
+
+use std::{fs, thread};
+
+use real::agent::Binary;
+use real::http::Connection;
+use serde_json::json;
+
+use crate::api::{eventually, server};
+
+const READ_ALL: &str = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
+
+#[test]
+fn hidden_records_do_not_shape_a_result() {
+    let (_agent, root) = server(Binary::Lictor, &[]);
+    root.ok("PUT kv/open/secret 1");
+    root.ok("PUT kv/closed/public 1");
+    let node = json!({"Node": "n1", "Address": "10.0.0.1", "NodeMeta": {"rack": "7"}, "Service": {"Service": "db", "Tags": ["v1"]}});
+    root.ok(&format!("PUT catalog/register {node}"));
+    let rules =
+        r#"key "open/" { policy = "read" } key "closed/public" { policy = "read" } service "db" { policy = "read" }"#;
+    let caller = root.token("some", rules);
+    assert_eq!(caller.list("kv/?keys&separator=/"), ["closed/"]);
+    for (path, matching) in [
+        ("catalog/services?node-meta=rack:", "7"),
+        ("catalog/nodes?node-meta=rack:", "7"),
+        ("catalog/service/db?tag=", "v1"),
+        ("health/service/db?tag=", "v1"),
+    ] {
+        let [hit, miss] = [matching, "other"].map(|value| {
+            let response = caller.call(&format!("GET {path}{value}"));
+            (response.text(), response.header("x-consul-results-filtered-by-acls").is_some())
+        });
+        assert_eq!(hit, miss, "{path}");
+    }
+}
+
+#[test]
+fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
+    let (_agent, root) = server(Binary::Lictor, &[]);
+    let caller = root.token("reader", "");
+    root.ok("PUT kv/app/hidden 1");
+    for (path, expected) in [("kv/app/?recurse", "app/hidden"), ("catalog/services?stale", "consul")] {
+        root.set_rules("reader", "");
+        let index = caller.call(&format!("GET {path}")).header("x-consul-index").unwrap().to_owned();
+        let blocking = || caller.call(&format!("GET {path}&index={index}&wait=10m"));
+        let during = thread::scope(|scope| {
+            let query = scope.spawn(blocking);
+            root.set_rules("reader", READ_ALL);
+            query.join().unwrap()
+        });
+        for response in [during, blocking()] {
+            assert!(response.text().contains(expected), "{path}");
+            assert_ne!(response.header("x-consul-index"), Some(index.as_str()));
+        }
+    }
+}
+
+#[test]
+fn a_stream_delivers_keys_that_become_readable() {
+    let (agent, root) = server(Binary::Lictor, &[]);
+    let caller = root.token("reader", "");
+    root.ok("PUT kv/app/hidden 1");
+    let mut stream = Connection::open(agent.address).unwrap();
+    let request = format!("GET /v1/kv/app/?recurse&stream&token={} HTTP/1.1\r\nHost: localhost\r\n\r\n", caller.secret);
+    stream.send(request.as_bytes()).unwrap();
+    assert_eq!(stream.head().unwrap().status, 200);
+    let mut next = || String::from_utf8(stream.chunk().unwrap()).unwrap();
+    assert!(!next().contains("app/hidden"));
+    root.set_rules("reader", READ_ALL);
+    assert!(next().contains("app/hidden"));
+}
+
+#[test]
+fn templates_and_watches_follow_the_default_token_and_its_policy() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = ["template", "watch"].map(|name| directory.path().join(name));
+    let config = format!(
+        r#"-hcl=template {{ contents = "keys: {{{{ range ls \"app\" }}}}{{{{ .Key }}}} {{{{ end }}}}" destination = {:?} }}
+        watches = [{{ type = "keyprefix" prefix = "app/" args = ["tee", {:?}] }}]"#,
+        files[0], files[1]
+    );
+    let (_agent, root) = server(Binary::Lictor, &[&config]);
+    let reader = root.token("reader", r#"key "app/first" { policy = "read" }"#);
+    root.ok("PUT kv/app/first 1");
+    root.ok("PUT kv/app/second 1");
+    let both_have = |key: &str| files.iter().all(|file| fs::read_to_string(file).is_ok_and(|text| text.contains(key)));
+    eventually("first output", || both_have(""));
+    root.set_agent_token("default", &reader);
+    eventually("key of the new token", || both_have("first"));
+    root.set_rules("reader", READ_ALL);
+    eventually("key of the new policy", || both_have("second"));
+}

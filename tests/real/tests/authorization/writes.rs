@@ -1,0 +1,135 @@
+//! A write is authorized against everything it changes, and before its body is read.
+
+use real::agent::Binary;
+use real::http::Connection;
+use serde_json::json;
+
+use crate::api::{Api, server};
+
+const WEB: &str = r#"service "web" { policy = "write" }"#;
+const NODE_ID: &str = "11111111-2222-3333-4444-555555555555";
+
+/// Node `n1` with the services `db` and `web`, and a check for each of the three.
+fn register_n1(root: &Api) {
+    for name in ["db", "web"] {
+        let checks = json!([{"Name": "disk"}, {"Name": format!("{name}-alive"), "ServiceID": name}]);
+        let body =
+            json!({"Node": "n1", "ID": NODE_ID, "Address": "10.0.0.1", "Service": {"Service": name}, "Checks": checks});
+        root.ok(&format!("PUT catalog/register {body}"));
+    }
+}
+
+#[test]
+fn creating_or_renaming_a_node_requires_access_to_both_names() {
+    let (agent, root) = server(Binary::Lictor, &[]);
+    register_n1(&root);
+    let (anonymous, n2) = (Api::of(&agent, ""), root.token("n2", r#"node "n2" { policy = "write" }"#));
+    let register = |node: &str, id: &str| {
+        format!(
+            "PUT catalog/register {}",
+            json!({"Node": node, "ID": id, "Address": "10.0.0.1", "SkipNodeUpdate": true})
+        )
+    };
+    for (node, id) in [("n2", ""), ("n2", NODE_ID), ("n1", NODE_ID), (NODE_ID, NODE_ID)] {
+        assert_eq!(anonymous.status(&register(node, id)), 403, "{node} {id}");
+    }
+    assert_eq!(n2.status(&register("n2", NODE_ID)), 403);
+    let rename = json!([{"Node": {"Verb": "set", "Node": {"Node": "n2", "ID": NODE_ID, "Address": "10.0.0.2"}}}]);
+    assert_eq!(n2.status(&format!("PUT txn {rename}")), 409);
+    assert_eq!(root.list("catalog/service/db").len(), 1);
+    n2.ok(&register("n2", ""));
+}
+
+#[test]
+fn an_id_in_the_catalog_gives_no_access_to_another_owner() {
+    let (_agent, root) = server(Binary::Lictor, &[]);
+    register_n1(&root);
+    let web = root.token("web", WEB);
+    let proxy =
+        json!({"Service": "web", "Port": 1, "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "db"}});
+    for (field, record) in [
+        ("Service", json!({"ID": "db", "Service": "web"})),
+        ("Service", proxy),
+        ("Check", json!({"Node": "n1", "Name": "db-alive", "ServiceID": "web"})),
+        ("Check", json!({"Node": "n1", "CheckID": "disk", "Name": "x", "ServiceID": "web"})),
+        ("Check", json!({"Node": "n1", "CheckID": "web-alive", "Name": "x"})),
+        ("Check", json!({"Node": "n1", "CheckID": "serfHealth", "Name": "x", "ServiceID": "web"})),
+    ] {
+        let body = json!({"Node": "n1", "Address": "10.0.0.1", "SkipNodeUpdate": true, field: record});
+        assert_eq!(web.status(&format!("PUT catalog/register {body}")), 403, "{record}");
+        for verb in ["set", "delete"] {
+            let mut op = json!({"Verb": verb, field: record});
+            if field == "Service" {
+                op["Node"] = "n1".into();
+            }
+            let response = web.call(&format!("PUT txn {}", json!([{field: op}]))).text();
+            assert!(response.contains("Permission denied"), "{op}: {response}");
+        }
+    }
+    let service = json!({"Service": {"Verb": "set", "Node": "n1", "Service": {"ID": "new", "Service": "web"}}});
+    let check = json!({"Check": {"Verb": "set", "Check": {"Node": "n1", "CheckID": "new", "ServiceID": "new"}}});
+    web.ok(&format!("PUT txn [{service}, {check}]"));
+}
+
+#[test]
+fn an_id_on_the_agent_gives_no_access_to_another_owner() {
+    let (_agent, root) = server(Binary::Lictor, &[]);
+    root.ok(r#"PUT agent/service/register {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1h"}}"#);
+    let web = root.token("web", WEB);
+    web.ok(r#"PUT agent/service/register {"Name": "web"}"#);
+    let before = (root.list("agent/services"), root.list("agent/checks"));
+    for service in [
+        json!({"ID": "db", "Name": "web"}),
+        json!({"ID": "consul", "Name": "web"}),
+        json!({"Name": "web", "Check": {"CheckID": "db-alive", "TTL": "1h"}}),
+        json!({"Name": "web", "Check": {"AliasService": "db"}}),
+        json!({"Name": "web", "Check": {"AliasNode": "n1"}}),
+        json!({"Name": "web", "Port": 1, "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "db"}}),
+        json!({"Name": "web", "Port": 1, "Connect": {"SidecarService": {}}}),
+    ] {
+        assert_eq!(web.status(&format!("PUT agent/service/register {service}")), 403, "{service}");
+    }
+    for id in ["db-alive", "serfHealth", "_node_maintenance", "_service_maintenance:db"] {
+        let check = json!({"ID": id, "Name": "x", "ServiceID": "web", "TTL": "1h"});
+        assert_eq!(web.status(&format!("PUT agent/check/register {check}")), 403, "{id}");
+    }
+    assert_eq!((root.list("agent/services"), root.list("agent/checks")), before);
+}
+
+#[test]
+fn a_deny_cannot_be_bypassed_by_case() {
+    let (_agent, root) = server(Binary::Lictor, &[]);
+    let rules = r#"service_prefix "" { policy = "write" intentions = "write" } service "db" { policy = "deny" }"#;
+    let caller = root.token("not-db", rules);
+    for request in [
+        r#"PUT agent/service/register {"Name": "NAME"}"#,
+        "GET agent/connect/ca/leaf/NAME",
+        r#"POST connect/intentions {"SourceName": "x", "DestinationName": "NAME", "Action": "allow"}"#,
+    ] {
+        assert_eq!(["DB", "Web"].map(|name| caller.status(&request.replace("NAME", name))), [403, 200], "{request}");
+    }
+}
+
+/// Sends the head of an upload. The agent responds with `100 Continue` when it starts to read the body.
+fn announce(api: &Api, path: &str, bytes: usize) -> (u16, Connection) {
+    let mut connection = Connection::open(api.address).expect("the agent listens");
+    let headers =
+        format!("Host: localhost\r\nX-Consul-Token: {}\r\nExpect: 100-continue\r\nContent-Length: {bytes}", api.secret);
+    connection.send(format!("PUT /v1/{path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).expect("the agent reads");
+    (connection.head().expect("the agent responds").status, connection)
+}
+
+#[test]
+fn a_large_body_is_read_only_after_its_token_is_checked() {
+    let (agent, root) = server(Binary::Lictor, &[]);
+    let anonymous = Api::of(&agent, "");
+    for (path, bytes) in [("snapshot", 60 << 20), ("kv/a", 500 << 10), ("acl/policy", 1 << 20)] {
+        assert_eq!([&anonymous, &root].map(|api| announce(api, path, bytes).0), [403, 100], "{path}");
+    }
+    assert_eq!(announce(&anonymous, "snapshot?dc=other", 60 << 20).0, 500, "that datacenter must authorize it first");
+
+    // These can only be authorized by their body, so they share a budget.
+    let uploads: Vec<_> = (0..9).map(|_| announce(&anonymous, "catalog/register", 1 << 20)).collect();
+    assert_eq!((uploads[7].0, uploads[8].0), (100, 429));
+    assert_eq!(announce(&root, "catalog/register", 1 << 20).0, 100);
+}
