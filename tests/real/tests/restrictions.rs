@@ -74,6 +74,23 @@ fn a_token_learns_nothing_about_a_hidden_service() {
 }
 
 #[test]
+fn the_service_list_of_a_peer_is_filtered_by_acls() {
+    let (west, east) = (server(""), secured_server(""));
+    for name in ["web", "db"] {
+        let instance = json!({"Node": "n", "Address": "127.0.0.1", "Service": {"Service": name}});
+        body(&send(&west, "", "PUT", "/v1/catalog/register", &instance));
+    }
+    let exports = json!({"Kind": "exported-services", "Services": [{"Name": "*", "Consumers": [{"Peer": "east"}]}]});
+    body(&send(&west, "", "PUT", "/v1/config", &exports));
+    let mut peering = body(&send(&west, "", "POST", "/v1/peering/token", &json!({"PeerName": "east"})));
+    peering["PeerName"] = "west".into();
+    let operator = token_with(&east, "operator", r#"peering = "write" service "web" { policy = "read" }"#);
+    body(&send(&east, &operator, "POST", "/v1/peering/establish", &peering));
+
+    assert_eq!(body(&send(&east, &operator, "GET", "/v1/catalog/services?peer=west", NONE)), json!({"web": []}));
+}
+
+#[test]
 fn request_limits_apply_to_direct_and_forwarded_requests() {
     for (mode, expected) in [("enforcing", [503, 429, 200]), ("permissive", [200; 3])] {
         let server =

@@ -285,7 +285,7 @@ fn localhost_is_both_loopback_addresses_unless_addresses_are_written() {
 #[test]
 fn a_folder_is_read_in_order_and_merged() {
     let folder = testdata("folder").display().to_string();
-    let loaded = load_with(&["-config-dir", &folder, "-recursor", "3.3.3.3"]).expect("a good folder").warnings;
+    let loaded = load_with(&["-config-dir", &folder, "-recursor", "3.3.3.3"]).expect("a good folder");
     assert_eq!(loaded.config.identity.node_name, "second");
     assert_eq!(loaded.config.identity.node_meta.values().collect::<Vec<_>>(), ["1", "2"]);
     let recursors: Vec<String> = loaded.config.dns.recursors.iter().map(ToString::to_string).collect();
@@ -351,7 +351,7 @@ fn mistakes_on_the_command_line_have_consuls_words() {
 
 #[test]
 fn validation_needs_no_flags() {
-    let warnings = validate(&[testdata("folder")], None).expect("a good folder");
+    let warnings = validate(&[testdata("folder")], None).expect("a good folder").warnings;
     assert_eq!(warnings.len(), 1);
     let text = validate(&[testdata("folder/30-notes.txt")], Some(Format::Hcl)).expect_err("not HCL").to_string();
     assert!(text.starts_with("failed to parse ") && text.contains("key 'not' expected start of object"), "{text}");
