@@ -120,7 +120,7 @@ impl World {
         if !refused.contains("every agent must run lictor 0.3 first") {
             return Err(format!("access: bootstrap says {refused:?} while s1 is old"));
         }
-        self.answer_of("PUT", "/v1/kv/early", &[200])?;
+        self.answer_of("PUT", "/v1/kv/early", &[403])?;
 
         self.crash(1, false);
         self.hosts[1].set_level(ACLS);
@@ -131,7 +131,7 @@ impl World {
         if !self.run_until(PATIENCE, |world| world.servers().all(is_raised)) {
             return Err("access: the level does not rise although all understand it".to_owned());
         }
-        self.answer_of("PUT", "/v1/kv/late", &[200])?;
+        self.answer_of("PUT", "/v1/kv/late", &[403])?;
         self.answer_of("PUT", "/v1/acl/bootstrap", &[200])?;
         if !self.run_until(PATIENCE, |world| world.servers().all(|host| first_tokens(host) == Some(1))) {
             return Err("access: there is no token on some server".to_owned());
