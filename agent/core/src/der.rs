@@ -6,7 +6,7 @@ pub const INTEGER: u8 = 0x02;
 pub const BITS: u8 = 0x03;
 /// Bytes.
 pub const BYTES: u8 = 0x04;
-/// What something is, as [`numbers`] of a registered tree.
+/// An object identifier.
 pub const NAME: u8 = 0x06;
 /// Elements that belong together.
 pub const SEQUENCE: u8 = 0x30;
@@ -35,23 +35,27 @@ pub fn skip(der: &[u8], tag: u8) -> &[u8] {
     element(der, tag).map_or(der, |(_, rest)| rest)
 }
 
-/// The numbers of a [`NAME`].
+/// The whole first element, with its tag and length, and what follows it.
 #[must_use]
-pub fn numbers(name: &[u8]) -> Vec<u64> {
-    let (mut numbers, mut number) = (Vec::new(), 0u64);
-    for byte in name {
-        number = number << 7 | u64::from(byte & 0x7f);
-        if byte & 0x80 == 0 {
-            if numbers.is_empty() {
-                let first = (number / 40).min(2);
-                numbers.push(first);
-                number -= first * 40;
-            }
-            numbers.push(number);
-            number = 0;
+pub fn split(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
+    element(der, tag).map(|(_, rest)| der.split_at(der.len() - rest.len()))
+}
+
+/// Encodes an element.
+#[must_use]
+pub fn field(tag: u8, contents: &[u8]) -> Vec<u8> {
+    let mut field = vec![tag];
+    match u8::try_from(contents.len()) {
+        Ok(short @ ..0x80) => field.push(short),
+        _ => {
+            let length = contents.len().to_be_bytes();
+            let digits = &length[length.iter().take_while(|byte| **byte == 0).count()..];
+            field.push(0x80 | digits.len() as u8);
+            field.extend(digits);
         }
     }
-    numbers
+    field.extend(contents);
+    field
 }
 
 #[cfg(test)]
@@ -71,8 +75,10 @@ mod tests {
     }
 
     #[test]
-    fn names_are_numbers() {
-        assert_eq!(numbers(&[0x55, 0x04, 0x03]), [2, 5, 4, 3]);
-        assert_eq!(numbers(&[0x2a, 0x86, 0x48, 0xce, 0x3d]), [1, 2, 840, 10045]);
+    fn an_encoded_element_reads_back() {
+        for length in [0, 127, 128, 256, 70_000] {
+            let contents = vec![7; length];
+            assert_eq!(element(&field(BYTES, &contents), BYTES), Some((&contents[..], &[][..])));
+        }
     }
 }

@@ -3,11 +3,15 @@
 //!
 //! Owns the records of authorities, invitations and revocations, and the rules. Makes no keys and signs nothing.
 
+mod names;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+pub use names::{AlternativeNames, check_node_name};
 
 use crate::order::Gather;
 use crate::peering::PEER_PREFIX;
@@ -59,6 +63,9 @@ pub struct Invited {
     /// The key of the agent that has used it. That one may ask again, for it may not have heard the answer.
     #[serde(default)]
     pub used_by: Option<Digest>,
+    /// The node that it was used for. A repeated request must name the same one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_for: Option<String>,
 }
 
 /// Why there is no certificate.
@@ -116,7 +123,7 @@ impl Invited {
     pub fn redeem(
         &self,
         secret: &[u8],
-        key: Digest,
+        (node, key): (&str, Digest),
         is_server: bool,
         now_ms: UnixMs,
     ) -> Result<Option<Invited>, Refusal> {
@@ -126,7 +133,11 @@ impl Invited {
         if self.server != is_server && self.secret == Digest::of(secret) {
             return Err(Refusal::Role { server: self.server });
         }
-        self.redeem_by(secret, key, now_ms)
+        match self.redeem_by(secret, key, now_ms)? {
+            Some(used) => Ok(Some(Invited { used_for: Some(node.to_owned()), ..used })),
+            None if self.used_for.as_deref() == Some(node) => Ok(None),
+            None => Err(Refusal::Used),
+        }
     }
 
     /// The same for a data centre with this authority. All of its servers may come with the invitation.
@@ -254,17 +265,25 @@ mod tests {
     const SECRET: &[u8] = b"secret";
 
     fn invited() -> Invited {
-        Invited { secret: Digest::of(SECRET), server: false, site: false, until_ms: 1000, used_by: None }
+        Invited {
+            secret: Digest::of(SECRET),
+            server: false,
+            site: false,
+            until_ms: 1000,
+            used_by: None,
+            used_for: None,
+        }
     }
 
     #[test]
     fn an_invitation_is_good_for_one_agent_and_for_a_while() {
-        let (ours, other) = (Digest::of(b"our key"), Digest::of(b"another key"));
+        let (ours, other) = (("n1", Digest::of(b"our key")), ("n1", Digest::of(b"another key")));
         let used = invited().redeem(SECRET, ours, false, 1000).unwrap().expect("it is used now");
         assert_eq!(invited().redeem(b"another", ours, false, 1000), Err(Refusal::WrongSecret));
         assert_eq!(invited().redeem(SECRET, ours, false, 1001), Err(Refusal::Late));
         assert_eq!(invited().redeem(SECRET, ours, true, 1000), Err(Refusal::Role { server: false }));
         assert_eq!(used.redeem(SECRET, other, false, 1000), Err(Refusal::Used));
+        assert_eq!(used.redeem(SECRET, ("n2", ours.1), false, 1000), Err(Refusal::Used));
         // Whoever did not hear the answer asks again, and may be slow.
         assert_eq!(used.redeem(SECRET, ours, false, 9000), Ok(None));
     }
@@ -276,7 +295,7 @@ mod tests {
         let used = for_site.redeem_for_site(SECRET, theirs, 1000).unwrap().expect("it is used now");
         assert_eq!(used.redeem_for_site(SECRET, theirs, 9000), Ok(None));
         assert_eq!(used.redeem_for_site(SECRET, other, 1000), Err(Refusal::Used));
-        assert_eq!(for_site.redeem(SECRET, theirs, false, 1000), Err(Refusal::Guest { site: true }));
+        assert_eq!(for_site.redeem(SECRET, ("n1", theirs), false, 1000), Err(Refusal::Guest { site: true }));
         assert_eq!(invited().redeem_for_site(SECRET, theirs, 1000), Err(Refusal::Guest { site: false }));
     }
 }

@@ -7,6 +7,9 @@ use std::fmt;
 
 use crate::go::{escape_path, unescape_path};
 
+/// The labels below the domain that select a kind of DNS lookup.
+const LOOKUP_LABELS: [&str; 8] = ["service", "node", "query", "connect", "virtual", "ingress", "addr", "peer"];
+
 /// A name that a certificate is valid for (a "subject alternative name").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Name<'a> {
@@ -45,11 +48,9 @@ pub enum Principal {
     },
 }
 
-/// What is asked of a server.
+/// What is asked of a server. A request for a certificate is not listed: it carries its own credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asks<'a> {
-    /// A certificate.
-    Enrol,
     /// An HTTP request or a DNS query.
     Query,
     /// A change of what the catalog has about this node.
@@ -95,6 +96,22 @@ impl Principal {
         found
     }
 
+    /// The identity of an RPC caller with a verified certificate. One that names no agent, such as a certificate for a
+    /// hostname, is a client of this datacenter. A certificate of a mesh service is not.
+    pub fn of_caller<'a>(
+        names: impl Iterator<Item = Name<'a>> + Clone,
+        domain: &str,
+        our_datacenter: &str,
+    ) -> Principal {
+        match (Principal::of(names.clone(), domain, our_datacenter), is_never_server(names)) {
+            (Principal::Nobody, false) => {
+                Principal::Client { datacenter: our_datacenter.to_ascii_lowercase(), node: None }
+            }
+            (Principal::Server { .. }, true) => Principal::Nobody,
+            (found, _) => found,
+        }
+    }
+
     /// The URI of a certificate for one node alone. `None` for [`Principal::Nobody`] and without a node.
     pub fn uri(&self, domain: &str) -> Option<String> {
         let (role, datacenter, node) = match self {
@@ -129,17 +146,26 @@ impl Principal {
 /// Whether `who` may ask this of a server in `our_datacenter` that demands certificates.
 pub fn may(who: &Principal, asks: Asks<'_>, our_datacenter: &str) -> bool {
     match (who, asks) {
-        (Principal::Nobody, Asks::Enrol) => true,
         (Principal::Nobody, Asks::Query | Asks::Records { .. } | Asks::Raft) => false,
-        (Principal::Client { datacenter, .. }, Asks::Enrol | Asks::Query) => same(datacenter, our_datacenter),
+        (Principal::Client { datacenter, .. }, Asks::Query) => same(datacenter, our_datacenter),
         (Principal::Client { datacenter, node }, Asks::Records { node: written }) => {
             same(datacenter, our_datacenter) && node.as_ref().is_none_or(|own| same(own, written))
         }
-        (Principal::Client { .. }, Asks::Raft) | (Principal::Server { .. }, Asks::Enrol) => false,
+        (Principal::Client { .. }, Asks::Raft) => false,
         (Principal::Server { datacenter, .. }, Asks::Query | Asks::Records { .. } | Asks::Raft) => {
             same(datacenter, our_datacenter)
         }
     }
+}
+
+/// Whether a certificate was issued to a client agent or a mesh service. Those are available with few permissions, so
+/// they never pass for a server's, even without `verify_server_hostname`.
+pub fn is_never_server<'a>(names: impl IntoIterator<Item = Name<'a>>) -> bool {
+    names.into_iter().any(|name| {
+        let Name::Uri(uri) = name else { return false };
+        let Some((_, path)) = uri.strip_prefix("spiffe://").and_then(|rest| rest.split_once('/')) else { return false };
+        path.starts_with("agent/client/") || path.starts_with("ns/") && path.contains("/svc/")
+    })
 }
 
 fn same(one: &str, other: &str) -> bool {
@@ -150,7 +176,13 @@ fn of_dns_name(name: &str, domain: &str) -> Option<Principal> {
     let below = below(name, domain)?;
     let (rest, datacenter) = below.rsplit_once('.')?;
     let (node, role) = rest.rsplit_once('.').map_or((None, rest), |(node, role)| (Some(node), role));
-    principal(role, datacenter, node)
+    match (node, role) {
+        // `*.dc1.consul` is valid for `server.dc1.consul`, but `*.service.consul` names no datacenter.
+        (None, "*") if !LOOKUP_LABELS.iter().any(|label| same(label, datacenter)) => {
+            principal("server", datacenter, None)
+        }
+        _ => principal(role, datacenter, node.filter(|node| *node != "*")),
+    }
 }
 
 fn of_uri(uri: &str, domain: &str) -> Option<Principal> {

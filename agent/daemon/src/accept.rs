@@ -3,8 +3,10 @@
 //! Knows nothing of what connections carry, nor whom to admit: the caller
 //! decides that, and spawns.
 
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -44,4 +46,35 @@ pub async fn connections(
     let drained = async { while open.join_next().await.is_some() {} };
     // What does not finish by itself, such as a blocking query, is dropped with the set.
     let _ = tokio::time::timeout(drain, drained).await;
+}
+
+/// Counts open connections by source address.
+#[derive(Clone, Default)]
+pub struct AddressCounts(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
+
+/// One counted connection, until this is dropped.
+pub struct Slot {
+    counts: AddressCounts,
+    address: IpAddr,
+}
+
+impl AddressCounts {
+    /// Counts a connection, unless the address already has `max`.
+    pub fn admit(&self, address: IpAddr, max: usize) -> Option<Slot> {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.get(&address).copied().unwrap_or(0);
+        (count < max).then(|| {
+            counts.insert(address, count + 1);
+            Slot { counts: self.clone(), address }
+        })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut counts = self.counts.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count @ 2..) = counts.remove(&self.address) {
+            counts.insert(self.address, count - 1);
+        }
+    }
 }

@@ -116,9 +116,8 @@ fn a_reload_changes_certificates_and_bad_files_change_nothing() {
     let later = certificates(Binary::Lictor, &address.to_string());
     let copy = |name: &str| std::fs::copy(later.path().join(name), files.path().join(name)).expect("both are there");
     copy("dc1-server-consul-0.pem");
-    assert!(agent.command(&["reload"]).0);
-    let said = agent.wait_for_line("could not read the certificates");
-    assert!(said.contains("does not belong to the certificate"), "{said}");
+    let (succeeded, said) = agent.command(&["reload"]);
+    assert!(!succeeded && said.contains("does not belong to the certificate"), "{said}");
     assert!(curl(&agent, files.path(), false, "/v1/status/leader").0, "what it had goes on");
 
     copy("dc1-server-consul-0-key.pem");

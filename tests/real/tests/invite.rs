@@ -35,8 +35,13 @@ fn invite(server: &Agent, words: &[&str]) -> String {
 
 /// A bare machine that was told one line.
 fn join(folder: &Path, name: &str, invitation: &str) -> Agent {
+    join_with(folder, name, invitation, "")
+}
+
+fn join_with(folder: &Path, name: &str, invitation: &str, settings: &str) -> Agent {
+    let settings = format!("-config-file={}", config_file(folder, &format!("{name}.hcl"), settings));
     let (node, data_dir) = (format!("-node={name}"), format!("-data-dir={}", folder.join(name).display()));
-    Agent::start_at(own_address(), Binary::Lictor, &[&node, &data_dir, &format!("-join={invitation}")])
+    Agent::start_at(own_address(), Binary::Lictor, &[&node, &data_dir, &settings, &format!("-join={invitation}")])
 }
 
 #[test]
@@ -68,6 +73,23 @@ fn one_line_makes_a_bare_machine_a_member() {
     let (code, said) = join(folder.path(), "third", &invitation).wait();
     assert_eq!(code, 1);
     assert!(said.contains("the invitation was used by another agent"), "{said}");
+}
+
+#[test]
+fn invited_servers_and_clients_start_with_every_verification_on() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let server = server(folder.path());
+    for (name, words) in [("client", &[][..]), ("second", &["-server"])] {
+        let settings = format!(
+            "server = {} verify_incoming = true verify_outgoing = true verify_server_hostname = true",
+            !words.is_empty()
+        );
+        let mut agent = join_with(folder.path(), name, &invite(&server, words), &settings);
+        agent.wait_for_line("agent running!");
+        until(PATIENCE, "successful write", || {
+            (request(agent.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
+        });
+    }
 }
 
 #[test]

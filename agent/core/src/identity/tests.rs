@@ -20,6 +20,8 @@ fn of(names: &[Name<'_>]) -> Principal {
 fn names_of_consuls_and_our_certificates_are_read() {
     let cases = [
         (Name::Dns("server.dc1.consul"), server("dc1", None)),
+        (Name::Dns("*.dc1.consul"), server("dc1", None)),
+        (Name::Dns("*.client.dc1.consul"), client("dc1", None)),
         (Name::Dns("client.dc1.consul"), client("dc1", None)),
         (Name::Dns("n1.server.dc1.consul"), server("dc1", Some("n1"))),
         (Name::Dns("N1.example.Client.DC2.Consul."), client("dc2", Some("N1.example"))),
@@ -41,7 +43,9 @@ fn other_names_are_nobodys() {
         Name::Dns(".server.dc1.consul"),
         Name::Dns("server.dc1.notconsul"),
         Name::Dns("web.service.consul"),
-        Name::Dns("*.dc1.consul"),
+        Name::Dns("*.consul"),
+        Name::Dns("*.service.consul"),
+        Name::Dns("*.service.dc1.consul"),
         Name::Uri("spiffe://elsewhere/agent/server/dc/dc1/id/n1"),
         Name::Uri("spiffe://consul/agent/server/dc/dc1/id/"),
         Name::Uri("spiffe://consul/agent/server/dc/dc1/id/%zz"),
@@ -52,6 +56,19 @@ fn other_names_are_nobodys() {
         assert_eq!(of(&[name]), Principal::Nobody, "{name:?}");
     }
     assert_eq!(of(&[]), Principal::Nobody);
+}
+
+#[test]
+fn a_hostname_is_a_client_and_an_issued_certificate_is_never_a_server() {
+    let cases: [(&[&str], _); 4] = [
+        (&["web1.example.test"], client("dc1", None)),
+        (&["client.dc2.consul"], client("dc2", None)),
+        (&["spiffe://1234.consul/ns/default/dc/dc1/svc/web"], Principal::Nobody),
+        (&["server.dc1.consul", "spiffe://consul/agent/client/dc/dc1/id/n1"], Principal::Nobody),
+    ];
+    for (names, expected) in cases {
+        assert_eq!(Principal::of_caller(names.iter().copied().map(Name::from), "consul", "dc1"), expected, "{names:?}");
+    }
 }
 
 #[test]
@@ -84,15 +101,15 @@ fn of_several_names_the_one_that_counts_here_is_taken() {
 fn each_may_ask_what_the_table_says() {
     let own = Asks::Records { node: "N1" };
     let other = Asks::Records { node: "n2" };
-    let asks = [Asks::Enrol, Asks::Query, own, other, Asks::Raft];
+    let asks = [Asks::Query, own, other, Asks::Raft];
     let table = [
-        (Principal::Nobody, [true, false, false, false, false]),
-        (client("dc1", None), [true, true, true, true, false]),
-        (client("dc1", Some("n1")), [true, true, true, false, false]),
-        (client("dc2", Some("n1")), [false; 5]),
-        (server("dc1", None), [false, true, true, true, true]),
-        (server("dc1", Some("n1")), [false, true, true, true, true]),
-        (server("dc2", Some("n1")), [false; 5]),
+        (Principal::Nobody, [false, false, false, false]),
+        (client("dc1", None), [true, true, true, false]),
+        (client("dc1", Some("n1")), [true, true, false, false]),
+        (client("dc2", Some("n1")), [false; 4]),
+        (server("dc1", None), [true, true, true, true]),
+        (server("dc1", Some("n1")), [true, true, true, true]),
+        (server("dc2", Some("n1")), [false; 4]),
     ];
     for (who, expected) in table {
         assert_eq!(asks.map(|asks| may(&who, asks, "dc1")), expected, "{who:?}: {asks:?}");

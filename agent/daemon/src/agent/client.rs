@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Running, Settings};
+use super::{Running, Settings, certificates};
 use crate::access::AccessControl;
 use crate::client::{self, Servers, ServersCatalog};
-use crate::enrolment::kept::KeptCertificate;
 use crate::enrolment::renewal;
 use crate::env::{Env, boxed};
 use crate::http::{AgentApi, ClientApi};
@@ -52,13 +51,7 @@ impl ClientParts {
     }
 
     /// Follows the servers in the pool.
-    pub(super) fn start(
-        self,
-        agent: AgentApi,
-        settings: &Settings,
-        tls: &Arc<AgentTls>,
-        running: &mut Running,
-    ) -> Arc<ClientApi> {
+    pub(super) fn start(self, agent: AgentApi, settings: &Settings, running: &mut Running) -> Arc<ClientApi> {
         let ClientParts { servers } = self;
         let (pool, datacenter) = (agent.gossip.clone(), agent.identity.datacenter.clone());
         if settings.issued.is_some() || settings.agent_tls.asks_for_certificate {
@@ -67,8 +60,10 @@ impl ClientParts {
                 applicant: settings.applicant(),
                 datacenter: datacenter.clone(),
                 gossip: pool.clone(),
-                tls: Arc::clone(tls),
-                kept: settings.data_dir.as_deref().map(KeptCertificate::below),
+                tls: Arc::clone(&agent.agent_tls),
+                https: certificates::is_https_automatic(settings).then(|| Arc::clone(&agent.https_tls)),
+                access: Arc::clone(&agent.access),
+                data_dir: settings.data_dir.clone(),
                 invitation: settings.invitation.clone(),
             };
             running.spawn_until_stopped(renewal::run(deps, settings.issued.clone()));

@@ -238,8 +238,9 @@ async fn certificate(config: &Config, settings: &Settings, env: &Env) -> Result<
     let (held, invitation) = (kept.load()?, &config.gossip.invitation);
     let (None, Some(invitation)) = (&held, invitation) else { return Ok(held) };
     let accepted = joining::accept(env, &settings.applicant(), invitation).await;
-    let (issued, keys) = accepted.map_err(|why| format!("could not join by the invitation: {why}"))?;
-    gossip::keep_keys(data_dir, &keys)?;
+    let joining::Credentials { agent: issued, gossip_keys, .. } =
+        accepted.map_err(|why| format!("could not join by the invitation: {why}"))?;
+    gossip::keep_keys(data_dir, &gossip_keys)?;
     kept.store(&issued)?;
     tracing::info!(datacenter = invitation.datacenter, "this agent has a certificate now");
     Ok(Some(issued))

@@ -8,6 +8,7 @@
 mod acl;
 mod address;
 mod banner;
+mod certificates;
 mod changed_files;
 mod client;
 pub mod command;
@@ -48,7 +49,7 @@ use crate::plugin::{Declared, Plugins};
 use crate::plugin_updates::fetch::Fetcher;
 use crate::sync::{self, Catalog, LocalHandle};
 use crate::telemetry::{LogStream, Metrics};
-use crate::tls::{AgentTls, PortTls, PortTlsSettings};
+use crate::tls::{AgentTls, PortTls};
 use crate::wan::SitesDns;
 use crate::watch::Watch;
 use crate::watch::follow::follow;
@@ -78,8 +79,6 @@ pub struct Agent {
     pub control: mpsc::Receiver<Control>,
     http: Vec<ListenAddress>,
     https: Vec<ListenAddress>,
-    https_tls: Arc<PortTls>,
-    agent_tls: Arc<AgentTls>,
     dns: DnsServer,
     api: Arc<Api>,
     prober: Arc<dyn Prober>,
@@ -165,21 +164,6 @@ fn give_token(access: &AccessControl, definitions: &mut Definitions) {
     }
 }
 
-/// The certificates for other agents.
-async fn certificates(settings: &Settings) -> Result<Arc<AgentTls>, AgentError> {
-    let tls = Arc::new(AgentTls::default());
-    match tls.load(&settings.agent_tls).await {
-        Err(error) if settings.agent_tls.verifies() => return Err(AgentError::Tls(error)),
-        // Nobody has to prove anything: files that can't be used are no reason to leave this host without its agent.
-        Err(error) => tracing::error!(%error, "could not read the certificates for other agents: going on without"),
-        Ok(()) => {}
-    }
-    if let Some(issued) = &settings.issued {
-        tls.hold(issued.clone()).await.map_err(AgentError::Tls)?;
-    }
-    Ok(tls)
-}
-
 impl Agent {
     /// Binds, recovers, starts.
     ///
@@ -187,12 +171,12 @@ impl Agent {
     /// [`AgentError`].
     pub async fn start(mut settings: Settings, env: Env, parts: Parts) -> Result<Agent, AgentError> {
         let listeners = listen(&settings, &env).await?;
-        let https_tls = Arc::new(PortTls::default());
+        let https_tls = certificates::for_https(&settings).await;
         let https_listeners = listen_with_tls(&settings, &env, &https_tls).await?;
         let bound = gossip::bind(&env, settings.gossip.bind).await.map_err(AgentError::Gossip)?;
         let naming = settings.metrics.clone();
         let metrics = Arc::new(Metrics::new(Arc::clone(&env.clock), naming, http::routes::names()));
-        let agent_tls = certificates(&settings).await?;
+        let agent_tls = certificates::for_agents(&settings).await?;
         let access = access_control(&settings, &env).await;
         give_token(&access, &mut settings.definitions);
         let prepared = Prepared::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
@@ -203,7 +187,8 @@ impl Agent {
         }
 
         let mut running = Running { stop: watch::Sender::new(false), tasks: JoinSet::new() };
-        let local = start_local(&settings, &env, role.catalog(), &parts.prober, &mut running).await?;
+        let checks = parts.prober.with_agent_tls(&agent_tls).unwrap_or_else(|| Arc::clone(&parts.prober));
+        let local = start_local(&settings, &env, role.catalog(), &checks, &mut running).await?;
         let who = settings.gossip.identity.clone();
         let gossip = start_gossip(&settings, &env, bound, &local, &mut running).await?;
 
@@ -224,12 +209,14 @@ impl Agent {
             plugins: parts.plugins,
             templates: Arc::default(),
             log: parts.log,
+            agent_tls,
+            https_tls,
             access,
             shedding: settings.memory_bytes_max.map(LoadShedding::below).unwrap_or_default(),
         };
         let api = Arc::new(match role {
             RoleParts::Server(server) => Api::Server(server.start(agent, &settings, who, &mut running)),
-            RoleParts::Client(client) => Api::Client(client.start(agent, &settings, &agent_tls, &mut running)),
+            RoleParts::Client(client) => Api::Client(client.start(agent, &settings, &mut running)),
         });
         let (http, https) = (addresses(&listeners), addresses(&https_listeners));
         running.serve(listeners.into_iter().chain(https_listeners), &api);
@@ -240,8 +227,6 @@ impl Agent {
             control,
             http,
             https,
-            https_tls,
-            agent_tls,
             dns,
             api,
             prober: parts.prober,
@@ -355,8 +340,6 @@ impl Agent {
             control,
             http: _,
             https: _,
-            https_tls: _,
-            agent_tls: _,
             dns,
             api,
             watches,
@@ -445,19 +428,8 @@ async fn listen_with_tls(
     tls: &Arc<PortTls>,
 ) -> Result<Vec<Box<dyn Listener>>, AgentError> {
     let listeners = listen_on("HTTPS", &settings.https, settings, env).await?;
-    if !listeners.is_empty() || !settings.encrypted_dns.is_empty() {
-        load_certificates(tls, &settings.https_tls).await;
-    }
     let timeout = settings.https_tls.handshake_timeout;
     Ok(listeners.into_iter().map(|listener| tls.secure(listener, timeout, SPEAKS_NO_TLS)).collect())
-}
-
-/// Reads the certificates of the HTTPS port, which encrypted DNS shows, too. An agent does without them until they work: it has more
-/// to do than this.
-async fn load_certificates(tls: &PortTls, settings: &PortTlsSettings) {
-    if let Err(error) = tls.load(settings).await {
-        tracing::error!(%error, "could not read the certificates of HTTPS and encrypted DNS: they go on with those they have, if any. Mend them and reload");
-    }
 }
 
 /// Nobody asked for the address, so that the agent starts without it. Its port may be another program's.
@@ -498,7 +470,7 @@ async fn start_dns(
         encrypted: EncryptedDns {
             addresses: settings.encrypted_dns.clone(),
             certificate: Arc::clone(certificate),
-            tls13_only: settings.https_tls.tls13_only,
+            protocols: settings.https_tls.protocols.clone(),
         },
     };
     dns::start(options).await.map_err(AgentError::Dns)

@@ -3,26 +3,52 @@
 //! Every field of [`Reloadable`] is put to use here, and by being a field of it
 //! a value is reloadable: which ones are is decided in [`crate::config`].
 
+use std::fmt;
 use std::sync::Arc;
 
 use agent_core::local::{Definitions, Input};
 
-use super::{Agent, give_token, load_certificates, settings};
+use super::{Agent, give_token, settings};
 use crate::config::Reloadable;
 use crate::sync::LocalError;
+
+/// Why a reload failed.
+#[derive(Debug)]
+pub(super) enum ReloadError {
+    /// A certificate, key or CA is unusable.
+    Certificates(String),
+    /// A service or check was rejected.
+    Definitions(LocalError),
+}
+
+impl From<LocalError> for ReloadError {
+    fn from(error: LocalError) -> Self {
+        ReloadError::Definitions(error)
+    }
+}
+
+impl fmt::Display for ReloadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ReloadError::Certificates(cause) => write!(f, "could not read the certificates: {cause}"),
+            ReloadError::Definitions(error) => error.fmt(f),
+        }
+    }
+}
 
 impl Agent {
     /// Runs on with `new` in place of `old`, and with these definitions.
     ///
     /// # Errors
-    /// The first definition that was refused. Plugins are declared as in `new` then, and what was not refused is
+    /// An unusable certificate; nothing has changed then.
+    /// Or the first definition that was refused. Plugins are declared as in `new` then, and what was not refused is
     /// registered; nothing else has changed.
     pub(super) async fn reload(
         &mut self,
         old: &Reloadable,
         new: Reloadable,
         definitions: Definitions,
-    ) -> Result<(), LocalError> {
+    ) -> Result<(), ReloadError> {
         let Reloadable {
             node_meta,
             log_level,
@@ -36,6 +62,7 @@ impl Agent {
             agent_tls,
             tokens,
         } = new;
+        self.check_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
         self.api.access.reload(tokens);
         let mut definitions = definitions;
         give_token(&self.api.access, &mut definitions);
@@ -44,6 +71,10 @@ impl Agent {
             self.declare_plugins(plugins).await;
         }
         self.local().send(Input::Reload(definitions)).await?;
+        self.load_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
+        if https_tls.protocols != old.https_tls.protocols && !self.dns.encrypted_addresses().is_empty() {
+            tracing::warn!("encrypted DNS keeps its tls_min_version and tls_cipher_suites until the agent restarts");
+        }
         let adjustable = settings::adjustable(&node_meta, http_conns_per_client_max);
         self.local().send(Input::Adjust { node_meta: adjustable.meta.clone(), discard_check_output }).await?;
         self.api.adjustable.store(Arc::new(adjustable));
@@ -51,12 +82,6 @@ impl Agent {
             log.set_level(log_level);
         }
         self.metrics().filter(metrics_allow, metrics_block);
-        if !self.https.is_empty() || !self.dns.encrypted_addresses().is_empty() {
-            load_certificates(&self.https_tls, &https_tls).await;
-        }
-        if let Err(error) = self.agent_tls.load(&agent_tls).await {
-            tracing::error!(%error, "could not read the certificates for other agents: the agent goes on with those it has. Mend them and reload");
-        }
         self.dns.reconfigure(dns);
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use agent_core::level;
+use agent_core::enrolment::Authority;
 use agent_core::state::State;
 use agent_core::store::Store;
 use agent_raft::{Consensus, Server};
@@ -46,6 +46,8 @@ pub(super) struct ServerParts {
     prepared: Prepared,
     consensus: Consensus,
     catalog: Arc<RaftCatalog>,
+    /// The built-in CA, if it is in the log but not yet in the state.
+    logged_ca: Option<Authority>,
     acl: AclStartup,
 }
 
@@ -102,7 +104,7 @@ impl Prepared {
             bootstrap: settings.elects_itself,
             timing: settings.timing,
             hold_time: settings.hold_time,
-            disk,
+            disk: Arc::clone(&disk),
             transport: Arc::new(rpc::RpcTransport::new(
                 self.pool.clone().counting(Arc::clone(metrics)),
                 Arc::clone(&self.book),
@@ -111,20 +113,21 @@ impl Prepared {
             stamp: propose::stamp(env.clone(), Arc::clone(&self.store)),
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
+        let logged_ca = match settings.agent_tls.relies_on_built_in_ca() && self.store.read(State::authority).is_none()
+        {
+            true => enrolment::server::logged_ca(disk, &identity.node_id).await,
+            false => None,
+        };
         if let Some(known) = consensus.cluster() {
             // Empty until here.
             let _ = self.cluster.set(known);
-        }
-        if self.levels.reached(level::TLS) {
-            // Before anybody is answered.
-            self.identity.tls.enforce();
         }
         let (store, levels, metrics) = (Arc::clone(&self.store), Arc::clone(&self.levels), Arc::clone(metrics));
         let (access, node) = (Arc::clone(&self.access), identity.node_name.clone());
         let catalog = RaftCatalog { consensus: consensus.clone(), levels, store, metrics, access, node };
         let catalog = Arc::new(catalog);
         let acl = AclStartup::prepare(&self.access, consensus.cluster().is_some()).await;
-        Ok(ServerParts { prepared: self, consensus, catalog, acl })
+        Ok(ServerParts { prepared: self, consensus, catalog, logged_ca, acl })
     }
 }
 
@@ -146,7 +149,7 @@ impl ServerParts {
         who: gossip::MemberIdentity,
         running: &mut Running,
     ) -> Arc<ServerApi> {
-        let ServerParts { prepared, consensus, catalog, acl } = self;
+        let ServerParts { prepared, consensus, catalog, logged_ca, acl } = self;
         let Prepared { store, levels, listener, identity, pool, book, cluster, wan, access } = prepared;
         let known_cluster = Arc::clone(&cluster);
         book.open(agent.gossip.clone(), settings.identity.datacenter.clone());
@@ -192,6 +195,7 @@ impl ServerParts {
             mesh_authority: settings.mesh_authority.clone(),
         });
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
+        running.spawn_until_stopped(enrolment::server::run(Arc::clone(&api), Arc::clone(&identity.tls), logged_ca));
         run_beside(&api, &identity.tls, &access, running);
         #[cfg(feature = "mesh")]
         running.spawn_until_stopped(http::mesh::run(Arc::clone(&api), settings.mesh_entries.clone()));
@@ -221,8 +225,6 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
         wan: Arc::clone(&api.wan),
     };
     running.spawn_until_stopped(Arc::clone(&api.replication).run(copying));
-    running.spawn_until_stopped(enforce_tls(Arc::clone(&api.levels), Arc::clone(tls)));
-    running.spawn_until_stopped(enrolment::server::run(Arc::clone(api), Arc::clone(tls)));
     running.spawn_until_stopped(enrolment::site::prepare(Arc::clone(api), Arc::clone(tls)));
 }
 
@@ -239,17 +241,5 @@ async fn link_sites(api: Arc<ServerApi>, tls: Arc<AgentTls>, serve: Arc<dyn rpc:
     };
     if let Err(error) = Arc::clone(&api.wan).run(deps).await {
         tracing::error!(%error, "no other data centre can be reached");
-    }
-}
-
-/// Lets settings of TLS act as soon as every agent knows them.
-async fn enforce_tls(levels: Arc<Levels>, tls: Arc<AgentTls>) {
-    let mut changes = tls.changes();
-    loop {
-        if tls.waits_for_all() {
-            levels.until(level::TLS).await;
-            tls.enforce();
-        }
-        changes.next().await;
     }
 }

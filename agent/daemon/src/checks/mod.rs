@@ -36,12 +36,19 @@ use crate::tls;
 pub trait Prober: Send + Sync {
     /// Runs `spec` once, within its timeout. Dropping the future ends the run and what it started.
     fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, Outcome>;
+
+    /// A prober that follows `enable_agent_tls_for_checks`; `None` if this one makes no TLS connections. Watch handlers
+    /// keep the original, so that they never present the agent's certificate.
+    fn with_agent_tls(&self, _: &Arc<tls::AgentTls>) -> Option<Arc<dyn Prober>> {
+        None
+    }
 }
 
 /// The operating system: real sockets and processes; and the agent's plugins.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct SystemProber {
-    tls: tls::TlsConnector,
+    tls: Arc<tls::TlsConnector>,
+    agent_tls: Option<Arc<tls::AgentTls>>,
     plugins: Option<Arc<Plugins>>,
     /// Where the engine of containers listens, if that is configured.
     #[cfg_attr(not(feature = "extras"), expect(dead_code, reason = "this build runs nothing in containers"))]
@@ -51,7 +58,7 @@ pub struct SystemProber {
 impl SystemProber {
     /// A prober that trusts what `tls` trusts.
     pub fn new(tls: tls::TlsConnector) -> Self {
-        SystemProber { tls, plugins: None, engine: None }
+        SystemProber { tls: Arc::new(tls), ..SystemProber::default() }
     }
 
     /// A prober that also runs checks with `plugins`.
@@ -68,10 +75,16 @@ impl SystemProber {
 }
 
 impl Prober for SystemProber {
+    fn with_agent_tls(&self, tls: &Arc<tls::AgentTls>) -> Option<Arc<dyn Prober>> {
+        Some(Arc::new(SystemProber { agent_tls: Some(Arc::clone(tls)), ..self.clone() }))
+    }
+
     fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
         let timeout = timeout_of(spec);
         let output_bytes_max = if spec.output_bytes_max == 0 { OUTPUT_BYTES_MAX } else { spec.output_bytes_max };
         Box::pin(async move {
+            let of_agent = self.agent_tls.as_ref().and_then(|tls| tls.for_checks());
+            let connector = of_agent.as_deref().unwrap_or(&self.tls);
             match &spec.kind {
                 CheckKind::Http { url, method, header, body, disable_redirects, tls } => {
                     let request = http::Request {
@@ -83,17 +96,17 @@ impl Prober for SystemProber {
                         tls_options: tls,
                         output_bytes_max,
                     };
-                    http::probe(&request, &self.tls, timeout).await
+                    http::probe(&request, connector, timeout).await
                 }
                 CheckKind::Tcp { address, use_tls, tls } => {
-                    tcp::probe(address, use_tls.then_some((&self.tls, tls)), timeout).await
+                    tcp::probe(address, use_tls.then_some((connector, tls)), timeout).await
                 }
                 CheckKind::Udp { address } => udp::probe(address, timeout).await,
                 CheckKind::Grpc { target, use_tls, tls } => {
-                    grpc::probe(target, use_tls.then_some((&self.tls, tls)), timeout).await
+                    grpc::probe(target, use_tls.then_some((connector, tls)), timeout).await
                 }
                 CheckKind::H2ping { address, use_tls, tls } => {
-                    h2ping::probe(address, use_tls.then_some((&self.tls, tls)), timeout).await
+                    h2ping::probe(address, use_tls.then_some((connector, tls)), timeout).await
                 }
                 CheckKind::Script { args } => script::probe(args, timeout, output_bytes_max).await,
                 #[cfg(feature = "extras")]

@@ -53,7 +53,11 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let format = Format::parse(invocation.flags.last("config-format").unwrap_or_default())
         // The missing quote is Consul's, and only here.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
-    let warnings = config::validate(&paths, format).map_err(invalid)?.warnings;
+    let config::Loaded { config, mut warnings, .. } =
+        config::validate(&paths, format).map_err(|error| invalid(error.to_string()))?;
+    let has_tls_port = !config.network.https.is_empty() || !config.network.encrypted_dns.is_empty();
+    warnings
+        .extend(crate::tls::validate(&config.agent_tls, has_tls_port.then_some(&config.https_tls)).map_err(invalid)?);
     for warning in warnings {
         invocation.remark(&warning);
     }

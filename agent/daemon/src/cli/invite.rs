@@ -16,8 +16,11 @@ pub const COMMANDS: &[Command] = &[
         about: "Prints an invitation: one line that makes one new machine a member, with a\ncertificate and the key of gossip. On that machine it is all that is needed:\n\n  lictor agent -data-dir=/var/lib/lictor -join=INVITATION\n\nThe first invitation makes the authority that signs the certificates.",
         examples: &["invite", "invite -server -ttl=10m"],
         flags: &[
-            FlagSpec::bool("server", "Invite a server. It sees and signs everything."),
-            FlagSpec::bool("wan", "Invite another data centre: give the line to its servers as -retry-join-wan."),
+            FlagSpec::bool("server", "Invite a server. Requires acl = \"write\"."),
+            FlagSpec::bool(
+                "wan",
+                "Invite another data centre: give the line to its servers as -retry-join-wan. Requires acl = \"write\".",
+            ),
             FlagSpec::value("ttl", "duration", "How long the invitation is good. The default is 1h."),
         ],
         run: Some(invite),

@@ -336,9 +336,6 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
         let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).gather());
         let heard = || candidates.iter().filter(|found| found.server.presence == Presence::Alive);
         let all_have = |level| heard().next().is_some() && heard().all(|found| found.level >= level);
-        if all_have(level::TLS) {
-            servers.pool.tls().enforce();
-        }
         servers.take_tokens.store(all_have(level::ACLS), Ordering::Relaxed);
         servers.step(Input::Servers(candidates));
         if !known.is_empty() && !clusters.is_subset(&known) {

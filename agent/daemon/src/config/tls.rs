@@ -2,9 +2,12 @@
 //!
 //! Part of `build`; owns which key wins, and nothing of what the files hold.
 
+use agent_core::duration;
+use agent_core::enrolment::AlternativeNames;
+
 use super::build::Reader;
 use super::raw::Document;
-use crate::tls::{AgentTlsSettings, PortTlsSettings};
+use crate::tls::{AgentTlsSettings, PortTlsSettings, Protocols, RpcLimits};
 
 /// The settings of one kind of connection: `https` or `internal_rpc`.
 struct Written<'a> {
@@ -27,6 +30,48 @@ impl Written<'_> {
     }
 }
 
+/// Reports a mistake once, although `tls.defaults` is read for each kind of connection.
+fn report(reader: &mut Reader<'_>, mistake: String) {
+    if !reader.mistakes.contains(&mistake) {
+        reader.mistakes.push(mistake);
+    }
+}
+
+fn protocols(reader: &mut Reader<'_>, written: &Written<'_>) -> Protocols {
+    let cipher_suites = Protocols::parse_cipher_suites(&written.text("tls_cipher_suites")).unwrap_or_else(|cause| {
+        report(reader, format!("tls_cipher_suites: {cause}"));
+        Vec::new()
+    });
+    Protocols { tls13_only: tls13_only(reader, written), cipher_suites }
+}
+
+/// Zero turns a limit off, as in Consul.
+fn rpc_limits(reader: &mut Reader<'_>) -> RpcLimits {
+    let timeout = reader.duration("limits.rpc_handshake_timeout", 5 * duration::SECOND);
+    let connections = reader.document.int("limits.rpc_max_conns_per_client").filter(|count| *count > 0);
+    RpcLimits {
+        handshake_timeout: if timeout.is_zero() { std::time::Duration::MAX } else { timeout },
+        connections_per_client_max: connections.and_then(|count| count.try_into().ok()).unwrap_or(usize::MAX),
+    }
+}
+
+fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) -> AlternativeNames {
+    let mut names = AlternativeNames { dns_names: reader.document.list("auto_encrypt.dns_san"), addresses: Vec::new() };
+    // Templates leave empty strings behind.
+    names.dns_names.retain(|name| !name.is_empty());
+    for text in reader.document.list("auto_encrypt.ip_san").iter().filter(|text| !text.is_empty()) {
+        match text.parse() {
+            Ok(address) => names.addresses.push(address),
+            Err(_) => report(reader, format!("auto_encrypt.ip_san: {text:?} is not an IP address")),
+        }
+    }
+    // Servers often share a file with their clients, and never request these names.
+    if reader.document.bool("auto_encrypt.tls") == Some(true) {
+        reader.mistakes.extend(names.check(datacenter, domain).err());
+    }
+    names
+}
+
 /// Whether TLS 1.2 is refused.
 fn tls13_only(reader: &mut Reader<'_>, written: &Written<'_>) -> bool {
     match written.text("tls_min_version").to_ascii_lowercase().as_str() {
@@ -35,9 +80,7 @@ fn tls13_only(reader: &mut Reader<'_>, written: &Written<'_>) -> bool {
         "" | "tls10" | "tls11" | "tls12" | "tlsv1_0" | "tlsv1_1" | "tlsv1_2" | "tls_auto" => false,
         other => {
             let mistake = format!("tls_min_version: no TLS version is called {other:?}: write TLSv1_2 or TLSv1_3");
-            if !reader.mistakes.contains(&mistake) {
-                reader.mistakes.push(mistake);
-            }
+            report(reader, mistake);
             false
         }
     }
@@ -53,7 +96,7 @@ pub(super) fn https(reader: &mut Reader<'_>) -> PortTlsSettings {
         ca_file: written.text("ca_file"),
         ca_path: written.text("ca_path"),
         verify_incoming: written.is_on("verify_incoming", &["verify_incoming", "verify_incoming_https"]),
-        tls13_only: tls13_only(reader, &written),
+        protocols: protocols(reader, &written),
         handshake_timeout,
     }
 }
@@ -72,7 +115,11 @@ pub(super) fn agents(reader: &mut Reader<'_>, is_server: bool, datacenter: &str,
         verify_incoming: is_server && written.is_on("verify_incoming", &["verify_incoming", "verify_incoming_rpc"]),
         verify_outgoing: asks_for_certificate && !is_server || written.is_on("verify_outgoing", &["verify_outgoing"]),
         verify_server_name: written.is_on("verify_server_hostname", &["verify_server_hostname"]),
-        tls13_only: tls13_only(reader, &written),
+        protocols: protocols(reader, &written),
+        limits: rpc_limits(reader),
+        for_checks: is_set("enable_agent_tls_for_checks") || is_set("tls.enable_agent_tls_for_checks"),
+        check_server_name: written.document.text("server_name").unwrap_or_default().to_owned(),
+        alternative_names: alternative_names(reader, datacenter, domain),
         is_server,
         gives_certificates: is_server && is_set("auto_encrypt.allow_tls"),
         asks_for_certificate,

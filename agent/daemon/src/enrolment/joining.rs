@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use agent_core::enrolment::AlternativeNames;
 use agent_core::invitation::Invitation;
 use agent_core::plugin::digest::Digest;
 use base64::Engine;
@@ -31,29 +32,35 @@ pub struct Applicant {
     pub server_name: String,
 }
 
-/// Asks the servers that an invitation names, one after the other. Returns the certificate, and the keys of gossip.
+/// The credentials that a server has issued.
+pub struct Credentials {
+    /// The certificate for RPC.
+    pub agent: IssuedCertificate,
+    /// The certificate for HTTPS, if one was requested. Servers of 0.6 issue none.
+    pub https: Option<IssuedCertificate>,
+    /// The gossip keys; only for an invitation.
+    pub gossip_keys: Vec<String>,
+}
+
+/// Asks the servers that an invitation names, one after the other.
 ///
 /// # Errors
 /// What each of them said.
-pub async fn accept(
-    env: &Env,
-    applicant: &Applicant,
-    invitation: &Invitation,
-) -> Result<(IssuedCertificate, Vec<String>), String> {
+pub async fn accept(env: &Env, applicant: &Applicant, invitation: &Invitation) -> Result<Credentials, String> {
     let key = NewKey::generate()?;
     let request = EnrolRequest {
         node: applicant.node.clone(),
         server: applicant.server,
         public_key: STANDARD.encode(key.public()),
         invitation: Some(Invited { id: invitation.id, secret: invitation.secret }),
-        renewal: None,
+        ..EnrolRequest::default()
     };
     let servers = invitation.servers.iter().map(|server| SocketAddr::new(server.address, server.server_port));
     let servers: Vec<SocketAddr> = servers.collect();
     ask_each(env, applicant, servers, Trust::Authority(invitation.authority), &key, &request).await
 }
 
-/// Asks these servers for a first certificate without an invitation (`auto_encrypt`).
+/// Asks these servers for a certificate without an invitation (`auto_encrypt`).
 ///
 /// # Errors
 /// What each of them said.
@@ -62,7 +69,9 @@ pub async fn ask(
     applicant: &Applicant,
     servers: impl IntoIterator<Item = SocketAddr>,
     tls: &AgentTls,
-) -> Result<IssuedCertificate, String> {
+    token: String,
+    https: Option<AlternativeNames>,
+) -> Result<Credentials, String> {
     let key = NewKey::generate()?;
     let request = EnrolRequest {
         node: applicant.node.clone(),
@@ -70,8 +79,10 @@ pub async fn ask(
         public_key: STANDARD.encode(key.public()),
         invitation: None,
         renewal: None,
+        token,
+        https,
     };
-    ask_each(env, applicant, servers, Trust::Configured(tls), &key, &request).await.map(|(issued, _)| issued)
+    ask_each(env, applicant, servers, Trust::Configured(tls), &key, &request).await
 }
 
 /// Why a server is believed.
@@ -92,7 +103,7 @@ pub async fn renew(
     applicant: &Applicant,
     servers: impl IntoIterator<Item = SocketAddr>,
     held: &IssuedCertificate,
-) -> Result<IssuedCertificate, String> {
+) -> Result<Credentials, String> {
     let (key, old_key) = (NewKey::generate()?, NewKey::of_pem(&held.key)?);
     let request = EnrolRequest {
         node: applicant.node.clone(),
@@ -103,9 +114,10 @@ pub async fn renew(
             certificate: held.chain.clone(),
             signature: STANDARD.encode(old_key.sign(&key.public())?),
         }),
+        ..EnrolRequest::default()
     };
     let authority = digest(&held.authority)?;
-    ask_each(env, applicant, servers, Trust::Authority(authority), &key, &request).await.map(|(issued, _)| issued)
+    ask_each(env, applicant, servers, Trust::Authority(authority), &key, &request).await
 }
 
 async fn ask_each(
@@ -115,13 +127,13 @@ async fn ask_each(
     trust: Trust<'_>,
     key: &NewKey,
     request: &EnrolRequest,
-) -> Result<(IssuedCertificate, Vec<String>), String> {
+) -> Result<Credentials, String> {
     let request = serde_json::to_vec(request).map_err(|error| error.to_string())?;
     let mut reasons = Vec::new();
     for server in servers {
         let connecting = async {
             let authority = match trust {
-                Trust::Configured(tls) => return tls.connect(&*env.network, server).await,
+                Trust::Configured(tls) => return tls.connect_anonymously(&*env.network, server).await,
                 Trust::Authority(authority) => authority,
             };
             let stream = env.network.connect(server).await.map_err(|error| error.to_string())?;
@@ -145,7 +157,7 @@ async fn ask_each(
     }
 }
 
-fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<(IssuedCertificate, Vec<String>), String> {
+fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, String> {
     let answer: EnrolAnswer =
         serde_json::from_slice(answer).map_err(|error| format!("the server's answer is damaged: {error}"))?;
     if let Trust::Authority(authority) = trust
@@ -155,7 +167,8 @@ fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<(IssuedCertif
     }
     let chain = format!("{}{}", answer.certificate, answer.authority);
     let issued = IssuedCertificate { chain, key: key.pem(), authority: answer.authority, holders: Holders::AllServers };
-    Ok((issued, answer.gossip_keys))
+    let https = answer.https_chain.map(|chain| IssuedCertificate { chain, ..issued.clone() });
+    Ok(Credentials { agent: issued, https, gossip_keys: answer.gossip_keys })
 }
 
 /// The digest of a certificate in PEM.

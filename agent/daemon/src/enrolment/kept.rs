@@ -6,6 +6,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::env::boxed_work;
 use crate::persist::replace_secret;
 use crate::tls::{Holders, IssuedCertificate};
 
@@ -22,6 +23,26 @@ impl KeptCertificate {
     /// That of an agent with this data folder.
     pub fn below(data_dir: &Path) -> KeptCertificate {
         KeptCertificate { path: data_dir.join("tls").join("agent.pem") }
+    }
+
+    /// The HTTPS certificate of an `auto_encrypt` client.
+    pub fn for_https(data_dir: &Path) -> KeptCertificate {
+        KeptCertificate { path: data_dir.join("tls").join("https.pem") }
+    }
+
+    /// [`KeptCertificate::load`] on a blocking thread, for a file that can be replaced. Logs a failure.
+    pub async fn recall(&self) -> Option<IssuedCertificate> {
+        let file = self.clone();
+        let loaded = tokio::task::spawn_blocking(boxed_work(move || file.load())).await.ok()?;
+        loaded.inspect_err(|error| tracing::warn!(%error, "ignoring a stored certificate")).ok()?
+    }
+
+    /// [`KeptCertificate::store`] on a blocking thread. Logs a failure.
+    pub async fn save(&self, issued: IssuedCertificate) {
+        let file = self.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(boxed_work(move || file.store(&issued))).await {
+            tracing::error!(%error, "could not store a certificate: it will be missing after a restart");
+        }
     }
 
     /// The certificate; `None` for an agent that was given none.

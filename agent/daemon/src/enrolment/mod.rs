@@ -19,6 +19,7 @@ pub mod site;
 
 use std::time::Duration;
 
+use agent_core::enrolment::AlternativeNames;
 use agent_core::identity::Principal;
 use agent_core::state::tables::UnixMs;
 use serde::{Deserialize, Serialize};
@@ -29,8 +30,8 @@ use crate::tls::issue::{Names, Validity};
 /// Certificates hold from this long before they were made: clocks of small hosts are slow sometimes.
 const EARLIER_MS: UnixMs = 60 * 60 * 1000;
 
-/// An agent asks for a certificate.
-#[derive(Debug, Serialize, Deserialize)]
+/// A request for a certificate. It has no `Debug`, because it contains secrets.
+#[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EnrolRequest {
     /// The name of its node.
@@ -45,6 +46,12 @@ pub struct EnrolRequest {
     /// The certificate that it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<Renewed>,
+    /// The agent token, for `auto_encrypt`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub token: String,
+    /// Requests a second certificate for the same key, to serve HTTPS under these names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub https: Option<AlternativeNames>,
 }
 
 /// Proof by an invitation.
@@ -85,6 +92,9 @@ pub struct EnrolAnswer {
     /// The keys of gossip, the one in use first; none where gossip is open.
     #[serde(default)]
     pub gossip_keys: Vec<String>,
+    /// The HTTPS certificate and its chain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub https_chain: Option<String>,
 }
 
 /// What a certificate says of an agent.

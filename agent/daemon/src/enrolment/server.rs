@@ -1,79 +1,107 @@
-//! A server makes its own certificate as soon as there is an authority, and the next one at half its life.
+//! A server issues its own certificate as soon as the built-in CA exists, and the next one at half its lifetime.
+//!
+//! After a power cut the CA may be missing from the state until a leader is elected, and the election needs
+//! certificates. The server then takes the CA from the part of its Raft log that is not applied yet.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::enrolment::AUTHORITY_ID;
+use agent_core::enrolment::{AUTHORITY_ID, Authority};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
+use agent_raft::disk::Disk;
+use agent_raft::recover::Survivor;
+use tokio::time::{Instant, sleep};
 
 use super::{half_of, names, validity};
 use crate::http::ServerApi;
 use crate::http::invitation::authority;
-use crate::tls::issue::Authority;
-use crate::tls::{AgentTls, Holders, IssuedCertificate};
+use crate::tls::{AgentTls, Holders, IssuedCertificate, issue};
 
-/// The pause after it could not be written down.
+/// The pause after the CA could not be written to the log.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the servers have to make their certificates after the authority was made, before they demand them of each other.
-const SETTLE: Duration = Duration::from_secs(10);
+/// How long a server may lack a certificate before it logs an error. A single server has one sooner.
+const GRACE: Duration = Duration::from_secs(5);
 
-/// Does so for as long as it is polled.
-pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>) {
-    // A server that finds an authority comes later than the others.
-    let mut holders = Holders::MostServers;
+/// How often that error is repeated.
+const REPORT_EVERY: Duration = Duration::from_secs(60);
+
+/// The CA in this server's Raft log, including entries that it does not know to be committed.
+pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<Authority> {
+    let examined = Survivor::examine(disk, node_id).await;
+    examined
+        .inspect_err(|error| tracing::debug!(%error, "found no built-in CA in the Raft log"))
+        .ok()?
+        .state
+        .authority()
+}
+
+/// Runs for as long as it is polled. `logged` comes from [`logged_ca`], and is used until the state has a CA.
+pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<Authority>) {
+    // An entry that was never committed must not override a later invitation.
+    let logged = logged.filter(|logged| tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
     loop {
         let changed = api.store.watch(&[Topic::document(Collection::Authority, AUTHORITY_ID)]);
-        let Some(authority) = api.store.read(State::authority) else {
-            holders = Holders::FewServers;
-            if tls.lacks_authority() {
-                make_authority(&api).await;
-            } else {
-                changed.await;
-            }
-            continue;
-        };
-        let lifetime = api.limits.certificate_lifetime;
-        match issue(&api, &authority, holders) {
-            Ok(issued) => {
-                if let Err(error) = tls.hold(issued).await {
-                    tracing::error!(%error, "the certificate that this server made for itself can't be used");
-                }
-            }
-            Err(error) => tracing::error!(%error, "this server could not make a certificate for itself"),
+        let replicated = api.store.read(State::authority);
+        let known = replicated.as_ref().or(logged.as_ref());
+        if let Some(authority) = known
+            && let Err(error) = certify(&api, &tls, authority).await
+        {
+            tracing::error!(%error, "this server could not issue a certificate for itself");
         }
+        let renewal = known.map(|_| half_of(api.limits.certificate_lifetime, &api.env));
         tokio::select! {
             biased;
             () = changed => {}
-            () = tokio::time::sleep(SETTLE), if holders == Holders::FewServers => holders = Holders::MostServers,
-            () = tokio::time::sleep(half_of(lifetime, &api.env)) => {}
+            () = create_when_needed(&api, &tls), if replicated.is_none() => {}
+            () = sleep(renewal.unwrap_or_default()), if renewal.is_some() => {}
         }
     }
 }
 
-/// Makes the authority as soon as there is a leader to write it down.
-async fn make_authority(api: &ServerApi) {
-    if let Err(error) = authority(api).await {
-        tracing::debug!(%error, "could not make the authority of the data centre yet");
-        tokio::time::sleep(PAUSE).await;
+/// Creates the built-in CA and this server's certificate now. A reload does so before it starts to require
+/// certificates, while the other servers can still replicate the CA.
+///
+/// # Errors
+/// There is no leader, or the certificate cannot be issued.
+pub async fn prepare(api: &ServerApi, tls: &AgentTls) -> Result<(), String> {
+    let authority = authority(api).await.map_err(|error| format!("could not create the built-in CA: {error}"))?;
+    certify(api, tls, &authority).await
+}
+
+/// Returns once the settings need the CA and it exists.
+async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
+    let mut changes = tls.changes();
+    let mut report_at = Instant::now() + GRACE;
+    loop {
+        if !tls.settings().needs_built_in_ca() {
+            changes.next().await;
+            continue;
+        }
+        if api.consensus.has_leader() {
+            match authority(api).await {
+                Ok(_) => return,
+                Err(error) => tracing::debug!(%error, "could not create the built-in CA yet"),
+            }
+        }
+        if Instant::now() >= report_at && tls.settings().relies_on_built_in_ca() && tls.built_in_ca().is_none() {
+            report_at = Instant::now() + REPORT_EVERY;
+            tracing::error!(
+                "this server must verify TLS but has no certificate, so it cannot talk to other servers: join it with \
+                 `lictor invite -server` (start the first server with -bootstrap), or set ca_file, cert_file and key_file"
+            );
+        }
+        sleep(PAUSE).await;
     }
 }
 
-fn issue(
-    api: &ServerApi,
-    authority: &agent_core::enrolment::Authority,
-    holders: Holders,
-) -> Result<IssuedCertificate, String> {
-    let signer = Authority::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
+async fn certify(api: &ServerApi, tls: &AgentTls, authority: &Authority) -> Result<(), String> {
+    let signer = issue::Authority::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
     let identity = &api.identity;
     let names = names(&identity.node_name, true, &identity.datacenter, &identity.domain);
     let made = signer.issue(&names, validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime))?;
-    Ok(IssuedCertificate {
-        chain: format!("{}{}", made.certificate, authority.certificate),
-        key: made.key,
-        authority: authority.certificate.clone(),
-        holders,
-    })
+    let (chain, authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
+    tls.hold(IssuedCertificate { chain, key: made.key, authority, holders: Holders::MostServers }).await
 }

@@ -37,12 +37,14 @@ pub async fn admit(
         let known = api.store.read(|state| state.invitation(invitation)).ok_or(Refusal::Unknown.to_string())?;
         let now_ms = api.env.clock.wall_ms();
         let used = known.content.known.redeem_for_site(&secret, Digest::of(authority), now_ms);
-        let mut ops = vec![trust_site(datacenter, STANDARD.encode(authority))];
-        match used.map_err(|refusal| refusal.to_string())? {
-            None if api.store.read(|state| state.site_authorities().contains_key(datacenter)) => return Ok(()),
-            None => {}
-            Some(used) => ops.push(invite(invitation, &Content { known: used, ..known.content }, known.index)),
-        }
+        let encoded = STANDARD.encode(authority);
+        let Some(used) = used.map_err(|refusal| refusal.to_string())? else {
+            // A used invitation admits only further servers of the same datacenter, not the same CA under another name.
+            let is_same = api.store.read(|state| state.site_authorities().get(datacenter) == Some(&encoded));
+            return if is_same { Ok(()) } else { Err(Refusal::Used.to_string()) };
+        };
+        let used = invite(invitation, &Content { known: used, ..known.content }, known.index);
+        let ops = vec![trust_site(datacenter, encoded), used];
         let applied = api.write(Command::Documents(ops)).await.map_err(|error| error.to_string())?;
         match applied.reply {
             Reply::Bool(false) => barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?,

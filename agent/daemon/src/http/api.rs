@@ -30,6 +30,7 @@ use crate::rpc::Pool;
 use crate::servers::ServerHealth;
 use crate::sync::LocalHandle;
 use crate::telemetry::{LogStream, Metrics};
+use crate::tls::{AgentTls, PortTls};
 use crate::wan::Wan;
 
 /// Who this agent is.
@@ -96,6 +97,10 @@ pub struct AgentApi {
     pub templates: Arc<TemplateStates>,
     /// The log to follow; `None` where the process has none of its own (the simulator).
     pub log: Option<LogStream>,
+    /// The certificates between agents.
+    pub agent_tls: Arc<AgentTls>,
+    /// The certificates for HTTPS and encrypted DNS.
+    pub https_tls: Arc<PortTls>,
     /// Who may do what.
     pub access: Arc<AccessControl>,
     /// What is given up for want of memory.

@@ -6,8 +6,10 @@
 use agent_core::autopilot::Report;
 use agent_core::gossip::{Counters, Stats};
 use agent_core::state::State;
+use agent_core::state::tables::UnixMs;
 use agent_raft::consensus;
 
+use super::Api;
 use crate::plugin::{Measured, Plugins};
 use crate::telemetry::exposition::{Gauge, Labels};
 use crate::wan::LinkView;
@@ -110,6 +112,36 @@ pub fn of_links(links: &[LinkView]) -> Vec<Gauge> {
             value,
         })
     });
+    gauges.collect()
+}
+
+/// Seconds until each certificate in use expires; negative once it has.
+pub fn of_certificates(api: &Api) -> Vec<Gauge> {
+    let now_ms = api.env.clock.wall_ms();
+    let gauge = |name, until_ms: UnixMs| plain(name, ((until_ms as f64 - now_ms as f64) / 1000.0).floor());
+    let (agent, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
+    let mesh_root_ms = match api {
+        #[cfg(feature = "mesh")]
+        Api::Server(server) => {
+            server.store.read(State::mesh_authority).and_then(|stored| Some(stored.content.known.active()?.until_ms))
+        }
+        _ => None,
+    };
+    let expiries = [
+        ("agent.tls.cert.expiry", agent.certificate_ms),
+        ("agent.tls.ca.expiry", agent.ca_ms),
+        ("agent.https.cert.expiry", https.certificate_ms),
+        ("agent.https.ca.expiry", https.ca_ms),
+        ("mesh.active-root-ca.expiry", mesh_root_ms),
+        // The root signs leaf certificates itself.
+        ("mesh.active-signing-ca.expiry", mesh_root_ms),
+    ];
+    let gauges = expiries.into_iter().filter_map(|(name, until_ms)| Some(gauge(name, until_ms?)));
+    #[cfg(feature = "mesh")]
+    let gauges = gauges.chain(api.leaves.expiries().into_iter().map(|(service, until_ms)| Gauge {
+        labels: vec![("service".into(), service)],
+        ..gauge("leaf-certs.cert_expiry", until_ms)
+    }));
     gauges.collect()
 }
 

@@ -67,6 +67,10 @@ struct View {
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let bad = |why: String| ApiError::bad_request(format!("Bad request: {why}"));
     let wanted = if request.body.is_empty() { Wanted::default() } else { decode(&request.body).map_err(bad)? };
+    if wanted.server || wanted.wan {
+        // A server holds every token, and another datacenter sees those that are sent to it.
+        request.require(Access::Write, Resource::Acl)?;
+    }
     let ttl = match wanted.ttl.as_str() {
         "" => TTL_DEFAULT,
         text => duration::parse(text)
@@ -96,6 +100,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         site: wanted.wan,
         until_ms: api.env.clock.wall_ms().saturating_add(ttl_ms),
         used_by: None,
+        used_for: None,
     };
     api.write(Command::Documents(vec![invite(id, &Content::new(invited), 0)])).await?;
     let datacenter = api.identity.datacenter.clone();

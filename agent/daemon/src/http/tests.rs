@@ -267,6 +267,8 @@ async fn server(
     let (control, limits) = (control::channel().0, Limits::default());
     let gossip = pool().await;
     let agent = AgentApi {
+        agent_tls: Arc::default(),
+        https_tls: Arc::default(),
         metrics,
         env,
         identity: identity(),

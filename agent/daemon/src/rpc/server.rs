@@ -25,11 +25,11 @@ use super::PeerIdentity;
 use super::frame::{CatalogHead, DnsAnswer, DnsHead, FrameError, Head, Hello, HttpHead, ProxyAddress, ReplyHead};
 use super::link::Link;
 use super::serving::{READ_TIMEOUT, Serving, Works};
-use crate::accept;
+use crate::accept::{self, AddressCounts, Slot};
 use crate::env::{BoxFuture, Listener, Stream, boxed};
 use crate::message::Response;
 use crate::telemetry::Counter;
-use crate::tls::{Demand, Proof};
+use crate::tls::Proof;
 
 /// Connections at the same time. A client has up to three, a server of five too.
 const CONNECTIONS_MAX: usize = 8_192;
@@ -179,6 +179,8 @@ pub(super) struct Caller {
     pub(super) peer: Option<SocketAddr>,
     /// It said who it is, and may stay.
     is_known: AtomicBool,
+    /// It has requested a certificate, which takes longer than a handshake.
+    is_enrolling: AtomicBool,
     /// What its certificate says.
     proof: Proof,
     /// Who it is by that, where it has to be somebody.
@@ -277,11 +279,18 @@ pub async fn serve(
     let budget = Arc::new(Semaphore::new(BUDGET_KIB));
     let handler = Arc::new(RequestHandler { identity, serve, counts, budget, logged: Mutex::default() });
     let (closing, told) = watch::channel(false);
-    let admit = |open: &mut JoinSet<()>, stream, peer| {
+    let by_address = AddressCounts::default();
+    let admit = |open: &mut JoinSet<()>, stream, peer: Option<SocketAddr>| {
         if open.len() >= CONNECTIONS_MAX {
             return handler.refuse(peer, "too many RPC connections");
         }
-        open.spawn(boxed(connection(handler.clone(), stream, peer, told.clone())));
+        let address = peer.map_or(IpAddr::from([0; 4]), |peer| peer.ip());
+        match by_address.admit(address, handler.identity.tls.limits().connections_per_client_max) {
+            Some(slot) => _ = open.spawn(boxed(connection(handler.clone(), (stream, slot), peer, told.clone()))),
+            None => {
+                handler.refuse(peer, "too many RPC connections from one address: see limits.rpc_max_conns_per_client")
+            }
+        }
     };
     let stop = async {
         stop.await;
@@ -293,24 +302,39 @@ pub async fn serve(
 
 async fn connection(
     handler: Arc<RequestHandler>,
-    stream: Box<dyn Stream>,
+    (stream, slot): (Box<dyn Stream>, Slot),
     peer: Option<SocketAddr>,
     mut closing: watch::Receiver<bool>,
 ) {
     let tls = &handler.identity.tls;
     let mut certificates = tls.changes();
     let (stream, proof) = tls.accept(stream);
+    let handshake = tokio::time::sleep(tls.limits().handshake_timeout);
     #[cfg(feature = "mesh")]
-    let Some(stream) = Box::pin(super::tunnel::or_frames(&handler, stream, &proof, peer, closing.clone())).await else {
+    let Some((stream, slot)) = Box::pin(super::tunnel::or_frames(
+        &handler,
+        (stream, slot),
+        &proof,
+        peer,
+        handshake.deadline(),
+        closing.clone(),
+    ))
+    .await
+    else {
         return;
     };
-    let caller = Arc::new(Caller { peer, is_known: AtomicBool::new(false), proof, who: OnceLock::new() });
+    let _counted = slot;
+    let caller =
+        Arc::new(Caller { peer, is_known: false.into(), is_enrolling: false.into(), proof, who: OnceLock::new() });
     let link = Arc::new(Link::new(Works::default()));
     let mut serving = Serving::new(handler.clone(), caller.clone(), link.clone());
     let mut served = std::pin::pin!(link.run(stream, &mut serving));
     let mut is_closing = false;
     let is_anonymous = async {
-        tokio::time::sleep(READ_TIMEOUT).await;
+        handshake.await;
+        if caller.is_enrolling.load(Ordering::Relaxed) {
+            tokio::time::sleep(READ_TIMEOUT).await;
+        }
         if caller.is_known() {
             std::future::pending::<()>().await;
         }
@@ -377,6 +401,9 @@ impl RequestHandler {
         let refused = |why| Work::Ready(Some(Reply::Refused(why)));
         match (&head, caller.is_known()) {
             (Head::Hello(_), true) => return refused("the peer has identified itself already".to_owned()),
+            (Head::Enrol, is_known) if is_known || caller.is_enrolling.swap(true, Ordering::Relaxed) => {
+                return refused("a certificate request must be the first request of its connection".to_owned());
+            }
             (Head::Hello(_) | Head::Enrol, false) => {}
             (_, false) => return refused(ANONYMOUS.to_owned()),
             (_, true) => {
@@ -395,12 +422,12 @@ impl RequestHandler {
         if let (Some(who), Some(asks)) = (caller.who.get(), asks)
             && !may(who, asks, &self.identity.datacenter)
         {
-            return refused(format!("the certificate of this agent does not allow that: it is {who}"));
+            return refused(not_allowed(who));
         }
         match head {
             Head::Hello(hello) => match self.check(&hello, &caller.proof) {
-                Ok(()) => {
-                    if let Some(who) = self.identity.tls.principal(&caller.proof) {
+                Ok(who) => {
+                    if let Some(who) = who {
                         // It says who it is once.
                         let _ = caller.who.set(who);
                     }
@@ -432,9 +459,11 @@ impl RequestHandler {
         }))
     }
 
-    pub(super) fn check(&self, hello: &Hello, proof: &Proof) -> Result<(), String> {
+    /// Admits a caller that may at least send queries. Returns its identity, where the settings restrict it.
+    pub(super) fn check(&self, hello: &Hello, proof: &Proof) -> Result<Option<Principal>, String> {
         let Hello { datacenter, node, cluster } = hello;
-        if self.identity.tls.demand() != Demand::Nothing && proof.names().is_none() {
+        let who = self.identity.tls.principal(proof);
+        if who.is_some() && proof.names().is_none() {
             return Err(format!(
                 "agent {node} shows no certificate, and verify_incoming asks for one: start it with an invitation, or with verify_outgoing, ca_file, cert_file and key_file"
             ));
@@ -443,11 +472,18 @@ impl RequestHandler {
         if !datacenter.eq_ignore_ascii_case(ours) {
             return Err(format!("agent {node} belongs to data centre {datacenter}, this server to {ours}"));
         }
+        if let Some(who) = who.as_ref().filter(|who| !may(who, Asks::Query, ours)) {
+            return Err(not_allowed(who));
+        }
         match (cluster, (self.identity.cluster)()) {
             (Some(theirs), Some(ours)) if *theirs != ours => {
                 Err(format!("server {node} belongs to another cluster: start it with an empty -data-dir"))
             }
-            _ => Ok(()),
+            _ => Ok(who),
         }
     }
+}
+
+fn not_allowed(who: &Principal) -> String {
+    format!("the certificate of this agent does not allow that: it is {who}")
 }

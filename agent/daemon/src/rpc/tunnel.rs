@@ -7,18 +7,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::identity::{Asks, may};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::frame::{Hello, ProxyAddress};
 use super::pool::{CallError, Pool};
 use super::server::{DRAIN, RequestHandler};
-use super::serving::READ_TIMEOUT;
 use super::wire::PREAMBLE;
+use crate::accept::Slot;
 use crate::env::Stream;
 use crate::tls::{Begun, Proof};
 
@@ -104,11 +103,12 @@ impl Pool {
 /// Looks how a connection begins. Returns it if it is one of frames; one that is to carry something is served here until it ends.
 pub(super) async fn or_frames(
     handler: &Arc<RequestHandler>,
-    mut stream: Box<dyn Stream>,
+    (mut stream, slot): (Box<dyn Stream>, Slot),
     proof: &Proof,
     peer: Option<SocketAddr>,
+    deadline: Instant,
     mut closing: watch::Receiver<bool>,
-) -> Option<Box<dyn Stream>> {
+) -> Option<(Box<dyn Stream>, Slot)> {
     let mut first = [0; PREAMBLE.len()];
     let stopped = async {
         // An error means that the server is gone, and this with it.
@@ -117,17 +117,17 @@ pub(super) async fn or_frames(
     };
     let read = tokio::select! {
         biased;
-        read = timeout(READ_TIMEOUT, stream.read_exact(&mut first)) => read,
+        read = timeout_at(deadline, stream.read_exact(&mut first)) => read,
         () = stopped => return None,
     };
     match read {
         Ok(Ok(_)) if first == BEGIN => {
-            if let Err(error) = carry(handler, stream, proof).await {
+            if let Err(error) = carry(handler, (stream, slot), proof, deadline).await {
                 tracing::debug!(%error, "a connection for a client's proxy came to nothing");
             }
             None
         }
-        Ok(Ok(_)) => Some(Box::new(Begun { first: Bytes::copy_from_slice(&first), stream })),
+        Ok(Ok(_)) => Some((Box::new(Begun { first: Bytes::copy_from_slice(&first), stream }), slot)),
         // Whoever hangs up at once only looked whether somebody is there.
         Ok(Err(_)) => None,
         Err(_) => {
@@ -137,23 +137,23 @@ pub(super) async fn or_frames(
     }
 }
 
-async fn carry(handler: &Arc<RequestHandler>, mut stream: Box<dyn Stream>, proof: &Proof) -> io::Result<()> {
-    let question = timeout(READ_TIMEOUT, read(&mut *stream)).await??;
+async fn carry(
+    handler: &Arc<RequestHandler>,
+    (mut stream, slot): (Box<dyn Stream>, Slot),
+    proof: &Proof,
+    deadline: Instant,
+) -> io::Result<()> {
+    let question = timeout_at(deadline, read(&mut *stream)).await??;
     let Question { hello, place, proxy } = postcard::from_bytes(&question).map_err(io::Error::other)?;
-    let ours = &handler.identity.datacenter;
-    let allowed = handler.check(&hello, proof).and_then(|()| match handler.identity.tls.principal(proof) {
-        Some(who) if !may(&who, Asks::Query, ours) => {
-            Err(format!("the certificate of this agent does not allow that: it is {who}"))
-        }
-        _ => Ok(()),
-    });
-    let opened = match allowed {
-        Ok(()) => handler.serve.tunnel(place, proxy).await,
+    let opened = match handler.check(&hello, proof) {
+        Ok(_) => handler.serve.tunnel(place, proxy).await,
         Err(why) => Err(why),
     };
     let answer: Answer = opened.as_ref().map(drop).map_err(Clone::clone);
     write(&mut *stream, &answer).await?;
     if let Ok(mut far) = opened {
+        // From here on this is service traffic, which rpc_max_conns_per_client does not limit.
+        drop(slot);
         copy_bidirectional_with_sizes(&mut stream, &mut far, BUFFER_BYTES, BUFFER_BYTES).await?;
     }
     Ok(())

@@ -16,6 +16,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use super::begun::Begun;
+use super::certificate::names;
 use crate::env::Stream;
 
 /// How every client that speaks TLS begins: a record with a handshake.
@@ -41,10 +42,8 @@ impl Proof {
     }
 
     fn set(&self, certificate: &CertificateDer<'_>) {
-        let Ok(read) = webpki::EndEntityCert::try_from(certificate) else { return };
-        let names = read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect();
         // There is one handshake.
-        let _ = self.0.set(names);
+        let _ = self.0.set(names(certificate));
     }
 }
 

@@ -15,6 +15,7 @@ use super::any_server::AnyServer;
 use super::explain::explain;
 use super::files::OwnCertificate;
 use super::first_bytes::FirstBytes;
+use super::protocols::Protocols;
 use super::roots::TrustedRoots;
 use super::trusted_server::TrustedServer;
 use crate::env::Stream;
@@ -27,12 +28,25 @@ pub type Session = TlsStream<FirstBytes<TcpStream>>;
 pub struct TlsConnector {
     roots: OnceCell<Arc<TrustedRoots>>,
     identity: Option<OwnCertificate>,
+    protocols: Protocols,
+    /// The name that servers must have unless the options give one; empty for the host that is dialed.
+    server_name: String,
 }
 
 impl TlsConnector {
     /// Trusts these instead of the system's.
     pub fn trusting(roots: TrustedRoots) -> Self {
-        TlsConnector { roots: OnceCell::new_with(Some(Arc::new(roots))), identity: None }
+        TlsConnector { roots: OnceCell::new_with(Some(Arc::new(roots))), ..TlsConnector::default() }
+    }
+
+    /// Connects with an agent's own TLS settings. Without `roots` it trusts the system's.
+    pub(super) fn of_agent(
+        roots: Option<Arc<TrustedRoots>>,
+        identity: Option<OwnCertificate>,
+        protocols: Protocols,
+        server_name: String,
+    ) -> Self {
+        TlsConnector { roots: OnceCell::new_with(roots), identity, protocols, server_name }
     }
 
     /// Shows a certificate to servers that ask for one.
@@ -56,6 +70,7 @@ impl TlsConnector {
         config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         // The configuration is for this session alone.
         config.resumption = Resumption::disabled();
+        let host = if self.server_name.is_empty() { host } else { &self.server_name };
         handshake(Arc::new(config), stream, host, options).await
     }
 
@@ -72,12 +87,8 @@ impl TlsConnector {
     /// # Errors
     /// Our key can't be used, or does not belong to our certificate.
     pub async fn config(&self, options: &TlsOptions) -> Result<ClientConfig, String> {
-        let provider = Arc::new(ring::default_provider());
-        let algorithms = provider.signature_verification_algorithms;
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .dangerous();
+        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let builder = self.protocols.client().map_err(|error| error.to_string())?.dangerous();
         let builder = if options.skip_verify {
             builder.with_custom_certificate_verifier(Arc::new(AnyServer))
         } else {
@@ -86,8 +97,9 @@ impl TlsConnector {
         };
         match &self.identity {
             None => Ok(builder.with_no_client_auth()),
-            Some(OwnCertificate { chain, key }) => builder
-                .with_client_auth_cert(chain.clone(), key.clone_key())
+            Some(own) => own
+                .resolver()
+                .map(|own| builder.with_client_cert_resolver(own))
                 .map_err(|error| format!("could not use the client certificate: {error}")),
         }
     }

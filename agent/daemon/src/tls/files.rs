@@ -1,11 +1,20 @@
 //! Certificates and keys in PEM files. They are read when somebody names them, and never kept open.
 
+use std::sync::Arc;
+
+use agent_core::state::tables::UnixMs;
 use agent_core::{go, text};
+use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, Error, InconsistentKeys};
 
 use super::certificate::Certificate;
-use crate::env::{Clock, SystemClock, boxed_work};
+
+/// The cause and the remedy for a key that ring cannot sign with.
+pub(super) const UNSUPPORTED_KEY: &str =
+    "the key type is not supported: use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
 /// Who we are to those who ask: a certificate, those that lead from it to an authority, and its key.
 #[derive(Debug)]
@@ -28,9 +37,27 @@ impl OwnCertificate {
         }
         Ok(OwnCertificate { chain, key: private_key(key)? })
     }
-}
 
-impl OwnCertificate {
+    /// The certificate in the form that rustls presents. rustls' own constructor rejects X.509 version 1.
+    pub(super) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Error> {
+        let key = ring::sign::any_supported_type(&self.key).map_err(|_| Error::General(UNSUPPORTED_KEY.to_owned()))?;
+        let leaf = self.leaf().ok_or(CertificateError::BadEncoding)?;
+        if key.public_key().is_some_and(|public| *public != *leaf.public_key) {
+            return Err(InconsistentKeys::KeyMismatch.into());
+        }
+        Ok(Arc::new(CertifiedKey::new(self.chain.clone(), key).into()))
+    }
+
+    /// The fields of the first certificate.
+    pub(super) fn leaf(&self) -> Option<Certificate> {
+        Certificate::read(self.chain.first()?)
+    }
+
+    /// When the first certificate of the chain expires.
+    pub(super) fn until_ms(&self) -> Option<UnixMs> {
+        self.leaf().map(|leaf| leaf.until_ms)
+    }
+
     /// Takes it from the texts of such files.
     ///
     /// # Errors
@@ -56,22 +83,15 @@ pub fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> 
         .map_err(|error| format!("could not read the certificates in {file}: {error}"))
 }
 
-/// Fails for a certificate that is over: whoever has another one goes on with that.
-///
-/// # Errors
-/// It is, or the file can't be used.
-pub async fn refuse_expired(file: &str) -> Result<(), String> {
-    let file = file.to_owned();
-    let looked = tokio::task::spawn_blocking(boxed_work(move || {
-        let first = certificates(&file)?.into_iter().next();
-        match first.and_then(|first| Certificate::read(&first)) {
-            Some(certificate) if certificate.has_expired(SystemClock.wall_ms()) => {
-                Err(format!("the certificate in {file} has expired"))
-            }
-            _ => Ok(()),
+/// Explains why a certificate cannot be presented.
+pub(super) fn unusable(error: &Error, cert_file: &str, key_file: &str) -> String {
+    match error {
+        Error::InconsistentKeys(_) => {
+            format!("the key in {key_file} does not belong to the certificate in {cert_file}")
         }
-    }));
-    looked.await.map_err(|error| error.to_string())?
+        Error::General(cause) => format!("could not use {cert_file} with {key_file}: {cause}"),
+        error => format!("could not use {cert_file} with {key_file}: {error}"),
+    }
 }
 
 fn private_key(file: &str) -> Result<PrivateKeyDer<'static>, String> {

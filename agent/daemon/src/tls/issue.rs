@@ -6,20 +6,24 @@ pub mod mesh;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use agent_core::der::{BITS, INTEGER, SEQUENCE, element, field, split};
 use agent_core::state::tables::UnixMs;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData, SanType, SigningKey,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData, SanType, SigningKey,
 };
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{CertificateError, Error, RootCertStore};
 use time::OffsetDateTime;
 
-use super::subject::{PublicKey, issuer};
+use super::certificate::Certificate;
+use super::keys::{PublicKey, key_pair};
 
 /// A certificate with its key, both as PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,6 +115,8 @@ pub fn authority(name: &str, domains: &[String], validity: Validity) -> Result<I
 /// An authority that was read from its files.
 pub struct Authority {
     certificate: CertificateDer<'static>,
+    /// Its name, as DER.
+    subject: Vec<u8>,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -124,8 +130,12 @@ impl Authority {
         let certificate = found.map_err(|error| format!("the CA file holds no certificate: {error}"))?;
         let found = PrivateKeyDer::from_pem_slice(key);
         let key = key_pair(&found.map_err(|error| format!("the CA's key file holds no key: {error}"))?)?;
-        let issuer = issuer(&certificate).ok_or("the CA can't be read: its name is none of X.509")?;
-        Ok(Authority { certificate, issuer: Issuer::new(issuer, key) })
+        let fields = Certificate::read(&certificate).ok_or("the CA file holds no valid X.509 certificate")?;
+        let mut issuer = CertificateParams::default();
+        if let Some(id) = fields.key_id {
+            issuer.key_identifier_method = KeyIdMethod::PreSpecified(id);
+        }
+        Ok(Authority { certificate, subject: fields.subject, issuer: Issuer::new(issuer, key) })
     }
 
     /// Signs a certificate for these names, with a new key. It proves them as a server and as a client.
@@ -161,9 +171,21 @@ impl Authority {
         wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         wanted.use_authority_key_identifier_extension = true;
-        let certificate = wanted.signed_by(key, &self.issuer).map_err(words)?;
-        self.check(certificate.der(), names, validity)?;
-        Ok(certificate.pem())
+        let certificate = self.signed(&wanted, key, None)?;
+        self.check(&certificate, names, validity)?;
+        Ok(pem(&certificate))
+    }
+
+    /// Signs a certificate. `subject` is a name as DER that replaces the one in `wanted`.
+    fn signed(
+        &self,
+        wanted: &CertificateParams,
+        key: &impl PublicKeyData,
+        subject: Option<&[u8]>,
+    ) -> Result<CertificateDer<'static>, String> {
+        let draft = wanted.signed_by(key, &self.issuer).map_err(words)?;
+        let signed = with_names(draft.der(), &self.subject, subject, self.issuer.key());
+        signed.map(CertificateDer::from).ok_or_else(|| "the certificate could not be signed".to_owned())
     }
 
     /// Looks at a new certificate as whoever trusts this authority will.
@@ -175,7 +197,8 @@ impl Authority {
         let verifier = verifier.map_err(|error| error.to_string())?;
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_millis(validity.from_ms));
         for name in &names.dns_names {
-            let server = ServerName::try_from(name.as_str()).map_err(|_| format!("{name:?} is no DNS name"))?;
+            let host = name.strip_prefix("*.").map_or_else(|| name.clone(), |parent| format!("any.{parent}"));
+            let server = ServerName::try_from(host).map_err(|_| format!("{name:?} is no DNS name"))?;
             match verifier.verify_server_cert(certificate, &[], &server, &[], now) {
                 Ok(_) => {}
                 Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
@@ -205,38 +228,25 @@ fn words(error: rcgen::Error) -> String {
     format!("the certificate could not be made: {error}")
 }
 
-/// Takes a key in either form: Consul writes `EC PRIVATE KEY`, which says less about itself than PKCS#8.
-fn key_pair(key: &PrivateKeyDer<'_>) -> Result<KeyPair, String> {
-    /// Version 0; an elliptic curve's key, of P-256 (RFC 5208, RFC 5480).
-    const P256: &[u8] = &[
-        0x02, 0x01, 0x00, 0x30, 0x13, 0x06, 0x07, 0x2A, 0x86, 0x48, 0xCE, 0x3D, 0x02, 0x01, 0x06, 0x08, 0x2A, 0x86,
-        0x48, 0xCE, 0x3D, 0x03, 0x01, 0x07,
-    ];
-    let pair = match key {
-        PrivateKeyDer::Sec1(key) => {
-            let key = field(0x04, key.secret_sec1_der());
-            let wrapped = field(0x30, &[P256, &key].concat());
-            KeyPair::try_from(&PrivatePkcs8KeyDer::from(wrapped))
-        }
-        key => KeyPair::try_from(key),
-    };
-    pair.map_err(|_| {
-        "the CA's key is of a kind that is not known here: use ECDSA with P-256, P-384 or Ed25519".to_owned()
-    })
+/// Signs a certificate again with other names. rcgen cannot encode repeated or multi-valued name parts, and an issuer
+/// name must match the CA's subject byte for byte.
+fn with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair) -> Option<Vec<u8>> {
+    const VERSION: u8 = 0xa0;
+    let (fields, _) = element(element(draft, SEQUENCE)?.0, SEQUENCE)?;
+    let (version, rest) = split(fields, VERSION)?;
+    let (serial, rest) = split(rest, INTEGER)?;
+    let (algorithm, rest) = split(rest, SEQUENCE)?;
+    let (_draft_issuer, rest) = split(rest, SEQUENCE)?;
+    let (validity, rest) = split(rest, SEQUENCE)?;
+    let (draft_subject, rest) = split(rest, SEQUENCE)?;
+    let fields = [version, serial, algorithm, issuer, validity, subject.unwrap_or(draft_subject), rest];
+    let signed = field(SEQUENCE, &fields.concat());
+    let signature = field(BITS, &[&[0], &key.sign(&signed).ok()?[..]].concat());
+    Some(field(SEQUENCE, &[&signed, algorithm, &signature].concat()))
 }
 
-/// A field of DER.
-fn field(tag: u8, contents: &[u8]) -> Vec<u8> {
-    let length = contents.len().to_be_bytes();
-    let digits = &length[length.iter().take_while(|byte| **byte == 0).count()..];
-    let mut field = vec![tag];
-    match contents.len() {
-        0..0x80 => field.extend(if digits.is_empty() { &[0] } else { digits }),
-        _ => {
-            field.push(0x80 | u8::try_from(digits.len()).expect("a length has at most eight bytes"));
-            field.extend(digits);
-        }
-    }
-    field.extend(contents);
-    field
+/// Encodes a certificate as PEM.
+fn pem(certificate: &[u8]) -> String {
+    let lines: Vec<String> = certificate.chunks(48).map(|line| STANDARD.encode(line)).collect();
+    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }

@@ -27,7 +27,8 @@ pub async fn connect_to_authority(
     let provider = Arc::new(ring::default_provider());
     let verifier = PinnedServer { authority, algorithms: provider.signature_verification_algorithms };
     let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
+        // Every server supports TLS 1.3, which satisfies any `tls_min_version` and `tls_cipher_suites`.
+        .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))

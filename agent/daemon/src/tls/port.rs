@@ -4,16 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use rustls::crypto::ring;
-use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::version::{TLS12, TLS13};
-use rustls::{Error, ServerConfig, SupportedProtocolVersion};
+use rustls::{Error, ServerConfig};
+use tokio::sync::Mutex;
 
 use super::accepted::{Accepted, PlainText};
-use super::files::refuse_expired;
-use super::{OwnCertificate, TrustedRoots};
+use super::files::unusable;
+use super::trusted_client::TrustedClient;
+use super::{Defect, Expiry, IssuedCertificate, OwnCertificate, Protocols, TrustedRoots};
 use crate::env::{self, BoxFuture, ListenAddress, Listener, Stream, boxed_work};
+
+const NO_CERTIFICATE: &str = "there is no certificate: set cert_file and key_file";
 
 /// What a port shows to clients, and asks of them. Empty texts mean absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,8 +30,8 @@ pub struct PortTlsSettings {
     pub ca_path: String,
     /// Whether clients must have a certificate of these authorities.
     pub verify_incoming: bool,
-    /// Whether TLS 1.2 is refused.
-    pub tls13_only: bool,
+    /// The allowed versions and cipher suites.
+    pub protocols: Protocols,
     /// How long a client may take to shake hands.
     pub handshake_timeout: Duration,
 }
@@ -38,22 +40,74 @@ pub struct PortTlsSettings {
 #[derive(Debug, Default)]
 pub struct PortTls {
     /// `None` while there is no certificate that works: nobody is served then.
-    config: ArcSwapOption<ServerConfig>,
+    in_use: ArcSwapOption<InUse>,
+    /// Locked during a change, so that a reload and a renewal cannot undo each other.
+    /// `None` until settings were loaded: an issued certificate must not open the port without `verify_incoming`.
+    sources: Mutex<Option<Sources>>,
+}
+
+/// Where the certificate comes from. Files take precedence.
+#[derive(Clone, Debug)]
+struct Sources {
+    settings: PortTlsSettings,
+    issued: Option<IssuedCertificate>,
+}
+
+#[derive(Debug)]
+struct InUse {
+    config: Arc<ServerConfig>,
+    expiry: Expiry,
+    defect: Option<Defect>,
 }
 
 impl PortTls {
-    /// Reads the files, for connections that come from now on.
+    /// Reads the files, for new connections. Without a certificate the port stays closed until [`PortTls::hold`].
     ///
     /// # Errors
     /// The file that can't be used, and why. What was read before stays in use.
     pub async fn load(&self, settings: &PortTlsSettings) -> Result<(), String> {
-        if self.config.load().is_some() && !settings.cert_file.is_empty() {
-            refuse_expired(&settings.cert_file).await?;
-        }
-        let settings = settings.clone();
-        let read = tokio::task::spawn_blocking(boxed_work(move || server_config(&settings))).await;
-        self.config.store(Some(Arc::new(read.map_err(|error| error.to_string())??)));
+        let mut sources = self.sources.lock().await;
+        let issued = sources.as_ref().and_then(|sources| sources.issued.clone());
+        self.replace(&mut sources, Sources { settings: settings.clone(), issued }).await
+    }
+
+    /// Checks that [`PortTls::load`] would succeed, and changes nothing.
+    ///
+    /// # Errors
+    /// As [`PortTls::load`].
+    pub async fn check(&self, settings: &PortTlsSettings) -> Result<(), String> {
+        let issued = self.sources.lock().await.as_ref().and_then(|sources| sources.issued.clone());
+        self.build(Sources { settings: settings.clone(), issued }).await.map(drop)
+    }
+
+    /// Presents a certificate from `auto_encrypt`, unless there are files.
+    ///
+    /// # Errors
+    /// As [`PortTls::load`].
+    pub async fn hold(&self, issued: IssuedCertificate) -> Result<(), String> {
+        let mut sources = self.sources.lock().await;
+        let settings = sources.as_ref().ok_or("the HTTPS settings could not be loaded")?.settings.clone();
+        self.replace(&mut sources, Sources { settings, issued: Some(issued) }).await
+    }
+
+    /// When the certificates in use expire.
+    pub fn expiry(&self) -> Expiry {
+        self.in_use.load().as_ref().map(|in_use| in_use.expiry).unwrap_or_default()
+    }
+
+    async fn replace(&self, sources: &mut Option<Sources>, changed: Sources) -> Result<(), String> {
+        self.in_use.store(self.build(changed.clone()).await?.map(Arc::new));
+        *sources = Some(changed);
         Ok(())
+    }
+
+    async fn build(&self, sources: Sources) -> Result<Option<InUse>, String> {
+        let built = tokio::task::spawn_blocking(boxed_work(move || sources.build())).await;
+        match (built.map_err(|error| error.to_string())??, self.in_use.load().is_some()) {
+            (None, true) => Err(NO_CERTIFICATE.to_owned()),
+            (Some(InUse { defect: Some(defect), .. }), true) => Err(defect.to_string()),
+            (built, _) => Ok(built),
+        }
     }
 
     /// The same listener, for clients that speak TLS. Whoever does not reads `refusal`.
@@ -71,9 +125,8 @@ impl PortTls {
     ///
     /// # Errors
     /// rustls supports none of these versions.
-    pub fn beside(self: &Arc<Self>, protocol: &[u8], tls13_only: bool) -> Result<Arc<ServerConfig>, Error> {
-        let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
-        let builder = builder.with_protocol_versions(versions(tls13_only))?.with_no_client_auth();
+    pub fn beside(self: &Arc<Self>, protocol: &[u8], protocols: &Protocols) -> Result<Arc<ServerConfig>, Error> {
+        let builder = protocols.server()?.with_no_client_auth();
         let certificate: Arc<dyn ResolvesServerCert> = Arc::<PortTls>::clone(self);
         let mut config = builder.with_cert_resolver(certificate);
         config.alpn_protocols = vec![protocol.to_vec()];
@@ -83,13 +136,8 @@ impl PortTls {
 
 impl ResolvesServerCert for PortTls {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.config.load().as_ref()?.cert_resolver.resolve(hello)
+        self.in_use.load().as_ref()?.config.cert_resolver.resolve(hello)
     }
-}
-
-fn versions(tls13_only: bool) -> &'static [&'static SupportedProtocolVersion] {
-    static VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
-    if tls13_only { &VERSIONS[..1] } else { &VERSIONS }
 }
 
 struct TlsListener {
@@ -103,7 +151,7 @@ impl Listener for TlsListener {
     fn accept(&self) -> BoxFuture<'_, std::io::Result<env::Accepted>> {
         Box::pin(async move {
             let (stream, peer) = self.listener.accept().await?;
-            let config = self.tls.config.load_full();
+            let config = self.tls.in_use.load().as_ref().map(|in_use| Arc::clone(&in_use.config));
             let secured = Accepted::new(stream, config, self.handshake_timeout, PlainText::Refused(self.refusal));
             Ok((Box::new(secured) as Box<dyn Stream>, peer))
         })
@@ -114,38 +162,37 @@ impl Listener for TlsListener {
     }
 }
 
-/// Reads the files that the settings name.
-fn server_config(settings: &PortTlsSettings) -> Result<ServerConfig, String> {
-    let PortTlsSettings { cert_file, key_file, ca_file, ca_path, verify_incoming, tls13_only, .. } = settings;
-    if cert_file.is_empty() || key_file.is_empty() {
-        return Err("there is no certificate: set cert_file and key_file".to_owned());
-    }
-    let OwnCertificate { chain, key } = OwnCertificate::read(cert_file, key_file)?;
-    let provider = Arc::new(ring::default_provider());
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(versions(*tls13_only))
-        .map_err(|error| error.to_string())?;
-    let builder = if *verify_incoming {
-        let roots = TrustedRoots::read_authorities(ca_file, ca_path)?;
-        let roots = roots.ok_or("verify_incoming needs the authorities of clients: set ca_file or ca_path")?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.authorities().clone()), provider);
-        builder.with_client_cert_verifier(verifier.build().map_err(|error| error.to_string())?)
-    } else {
-        builder.with_no_client_auth()
-    };
-    let config = builder.with_single_cert(chain, key);
-    let mut config = config.map_err(|error| unusable(&error, cert_file, key_file))?;
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(config)
+/// Fails if the files are unusable, or the certificate is outside its validity. Blocks.
+pub(super) fn inspect(settings: &PortTlsSettings) -> Result<(), String> {
+    let built = Sources { settings: settings.clone(), issued: None }.build()?;
+    built.and_then(|built| built.defect).map_or(Ok(()), |defect| Err(defect.to_string()))
 }
 
-/// Why a certificate can't be shown.
-pub(super) fn unusable(error: &Error, cert_file: &str, key_file: &str) -> String {
-    match error {
-        Error::InconsistentKeys(_) => {
-            format!("the key in {key_file} does not belong to the certificate in {cert_file}")
-        }
-        error => format!("could not use {cert_file} with {key_file}: {error}"),
+impl Sources {
+    /// Reads the files that the settings name; `None` when there is no certificate.
+    fn build(&self) -> Result<Option<InUse>, String> {
+        let PortTlsSettings { cert_file, key_file, ca_file, ca_path, verify_incoming, protocols, .. } = &self.settings;
+        let own = match (cert_file.is_empty(), key_file.is_empty(), &self.issued) {
+            (false, false, _) => OwnCertificate::read(cert_file, key_file)?,
+            (true, true, Some(issued)) => OwnCertificate::of_pem(&issued.chain, &issued.key)?,
+            (true, true, None) => return Ok(None),
+            _ => return Err(NO_CERTIFICATE.to_owned()),
+        };
+        let mut expiry = Expiry { certificate_ms: own.until_ms(), ca_ms: None };
+        let builder = protocols.server().map_err(|error| error.to_string())?;
+        let builder = if *verify_incoming {
+            let roots = TrustedRoots::read_authorities(ca_file, ca_path)?;
+            let roots = roots.ok_or("verify_incoming needs the authorities of clients: set ca_file or ca_path")?;
+            expiry.ca_ms = roots.until_ms();
+            builder.with_client_cert_verifier(Arc::new(TrustedClient::mandatory(Arc::new(roots))))
+        } else {
+            builder.with_no_client_auth()
+        };
+        let resolver = own.resolver().map_err(|error| unusable(&error, cert_file, key_file))?;
+        let mut config = builder.with_cert_resolver(resolver);
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        let defect = Defect::of_dates(&own, cert_file).filter(|_| !cert_file.is_empty());
+        Ok(Some(InUse { config: Arc::new(config), expiry, defect }))
     }
 }
 

@@ -9,7 +9,10 @@ macro_rules! verifies_signatures {
             certificate: &rustls::pki_types::CertificateDer<'_>,
             signed: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            rustls::crypto::verify_tls12_signature(message, certificate, signed, &self.$algorithms)
+            match $crate::tls::version1::public_key(certificate) {
+                Some(key) => $crate::tls::version1::verify_tls12_signature(message, &key, signed, &self.$algorithms),
+                None => rustls::crypto::verify_tls12_signature(message, certificate, signed, &self.$algorithms),
+            }
         }
 
         fn verify_tls13_signature(
@@ -18,7 +21,12 @@ macro_rules! verifies_signatures {
             certificate: &rustls::pki_types::CertificateDer<'_>,
             signed: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            rustls::crypto::verify_tls13_signature(message, certificate, signed, &self.$algorithms)
+            match $crate::tls::version1::public_key(certificate) {
+                Some(key) => {
+                    rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &self.$algorithms)
+                }
+                None => rustls::crypto::verify_tls13_signature(message, certificate, signed, &self.$algorithms),
+            }
         }
 
         fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {

@@ -4,10 +4,8 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, DistinguishedName, Error, ServerConfig, SupportedProtocolVersion};
@@ -105,10 +103,7 @@ pub fn names_by_authority(authority: &CertificateDer<'_>, chain: &[CertificateDe
 
 pub(super) fn names_by(roots: &TrustedRoots, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
     let (first, intermediates) = chain.split_first().ok_or("there is no certificate")?;
-    let parsed = ParsedCertificate::try_from(first).map_err(|error| error.to_string())?;
-    let algorithms = ring::default_provider().signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&parsed, roots.authorities(), intermediates, UnixTime::now(), algorithms)
-        .map_err(|error| error.to_string())?;
+    roots.verify_server(first, intermediates, UnixTime::now()).map_err(|error| error.to_string())?;
     names_on(first)
 }
 

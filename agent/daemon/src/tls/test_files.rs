@@ -41,7 +41,8 @@ impl Files {
     /// A certificate that ends then.
     pub(crate) fn issue_until(&self, name: &str, until_ms: u64) -> Issued {
         let authority = Authority::read(self.ca.certificate.as_bytes(), self.ca.key.as_bytes()).expect("it is one");
-        let names = Names { common_name: name.to_owned(), dns_names: vec![name.to_owned()], ..Names::default() };
+        let (uris, dns_names) = [name.to_owned()].into_iter().partition(|name| name.contains(':'));
+        let names = Names { common_name: name.to_owned(), dns_names, uris, ..Names::default() };
         let from_ms = Files::validity().from_ms.min(until_ms.saturating_sub(1000));
         authority.issue(&names, Validity { from_ms, until_ms }).expect("a certificate")
     }

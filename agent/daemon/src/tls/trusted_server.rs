@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use agent_core::identity::{Name, is_never_server};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error};
 
-use super::certificate::Certificate;
+use super::certificate::{Certificate, names};
 use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
 
@@ -35,22 +36,17 @@ impl ServerCertVerifier for TrustedServer {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let certificate = Certificate::read(sent).ok_or(CertificateError::BadEncoding)?;
-        if certificate.version < 3 {
+        if self.verifies_name && certificate.version < 3 {
             return Err(Error::General(format!(
                 "x509: the certificate is of version {}, which names no host",
                 certificate.version
             )));
         }
-        let parsed = ParsedCertificate::try_from(sent)?;
-        if self.roots.contains(sent) {
-            // Many that sign themselves are marked as authorities, which no server of a chain may be.
-            certificate.check_dates(now)?;
-        } else {
-            let (authorities, algorithms) = (self.roots.authorities(), self.algorithms.all);
-            verify_server_cert_signed_by_trust_anchor(&parsed, authorities, intermediates, now, algorithms)?;
-        }
+        self.roots.verify_server(sent, intermediates, now)?;
         if self.verifies_name {
-            verify_server_name(&parsed, name)?;
+            verify_server_name(&ParsedCertificate::try_from(sent)?, name)?;
+        } else if is_never_server(names(sent).iter().map(|name| Name::from(&**name))) {
+            return Err(Error::General("x509: the certificate was issued to a client agent or a service".to_owned()));
         }
         match certificate.rsa_bits {
             Some(bits) if bits < RSA_BITS_MIN => Err(Error::General(format!(

@@ -23,6 +23,9 @@ pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// The largest greeting, in bytes: thousands of servers with their links.
 const GREETING_BYTES_MAX: usize = 4 << 20;
 
+/// The largest greeting with a certificate that is not trusted yet: from a newly invited datacenter, or a peer.
+const UNTRUSTED_BYTES_MAX: usize = 256 << 10;
+
 /// The reason where a server has reached itself.
 pub(super) const ITSELF: &str = "the address is this server's own";
 
@@ -74,6 +77,14 @@ pub(super) async fn greet(
         Some(invitation) => identify_by_digest(&uplink.chain, invitation.authority, &links.identity)?,
         None => identify(&uplink.chain, tls, &links.deps.sites, &links.identity)?,
     };
+    if let Some(invitation) =
+        invitation.filter(|invitation| !invitation.datacenter.eq_ignore_ascii_case(&proven.datacenter))
+    {
+        return Err(format!(
+            "the invitation is from {}, but the server is in {}",
+            invitation.datacenter, proven.datacenter
+        ));
+    }
     let greeting = Greeting {
         server: links.me(),
         cluster: (links.deps.cluster)(),
@@ -116,7 +127,9 @@ pub(super) enum Come {
 pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &SiteTls) -> Result<Come, String> {
     let welcoming = async {
         let mut stream = uplink.next().await?;
-        let message = read_up_to(&mut stream, GREETING_BYTES_MAX).await.map_err(|error| error.to_string())?;
+        let who = identify(&uplink.chain, tls, &links.deps.sites, &links.identity);
+        let bytes_max = if who.is_ok() { GREETING_BYTES_MAX } else { UNTRUSTED_BYTES_MAX };
+        let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
         let (Envelope { asks, .. }, known) = taken(&message)?;
         let greeting = match asks {
             Asks::Greeting(greeting) => greeting,
@@ -135,7 +148,7 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &SiteTls) 
             write(&mut stream, &refusal(why.clone()), &[]).await.map_err(|error| error.to_string())?;
             return Err(why);
         }
-        let judged = match admit(links, uplink, tls, &greeting).await {
+        let judged = match admit(links, uplink, who, &greeting).await {
             Ok(proven) => judge(links, &proven, &greeting.server).and_then(|()| links.learn(&known)),
             Err(why) => Err(why),
         };
@@ -157,8 +170,12 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &SiteTls) 
 }
 
 /// Who has come, after its data centre was let in if it was invited.
-async fn admit(links: &Links, uplink: &Uplink, tls: &SiteTls, greeting: &Greeting) -> Result<Proven, String> {
-    let who = identify(&uplink.chain, tls, &links.deps.sites, &links.identity);
+async fn admit(
+    links: &Links,
+    uplink: &Uplink,
+    who: Result<Proven, String>,
+    greeting: &Greeting,
+) -> Result<Proven, String> {
     let (Err(_), Some(Invited { id, secret, authority })) = (&who, &greeting.invitation) else { return who };
     let digest = agent_core::plugin::digest::Digest::of(authority);
     let proven = identify_by_digest(&uplink.chain, digest, &links.identity)?;

@@ -16,6 +16,7 @@ use super::links::Links;
 use super::quic::{Dialer, Newcomer, Quic, Uplink};
 use super::serving::serve;
 use super::{Deps, Wan, reset_key};
+use crate::accept::{AddressCounts, Slot};
 use crate::env::{boxed, boxed_work};
 use crate::gossip::JoinError;
 use crate::roster;
@@ -26,6 +27,10 @@ const EXCHANGE_EVERY: Duration = Duration::from_secs(60);
 
 /// Links at a time.
 const LINKS_MAX: usize = 2_048;
+
+/// Incoming connections that are not authenticated yet: in total, and from one address.
+const HANDSHAKES_MAX: usize = 64;
+const HANDSHAKES_PER_ADDRESS_MAX: usize = 8;
 
 /// An operator wants a link to a server of another data centre, and to know whether there is one.
 pub(super) struct Join {
@@ -53,6 +58,8 @@ struct Keeper {
     dials: JoinSet<Dialled>,
     /// Those who have come and say who they are.
     greeted: JoinSet<Option<(Come, Uplink)>>,
+    /// The same by address.
+    handshakes: AddressCounts,
     /// Links that are open, and what else runs until it ends.
     tasks: JoinSet<()>,
 }
@@ -102,7 +109,7 @@ impl Keeper {
         let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
         let key = tokio::task::spawn_blocking(boxed_work(move || reset_key::load(data_dir.as_deref(), &env)));
         let key = key.await.map_err(|error| error.to_string())??;
-        let quic = Quic::listen(settings.bind, &tls, &key)
+        let quic = Quic::listen(settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| format!("could not listen for other data centres on {}: {error}", settings.bind))?;
         tracing::info!(address = %settings.bind, "Started server for other data centres");
         let links = Links::new(wan.env.clone(), wan.identity.clone(), wan.me(), deps);
@@ -122,7 +129,17 @@ impl Keeper {
             tasks.spawn(boxed(super::peers::keep(Arc::clone(&links))));
         }
         let (dials, greeted) = (JoinSet::new(), JoinSet::new());
-        Ok(Keeper { links, quic, tls, dialling, joining: Vec::new(), dials, greeted, tasks })
+        Ok(Keeper {
+            links,
+            quic,
+            tls,
+            dialling,
+            joining: Vec::new(),
+            dials,
+            greeted,
+            handshakes: AddressCounts::default(),
+            tasks,
+        })
     }
 
     /// Dials those that are due. Returns when the next one is.
@@ -204,8 +221,12 @@ impl Keeper {
 
     /// Has somebody who has come say who it is.
     fn receive(&mut self, newcomer: Newcomer) {
-        if self.tasks.len() + self.greeted.len() < LINKS_MAX {
-            self.greeted.spawn(boxed(receive(Arc::clone(&self.links), Arc::clone(&self.tls), newcomer)));
+        let has_capacity = self.greeted.len() < HANDSHAKES_MAX && self.tasks.len() + self.greeted.len() < LINKS_MAX;
+        match self.handshakes.admit(newcomer.address().ip(), HANDSHAKES_PER_ADDRESS_MAX).filter(|_| has_capacity) {
+            Some(slot) => {
+                _ = self.greeted.spawn(boxed(receive(Arc::clone(&self.links), Arc::clone(&self.tls), newcomer, slot)))
+            }
+            None => newcomer.postpone(),
         }
     }
 
@@ -245,7 +266,7 @@ impl Keeper {
     }
 }
 
-async fn receive(links: Arc<Links>, tls: Arc<SiteTls>, newcomer: Newcomer) -> Option<(Come, Uplink)> {
+async fn receive(links: Arc<Links>, tls: Arc<SiteTls>, newcomer: Newcomer, _slot: Slot) -> Option<(Come, Uplink)> {
     let uplink = match timeout(DIAL_TIMEOUT, newcomer.accept()).await {
         Ok(Ok(uplink)) => uplink,
         Ok(Err(_)) | Err(_) => return None,

@@ -6,6 +6,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::cidr::Cidr;
 use bytes::Bytes;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
@@ -52,7 +53,20 @@ const STREAM_WINDOW: u32 = 256 << 10;
 const LINK_WINDOW: u32 = 4 << 20;
 
 /// Opens links and takes them in, on one port.
-pub(super) struct Quic(Endpoint);
+pub(super) struct Quic(Endpoint, Allowed);
+
+/// `serf_wan_allowed_cidrs`; empty allows every address.
+#[derive(Clone)]
+struct Allowed(Arc<[Cidr]>);
+
+impl Allowed {
+    fn check(&self, address: SocketAddr) -> Result<(), String> {
+        match self.0.is_empty() || self.0.iter().any(|range| range.contains(address.ip())) {
+            true => Ok(()),
+            false => Err(format!("{} is not in serf_wan_allowed_cidrs", address.ip())),
+        }
+    }
+}
 
 /// What a link has carried.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
@@ -68,6 +82,7 @@ pub struct Counts {
 #[derive(Clone)]
 pub(super) struct Uplink {
     connection: Connection,
+    allowed: Allowed,
     /// Told of each question that goes or comes by it.
     used: Arc<Notify>,
     /// What the other side has shown: its certificate first.
@@ -82,7 +97,7 @@ fn transport() -> Arc<TransportConfig> {
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_FIRST))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
-        .receive_window(VarInt::from_u32(LINK_WINDOW))
+        .receive_window(VarInt::from_u32(STREAM_WINDOW))
         .send_window(u64::from(LINK_WINDOW))
         .datagram_receive_buffer_size(Some(SPOKEN_BYTES))
         .congestion_controller_factory(Arc::new(Rooms::default()));
@@ -104,7 +119,7 @@ fn configs(tls: &SiteTls) -> Result<(ServerConfig, ClientConfig), String> {
 
 impl Quic {
     /// Listens on `address` with these certificates. By `reset_key` others learn that a link is from before a restart.
-    pub fn listen(address: SocketAddr, tls: &SiteTls, reset_key: &ResetKey) -> Result<Quic, String> {
+    pub fn listen(address: SocketAddr, allowed: &[Cidr], tls: &SiteTls, reset_key: &ResetKey) -> Result<Quic, String> {
         let (server, client) = configs(tls)?;
         let mut endpoint = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
         endpoint.cid_generator(|| Box::new(RandomIds));
@@ -112,7 +127,7 @@ impl Quic {
             .and_then(|socket| Endpoint::new(endpoint, Some(server), socket, Arc::new(TokioRuntime)));
         let mut endpoint = opened.map_err(|error: io::Error| error.to_string())?;
         endpoint.set_default_client_config(client);
-        Ok(Quic(endpoint))
+        Ok(Quic(endpoint, Allowed(allowed.into())))
     }
 
     /// Shows other certificates from now on. Links that are open stay.
@@ -125,12 +140,24 @@ impl Quic {
 
     /// What opens links.
     pub fn dialer(&self) -> Dialer {
-        Dialer(self.0.clone())
+        Dialer(self.0.clone(), self.1.clone())
     }
 
-    /// Whoever comes next; `None` at the end.
+    /// The next connection attempt from an allowed and validated address; `None` at the end.
     pub async fn next(&self) -> Option<Newcomer> {
-        self.0.accept().await.map(Newcomer)
+        loop {
+            tokio::task::coop::consume_budget().await;
+            let incoming = self.0.accept().await?;
+            if let Err(cause) = self.1.check(incoming.remote_address()) {
+                tracing::debug!("rejected a WAN connection: {cause}");
+                incoming.refuse();
+            } else if incoming.remote_address_validated() {
+                return Some(Newcomer(incoming, self.1.clone()));
+            } else {
+                // A Retry packet keeps no state, so a spoofed address costs no handshake. It fails only if validated.
+                let _ = incoming.retry();
+            }
+        }
     }
 }
 
@@ -154,31 +181,47 @@ impl ConnectionIdGenerator for RandomIds {
 
 /// Opens links from the port on which others are answered: a router that lets nobody in lets answers through.
 #[derive(Clone)]
-pub(super) struct Dialer(Endpoint);
+pub(super) struct Dialer(Endpoint, Allowed);
 
 impl Dialer {
     /// Opens one.
     pub async fn dial(&self, to: SocketAddr) -> Result<Uplink, String> {
+        self.1.check(to)?;
         // The name is not looked at: what the certificate proves is judged with the greeting.
         let connecting = self.0.connect(to, "server").map_err(|error| error.to_string())?;
-        Ok(Uplink::new(connecting.await.map_err(|error| error.to_string())?))
+        Ok(Uplink::new(connecting.await.map_err(|error| error.to_string())?, self.1.clone()))
     }
 }
 
 /// Somebody who wants a link, before the handshake.
-pub(super) struct Newcomer(Incoming);
+pub(super) struct Newcomer(Incoming, Allowed);
 
 impl Newcomer {
+    /// Its validated address.
+    pub fn address(&self) -> SocketAddr {
+        self.0.remote_address()
+    }
+
+    /// Sends no response, so that the other side retransmits its first packet.
+    pub fn postpone(self) {
+        self.0.ignore();
+    }
+
     /// Shakes hands.
     pub async fn accept(self) -> Result<Uplink, String> {
-        Ok(Uplink::new(self.0.await.map_err(|error| error.to_string())?))
+        Ok(Uplink::new(self.0.await.map_err(|error| error.to_string())?, self.1))
     }
 }
 
 impl Uplink {
-    fn new(connection: Connection) -> Uplink {
+    fn new(connection: Connection, allowed: Allowed) -> Uplink {
         let shown = connection.peer_identity().and_then(|shown| shown.downcast::<Vec<CertificateDer<'static>>>().ok());
-        Uplink { connection, used: Arc::default(), chain: shown.map(|chain| *chain).unwrap_or_default().into() }
+        Uplink {
+            connection,
+            allowed,
+            used: Arc::default(),
+            chain: shown.map(|chain| *chain).unwrap_or_default().into(),
+        }
     }
 
     /// Somebody asks by it.
@@ -232,18 +275,30 @@ impl Uplink {
     /// Opens a stream.
     pub async fn open(&self) -> Result<Box<dyn Stream>, String> {
         let (to, from) = self.connection.open_bi().await.map_err(|error| error.to_string())?;
+        self.check_address()?;
         Ok(Box::new(tokio::io::join(from, to)))
     }
 
     /// The next stream of the other side.
     pub async fn next(&self) -> Result<Box<dyn Stream>, String> {
         let (to, from) = self.connection.accept_bi().await.map_err(|error| error.to_string())?;
+        self.check_address()?;
         Ok(Box::new(tokio::io::join(from, to)))
+    }
+
+    /// Closes a connection that has migrated to an address that is not allowed.
+    fn check_address(&self) -> Result<(), String> {
+        self.allowed.check(self.address()).inspect_err(|cause| self.close(cause))
     }
 
     /// How many streams the other side may have open.
     pub fn allow(&self, streams: u32) {
         self.connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
+    }
+
+    /// Raises the receive window, which is small until the other side is authenticated.
+    pub fn widen(&self) {
+        self.connection.set_receive_window(VarInt::from_u32(LINK_WINDOW));
     }
 
     /// Whether it has ended.

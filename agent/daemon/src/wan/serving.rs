@@ -32,6 +32,7 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// Answers until the link ends; a server of a peer, if one is named, gets only what is exported to that. Returns why it ended.
 pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<str>>) -> String {
     let streams_max = if peer.is_some() { STREAMS_OF_PEER_MAX } else { STREAMS_MAX };
+    uplink.widen();
     let mut streams = JoinSet::new();
     let mut allowed = STREAMS_FIRST;
     loop {

@@ -60,7 +60,12 @@ pub(super) fn identify(
 pub(super) fn prove(authority: &[u8], chain: &[CertificateDer<'_>], server_name: &str) -> Result<(), String> {
     let names = names_by_authority(&CertificateDer::from(authority), chain)?;
     let below = format!(".{server_name}");
-    let is_it = |name: &String| name.eq_ignore_ascii_case(server_name) || name.to_lowercase().ends_with(&below);
+    let wildcard = server_name.replacen("server.", "*.", 1);
+    let is_it = |name: &String| {
+        name.eq_ignore_ascii_case(server_name)
+            || name.eq_ignore_ascii_case(&wildcard)
+            || name.to_lowercase().ends_with(&below)
+    };
     match server_name.starts_with("server.") && names.iter().any(is_it) {
         true => Ok(()),
         false => Err(format!("its certificate is for {}, not for {server_name}", names.join(", "))),

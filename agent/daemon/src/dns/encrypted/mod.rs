@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 
 use super::stream::{Answers, IDLE};
 use crate::env::boxed;
-use crate::tls::PortTls;
+use crate::tls::{PortTls, Protocols};
 use handler::Handler;
 
 /// The path of DNS over HTTPS (RFC 8484 leaves it open; clients assume this one).
@@ -56,8 +56,8 @@ pub struct EncryptedDns {
     pub addresses: EncryptedAddresses,
     /// The port whose certificate is shown.
     pub certificate: Arc<PortTls>,
-    /// Whether TLS 1.2 is refused.
-    pub tls13_only: bool,
+    /// The allowed TLS versions and cipher suites.
+    pub protocols: Protocols,
 }
 
 /// Binds every address and answers there, in tasks of `loops`. Returns where, each after the name of its protocol.
@@ -69,7 +69,7 @@ pub(super) async fn start(
     answers: &Answers,
     loops: &mut JoinSet<()>,
 ) -> io::Result<Vec<(&'static str, SocketAddr)>> {
-    let EncryptedDns { addresses, certificate, tls13_only } = settings;
+    let EncryptedDns { addresses, certificate, protocols } = settings;
     let mut bound = Vec::new();
     if addresses.is_empty() {
         return Ok(bound);
@@ -86,7 +86,7 @@ pub(super) async fn start(
         let behind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(context)?;
         bound.push((protocol, listener.local_addr().map_err(context)?));
         loops.spawn(boxed(front::relay(listener, behind.local_addr().map_err(context)?)));
-        let tls = certificate.beside(alpn, *tls13_only).map_err(io::Error::other)?;
+        let tls = certificate.beside(alpn, protocols).map_err(io::Error::other)?;
         match protocol {
             "tls" => server.register_tls_listener_with_tls_config(behind, IDLE, tls)?,
             _ => {
@@ -96,7 +96,9 @@ pub(super) async fn start(
     }
     for address in &addresses.quic {
         let context = |error| named("quic", *address, error);
-        let tls = certificate.beside(b"doq", true).map_err(io::Error::other)?;
+        let tls = certificate
+            .beside(b"doq", &Protocols { tls13_only: true, ..Protocols::default() })
+            .map_err(io::Error::other)?;
         let endpoint = quic::listen(*address, tls).map_err(context)?;
         bound.push(("quic", endpoint.local_addr().map_err(context)?));
         loops.spawn(boxed(quic::serve(endpoint, answers.clone())));

@@ -20,7 +20,7 @@ pub(super) struct Places {
 
 impl Places {
     /// Whether the next connection costs another one its place.
-    pub(super) fn are_taken(&mut self) -> bool {
+    fn are_taken(&mut self) -> bool {
         while self.open.try_join_next().is_some() {}
         self.open.len() >= CONNECTIONS_MAX
     }

@@ -45,8 +45,8 @@ pub(super) fn listen(address: SocketAddr, tls: Arc<rustls::ServerConfig>) -> io:
 pub(super) async fn serve(endpoint: Endpoint, answers: Answers) {
     let mut places = Places::default();
     while let Some(incoming) = endpoint.accept().await {
-        // Nobody loses a place to packets with an invented sender: first that one has to answer.
-        if places.are_taken() && !incoming.remote_address_validated() {
+        // A spoofed source address must cost no handshake and no connection slot.
+        if !incoming.remote_address_validated() {
             let _ = incoming.retry();
             continue;
         }

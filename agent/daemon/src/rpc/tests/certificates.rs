@@ -18,10 +18,7 @@ fn settings(files: &Files, name: &str) -> AgentTlsSettings {
 }
 
 async fn tls(settings: &AgentTlsSettings) -> Arc<AgentTls> {
-    let tls = AgentTls::default();
-    tls.load(settings).await.expect("good files");
-    tls.enforce();
-    Arc::new(tls)
+    Arc::new(AgentTls::open(settings.clone(), None).await.expect("good files"))
 }
 
 fn agent(tls: &Arc<AgentTls>) -> PeerIdentity {
@@ -106,25 +103,27 @@ async fn another_authority_takes_over_while_requests_run() {
     waits.abort();
 }
 
-/// As while agents are upgraded one at a time: older ones go by no setting of TLS.
 #[tokio::test]
-async fn nothing_is_demanded_until_every_agent_speaks_tls() {
+async fn a_server_that_waits_for_the_built_in_ca_uses_no_plain_connections() {
+    let waiting =
+        AgentTlsSettings { is_server: true, verify_incoming: true, verify_outgoing: true, ..Default::default() };
+    let waiting = agent(&tls(&waiting).await);
+    let ((strict, _), (plain, _)) = (start_as(waiting.clone()).await, start_as(identity("dc1", Some(7))).await);
+    assert!(ask(&pool(), strict).await.unwrap_err().to_string().contains("shows no certificate"));
+    assert!(ask(&Pool::new(Env::real(), waiting), plain).await.unwrap_err().to_string().contains("verify_outgoing"));
+}
+
+#[tokio::test]
+async fn an_issued_client_certificate_is_no_server_even_without_verify_server_hostname() {
     let files = Files::new();
-    let both = AgentTlsSettings { verify_incoming: true, ..settings(&files, "leaf") };
-    let upgraded = Arc::new(AgentTls::default());
-    upgraded.load(&both).await.expect("good files");
-    let ((server, _), (older, _)) = (start_as(agent(&upgraded)).await, start_as(identity("dc1", Some(7))).await);
-    let pool = Pool::new(Env::real(), agent(&upgraded));
-    for address in [server, older] {
-        assert!(ask(&pool, address).await.is_ok());
+    files.keep("client", &files.issue("spiffe://consul/agent/client/dc/dc1/id/n"));
+    let server = agent(&tls(&AgentTlsSettings { verify_incoming: true, ..settings(&files, "leaf") }).await);
+    let client = agent(&tls(&settings(&files, "client")).await);
+    for (from, to, reason) in [(&client, &server, "does not allow that"), (&server, &client, "issued to a client")] {
+        let (address, _) = start_as(to.clone()).await;
+        let refused = ask(&Pool::new(Env::real(), from.clone()), address).await.unwrap_err().to_string();
+        assert!(refused.contains(reason), "{refused}");
     }
-    assert!(ask(&super::pool(), server).await.is_ok());
-
-    upgraded.enforce();
-
-    assert!(ask(&pool, server).await.is_ok());
-    assert!(ask(&pool, older).await.is_err());
-    assert!(ask(&super::pool(), server).await.is_err());
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{Authority, Issued, Names, NewKey, Validity, field, key_pair, params, words};
-use crate::tls::subject::issuer;
+use crate::tls::certificate::Certificate;
 
 /// What a certificate says of itself, as the API shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,14 +49,15 @@ pub fn root(
 /// One of them can't be read.
 pub fn vouch(before: &Issued, next: &Issued, trust_domain: &str, validity: Validity) -> Result<String, String> {
     let next_certificate = certificate(&next.certificate)?;
-    let known = issuer(&next_certificate).ok_or("the new root can't be read")?;
+    let known = Certificate::read(&next_certificate).ok_or("the new root can't be read")?;
     let mut wanted = vouching(params("", validity)?, trust_domain)?;
-    wanted.distinguished_name = known.distinguished_name;
-    wanted.key_identifier_method = known.key_identifier_method;
+    if let Some(id) = known.key_id {
+        wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(id);
+    }
     wanted.use_authority_key_identifier_extension = true;
     let signer = Authority::read(before.certificate.as_bytes(), before.key.as_bytes())?;
-    let made = wanted.signed_by(&read_key(&next.key)?, &signer.issuer).map_err(words)?;
-    Ok(made.pem())
+    let made = signer.signed(&wanted, &read_key(&next.key)?, Some(&known.subject))?;
+    Ok(super::pem(&made))
 }
 
 /// Looks whether a root and its key, which somebody has brought, can sign.
@@ -102,10 +103,7 @@ pub fn marks(pem: &str) -> Result<Marks, String> {
         // The version comes first, where there is one.
         element(skip(rest, 0xa0), INTEGER).map(|(number, _)| hex(number.strip_prefix(&[0]).unwrap_or(number)))
     };
-    let key_id = issuer(&certificate).and_then(|known| match known.key_identifier_method {
-        rcgen::KeyIdMethod::PreSpecified(id) => Some(hex(&id)),
-        _ => None,
-    });
+    let key_id = Certificate::read(&certificate).and_then(|known| known.key_id).map(|id| hex(&id));
     Ok(Marks {
         id: hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &certificate).as_ref()),
         serial: serial().unwrap_or_default(),

@@ -1,0 +1,89 @@
+//! The TLS versions and cipher suites that a listener or a connection may negotiate.
+
+use std::sync::Arc;
+
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::version::{TLS12, TLS13};
+use rustls::{CipherSuite, ClientConfig, ConfigBuilder, Error, ServerConfig, SupportedProtocolVersion, WantsVerifier};
+
+/// `tls_min_version` and `tls_cipher_suites`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Protocols {
+    /// Whether TLS 1.2 is refused.
+    pub tls13_only: bool,
+    /// The allowed TLS 1.2 suites; empty allows all. As in Go, TLS 1.3 suites are not configurable.
+    pub cipher_suites: Vec<CipherSuite>,
+}
+
+impl Protocols {
+    /// Parses a comma-separated list of suite names. Legacy suites are skipped, because they are never negotiated.
+    ///
+    /// # Errors
+    /// A name is unknown, or the list contains only legacy suites.
+    pub fn parse_cipher_suites(list: &str) -> Result<Vec<CipherSuite>, String> {
+        let tls12 =
+            || ring::ALL_CIPHER_SUITES.iter().filter(|suite| suite.tls13().is_none()).map(|suite| suite.suite());
+        let remedy = || tls12().filter_map(|suite| suite.as_str()).collect::<Vec<_>>().join(", ");
+        let mut suites = Vec::new();
+        for name in list.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+            // Go also accepts the ChaCha20 suites without the hash suffix.
+            let full = if name.ends_with("_POLY1305") { format!("{name}_SHA256") } else { name.to_owned() };
+            match tls12().find(|suite| suite.as_str() == Some(&full)) {
+                Some(suite) => suites.push(suite),
+                None if is_legacy(name) => {}
+                None => return Err(format!("unsupported cipher {name:?}: choose from {}", remedy())),
+            }
+        }
+        if suites.is_empty() && !list.trim().is_empty() {
+            return Err(format!("none of the listed suites is supported: add one of {}", remedy()));
+        }
+        Ok(suites)
+    }
+
+    /// The allowed versions.
+    pub fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
+        static VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
+        if self.tls13_only { &VERSIONS[..1] } else { &VERSIONS }
+    }
+
+    /// A provider with only the allowed suites.
+    pub fn provider(&self) -> Arc<CryptoProvider> {
+        let mut provider = ring::default_provider();
+        if !self.cipher_suites.is_empty() {
+            provider
+                .cipher_suites
+                .retain(|suite| suite.tls13().is_some() || self.cipher_suites.contains(&suite.suite()));
+        }
+        Arc::new(provider)
+    }
+
+    pub(super) fn server(&self) -> Result<ConfigBuilder<ServerConfig, WantsVerifier>, Error> {
+        ServerConfig::builder_with_provider(self.provider()).with_protocol_versions(self.versions())
+    }
+
+    pub(super) fn client(&self) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error> {
+        ClientConfig::builder_with_provider(self.provider()).with_protocol_versions(self.versions())
+    }
+}
+
+/// Whether a suite lacks forward secrecy or authenticated encryption.
+fn is_legacy(name: &str) -> bool {
+    name.starts_with("TLS_") && ["TLS_RSA_WITH_", "_CBC_SHA", "_RC4_"].iter().any(|part| name.contains(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_suite_list_never_widens_to_all_suites() {
+        let parse = Protocols::parse_cipher_suites;
+        assert_eq!(
+            parse("TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"),
+            Ok(vec![CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256])
+        );
+        for list in ["TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA", "AES", ","] {
+            assert!(parse(list).unwrap_err().contains("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"), "{list}");
+        }
+    }
+}

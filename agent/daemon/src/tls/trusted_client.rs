@@ -1,0 +1,63 @@
+//! Accepts clients whose certificate is signed by a trusted CA, or is itself listed in `ca_file`.
+
+use std::sync::Arc;
+
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{CertificateError, DistinguishedName, Error};
+
+use super::roots::TrustedRoots;
+use super::signatures::verifies_signatures;
+
+/// Verifies client certificates.
+#[derive(Debug)]
+pub(super) struct TrustedClient {
+    roots: Arc<TrustedRoots>,
+    /// Builds paths; `None` when no trusted certificate is a CA.
+    paths: Option<Arc<dyn ClientCertVerifier>>,
+    is_mandatory: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl TrustedClient {
+    /// Fails the handshake of a client without a certificate.
+    pub fn mandatory(roots: Arc<TrustedRoots>) -> TrustedClient {
+        let provider = Arc::new(ring::default_provider());
+        let algorithms = provider.signature_verification_algorithms;
+        let paths = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.authorities().clone()), provider);
+        TrustedClient { roots, paths: paths.build().ok(), is_mandatory: true, algorithms }
+    }
+
+    /// Verifies a certificate only if the client presents one.
+    pub fn optional(roots: Arc<TrustedRoots>) -> TrustedClient {
+        TrustedClient { is_mandatory: false, ..TrustedClient::mandatory(roots) }
+    }
+}
+
+impl ClientCertVerifier for TrustedClient {
+    fn client_auth_mandatory(&self) -> bool {
+        self.is_mandatory
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.paths.as_ref().map_or(&[], |paths| paths.root_hint_subjects())
+    }
+
+    fn verify_client_cert(
+        &self,
+        sent: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        match self.roots.verify_without_path(sent, now) {
+            Some(result) => result.map(|()| ClientCertVerified::assertion()),
+            None => {
+                self.paths.as_ref().ok_or(CertificateError::UnknownIssuer)?.verify_client_cert(sent, intermediates, now)
+            }
+        }
+    }
+
+    verifies_signatures!(algorithms);
+}

@@ -1,0 +1,35 @@
+//! Checks the certificate files of a configuration for `lictor validate`.
+//!
+//! Files that cannot be opened are skipped: configurations are often validated on another host, or by a user who may
+//! not read the key.
+
+use std::fs::File;
+
+use super::{AgentTlsSettings, PortTlsSettings, agents, port};
+
+/// Returns warnings. `https` is `None` when no port uses that certificate. Reads files, so it blocks.
+///
+/// # Errors
+/// The agent would not start, or other agents would reject it. The text names the cause and the remedy.
+pub fn validate(agent: &AgentTlsSettings, https: Option<&PortTlsSettings>) -> Result<Vec<String>, String> {
+    let mut warnings = Vec::new();
+    if are_readable(&agent.cert_file, [&agent.key_file, &agent.ca_file, &agent.ca_path]) {
+        match agents::inspect(agent) {
+            Err(error) if agent.verifies() => return Err(error),
+            Err(error) => warnings.push(error),
+            Ok(Some(defect)) if defect.is_certain() => return Err(defect.to_string()),
+            Ok(defect) => warnings.extend(defect.map(|defect| defect.to_string())),
+        }
+    }
+    if let Some(https) =
+        https.filter(|https| are_readable(&https.cert_file, [&https.key_file, &https.ca_file, &https.ca_path]))
+    {
+        warnings.extend(port::inspect(https).err());
+    }
+    warnings.dedup();
+    Ok(warnings)
+}
+
+fn are_readable(cert_file: &str, others: [&str; 3]) -> bool {
+    File::open(cert_file).is_ok() && others.iter().all(|path| path.is_empty() || File::open(path).is_ok())
+}

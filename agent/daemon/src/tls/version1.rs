@@ -1,0 +1,70 @@
+//! X.509 version 1 certificates, which `openssl x509 -req` issues without extensions and webpki refuses to parse.
+//!
+//! Such a certificate has no alternative names, so it never passes a hostname check. No path is built for it: its issuer
+//! must be a trusted CA itself.
+
+use agent_core::der::{BITS, SEQUENCE, element, field, split};
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore};
+use webpki::RawPublicKeyEntity;
+
+use super::certificate::Certificate;
+
+/// Verifies that a version 1 certificate is current, and signed by one of the CAs.
+pub(super) fn verify(der: &[u8], authorities: &RootCertStore, now: UnixTime) -> Result<(), Error> {
+    let certificate = read(der).ok_or(CertificateError::BadEncoding)?;
+    certificate.check_dates(now)?;
+    let (signed, algorithm, signature) = signed_parts(der).ok_or(CertificateError::BadEncoding)?;
+    let algorithms = webpki::ALL_VERIFICATION_ALGS.iter().copied();
+    let algorithms: Vec<_> = algorithms.filter(|known| known.signature_alg_id().as_ref() == algorithm).collect();
+    let is_signed = authorities.roots.iter().any(|authority| {
+        // Name constraints cannot be checked without names.
+        authority.name_constraints.is_none()
+            && field(SEQUENCE, &authority.subject) == certificate.issuer
+            && is_signed_by(&field(SEQUENCE, &authority.subject_public_key_info).into(), &algorithms, signed, signature)
+    });
+    if is_signed { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
+}
+
+/// The key of a version 1 certificate; `None` for any other certificate.
+pub(super) fn public_key(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'static>> {
+    read(der).map(|certificate| certificate.public_key.into())
+}
+
+/// Verifies a TLS 1.2 handshake signature with a bare key. rustls offers this only for TLS 1.3.
+pub(super) fn verify_tls12_signature(
+    message: &[u8],
+    key: &SubjectPublicKeyInfoDer<'_>,
+    signed: &DigitallySignedStruct,
+    supported: &WebPkiSupportedAlgorithms,
+) -> Result<HandshakeSignatureValid, Error> {
+    let mut of_scheme = supported.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+    match of_scheme.any(|(_, algorithms)| is_signed_by(key, algorithms, message, signed.signature())) {
+        true => Ok(HandshakeSignatureValid::assertion()),
+        false => Err(CertificateError::BadSignature.into()),
+    }
+}
+
+fn read(der: &[u8]) -> Option<Certificate> {
+    Certificate::read(der).filter(|certificate| certificate.version == 1)
+}
+
+/// The signed bytes, the algorithm identifier and the signature, in the encodings that webpki compares.
+fn signed_parts(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+    let (signed, rest) = split(element(der, SEQUENCE)?.0, SEQUENCE)?;
+    let (algorithm, rest) = element(rest, SEQUENCE)?;
+    Some((signed, algorithm, element(rest, BITS)?.0.strip_prefix(&[0])?))
+}
+
+fn is_signed_by(
+    key: &SubjectPublicKeyInfoDer<'_>,
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    RawPublicKeyEntity::try_from(key).is_ok_and(|key| {
+        algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
+    })
+}

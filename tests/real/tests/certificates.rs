@@ -1,0 +1,307 @@
+//! Certificates from OpenSSL, the TLS settings, `auto_encrypt`, and verification before a cluster has a leader.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use real::address::own_address;
+use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::http::{get, request};
+use real::pool::until;
+use tempfile::TempDir;
+
+const EC: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+const MUTUAL: &str = "verify_incoming_rpc = true\nverify_outgoing = true\n";
+const STRICT: &str = "verify_incoming_rpc = true\nverify_outgoing = true\nverify_server_hostname = true\n";
+const ALONE: &str = "server = true\nbootstrap = true\n";
+const HTTPS: &str = "ports { https = 8501 }\n";
+const SERVER_NAME: &str = "subjectAltName=DNS:server.dc1.consul";
+
+#[test]
+fn a_client_reaches_its_server_with_each_kind_of_certificate() {
+    let site = Site::new();
+    site.issue("host", "ca", "subjectAltName=DNS:web1.example.test");
+    site.issue("wildcard", "ca", "subjectAltName=DNS:*.dc1.consul");
+    site.issue("v1", "ca", "");
+    site.self_sign("shared", &format!("-addext {SERVER_NAME}"));
+    site.self_sign("leaf", &format!("-addext {SERVER_NAME} -addext basicConstraints=CA:FALSE"));
+    for (ca, of_server, of_client, verify) in [
+        ("ca", "server", "host", STRICT),
+        ("ca", "wildcard", "wildcard", STRICT),
+        ("ca", "v1", "v1", MUTUAL),
+        ("shared", "shared", "shared", STRICT),
+        ("leaf", "leaf", "leaf", STRICT),
+    ] {
+        let server = site.start(&format!("s-{of_server}"), &[], &[ALONE, verify, &site.files(ca, of_server)]);
+        let client = site.start(&format!("c-{of_client}"), &[server.address], &[verify, &site.files(ca, of_client)]);
+        wait_for_write(&client);
+    }
+}
+
+#[test]
+fn a_version_1_client_certificate_needs_the_signature_of_a_ca() {
+    let site = Site::new();
+    // All self-signed certificates of a site have the same subject.
+    site.self_sign("impostor", "");
+    site.self_sign("leaf", "-addext basicConstraints=CA:FALSE");
+    site.write("trusted.pem", &(site.read("ca.pem") + &site.read("leaf.pem")));
+    let server = site.start("server", &[], &[ALONE, HTTPS, "verify_incoming = true", &site.files("trusted", "server")]);
+    for issuer in ["ca", "impostor", "leaf"] {
+        site.issue("v1", issuer, "");
+        for version in ["--tls-max 1.2", "--tlsv1.3"] {
+            let is_served = site.curl(&server, &format!("-k {version} --cert v1.pem --key v1.key"));
+            assert_eq!(is_served, issuer == "ca", "{issuer} {version}");
+        }
+    }
+}
+
+#[test]
+fn a_ca_signs_with_a_traditional_key_and_repeated_name_parts() {
+    for generate in ["genrsa -traditional -out old.key 2048", "ecparam -genkey -name secp384r1 -out old.key"] {
+        let site = Site::new();
+        site.openssl(generate);
+        site.openssl("req -x509 -key old.key -out old.pem -subj /DC=test/DC=example/OU=a/OU=b+O=c/CN=ca");
+        let (succeeded, said) = site.run(&Binary::Lictor.path(), "tls cert create -server -ca=old.pem -key=old.key");
+        assert!(succeeded, "{generate}: {said}");
+        site.openssl("verify -CAfile old.pem dc1-server-consul-0.pem");
+    }
+}
+
+#[test]
+fn validate_and_reload_name_the_remedy_for_an_unusable_certificate() {
+    let site = Site::new();
+    site.issue("v1", "ca", "");
+    site.issue("marked", "ca", &format!("{SERVER_NAME}\nbasicConstraints=CA:TRUE"));
+    site.openssl("req -x509 -newkey rsa:1024 -nodes -keyout weak.key -out weak.pem -subj /CN=weak");
+    site.self_sign("other", "");
+    site.issue("foreign", "other", SERVER_NAME);
+    let server = site.start("server", &[], &[ALONE, STRICT, &site.files("ca", "server")]);
+    for (name, is_valid, remedy) in [
+        ("v1", false, SERVER_NAME),
+        ("marked", false, "CA:FALSE"),
+        ("weak", false, "RSA with 2048"),
+        ("foreign", true, "add its CA to ca_file"),
+    ] {
+        site.configure(
+            "server",
+            &[ALONE, STRICT, &site.files("ca", name), "data_dir = \"data\" bind_addr = \"127.0.0.1\""],
+        );
+        let (succeeded, said) = site.run(&Binary::Lictor.path(), "validate server.hcl");
+        assert!(succeeded == is_valid && said.contains(remedy), "{name}: {said}");
+        let (succeeded, said) = server.command(&["reload"]);
+        assert!(!succeeded && said.contains(remedy), "{name}: {said}");
+    }
+}
+
+#[test]
+fn only_the_configured_cipher_suites_are_negotiated() {
+    let site = Site::new();
+    let suites =
+        r#"tls_cipher_suites = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384" ports { https = 8501, dns_tls = 8853 }"#;
+    let server = site.start("server", &[], &[ALONE, suites, &site.files("ca", "server")]);
+    for port in [8300, 8501, 8853] {
+        for (suite, is_allowed) in [("ECDHE-ECDSA-AES256-GCM-SHA384", true), ("ECDHE-ECDSA-AES128-GCM-SHA256", false)] {
+            let words = format!("s_client -tls1_2 -cipher {suite} -connect {}:{port}", server.address);
+            let (_, said) = site.run(Path::new("openssl"), &words);
+            assert_eq!(said.contains(&format!("Cipher is {suite}")), is_allowed, "{port}: {said}");
+        }
+    }
+}
+
+#[test]
+fn checks_use_the_agents_certificates_only_if_enabled() {
+    let site = Site::new();
+    let files = site.files("ca", "server");
+    let target = site.start("target", &[], &[ALONE, HTTPS, "verify_incoming = true", &files]);
+    let check = format!(
+        r#"check {{ name = "c", interval = "1s", http = "https://{}:8501/v1/status/leader" }}"#,
+        target.address
+    );
+    let agent = site.start("agent", &[], &[&files, &check]);
+    let wait_for_output = |text: &str| {
+        until(PATIENCE, text, || {
+            get(agent.address, "/v1/agent/checks")["c"]["Output"].as_str()?.contains(text).then_some(())
+        });
+    };
+    wait_for_output("unknown authority");
+    site.configure(
+        "agent",
+        &[&files, &check, r#"enable_agent_tls_for_checks = true server_name = "server.dc1.consul""#],
+    );
+    assert!(agent.command(&["reload"]).0);
+    wait_for_output("200 OK");
+}
+
+#[test]
+fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
+    let site = Site::new();
+    let secret = "7c1f0f3e-5a54-4c1b-9d55-0d1f6f0a3b21";
+    let acl = |token: &str| {
+        format!(r#"acl {{ enabled = true, default_policy = "deny", tokens {{ {token} = "{secret}" }} }}"#)
+    };
+    let issuing = r#"auto_encrypt { allow_tls = true } connect { enabled = true }"#;
+    let mut server =
+        site.start("server", &[], &[ALONE, STRICT, issuing, &acl("initial_management"), &site.files("ca", "server")]);
+    let address = own_address();
+    let requesting = format!(
+        r#"ca_file = "{}/ca.pem" auto_encrypt {{ tls = true, ip_san = ["{address}"], dns_san = ["*.example.test"] }}"#,
+        site.0.path().display()
+    );
+    let seeds = [server.address];
+    let start = || site.start_at(address, "client", &seeds, &[STRICT, HTTPS, &requesting, &acl("agent")]);
+    // The second request comes from a client that already has a certificate.
+    for _ in 0..2 {
+        let client = start();
+        server.wait_for_line("issued a certificate");
+        site.write("roots.pem", &request(server.address, "GET", "/v1/connect/ca/roots?pem=true", b"").text());
+        until(PATIENCE, "HTTPS by ip_san", || site.curl(&client, "--cacert roots.pem").then_some(()));
+    }
+
+    server.kill();
+    let _client = start();
+    let by_name =
+        format!("--cacert roots.pem --resolve web.example.test:8501:{address} https://web.example.test:8501/");
+    until(PATIENCE, "HTTPS by dns_san without a server", || {
+        site.run(Path::new("curl"), &format!("--noproxy * {by_name}")).0.then_some(())
+    });
+}
+
+#[test]
+fn the_expiry_of_every_certificate_is_a_metric() {
+    let site = Site::new();
+    let more = "verify_incoming = true connect { enabled = true } telemetry { disable_hostname = true }";
+    let server = site.start("server", &[], &[ALONE, HTTPS, more, &site.files("ca", "server")]);
+    wait_for_write(&server);
+    get(server.address, "/v1/agent/connect/ca/leaf/web");
+    let metrics = request(server.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
+    for (name, days) in [
+        ("agent_tls_cert", 9.0),
+        ("agent_tls_ca", 30.0),
+        ("agent_https_cert", 9.0),
+        ("agent_https_ca", 30.0),
+        ("mesh_active_root_ca", 3650.0),
+        ("mesh_active_signing_ca", 3650.0),
+        ("leaf_certs_cert", 3.0),
+    ] {
+        let line = metrics.lines().find(|line| line.starts_with(&format!("consul_{name}_expiry")));
+        let seconds = line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        assert_eq!(seconds.map(|seconds| (seconds / 86_400.0).round()), Some(days), "{name}: {metrics}");
+    }
+}
+
+#[test]
+fn a_server_without_a_leader_rejects_agents_without_a_certificate() {
+    let site = Site::new();
+    for (name, files) in [("files", site.files("ca", "server")), ("built-in", String::new())] {
+        let mut server = site.start(name, &[], &["server = true bootstrap_expect = 2", STRICT, &files]);
+        let _plain = site.start(&format!("plain-{name}"), &[server.address], &[]);
+        until(PATIENCE, "rejection", || {
+            server.said().iter().any(|line| line.contains("shows no certificate")).then_some(())
+        });
+        if files.is_empty() {
+            until(PATIENCE, "remedy", || {
+                server.said().iter().any(|line| line.contains("lictor invite -server")).then_some(())
+            });
+        }
+    }
+}
+
+#[test]
+fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
+    let site = Site::new();
+    let (names, addresses) = (["one", "two", "three"], [own_address(), own_address(), own_address()]);
+    let role = "server = true bootstrap_expect = 3";
+    let start = |verify: &str| {
+        [0, 1, 2].map(|place| site.start_at(addresses[place], names[place], &addresses, &[role, verify]))
+    };
+    let servers = start("");
+    servers.iter().for_each(wait_for_write);
+    for (name, server) in names.iter().zip(&servers) {
+        site.configure(name, &[role, STRICT]);
+        let (succeeded, said) = server.command(&["reload"]);
+        assert!(succeeded, "{said}");
+    }
+    drop(servers);
+
+    let servers = start(STRICT);
+    servers.iter().for_each(wait_for_write);
+    let mut plain = site.start("plain", &addresses, &[]);
+    until(PATIENCE, "rejection", || {
+        plain.said().iter().any(|line| line.contains("shows no certificate")).then_some(())
+    });
+}
+
+fn wait_for_write(agent: &Agent) {
+    until(PATIENCE, "successful write", || {
+        (request(agent.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
+    });
+}
+
+/// A directory with the CA `ca`, the certificate `server`, and the files of the agents.
+struct Site(TempDir);
+
+impl Site {
+    fn new() -> Site {
+        let site = Site(tempfile::tempdir().expect("a temporary directory"));
+        site.self_sign("ca", "");
+        site.issue("server", "ca", SERVER_NAME);
+        site
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.0.path().join(name)).expect("the file exists")
+    }
+
+    fn write(&self, name: &str, text: &str) -> String {
+        config_file(self.0.path(), name, text)
+    }
+
+    fn run(&self, program: &Path, words: &str) -> (bool, String) {
+        let ran =
+            Command::new(program).args(words.split_whitespace()).current_dir(&self.0).stdin(Stdio::null()).output();
+        let ran = ran.expect("the program can be started");
+        (ran.status.success(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
+    }
+
+    fn openssl(&self, words: &str) {
+        let (succeeded, said) = self.run(Path::new("openssl"), words);
+        assert!(succeeded, "openssl {words}: {said}");
+    }
+
+    fn curl(&self, agent: &Agent, options: &str) -> bool {
+        self.run(Path::new("curl"), &format!("--noproxy * {options} https://{}:8501/", agent.address)).0
+    }
+
+    fn self_sign(&self, name: &str, options: &str) {
+        self.openssl(&format!("req -x509 {EC} -keyout {name}.key -out {name}.pem -days 30 -subj /CN=root {options}"));
+    }
+
+    /// Without extensions the certificate is of version 1.
+    fn issue(&self, name: &str, ca: &str, extensions: &str) {
+        self.write("extensions", extensions);
+        let options = if extensions.is_empty() { "" } else { "-extfile extensions" };
+        self.openssl(&format!("req {EC} -keyout {name}.key -out request -subj /CN={name}"));
+        self.openssl(&format!("x509 -req -in request -CA {ca}.pem -CAkey {ca}.key -days 9 -out {name}.pem {options}"));
+    }
+
+    fn files(&self, ca: &str, name: &str) -> String {
+        let path = self.0.path().display();
+        format!(r#"ca_file = "{path}/{ca}.pem" cert_file = "{path}/{name}.pem" key_file = "{path}/{name}.key""#)
+    }
+
+    fn configure(&self, name: &str, settings: &[&str]) -> String {
+        self.write(&format!("{name}.hcl"), &settings.join("\n"))
+    }
+
+    fn start(&self, name: &str, seeds: &[Ipv4Addr], settings: &[&str]) -> Agent {
+        self.start_at(own_address(), name, seeds, settings)
+    }
+
+    fn start_at(&self, address: Ipv4Addr, name: &str, seeds: &[Ipv4Addr], settings: &[&str]) -> Agent {
+        let config = format!("-config-file={}", self.configure(name, settings));
+        let mut agent = Agent::start_member(self.0.path(), name, address, seeds, &[&config]);
+        agent.wait_for_line("agent running!");
+        agent
+    }
+}
