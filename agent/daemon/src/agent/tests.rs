@@ -9,6 +9,11 @@ use super::*;
 use crate::checks::SystemProber;
 use crate::config::{Config, Reloadable};
 
+mod credentials;
+#[cfg(feature = "mesh")]
+mod ports;
+mod secured;
+
 const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
 
 async fn started() -> Agent {

@@ -18,11 +18,11 @@ use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, open};
 use crate::rpc::{DnsHead, HttpHead};
 
 /// Servers that an envelope may name: one for each link of a way.
-pub(super) const THROUGH_MAX: usize = agent_core::wan::directory::LINKS_MAX;
+pub(crate) const THROUGH_MAX: usize = agent_core::wan::directory::LINKS_MAX;
 
 /// What a stream begins with.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Envelope<'a> {
+pub(crate) struct Envelope<'a> {
     /// The servers that it has to pass from here, the one that answers last. None: whoever reads it answers.
     pub through: Vec<Arc<str>>,
     /// The question.
@@ -32,7 +32,7 @@ pub(super) struct Envelope<'a> {
 
 /// A question. Variants are only appended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Asks<'a> {
+pub(crate) enum Asks<'a> {
     /// The first of a link: who opened it.
     Greeting(Box<Greeting>),
     /// Everything that is known of the pool; the answer is the same from the other side.
@@ -66,7 +66,7 @@ impl Asks<'_> {
 
 /// Who has opened a link.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Greeting {
+pub(crate) struct Greeting {
     /// The server.
     pub server: Server,
     /// Its cluster.
@@ -77,7 +77,7 @@ pub(super) struct Greeting {
 
 /// An invitation, and what will prove the servers of the data centre that comes with it.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Invited {
+pub(crate) struct Invited {
     pub id: u64,
     pub secret: [u8; 16],
     /// A certificate as DER.
@@ -92,7 +92,7 @@ impl std::fmt::Debug for Invited {
 }
 
 /// Writes a head and its payload.
-pub(super) async fn write<T: Serialize>(
+pub(crate) async fn write<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     head: &T,
     payload: &[u8],
@@ -101,7 +101,7 @@ pub(super) async fn write<T: Serialize>(
 }
 
 /// Writes a head without payload, and behind it what follows on the stream.
-pub(super) async fn write_followed<T: Serialize>(
+pub(crate) async fn write_followed<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     head: &T,
     follows: &[u8],
@@ -131,12 +131,12 @@ async fn write_together(
 }
 
 /// Reads what [`write`] has written, from a server that has proven who it is.
-pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin + ?Sized)) -> io::Result<Bytes> {
+pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin + ?Sized)) -> io::Result<Bytes> {
     read_up_to(stream, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX).await
 }
 
 /// The same, up to so many bytes.
-pub(super) async fn read_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), bytes_max: usize) -> io::Result<Bytes> {
+pub(crate) async fn read_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), bytes_max: usize) -> io::Result<Bytes> {
     let length = stream.read_u32().await? as usize;
     if length > bytes_max {
         return Err(io::Error::other("the message is too large"));
@@ -151,12 +151,12 @@ pub(super) async fn read_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), b
 }
 
 /// Takes apart what was read.
-pub(super) fn taken<'a, T: Deserialize<'a>>(message: &'a Bytes) -> Result<(T, Bytes), String> {
+pub(crate) fn taken<'a, T: Deserialize<'a>>(message: &'a Bytes) -> Result<(T, Bytes), String> {
     let (head, payload) = open(message).map_err(|error| error.to_string())?;
     Ok((head, message.slice_ref(payload)))
 }
 
 /// A refusal in the form of an answer.
-pub(super) fn refusal(why: String) -> crate::rpc::frame::ReplyHead<'static> {
+pub(crate) fn refusal(why: String) -> crate::rpc::frame::ReplyHead<'static> {
     crate::rpc::frame::ReplyHead::Refused(Cow::Owned(why))
 }

@@ -13,7 +13,7 @@
 //!
 //! The rules are in [`agent_core::wan`]. Nothing is opened, and next to no memory is taken, before another data centre is wanted.
 
-mod exchange;
+pub(crate) mod exchange;
 mod failover;
 mod far;
 mod greeting;

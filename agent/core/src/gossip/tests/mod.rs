@@ -1,5 +1,6 @@
 //! Small pools, stepped by hand.
 
+mod callers;
 mod decoding;
 mod failing;
 mod joining;

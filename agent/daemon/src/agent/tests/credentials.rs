@@ -1,0 +1,138 @@
+//! Every path to a certificate or into the federation, with requests that a well-behaved agent never sends.
+
+use agent_core::enrolment::AlternativeNames;
+use agent_core::invitation::Invitation;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::secured::{Secured, WanCaller, built_in, certified};
+use super::*;
+use crate::enrolment::{EnrolAnswer, EnrolRequest, Invited, Renewed};
+use crate::tls::issue::NewKey;
+use crate::tls::test_files::Files;
+use crate::wan::exchange;
+
+#[tokio::test]
+async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() {
+    let (server, root) = with_acls().await;
+    let token = token(&server, &root, r#"node "web" { policy = "write" }"#).await;
+    let key = NewKey::generate().unwrap();
+    let with = |token: &str, node: &str| EnrolRequest { token: token.to_owned(), ..request(node, &key) };
+    let issued = enrol(&server, with(&token, "web")).await.unwrap();
+    let server_name = AlternativeNames { dns_names: vec!["server.dc1.consul".to_owned()], addresses: Vec::new() };
+    for (request, reason) in [
+        (with("", "web"), "requires node:write"),
+        (with("unknown", "web"), "ACL not found"),
+        (with(&token, "db"), "requires node:write"),
+        (with(&root, ""), "node name must have"),
+        (with(&root, "ONE"), "is a server"),
+        (EnrolRequest { server: true, ..with(&root, "web") }, "requires an invitation"),
+        (EnrolRequest { https: Some(server_name), ..with(&root, "web") }, "reserved to identify agents"),
+        (renewal("web", &key, &issued), "requires node:write"),
+    ] {
+        assert_refused(enrol(&server, request).await, reason);
+    }
+}
+
+#[tokio::test]
+async fn an_invitation_and_its_certificate_are_good_for_one_node_and_role() {
+    let (server, root) = with_acls().await;
+    let Invitation { id, secret, .. } = invite(&server, &root, json!({})).await.unwrap();
+    let key = NewKey::generate().unwrap();
+    let invited = |node: &str| EnrolRequest { invitation: Some(Invited { id, secret }), ..request(node, &key) };
+    let issued = enrol(&server, invited("web")).await.unwrap();
+    for repeated in [invited("web"), renewal("web", &key, &issued)] {
+        enrol(&server, repeated).await.unwrap();
+    }
+    assert_refused(enrol(&server, invited("db")).await, "used by another agent");
+    assert_refused(enrol(&server, EnrolRequest { server: true, ..invited("web") }).await, "is for a client");
+    assert_refused(enrol(&server, renewal("db", &key, &issued)).await, "not one of node db");
+    assert_refused(
+        enrol(&server, EnrolRequest { server: true, ..renewal("web", &key, &issued) }).await,
+        "requires an invitation",
+    );
+
+    server.call(&root, Method::PUT, "/v1/operator/revocation/web", Value::Null).await.unwrap();
+    for request in
+        [invited("web"), renewal("web", &key, &issued), EnrolRequest { token: root.clone(), ..request("web", &key) }]
+    {
+        assert_refused(enrol(&server, request).await, "revoked");
+    }
+}
+
+#[tokio::test]
+async fn inviting_a_server_or_a_datacenter_requires_acl_write() {
+    let (server, root) = with_acls().await;
+    let operator = token(&server, &root, r#"operator = "write""#).await;
+    assert!(invite(&server, &operator, json!({})).await.is_ok());
+    for body in [json!({"Server": true}), json!({"Wan": true})] {
+        assert_eq!(invite(&server, &operator, body.clone()).await.err(), Some(403));
+        assert!(invite(&server, &root, body).await.is_ok());
+    }
+}
+
+#[tokio::test]
+async fn an_invited_datacenter_cannot_return_under_another_name() {
+    let server = Secured::start(built_in(), |_| {}).await;
+    let join = async |files: &Files, datacenter: &str, invitation: &Invitation| {
+        let caller =
+            WanCaller::connect(&certified(files, &format!("server.{datacenter}.consul")), server.wan).await.unwrap();
+        let invited =
+            exchange::Invited { id: invitation.id, secret: invitation.secret, authority: caller.authority.clone() };
+        caller.greet(datacenter, Some(invited)).await
+    };
+    let new_invitation = async || invite(&server, "", json!({"Wan": true})).await.unwrap();
+    join(&Files::new(), "dc3", &new_invitation().await).await.unwrap();
+    let (files, invitation) = (Files::new(), new_invitation().await);
+    join(&files, "dc2", &invitation).await.unwrap();
+    for datacenter in ["dc3", "dc4"] {
+        assert_refused(join(&files, datacenter, &invitation).await, "was used");
+    }
+    join(&files, "dc2", &invitation).await.unwrap();
+}
+
+/// A server with `auto_encrypt` and default deny, and its management token.
+async fn with_acls() -> (Secured, String) {
+    let server = Secured::start(built_in(), |settings| {
+        settings.agent_tls.gives_certificates = true;
+        (settings.access.enabled, settings.access.default) = (true, agent_core::acl::Default::Deny);
+    })
+    .await;
+    let root = server.call("", Method::PUT, "/v1/acl/bootstrap", json!({})).await.unwrap();
+    (server, root["SecretID"].as_str().unwrap().to_owned())
+}
+
+async fn token(server: &Secured, root: &str, rules: &str) -> String {
+    server.call(root, Method::PUT, "/v1/acl/policy", json!({"Name": "p", "Rules": rules})).await.unwrap();
+    let token = server.call(root, Method::PUT, "/v1/acl/token", json!({"Policies": [{"Name": "p"}]})).await.unwrap();
+    token["SecretID"].as_str().unwrap().to_owned()
+}
+
+async fn invite(server: &Secured, token: &str, body: Value) -> Result<Invitation, u16> {
+    let created = server.call(token, Method::PUT, "/v1/operator/invitation", body).await?;
+    Ok(Invitation::parse(created["Invitation"].as_str().unwrap()).unwrap())
+}
+
+fn request(node: &str, key: &NewKey) -> EnrolRequest {
+    EnrolRequest { node: node.to_owned(), public_key: STANDARD.encode(key.public()), ..EnrolRequest::default() }
+}
+
+fn renewal(node: &str, key: &NewKey, certificate: &str) -> EnrolRequest {
+    let signature = STANDARD.encode(key.sign(&key.public()).unwrap());
+    EnrolRequest { renewal: Some(Renewed { certificate: certificate.to_owned(), signature }), ..request(node, key) }
+}
+
+async fn enrol(server: &Secured, request: EnrolRequest) -> Result<String, String> {
+    let stream = Env::real().network.connect(server.rpc).await.unwrap();
+    let answer = crate::rpc::enrol(stream, serde_json::to_vec(&request).unwrap().into())
+        .await
+        .map_err(|error| error.to_string())?;
+    Ok(serde_json::from_slice::<EnrolAnswer>(&answer).unwrap().certificate)
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, String>, reason: &str) {
+    assert!(result.as_ref().is_err_and(|error| error.contains(reason)), "expected {reason:?}, got {result:?}");
+}

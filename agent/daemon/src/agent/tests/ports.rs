@@ -1,0 +1,282 @@
+//! Sends every message of ports 8300 and 8302 to a running server as each kind of caller, and compares the results with
+//! `tests/cases/ports.txt`. Also tests the limits of both ports.
+
+use std::collections::BTreeSet;
+
+use agent_core::cidr::Cidr;
+use agent_core::peering::{About, Introduction, Token};
+use agent_core::state::Command;
+use agent_raft::Rpc;
+use hyper::Method;
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+use super::secured::{Secured, WanCaller, built_in, certified};
+use super::*;
+use crate::rpc::frame::{ProxyAddress, ReplyHead};
+use crate::rpc::tunnel::Place;
+use crate::rpc::wire::{Kind, PREAMBLE, header};
+use crate::rpc::{CallError, CatalogHead, DnsHead, Head, HttpHead, Lane, PeerIdentity, Pool, enrol};
+use crate::tls::AgentTlsSettings;
+use crate::tls::test_files::Files;
+use crate::wan::exchange::Asks;
+
+const TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
+
+/// Errors of handlers about the sample payloads: the message was accepted.
+const HANDLER_ERRORS: [&str; 6] = [
+    "message cannot be read",
+    "request for a certificate is damaged",
+    "has no proxy at",
+    "no link leads",
+    "No path to",
+    "peer nowhere",
+];
+
+/// Errors that reject the caller.
+const REJECTIONS: [&str; 9] = [
+    "shows no certificate",
+    "does not allow that",
+    "is not for node",
+    "no authority that this data centre knows",
+    "a peer may ask",
+    "disconnected",
+    "the server did not answer",
+    "its certificate is for",
+    "the token was used already",
+];
+
+#[test]
+fn every_message_is_listed() {
+    let nested = |name: String| match name.as_str() {
+        "Raft" => variants::<Rpc>("Raft."),
+        "Catalog" | "CatalogAs" => variants::<CatalogHead>(&format!("{name}.")),
+        _ => vec![name],
+    };
+    let rpc = variants::<Head<'_>>("").into_iter().flat_map(nested).chain(variants::<Place>("Tunnel."));
+    for (port, messages) in [("8300", rpc.collect()), ("8302", variants::<Asks<'_>>(""))] {
+        let listed: BTreeSet<&str> = rows(port).map(|row| row[0]).filter(|name| !name.contains('+')).collect();
+        assert_eq!(listed, messages.iter().map(String::as_str).collect(), "port {port}");
+    }
+}
+
+#[tokio::test]
+async fn the_rpc_port_accepts_the_listed_callers() {
+    let (files, peers) = (Files::new(), Files::new());
+    let server = Secured::start(certified(&files, "server.dc1.consul"), |_| {}).await;
+    let callers = [
+        AgentTlsSettings::default(),
+        certified(&files, "caller.client.dc1.consul"),
+        certified(&files, "caller.server.dc1.consul"),
+        certified(&files, "server.dc2.consul"),
+        AgentTlsSettings { ca_file: files.path("ca.pem"), ..certified(&peers, "server.dc1.consul") },
+    ];
+    let anonymous_tls = AgentTlsSettings { ca_file: files.path("ca.pem"), ..built_in() };
+    let mut wrong = Vec::new();
+    for row in rows("8300") {
+        for (column, caller) in (1..).zip(&callers).chain([(1, &anonymous_tls)]) {
+            let result = send_rpc(caller, server.rpc, row[0]).await;
+            wrong.extend(mismatch(&row, column, &result));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test]
+async fn the_rpc_port_accepts_no_request_before_hello() {
+    let server = Secured::start(built_in(), |_| {}).await;
+    for head in rows("8300").filter_map(|row| head(row[0])) {
+        let body = postcard::to_allocvec(&head).unwrap();
+        let mut stream = TcpStream::connect(server.rpc).await.unwrap();
+        stream.write_all(&[&PREAMBLE[..], &header(Kind::Whole, 1, body.len()), &body].concat()).await.unwrap();
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        assert!(String::from_utf8_lossy(&response).contains("must identify the agent"), "{head:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_wan_port_accepts_the_listed_callers() {
+    let (files, strangers, peers) = (Files::new(), Files::new(), Files::new());
+    let server = Secured::start(certified(&files, "server.dc1.consul"), |_| {}).await;
+    let token = server.call("", Method::POST, "/v1/peering/token", json!({"PeerName": "p"})).await.unwrap();
+    let token = Token::parse(token["PeeringToken"].as_str().unwrap()).unwrap();
+    let callers = [
+        (certified(&strangers, "server.dc2.consul"), "dc2", "Greeting"),
+        (certified(&files, "caller.client.dc1.consul"), "dc1", "Greeting"),
+        (certified(&files, "caller.server.dc1.consul"), "dc1", "Greeting"),
+        (certified(&files, "server.dc2.consul"), "dc2", "Greeting"),
+        (certified(&peers, "server.dc1.consul"), "dc1", "Peer"),
+    ];
+    let peer = WanCaller::connect(&callers[4].0, server.wan).await.unwrap();
+    send_wan(&peer, "dc1", &token, "Peer").await.unwrap();
+    let token = Token { establishment_secret: String::new(), ..token };
+    let mut wrong = Vec::new();
+    for row in rows("8302") {
+        for (column, (settings, datacenter, handshake)) in (1..).zip(&callers) {
+            let caller = WanCaller::connect(settings, server.wan).await.unwrap();
+            if !matches!(row[0], "Greeting" | "Peer") {
+                let hasty = WanCaller::connect(settings, server.wan).await.unwrap();
+                assert_eq!(send_wan(&hasty, datacenter, &token, row[0]).await, Err("disconnected".to_owned()));
+                // A rejected caller sends its message anyway.
+                let _ = send_wan(&caller, datacenter, &token, handshake).await;
+            }
+            wrong.extend(mismatch(&row, column, &send_wan(&caller, datacenter, &token, row[0]).await));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test]
+async fn serf_wan_allowed_cidrs_applies_in_both_directions() {
+    let files = Files::new();
+    let caller = certified(&files, "server.dc2.consul");
+    for (range, is_allowed) in [("127.0.0.1/32", true), ("10.0.0.0/8", false)] {
+        let allow = |settings: &mut Settings| settings.wan.allowed = vec![Cidr::parse(range).unwrap()];
+        let server = Secured::start(certified(&files, "server.dc1.consul"), allow).await;
+        assert_eq!(WanCaller::connect(&caller, server.wan).await.is_ok(), is_allowed);
+        let refused = server.api().wan.join(&server.wan.to_string()).await.unwrap_err().to_string();
+        assert!(refused.contains("is not in serf_wan_allowed_cidrs"), "{refused}");
+    }
+}
+
+#[tokio::test]
+async fn quic_ports_validate_the_address_before_the_handshake() {
+    const RETRY: u8 = 0b1011_0000;
+    let files = Files::new();
+    let tls = certified(&files, "server.dc1.consul");
+    let server = Secured::start(tls.clone(), |settings| {
+        settings.encrypted_dns.quic = vec![(Ipv4Addr::LOCALHOST, 0).into()];
+        (settings.https_tls.cert_file, settings.https_tls.key_file) = (tls.cert_file.clone(), tls.key_file.clone());
+    })
+    .await;
+    for port in [server.wan, server.agent.dns().encrypted_addresses()[0].1] {
+        let (relay, mut packet) = (UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap(), [0; 2048]);
+        let length = tokio::select! {
+            biased;
+            received = relay.recv(&mut packet) => received.unwrap(),
+            _ = WanCaller::connect(&tls, relay.local_addr().unwrap()) => panic!("the relay does not answer"),
+        };
+        relay.send_to(&packet[..length], port).await.unwrap();
+        while relay.recv_from(&mut packet).await.unwrap().1 != port {}
+        assert_eq!(packet[0] & RETRY, RETRY, "{port}");
+    }
+}
+
+#[tokio::test]
+async fn the_rpc_port_limits_connections_and_handshake_time() {
+    let server = Secured::start(built_in(), |settings| {
+        settings.agent_tls.limits.connections_per_client_max = 1;
+        settings.agent_tls.limits.handshake_timeout = Duration::MAX;
+    })
+    .await;
+    let is_closed = async || {
+        let mut stream = TcpStream::connect(server.rpc).await.unwrap();
+        timeout(Duration::from_secs(4), stream.read_to_end(&mut Vec::new())).await.is_ok()
+    };
+    let _first = TcpStream::connect(server.rpc).await.unwrap();
+    assert!(is_closed().await, "the second connection is above the limit");
+
+    let mut reloaded = server.api().agent_tls.settings();
+    (reloaded.limits.connections_per_client_max, reloaded.limits.handshake_timeout) = (2, Duration::from_millis(10));
+    server.api().agent_tls.load(&reloaded).await.unwrap();
+    assert!(is_closed().await, "a silent connection times out");
+}
+
+fn rows(port: &str) -> impl Iterator<Item = Vec<&'static str>> {
+    TABLE.lines().filter_map(move |line| Some(line.strip_prefix(port)?.split_whitespace().collect()))
+}
+
+/// Describes a result that differs from the table. An unexpected error matches neither `yes` nor `no`.
+fn mismatch(row: &[&str], column: usize, result: &Result<(), String>) -> Option<String> {
+    let is_among =
+        |errors: &[&str]| result.as_ref().is_err_and(|error| errors.iter().any(|known| error.contains(known)));
+    let matches =
+        if row[column] == "yes" { result.is_ok() || is_among(&HANDLER_ERRORS) } else { is_among(&REJECTIONS) };
+    (!matches).then(|| format!("{} from caller {column}: expected {}, got {result:?}", row[0], row[column]))
+}
+
+/// Every caller claims to be in the server's datacenter.
+async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Result<(), String> {
+    let tls = Arc::new(AgentTls::open(settings.clone(), None).await.unwrap());
+    let identity = PeerIdentity { datacenter: "dc1".into(), node: "caller".into(), cluster: Arc::new(|| None), tls };
+    let (env, pool) = (Env::real(), Pool::new(Env::real(), identity));
+    let result = match name {
+        "Enrol" => enrol(pool.tls().connect(&*env.network, to).await?, "".into()).await.map(drop),
+        // The pool sends it first, and the request only if it is accepted.
+        "Hello" => pool.call(to, Lane::Requests, &Head::Http(http_head()), "".into()).await.map(drop),
+        "Tunnel.Datacenter" => pool.tunnel(to, &Place::Datacenter("nowhere".into()), &proxy()).await.map(drop),
+        "Tunnel.Peer" => pool.tunnel(to, &Place::Peer("nowhere".into()), &proxy()).await.map(drop),
+        _ => {
+            let node = if name.ends_with("+other") { "other" } else { "caller" };
+            let command = Command::Deregister { node: node.into(), service_id: None, check_id: None };
+            let payload = if name.contains(".Write") { postcard::to_allocvec(&command).unwrap() } else { Vec::new() };
+            let answer = pool.call(to, Lane::Requests, &head(name).expect("add a sample"), payload.into()).await;
+            answer.and_then(|answer| match answer.open().unwrap().0 {
+                ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
+                _ => Ok(()),
+            })
+        }
+    };
+    result.map_err(|error| error.to_string())
+}
+
+fn head(name: &str) -> Option<Head<'static>> {
+    let (kind, detail) = name.split_once('.').unwrap_or((name, ""));
+    let catalog = || match detail {
+        "Read" => CatalogHead::Read { node: "caller".into(), past: 0 },
+        "Write" | "Write+other" => CatalogHead::Write,
+        other => panic!("add a sample of {other}"),
+    };
+    Some(match kind {
+        "Raft" => Head::Raft(serde_json::from_value(detail.into()).unwrap()),
+        "Http" => Head::Http(http_head()),
+        "Dns" => Head::Dns(dns_head()),
+        "DnsAs" => Head::DnsAs("token", dns_head()),
+        "Catalog" => Head::Catalog(catalog()),
+        "CatalogAs" => Head::CatalogAs("token", catalog()),
+        _ => return None,
+    })
+}
+
+async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &str) -> Result<(), String> {
+    let asks = match name {
+        "Greeting" => return caller.greet(datacenter, None).await,
+        "Http+relay" => return caller.send(vec!["nowhere".into()], Asks::Http(http_head())).await,
+        "Exchange" => Asks::Exchange,
+        "Pool" => Asks::Pool,
+        "Http" => Asks::Http(http_head()),
+        "Dns" => Asks::Dns { head: dns_head(), wan_addresses: false },
+        "Proxy" => Asks::Proxy(proxy()),
+        "Peer" => Asks::Peer(Box::new(Introduction {
+            to: token.peer_id.clone(),
+            from: "caller".to_owned(),
+            secret: token.establishment_secret.clone(),
+            authority: caller.authority.clone(),
+            server_name: format!("server.{datacenter}.consul"),
+            about: About::default(),
+        })),
+        other => panic!("add a sample of {other}"),
+    };
+    caller.send(Vec::new(), asks).await
+}
+
+fn http_head() -> HttpHead<'static> {
+    HttpHead { method: "GET", uri: "/v1/health/service/web".into(), ..HttpHead::default() }
+}
+
+fn dns_head() -> DnsHead {
+    DnsHead { tcp: false, policy: dns::policy::encode(&Default::default()), resolved: None }
+}
+
+fn proxy() -> ProxyAddress<'static> {
+    ProxyAddress { service: "web".into(), host: "127.0.0.1".into(), port: 0, token: "".into() }
+}
+
+/// The variants of an enum, which serde lists when it meets an unknown one.
+fn variants<'a, T: serde::Deserialize<'a>>(prefix: &str) -> Vec<String> {
+    let error = serde_json::from_str::<T>("\"?\"").err().expect("no variant has this name").to_string();
+    error.split('`').skip(3).step_by(2).map(|name| format!("{prefix}{name}")).collect()
+}

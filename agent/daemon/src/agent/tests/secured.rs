@@ -1,0 +1,122 @@
+//! A server that verifies every connection, and callers that speak its wire protocols.
+
+use agent_core::wan::{Exchange, Server};
+use bytes::Bytes;
+use hyper::{HeaderMap, Method};
+use quinn::crypto::rustls::QuicClientConfig;
+use serde_json::Value;
+
+use super::*;
+use crate::message::Request;
+use crate::message::authorize::Authorizer;
+use crate::rpc::frame::ReplyHead;
+use crate::tls::AgentTlsSettings;
+use crate::tls::test_files::Files;
+use crate::wan::exchange::{Asks, Envelope, Greeting, Invited, read, taken, write};
+
+/// A running server on a loopback address of its own.
+pub struct Secured {
+    pub agent: Agent,
+    pub rpc: SocketAddr,
+    pub wan: SocketAddr,
+}
+
+impl Secured {
+    pub async fn start(agent_tls: AgentTlsSettings, adjust: impl FnOnce(&mut Settings)) -> Secured {
+        let host = real::address::own_address();
+        let (rpc, wan) = (SocketAddr::from((host, 8300)), SocketAddr::from((host, 8302)));
+        let mut settings = Settings::alone("one", NODE_ID, SocketAddr::from((host, 0)), 1);
+        (settings.rpc_bind, settings.rpc_address) = (rpc, rpc);
+        (settings.wan.bind, settings.wan.advertise, settings.wan.is_open) = (wan, wan, true);
+        settings.agent_tls = AgentTlsSettings { is_server: true, verify_incoming: true, ..agent_tls };
+        adjust(&mut settings);
+        let parts = Parts { prober: Arc::new(SystemProber::default()), plugins: None, log: None };
+        let secured = Secured { agent: Agent::start(settings, Env::real(), parts).await.unwrap(), rpc, wan };
+        secured.api().wan.opened().wait_for(Option::is_some).await.unwrap();
+        secured
+    }
+
+    pub fn api(&self) -> &Arc<ServerApi> {
+        self.agent.server().unwrap()
+    }
+
+    /// Calls the HTTP API. Returns the JSON of a success, or the status.
+    pub async fn call(&self, token: &str, method: Method, path: &str, body: Value) -> Result<Value, u16> {
+        let request =
+            Request::new(method, &path.parse().unwrap(), &HeaderMap::new(), body.to_string().into(), None).unwrap();
+        let request = Request { authorizer: Authorizer::new(token.to_owned()), ..request };
+        let response = http::respond_to_agent(Arc::clone(self.api()), request).await;
+        match response.status.as_u16() {
+            200 => Ok(serde_json::from_slice(response.whole()).unwrap()),
+            status => Err(status),
+        }
+    }
+}
+
+/// Settings that verify servers, without any file.
+pub fn built_in() -> AgentTlsSettings {
+    let (datacenter, domain) = ("dc1".to_owned(), "consul".to_owned());
+    AgentTlsSettings { verify_outgoing: true, verify_server_name: true, datacenter, domain, ..Default::default() }
+}
+
+/// The same with a new certificate for `name`.
+pub fn certified(files: &Files, name: &str) -> AgentTlsSettings {
+    files.keep(name, &files.issue(name));
+    let (cert_file, key_file) = (files.path(&format!("{name}.pem")), files.path(&format!("{name}.key")));
+    AgentTlsSettings { cert_file, key_file, ca_file: files.path("ca.pem"), ..built_in() }
+}
+
+/// A QUIC connection to the WAN port.
+pub struct WanCaller {
+    pub connection: quinn::Connection,
+    /// The caller's CA, as DER.
+    pub authority: Vec<u8>,
+}
+
+impl WanCaller {
+    pub async fn connect(settings: &AgentTlsSettings, to: SocketAddr) -> Result<WanCaller, quinn::ConnectionError> {
+        let tls = AgentTls::open(settings.clone(), None).await.unwrap().for_sites().await.unwrap().unwrap();
+        let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.outgoing().unwrap()).unwrap()));
+        let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let connection = endpoint.connect_with(config, to, "server").unwrap().await?;
+        Ok(WanCaller { connection, authority: tls.authority.to_vec() })
+    }
+
+    /// Introduces itself as a server of this datacenter.
+    pub async fn greet(&self, datacenter: &str, invitation: Option<Invited>) -> Result<(), String> {
+        let server = Server {
+            name: format!("caller.{datacenter}").into(),
+            life: 1,
+            datacenter: datacenter.into(),
+            id: "caller".into(),
+            address: self.connection.remote_address(),
+            leaves: false,
+            tags: Arc::default(),
+        };
+        self.send(Vec::new(), Asks::Greeting(Box::new(Greeting { server, cluster: None, invitation }))).await
+    }
+
+    /// Sends a message with an empty member list as its payload. Fails with the refusal, or with `disconnected`.
+    pub async fn send(&self, through: Vec<Arc<str>>, asks: Asks<'_>) -> Result<(), String> {
+        let has_response = !matches!(asks, Asks::Pool);
+        let exchange = async {
+            let (mut to, mut from) = self.connection.open_bi().await?;
+            write(&mut to, &Envelope { through, asks }, &postcard::to_allocvec(&Exchange::default()).unwrap()).await?;
+            read(&mut from).await
+        };
+        let response: Bytes = match exchange.await {
+            Ok(response) => response,
+            // The stream of a message without a response just ends. The connection tells whether it was accepted.
+            Err(error) if !has_response && error.kind() == io::ErrorKind::UnexpectedEof => {
+                return Box::pin(self.send(Vec::new(), Asks::Exchange))
+                    .await
+                    .or_else(|why| if why == "disconnected" { Err(why) } else { Ok(()) });
+            }
+            Err(_) => return Err("disconnected".to_owned()),
+        };
+        match taken(&response).unwrap().0 {
+            ReplyHead::Refused(why) => Err(why.into_owned()),
+            _ => Ok(()),
+        }
+    }
+}
