@@ -42,6 +42,10 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
         let Api::Server(server) = api else {
             return Err(ApiError::internal("only servers join other data centres: ask one of them"));
         };
+        if request.rest().trim_start().starts_with(agent_core::invitation::PREFIX) {
+            // Accepting an invitation trusts the CA of another datacenter, just as creating one does.
+            request.require(Access::Write, Resource::Acl)?;
+        }
         server.wan.join(request.rest()).await.map_err(|error| ApiError::internal(error.to_string()))?;
         return Ok(Response::empty(StatusCode::OK));
     }
