@@ -1,7 +1,7 @@
 //! Every path to a certificate or into the federation, with requests that a well-behaved agent never sends.
 
 use agent_core::enrolment::AlternativeNames;
-use agent_core::invitation::Invitation;
+use agent_core::invitation::{Invitation, PREFIX};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
@@ -71,6 +71,19 @@ async fn inviting_a_server_or_a_datacenter_requires_acl_write() {
         assert_eq!(invite(&server, &operator, body.clone()).await.err(), Some(403));
         assert!(invite(&server, &root, body).await.is_ok());
     }
+}
+
+#[tokio::test]
+async fn accepting_the_invitation_of_a_datacenter_requires_acl_write() {
+    let (server, root) = with_acls().await;
+    let token = token(&server, &root, r#"agent_prefix "" { policy = "write" }"#).await;
+    let [ListenAddress::Tcp(address)] = *server.agent.http_addresses() else { panic!("it has one TCP listener") };
+    let status = move |token: &str| {
+        let mut connection = real::http::Connection::over(std::net::TcpStream::connect(address).unwrap()).unwrap();
+        connection.request("PUT", &format!("/v1/agent/join/{PREFIX}damaged?wan=1&token={token}"), b"").unwrap().status
+    };
+    let statuses = spawn_blocking(move || [status(&token), status(&root)]).await.unwrap();
+    assert_eq!(statuses, [403, 500], "only the management token gets as far as parsing the invitation");
 }
 
 #[tokio::test]
