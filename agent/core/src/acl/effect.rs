@@ -180,6 +180,10 @@ impl<'a> Writer<'a> {
             TxnOp::Check { check, .. } => {
                 let records = Records::Catalog(state, &check.node);
                 self.owner(records, &check.service_id)?;
+                // The stored name comes from the instance, but Consul authorizes the one that the request claims.
+                if !check.service_id.is_empty() && !check.service_name.is_empty() {
+                    self.service(records, &check.service_name)?;
+                }
                 self.check_id(records, id_or_name(&check.id, &check.name), None)
             }
             TxnOp::SessionDelete { id } => self.session(state, id),

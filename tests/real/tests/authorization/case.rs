@@ -108,7 +108,7 @@ impl Case {
     /// A service, sometimes a proxy. The catalog and the agent have different fields for the name.
     fn service(&mut self, name_field: &str, id: &str, name: &'static str) -> Value {
         let mut service = json!({"ID": id, name_field: name, "Port": 80, "Tags": [self.marker("service", name)]});
-        if self.random.random_bool(0.2) {
+        if self.random.random_bool(0.5) {
             service["Kind"] = "connect-proxy".into();
             service["Proxy"] = json!({"DestinationServiceName": self.pick(SERVICES)});
         }
@@ -122,7 +122,9 @@ impl Case {
 
     fn any_check(&mut self, node: &str) -> Value {
         let (id, service) = (self.pick(CHECK_IDS), self.pick(&["", "s1", "s2", "s3"]));
-        json!({"Node": node, "CheckID": self.pick(&[id, id, ""]), "Name": id, "ServiceID": service, "Status": "critical"})
+        // In a transaction, Consul 1.8.7 authorizes by `ServiceName` alone, and takes an absent one for the name "".
+        json!({"Node": node, "CheckID": self.pick(&[id, id, ""]), "Name": id, "ServiceID": service,
+            "ServiceName": self.pick(SERVICES), "Status": "critical"})
     }
 
     fn any_node(&mut self) -> Value {
