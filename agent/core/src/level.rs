@@ -18,7 +18,7 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// What this version understands.
-pub const LEVEL: Level = MESH;
+pub const LEVEL: Level = RECOVERY;
 
 /// From here on agents speak TLS to each other where that is configured, and know of invitations.
 pub const TLS: Level = 1;
@@ -31,6 +31,9 @@ pub const SNAPSHOTS: Level = 3;
 
 /// From here on there are configuration entries, and the authority of the service mesh.
 pub const MESH: Level = 4;
+
+/// From here on servers understand [`Command::Recover`]. Client agents never see it.
+pub const RECOVERY: Level = 5;
 
 /// The gossip tag with an agent's level. Not one of Consul's.
 pub const LEVEL_TAG: &str = "level";
@@ -48,7 +51,8 @@ pub fn release(level: Level) -> &'static str {
         TLS => "0.2",
         ACLS => "0.3",
         SNAPSHOTS => "0.4",
-        _ => "0.6",
+        MESH => "0.6",
+        _ => "0.7",
     }
 }
 
@@ -80,7 +84,8 @@ impl View {
     /// The names of those who are older than `level`. Clients count while they are heard; servers always, for they come
     /// back to the log. A server that gossip does not know yet may be an old one.
     pub fn older_than(&self, level: Level) -> BTreeSet<&str> {
-        let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < level);
+        let for_clients = if level == RECOVERY { MESH } else { level };
+        let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
         let is_known = |id: &str| self.agents.iter().any(|agent| agent.id == id && agent.level >= level);
         let servers = self.servers.iter().filter(|(id, _)| !is_known(id));
         heard.map(|agent| agent.name.as_str()).chain(servers.map(|(_, name)| name.as_str())).gather()
@@ -162,6 +167,14 @@ mod tests {
             assert_eq!(view(&agents).due(0), expected, "{agents:?}");
             assert_eq!(view(&agents).due(LEVEL), None, "{agents:?}");
         }
+    }
+
+    #[test]
+    fn recovery_waits_for_servers_but_not_for_clients_of_the_previous_level() {
+        let with = |other| view(&[agent("s1", RECOVERY, RECOVERY), other]).due(0);
+        assert_eq!(with(agent("c1", MESH, 0)), Some(RECOVERY));
+        assert_eq!(with(agent("s2", MESH, 0)), Some(MESH));
+        assert_eq!(with(agent("c1", SNAPSHOTS, 0)), Some(SNAPSHOTS));
     }
 
     #[test]

@@ -67,7 +67,7 @@ impl Store {
         if changes.contains(&Topic::Everything) {
             return self.replace(state);
         }
-        self.state.store(Arc::new(state));
+        self.set(state);
         let due = lock(&self.waiting).fire(changes);
         wake(due);
     }
@@ -75,9 +75,14 @@ impl Store {
     /// Makes `state` the latest and wakes everyone: what changed is not known (a snapshot was installed).
     pub fn replace(&self, state: State) {
         *lock(&self.history) = History::default();
-        self.state.store(Arc::new(state));
+        self.set(state);
         let due = lock(&self.waiting).fire_all();
         wake(due);
+    }
+
+    /// Readers do not get the chunks of a staged restore, so that the writer can free each one as it decodes it.
+    fn set(&self, state: State) {
+        self.state.store(Arc::new(State { restoring: None, ..state }));
     }
 
     /// Waits for any of `topics` to be touched, from this call on.

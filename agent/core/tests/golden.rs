@@ -90,6 +90,10 @@ fn commands() -> Vec<(&'static str, Command)> {
     all.push(("prepared query", Command::Documents(vec![put(Collection::Query, "q1", None)])));
     let of_mesh = [(Collection::ConfigEntry, "service-defaults/web"), (Collection::MeshAuthority, "current")];
     all.push(("mesh", Command::Documents(of_mesh.map(|(collection, id)| put(collection, id, None)).to_vec())));
+    all.push((
+        "recover",
+        Command::Recover(RestorePiece { id: 7, size: 5, offset: 0, bytes: b"chunk".as_slice().into() }),
+    ));
     all
 }
 

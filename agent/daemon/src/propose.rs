@@ -83,7 +83,8 @@ fn timer(command: &Command) -> Option<Timer> {
         | Command::PluginSet { .. }
         | Command::PluginRemove { .. }
         | Command::Documents(_)
-        | Command::Restore(_) => None,
+        | Command::Restore(_)
+        | Command::Recover(_) => None,
     }
 }
 

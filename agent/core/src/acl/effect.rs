@@ -81,7 +81,8 @@ impl<'a> Writer<'a> {
             | Command::PluginSet { .. }
             | Command::PluginRemove { .. }
             | Command::Documents(_)
-            | Command::Restore(_) => self.require(Access::Write, Resource::Acl),
+            | Command::Restore(_)
+            | Command::Recover(_) => self.require(Access::Write, Resource::Acl),
         }
     }
 

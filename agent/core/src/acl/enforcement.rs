@@ -16,7 +16,7 @@ use crate::state::{Command, State};
 pub const BOOTSTRAP_ID: &str = "acl-bootstrap";
 
 /// The setting that records the state of a datacenter that was upgraded before it was bootstrapped.
-const UPGRADE_ID: &str = "acl-upgrade";
+pub(crate) const UPGRADE_ID: &str = "acl-upgrade";
 
 /// Whether the bootstrap token was created.
 #[must_use]

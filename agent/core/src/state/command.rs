@@ -12,13 +12,14 @@ use serde::{Deserialize, Serialize};
 pub use super::catalog::Register;
 pub use super::document::DocumentOp;
 pub use super::kv::{KvOp, KvWrite};
+use super::restore::Rules;
 use super::tables::{
     AutopilotConfig, CheckId, Index, NodeName, PluginVersion, RestorePiece, ServiceId, Session, SessionId, UnixMs,
 };
 pub use super::txn::{CatalogVerb, TxnFailure, TxnOp, TxnResult};
 use super::{txn, write::Write};
 use crate::history::Turn;
-use crate::level::{Level, SNAPSHOTS, TLS};
+use crate::level::{Level, RECOVERY, SNAPSHOTS, TLS};
 use crate::plugin::digest::Digest;
 use crate::watch::Topic;
 
@@ -103,6 +104,8 @@ pub enum Command {
     Documents(Vec<DocumentOp>),
     /// A piece of a snapshot; with the last one that takes the place of the state.
     Restore(RestorePiece),
+    /// As [`Command::Restore`], for a larger snapshot, and without locking out the agents and tokens of either state.
+    Recover(RestorePiece),
 }
 
 impl Command {
@@ -121,6 +124,7 @@ impl Command {
             | Command::PluginSet { .. }
             | Command::PluginRemove { .. } => 0,
             Command::Restore(_) => SNAPSHOTS,
+            Command::Recover(_) => RECOVERY,
             Command::Documents(ops) => ops.iter().map(DocumentOp::level).max().unwrap_or(TLS),
         }
     }
@@ -157,7 +161,8 @@ impl Command {
                 Reply::Done
             }
             Command::Documents(ops) => write.documents(ops),
-            Command::Restore(piece) => write.restore(piece).into(),
+            Command::Restore(piece) => write.restore(piece, Rules::Original).into(),
+            Command::Recover(piece) => write.restore(piece, Rules::Recovery).into(),
         }
     }
 }

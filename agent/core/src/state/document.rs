@@ -222,7 +222,7 @@ impl Documents {
         self.records.insert(document.key(), document);
     }
 
-    fn remove(&mut self, key: &Key) -> Option<Arc<Document>> {
+    pub(super) fn remove(&mut self, key: &Key) -> Option<Arc<Document>> {
         let document = self.records.remove(key)?;
         for name in &document.names {
             self.names.remove(&(document.collection, name.clone()));
@@ -256,6 +256,30 @@ impl Documents {
                 );
             }
         }
+    }
+
+    /// Adds a document, and removes those that have its ID or one of its names.
+    pub(super) fn overwrite(&mut self, document: Arc<Document>) {
+        self.remove(&document.key());
+        for name in &document.names {
+            if let Some(id) = self.names.get(&(document.collection, name.clone())).cloned() {
+                self.remove(&(document.collection, id));
+            }
+        }
+        self.insert(document);
+    }
+
+    /// Marks every collection that exists here or in `other` as replaced at `index`.
+    pub(super) fn mark_replaced(&mut self, other: &Documents, index: Index) {
+        let collections: Vec<Collection> = self.indexes.keys().chain(other.indexes.keys()).copied().collect();
+        for collection in collections {
+            self.set_indexes(collection, DocumentIndexes { changed: index, extinction: index });
+        }
+    }
+
+    /// The index of the last change in any collection.
+    pub(super) fn last_change(&self) -> Index {
+        self.indexes.values().map(|indexes| indexes.changed).max().unwrap_or(0)
     }
 
     /// Those that expire, the soonest first.

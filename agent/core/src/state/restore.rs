@@ -1,9 +1,12 @@
-//! Putting a saved state in the place of this one.
+//! Replaces the state with a saved one.
 //!
-//! The bytes of a snapshot come in pieces, so that no entry of the log is large. With the last one all tables change at once, at the same
-//! place of the log on every server. Every record then counts as written at that place: no index goes back, and whoever waits is woken.
-//! What decides who belongs to the data centre stays as it is where there is any: certificates go on counting, and what was revoked stays so.
+//! The snapshot goes through the log in chunks, which are staged. The last chunk replaces all tables at once, at the
+//! same log index on every server. Every record counts as written at that index, so no index goes back and every
+//! blocking query returns. [`merge`] decides which parts of the running state survive.
 
+mod merge;
+
+use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::sync::Arc;
 
@@ -21,8 +24,27 @@ use crate::watch::Topic;
 /// The size of every piece but the last, in bytes.
 pub const PIECE_BYTES: u64 = 256 << 10;
 
-/// The largest snapshot, in bytes.
-pub const SIZE_BYTES_MAX: u64 = 1 << 30;
+/// The largest snapshot, in bytes: the most that the size field of a tar header can express.
+pub const SIZE_BYTES_MAX: u64 = (1 << 36) - 1;
+
+/// The largest snapshot for [`super::Command::Restore`], in bytes.
+pub const ORIGINAL_SIZE_BYTES_MAX: u64 = 1 << 30;
+
+/// This many staged chunks are joined into one allocation. mimalloc returns an allocation above 16 MiB to the system at
+/// once. A smaller one that another thread frees stays resident, which would double the peak memory of a restore.
+const CHUNKS_PER_BLOCK: usize = 65;
+
+/// [`PIECE_BYTES`] as a length.
+pub const CHUNK_LENGTH: usize = PIECE_BYTES as usize;
+
+/// The rules of a restore. Old logs must replay with the rules that they were written for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rules {
+    /// Of [`super::Command::Restore`].
+    Original,
+    /// Of [`super::Command::Recover`].
+    Recovery,
+}
 
 /// How long the next piece may take before what came is dropped.
 const PATIENCE_MS: u64 = 600_000;
@@ -58,23 +80,37 @@ impl RestoreDraft {
     fn have(&self) -> u64 {
         self.pieces.iter().map(|piece| piece.len() as u64).sum()
     }
+
+    fn push(&mut self, chunk: Arc<[u8]>) {
+        self.pieces.push(chunk);
+        let blocks = self.pieces.partition_point(|piece| piece.len() > CHUNK_LENGTH);
+        let chunks = &self.pieces[blocks..];
+        if chunks.len() == CHUNKS_PER_BLOCK && chunks.iter().all(|chunk| chunk.len() == CHUNK_LENGTH) {
+            let mut block: Arc<[u8]> = std::iter::repeat_n(0, CHUNKS_PER_BLOCK * CHUNK_LENGTH).collect();
+            for (slot, chunk) in Arc::make_mut(&mut block).chunks_mut(CHUNK_LENGTH).zip(self.pieces.drain(blocks..)) {
+                slot.copy_from_slice(&chunk);
+            }
+            self.pieces.push(block);
+        }
+    }
 }
 
-/// Reads pieces one after the other.
-struct Pieces<'a> {
-    pieces: &'a [Arc<[u8]>],
+/// Reads staged chunks, and frees each one that has been read.
+struct Pieces {
+    pieces: VecDeque<Arc<[u8]>>,
     at: usize,
 }
 
-impl Read for Pieces<'_> {
+impl Read for Pieces {
     fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
-        while let Some((first, others)) = self.pieces.split_first() {
+        while let Some(first) = self.pieces.front() {
             let count = (&first[self.at..]).read(room)?;
             if count > 0 || room.is_empty() {
                 self.at += count;
                 return Ok(count);
             }
-            (self.pieces, self.at) = (others, 0);
+            self.pieces.pop_front();
+            self.at = 0;
         }
         Ok(0)
     }
@@ -85,13 +121,13 @@ impl State {
     pub(super) fn restore_records(&self) -> impl Iterator<Item = Record> {
         self.restoring.iter().flat_map(|draft| {
             let RestoreDraft { id, size, until_ms, pieces } = &**draft;
-            let piece = |(place, bytes): (usize, &Arc<[u8]>)| RestorePiece {
+            let piece = |(place, bytes): (usize, &[u8])| RestorePiece {
                 id: *id,
                 size: *size,
                 offset: place as u64 * PIECE_BYTES,
-                bytes: Arc::clone(bytes),
+                bytes: bytes.into(),
             };
-            let pieces = pieces.iter().enumerate().map(piece);
+            let pieces = pieces.iter().flat_map(|block| block.chunks(CHUNK_LENGTH)).enumerate().map(piece);
             pieces.map(|piece| Record::RestorePiece { piece, until_ms: *until_ms })
         })
     }
@@ -100,7 +136,7 @@ impl State {
     pub(super) fn restore_piece(&mut self, piece: RestorePiece, until_ms: UnixMs) {
         let RestorePiece { id, size, bytes, .. } = piece;
         let begun = || Arc::new(RestoreDraft { id, size, until_ms, pieces: Vec::new() });
-        Arc::make_mut(self.restoring.get_or_insert_with(begun)).pieces.push(bytes);
+        Arc::make_mut(self.restoring.get_or_insert_with(begun)).push(bytes);
     }
 }
 
@@ -113,38 +149,50 @@ impl Write<'_> {
     }
 
     /// Takes a piece. With the last one, the whole takes the place of this state.
-    pub(super) fn restore(&mut self, piece: &RestorePiece) -> Result<(), Refusal> {
+    pub(super) fn restore(&mut self, piece: &RestorePiece, rules: Rules) -> Result<(), Refusal> {
         let RestorePiece { id, size, offset, bytes } = piece;
-        let begun = self.state.restoring.take().filter(|draft| draft.id == *id);
-        let mut draft = match begun {
+        let (staged, size_max) = match rules {
+            Rules::Original => (self.state.restoring.take(), ORIGINAL_SIZE_BYTES_MAX),
+            // A late chunk of a superseded restore must not cancel its successor.
+            Rules::Recovery => (self.state.restoring.take_if(|draft| draft.id == *id || *offset == 0), SIZE_BYTES_MAX),
+        };
+        let mut draft = match staged.filter(|draft| draft.id == *id) {
             Some(draft) => draft,
             None if *offset == 0 => Arc::new(RestoreDraft { id: *id, size: *size, until_ms: 0, pieces: Vec::new() }),
             None => return refuse("another snapshot is being restored, or this one took too long: try again"),
         };
         let expected = PIECE_BYTES.min(size.saturating_sub(*offset));
         let fits = draft.size == *size && draft.have() == *offset && bytes.len() as u64 == expected && expected > 0;
-        if !fits || *size > SIZE_BYTES_MAX {
+        if !fits || *size > size_max {
             return refuse("the pieces of the snapshot do not fit together: try again");
         }
         let known = Arc::make_mut(&mut draft);
-        known.pieces.push(Arc::clone(bytes));
+        known.push(Arc::clone(bytes));
         known.until_ms = self.now_ms + PATIENCE_MS;
         if draft.have() < *size {
             self.state.restoring = Some(draft);
             return Ok(());
         }
-        let index = self.index;
-        let mut pieces = Pieces { pieces: &draft.pieces, at: 0 };
-        let saved = snapshot::read_as(&mut pieces, |record| renewed(record, index));
-        self.take_the_place(saved.map_err(|error| Refusal::Other(error.to_string()))?)
+        self.replace_state(Arc::unwrap_or_clone(draft), rules)
     }
 
-    fn take_the_place(&mut self, mut saved: State) -> Result<(), Refusal> {
+    fn replace_state(&mut self, RestoreDraft { id, pieces, .. }: RestoreDraft, rules: Rules) -> Result<(), Refusal> {
+        let mut saved_index = 0;
+        let saved = snapshot::read_as(&mut Pieces { pieces: pieces.into(), at: 0 }, |record| {
+            if let Record::Start { index, .. } = record {
+                saved_index = index;
+            }
+            renewed(record, self.index)
+        });
+        let mut saved = saved.map_err(|error| Refusal::Other(error.to_string()))?;
         if saved.level() > self.state.level() {
             let why = format!("the snapshot is of lictor {}: upgrade every agent first", release(saved.level()));
             return Err(Refusal::Other(why));
         }
-        saved.documents.keep_membership(&self.state.documents);
+        match rules {
+            Rules::Original => saved.documents.keep_membership(&self.state.documents),
+            Rules::Recovery => merge::merge(&mut saved, self.state, id, saved_index),
+        }
         *self.state = saved;
         self.touched = [Topic::Everything].into();
         self.turns.clear();
@@ -262,6 +310,33 @@ mod tests {
         assert_eq!(trial.state.kv_look("new").index, trial.index, "whoever waits for a key that is gone is told");
         let again = snapshot::decode(&snapshot::encode(&trial.state)).unwrap();
         assert_eq!(again, trial.state);
+    }
+
+    #[test]
+    fn joined_chunks_are_stored_and_restored_like_single_ones() {
+        let mut saved = Trial::new();
+        for number in 0..CHUNKS_PER_BLOCK + 2 {
+            saved.set(&format!("k/{number}"), &format!("{number:04}").repeat(CHUNK_LENGTH / 4));
+        }
+        let (mut trial, mut commands) = (Trial::new(), pieces(&snapshot::encode(&saved.state), 1));
+        let (last, staged) = (commands.pop().unwrap(), commands.len());
+        commands.into_iter().for_each(|command| assert_eq!(trial.apply(command), Reply::Done));
+        assert_eq!(trial.state.restoring.as_ref().unwrap().pieces.len(), staged - CHUNKS_PER_BLOCK + 1);
+        assert_eq!(trial.state.restore_records().count(), staged);
+        assert!(snapshot::decode(&snapshot::encode(&trial.state)).unwrap() == trial.state);
+        assert_eq!(trial.apply(last), Reply::Done);
+        assert!(trial.state.kv.values().map(|key| &key.value).eq(saved.state.kv.values().map(|key| &key.value)));
+    }
+
+    #[test]
+    fn only_the_recovery_command_accepts_more_than_a_gibibyte() {
+        let bytes: Arc<[u8]> = vec![0; CHUNK_LENGTH].into();
+        let chunk = |id, offset| RestorePiece { id, size: ORIGINAL_SIZE_BYTES_MAX + 1, offset, bytes: bytes.clone() };
+        let mut trial = Trial::new();
+        assert_ne!(trial.apply(Command::Restore(chunk(1, 0))), Reply::Done);
+        assert_eq!(trial.apply(Command::Recover(chunk(2, 0))), Reply::Done);
+        assert_ne!(trial.apply(Command::Recover(chunk(1, PIECE_BYTES))), Reply::Done);
+        assert_eq!(trial.apply(Command::Recover(chunk(2, PIECE_BYTES))), Reply::Done, "a stray chunk cancels nothing");
     }
 
     #[test]

@@ -16,6 +16,9 @@ pub const SNAPSHOT_VERSION: u8 = 1;
 /// The longest record accepted, in bytes: far above the largest value a key may be configured to hold.
 pub const RECORD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// A generous allowance for the memory of a record beyond its stored size: its struct, allocations and index entries.
+const RECORD_OVERHEAD_BYTES: u64 = 512;
+
 const WHAT: &str = "snapshot";
 
 /// The stored form of `state`, in memory.
@@ -74,21 +77,44 @@ pub fn read(from: &mut impl Read) -> Result<State, DecodeError> {
 }
 
 /// The same with each record as `change` makes it.
-pub(super) fn read_as(from: &mut impl Read, change: impl Fn(Record) -> Record) -> Result<State, DecodeError> {
+pub(super) fn read_as(from: &mut impl Read, mut change: impl FnMut(Record) -> Record) -> Result<State, DecodeError> {
+    let mut restore = Restore::default();
+    read_records(from, |record| restore.record(change(record)))?;
+    Ok(restore.state)
+}
+
+/// Checks that every record can be decoded, without building the state. Returns the number of records.
+///
+/// # Errors
+/// As [`read`].
+pub fn check(from: &mut impl Read) -> Result<u64, DecodeError> {
+    read_records(from, |_| Ok(()))
+}
+
+/// Estimates the memory of a state from its stored size and its number of records, in bytes.
+pub fn memory_estimate(size_bytes: u64, records: u64) -> u64 {
+    size_bytes.saturating_add(records.saturating_mul(RECORD_OVERHEAD_BYTES))
+}
+
+/// [`memory_estimate`] of an existing state.
+pub fn memory_estimate_of(state: &State) -> u64 {
+    memory_estimate(size(state), state.records().count() as u64)
+}
+
+fn read_records(from: &mut impl Read, mut each: impl FnMut(Record) -> Result<(), String>) -> Result<u64, DecodeError> {
     let mut version = [0];
     from.read_exact(&mut version).map_err(|_| DecodeError::Empty { what: WHAT })?;
     if version[0] != SNAPSHOT_VERSION {
         return Err(DecodeError::UnknownVersion { what: WHAT, found: version[0], known: SNAPSHOT_VERSION });
     }
-    let mut restore = Restore::default();
     let mut frame = Vec::new();
     let mut count: u64 = 0;
     loop {
         read_frame(from, &mut frame)?;
         match from_postcard(WHAT, &frame)? {
-            Record::End { records } if records == count => return Ok(restore.state),
+            Record::End { records } if records == count => return Ok(count),
             Record::End { records } => return Err(malformed(format!("it holds {count} of {records} records"))),
-            record => restore.record(change(record)).map_err(malformed)?,
+            record => each(record).map_err(malformed)?,
         }
         count += 1;
     }

@@ -184,6 +184,14 @@ pub(super) enum Record {
 pub(super) struct Chunk(#[serde(with = "super::stored::shared_bytes")] pub Arc<[u8]>);
 
 impl State {
+    /// The index of the last change of any data. Unlike [`State::index`], it ignores commands that had no effect.
+    pub fn last_change(&self) -> Index {
+        let TableIndexes { nodes, services, checks, kv, sessions, .. } = self.indexes;
+        let autopilot = self.autopilot.as_ref().map_or(0, |config| config.modify_index);
+        let others = [autopilot, self.plugin_indexes.changed, self.documents.last_change()];
+        [nodes, services, checks, kv, sessions].into_iter().chain(others).fold(0, Index::max)
+    }
+
     /// All that a snapshot holds of the state: the tables that can't be derived from others.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
         let start = Record::Start { index: self.index, indexes: self.indexes };

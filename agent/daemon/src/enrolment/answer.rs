@@ -45,7 +45,8 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
     check_request(api, &request)?;
     // The invitation or token may be a moment old, and this server a moment behind.
     barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?;
-    let authority = api.store.read(State::authority).ok_or("this data centre has no authority of its own")?;
+    let authority =
+        api.store.read(|state| issuer(state, &request)).ok_or("this data centre has no authority of its own")?;
     let credential = authorize(api, &authority.certificate, &request, &public_key).await?;
 
     let signer = Authority::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
@@ -73,6 +74,13 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
     tracing::info!(node = request.node, server = request.server, ?credential, "issued a certificate");
     let answer = EnrolAnswer { certificate, authority: authority.certificate, gossip_keys, https_chain };
     serde_json::to_vec(&answer).map_err(|error| error.to_string())
+}
+
+/// The CA for a request. A client pins its CA, so it renews with that one even after a restore has replaced it.
+fn issuer(state: &State, request: &EnrolRequest) -> Option<agent_core::enrolment::Authority> {
+    let chain = request.renewal.as_ref().map_or("", |renewed| &renewed.certificate);
+    let former = state.former_authorities().into_iter().find(|former| chain.ends_with(&former.certificate));
+    former.or_else(|| state.authority())
 }
 
 /// Rejects roles and names that the applicant may not have, before an invitation is used up.

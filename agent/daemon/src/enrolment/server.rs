@@ -101,7 +101,15 @@ async fn certify(api: &ServerApi, tls: &AgentTls, authority: &Authority) -> Resu
     let signer = issue::Authority::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
     let identity = &api.identity;
     let names = names(&identity.node_name, true, &identity.datacenter, &identity.domain);
-    let made = signer.issue(&names, validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime))?;
-    let (chain, authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
+    let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
+    let made = signer.issue(&names, validity)?;
+    let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
+    // After a restore, some agents know only the CA that it replaced. So does a follower that has not applied it yet.
+    for former in api.store.read(State::former_authorities) {
+        let cross_signer = issue::Authority::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
+        chain.push_str(&cross_signer.cross_sign(&signer, validity)?);
+        chain.push_str(&former.certificate);
+        authority.push_str(&former.certificate);
+    }
     tls.hold(IssuedCertificate { chain, key: made.key, authority, holders: Holders::MostServers }).await
 }

@@ -157,6 +157,18 @@ impl Authority {
         self.certify(&key, names, validity)
     }
 
+    /// Cross-signs another CA, so that an agent that trusts only this one accepts the other's certificates.
+    ///
+    /// # Errors
+    /// The certificate cannot be signed.
+    pub fn cross_sign(&self, other: &Authority, validity: Validity) -> Result<String, String> {
+        let mut wanted = params("", validity)?;
+        wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        wanted.use_authority_key_identifier_extension = true;
+        Ok(pem(&self.signed(&wanted, other.issuer.key(), Some(&other.subject))?))
+    }
+
     fn certify(&self, key: &impl PublicKeyData, names: &Names, validity: Validity) -> Result<String, String> {
         let mut wanted = params(&names.common_name, validity)?;
         for name in &names.dns_names {

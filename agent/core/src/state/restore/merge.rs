@@ -1,0 +1,135 @@
+//! Decides which records of the running state survive a restore. Part of `apply`: a change needs a new command.
+//!
+//! Membership is the built-in CA, federated datacenters, peers, invitations and revocations. A cluster that restores
+//! its own backup keeps its membership, which is newer. A replacement cluster adopts the backup's membership in
+//! addition to its own, and its CA becomes a former CA that stays trusted.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::acl::enforcement::{UPGRADE_ID, is_bootstrapped};
+use crate::acl::record::ANONYMOUS_ID;
+use crate::enrolment::{AUTHORITY_ID, Authority};
+use crate::plugin::digest::Digest;
+use crate::state::document::Content;
+use crate::state::tables::{Collection, Document, Index, PluginIndexes, State};
+
+const MEMBERSHIP: [Collection; 3] = [Collection::Authority, Collection::Invitation, Collection::Revocation];
+
+const ACLS: [Collection; 5] =
+    [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
+
+/// The ID prefix of a CA that a restore replaced.
+const FORMER_PREFIX: &str = "former/";
+
+/// The setting that holds the [`Adoption`].
+const ADOPTION_ID: &str = "adopted-backup";
+
+/// The backup that this cluster took its membership from. It identifies a later backup of the same lost cluster.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Adoption {
+    /// The ID of the restore.
+    id: String,
+    /// The ID of the adoption in the backup; empty if it had none.
+    parent: String,
+    /// The index of the backup.
+    saved_index: Index,
+}
+
+impl State {
+    /// The built-in CAs that restores replaced. Agents that joined before such a restore still depend on them.
+    pub fn former_authorities(&self) -> Vec<Authority> {
+        let former = documents(self, &[Collection::Authority]).into_iter().filter(|document| is_former(document));
+        former.filter_map(|document| Some(Content::parse(&document.text).ok()?.known)).collect()
+    }
+}
+
+/// Completes `saved`, whose records already have the index of the restore. `saved_index` is its original index.
+pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Index) {
+    let index = saved.index;
+    let parent = adoption(saved).map(|(adoption, _)| adoption.id).unwrap_or_default();
+    let next = Adoption { id: format!("{id:032x}"), parent, saved_index };
+    merge_acls(saved, live);
+    // These describe the cluster that wrote the backup. The first would disable ACL enforcement here.
+    for id in [UPGRADE_ID, ADOPTION_ID] {
+        saved.documents.remove(&(Collection::Setting, id.to_owned()));
+    }
+    copy(saved, documents(live, &[Collection::Setting]));
+    match superseded_adoption(saved, live, &next) {
+        Some(superseded) => adopt_membership(saved, live, superseded, &next),
+        None => keep_membership(saved, live),
+    }
+    saved.documents.mark_replaced(&live.documents, index);
+    if live.plugin_indexes != PluginIndexes::default() {
+        saved.plugin_indexes = PluginIndexes { changed: index, extinction: index };
+    }
+    // An earlier version may have saved the backup in the middle of another restore.
+    saved.restoring = None;
+}
+
+/// A backup from before the ACL bootstrap has no management token, so the running ACL records stay.
+fn merge_acls(saved: &mut State, live: &State) {
+    let has_tokens = documents(saved, &[Collection::AclToken]).iter().any(|token| token.id != ANONYMOUS_ID);
+    if is_bootstrapped(live) && !(is_bootstrapped(saved) && has_tokens) {
+        // Any caller could grant it permissions while ACLs were not enforced.
+        saved.documents.remove(&(Collection::AclToken, ANONYMOUS_ID.to_owned()));
+        copy(saved, documents(live, &ACLS));
+    }
+}
+
+/// `None` if the running membership stays. Otherwise the index of the adoption that this one supersedes, or zero.
+fn superseded_adoption(saved: &State, live: &State, next: &Adoption) -> Option<Index> {
+    let is_known = |ca: &Authority| live.authority().as_ref() == Some(ca) || live.former_authorities().contains(ca);
+    if live.documents_changed(Collection::Authority) == 0 || saved.authority().is_some_and(|ca| !is_known(&ca)) {
+        return Some(0);
+    }
+    let (last, adopted_at) = adoption(live)?;
+    let is_same_source = last.parent == next.parent && saved.authority() == live.authority();
+    (is_same_source && last.saved_index < next.saved_index).then_some(adopted_at)
+}
+
+fn keep_membership(saved: &mut State, live: &State) {
+    for document in documents(saved, &MEMBERSHIP) {
+        saved.documents.remove(&(document.collection, document.id.clone()));
+    }
+    copy(saved, documents(live, &MEMBERSHIP));
+}
+
+/// Running records with the index `superseded` came from an earlier backup, which this one supersedes.
+fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &Adoption) {
+    for document in documents(live, &MEMBERSHIP) {
+        let is_ca = document.collection == Collection::Authority && document.id == AUTHORITY_ID;
+        if is_ca && saved.authority() != live.authority() {
+            let id = format!("{FORMER_PREFIX}{}", Digest::of(document.text.as_bytes()).hex());
+            saved.documents.overwrite(Arc::new(Document { id, ..Document::clone(&document) }));
+        } else if document.modify_index != superseded || is_former(&document) {
+            saved.documents.overwrite(document);
+        }
+    }
+    let text = serde_json::to_string(adoption).expect("strings and numbers can be serialized");
+    let marker = Document::new(Collection::Setting, ADOPTION_ID, text.into());
+    saved.documents.overwrite(Arc::new(Document { create_index: saved.index, modify_index: saved.index, ..marker }));
+}
+
+/// The last adoption and its index.
+fn adoption(state: &State) -> Option<(Adoption, Index)> {
+    let document = state.document(Collection::Setting, ADOPTION_ID).value?;
+    Some((serde_json::from_str(&document.text).ok()?, document.modify_index))
+}
+
+fn is_former(document: &Document) -> bool {
+    document.collection == Collection::Authority && document.id.starts_with(FORMER_PREFIX)
+}
+
+fn documents(state: &State, collections: &[Collection]) -> Vec<Arc<Document>> {
+    collections.iter().flat_map(|collection| state.document_list(*collection).value).collect()
+}
+
+fn copy(to: &mut State, documents: Vec<Arc<Document>>) {
+    documents.into_iter().for_each(|document| to.documents.overwrite(document));
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,115 @@
+//! What survives a restore, in the same cluster and in a replacement.
+
+use super::*;
+use crate::acl::enforcement::{BOOTSTRAP_ID, is_left_open};
+use crate::enrolment::{found, readmit, revoke, trust_site};
+use crate::level::{RECOVERY, raise};
+use crate::state::tables::{DocumentOp, RestorePiece};
+use crate::state::trial::Trial;
+use crate::state::{Command, Reply, snapshot};
+
+#[test]
+fn a_replacement_adopts_the_ca_and_keeps_all_revocations() {
+    let lost = cluster(vec![found(ca("lost")), revoke("a"), site("dc2")]);
+    let mut new = cluster(vec![found(ca("new")), revoke("b"), site("dc3")]);
+    for _ in 0..2 {
+        restore(&mut new, &lost.state);
+        assert!(new.state.authority() == Some(ca("lost")) && new.state.former_authorities() == [ca("new")]);
+        assert!(new.state.is_revoked("a") && new.state.is_revoked("b"));
+        assert_eq!(sites(&new), ["dc2", "dc3"]);
+    }
+}
+
+#[test]
+fn a_cluster_keeps_its_own_newer_membership() {
+    for authority in [vec![found(ca("own"))], Vec::new()] {
+        let mut own = cluster([authority, vec![revoke("a"), site("dc2")]].concat());
+        let backup = own.state.clone();
+        write(&mut own, vec![readmit("a"), revoke("b"), remove_site("dc2")]);
+        restore(&mut own, &backup);
+        assert!(!own.state.is_revoked("a") && own.state.is_revoked("b") && sites(&own).is_empty());
+    }
+}
+
+#[test]
+fn the_newest_backup_of_the_lost_cluster_decides_in_any_order() {
+    let mut lost = cluster(vec![found(ca("lost")), site("dc2")]);
+    let older = lost.state.clone();
+    write(&mut lost, vec![revoke("a"), remove_site("dc2"), site("dc3")]);
+    for backups in [[&older, &lost.state], [&lost.state, &older]] {
+        let mut new = cluster(vec![found(ca("new")), revoke("b")]);
+        backups.into_iter().for_each(|backup| restore(&mut new, backup));
+        assert!(new.state.is_revoked("a") && new.state.is_revoked("b"));
+        assert_eq!(sites(&new), ["dc3"]);
+
+        let own_backup = new.state.clone();
+        write(&mut new, vec![remove_site("dc3")]);
+        restore(&mut new, &own_backup);
+        assert!(sites(&new).is_empty() && new.state.former_authorities() == [ca("new")]);
+    }
+}
+
+#[test]
+fn running_tokens_survive_only_a_backup_from_before_the_bootstrap() {
+    let bootstrap = || put(Collection::Setting, BOOTSTRAP_ID, "{}");
+    let token = |id| put(Collection::AclToken, id, "{}");
+    let cases = [
+        (vec![], vec!["live"]),
+        (vec![bootstrap()], vec!["live"]),
+        (vec![token(ANONYMOUS_ID), token("saved")], vec!["live", "saved"]),
+        (vec![bootstrap(), token("saved")], vec!["saved"]),
+    ];
+    for (saved, expected) in cases {
+        let mut live = cluster(vec![bootstrap(), token("live")]);
+        restore(&mut live, &cluster(saved).state);
+        let tokens = documents(&live.state, &[Collection::AclToken]);
+        assert_eq!(tokens.iter().map(|token| token.id.as_str()).collect::<Vec<_>>(), expected);
+        assert!(is_bootstrapped(&live.state));
+        assert_eq!(live.state.rights_changed(), live.index, "cached permissions are invalidated");
+    }
+}
+
+#[test]
+fn a_backup_of_an_open_cluster_does_not_open_another() {
+    let open = cluster(vec![put(Collection::Setting, UPGRADE_ID, r#"{"Open":true}"#)]);
+    let mut new = cluster(Vec::new());
+    restore(&mut new, &open.state);
+    assert!(is_left_open(&open.state) && !is_left_open(&new.state));
+}
+
+fn cluster(ops: Vec<DocumentOp>) -> Trial {
+    let mut trial = Trial::new();
+    trial.apply(raise(&trial.state, RECOVERY));
+    write(&mut trial, ops);
+    trial
+}
+
+fn write(trial: &mut Trial, ops: Vec<DocumentOp>) {
+    assert_eq!(trial.apply(Command::Documents(ops)), Reply::Bool(true));
+}
+
+fn restore(trial: &mut Trial, backup: &State) {
+    let bytes = snapshot::encode(backup);
+    let chunk = RestorePiece { id: trial.index.into(), size: bytes.len() as u64, offset: 0, bytes: bytes.into() };
+    assert_eq!(trial.apply(Command::Recover(chunk)), Reply::Done);
+}
+
+fn put(collection: Collection, id: &str, text: &str) -> DocumentOp {
+    DocumentOp::Put { document: Box::new(Document::new(collection, id, text.into())), cas: None }
+}
+
+fn ca(name: &str) -> Authority {
+    Authority { certificate: name.to_owned(), private_key: name.to_owned() }
+}
+
+fn site(name: &str) -> DocumentOp {
+    trust_site(name, String::new())
+}
+
+fn remove_site(name: &str) -> DocumentOp {
+    DocumentOp::Delete { collection: Collection::Authority, id: format!("site/{name}"), cas: None }
+}
+
+fn sites(trial: &Trial) -> Vec<String> {
+    trial.state.site_authorities().into_keys().collect()
+}
