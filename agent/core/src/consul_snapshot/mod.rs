@@ -1,7 +1,7 @@
-//! What a snapshot of Consul's servers holds, as calls of the HTTP API would write it.
+//! Converts the state in a Consul snapshot to request bodies of the HTTP API.
 //!
-//! The state is a list of records, each a number for its kind and a MessagePack map. What is here has its fields under the names of the
-//! API; what means nothing to other servers is counted as left out.
+//! The state is a list of records, each a type byte and a MessagePack value. So a record of an unknown type can be
+//! skipped. Records keep their IDs, and every record that is not converted is listed in [`Saved::skipped`].
 
 pub mod msgpack;
 
@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
+use crate::acl::record::MANAGEMENT_ID;
 use msgpack::{Item, Reader};
 
 /// What Consul's servers call themselves in their catalog.
@@ -32,7 +33,7 @@ pub struct Key {
 }
 
 /// What a snapshot holds, in the order of its records.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub struct Saved {
     /// Keys.
     pub keys: Vec<Key>,
@@ -54,8 +55,43 @@ pub struct Saved {
     pub entries: Vec<Value>,
     /// Who may talk to whom.
     pub intentions: Vec<Value>,
-    /// How many records of other kinds there are, by what they are.
-    pub left_out: BTreeMap<&'static str, usize>,
+    /// The mesh CA, if the snapshot has its private key.
+    pub mesh_ca: Option<MeshCa>,
+    /// The names of skipped records, by reason. A name is empty if the record has none, and is never a secret.
+    pub skipped: BTreeMap<String, Vec<String>>,
+}
+
+/// The active root of Consul's built-in CA provider.
+#[derive(Clone, PartialEq)]
+pub struct MeshCa {
+    /// The first label of the trust domain.
+    pub cluster_id: String,
+    /// The CA configuration, with `RootCert` and `PrivateKey`.
+    pub config: Value,
+}
+
+/// Consul's record types.
+mod kind {
+    pub const REGISTRATION: u8 = 0;
+    pub const KEY: u8 = 2;
+    pub const SESSION: u8 = 3;
+    pub const LEGACY_TOKEN: u8 = 4;
+    pub const QUERY: u8 = 7;
+    pub const AUTOPILOT: u8 = 9;
+    pub const INTENTION: u8 = 12;
+    pub const CA_ROOT: u8 = 13;
+    pub const CA_PROVIDER: u8 = 14;
+    pub const CA_CONFIG: u8 = 15;
+    pub const TOKEN: u8 = 17;
+    pub const POLICY: u8 = 19;
+    pub const CONFIG_ENTRY: u8 = 22;
+    pub const ROLE: u8 = 23;
+    pub const BINDING_RULE: u8 = 25;
+    pub const AUTH_METHOD: u8 = 27;
+    /// Tombstones, coordinates, indexes and other data that a cluster derives for itself.
+    pub const INTERNAL: [u8; 9] = [5, 6, 11, 16, 21, 29, 30, 31, 34];
+    pub const VIRTUAL_IP: [u8; 3] = [32, 33, 43];
+    pub const PEERING: [u8; 3] = [35, 38, 40];
 }
 
 /// Reads the state out of a snapshot.
@@ -67,53 +103,115 @@ pub fn read(state: &[u8]) -> Result<Saved, String> {
     let head = reader.item().filter(|head| head.get("LastIndex").is_some());
     head.ok_or("it is no state of Consul's servers: it does not begin with an index")?;
     let mut saved = Saved::default();
+    let mut ca_records = Vec::new();
     let mut number = 1_usize;
     while let Some(kind) = reader.byte() {
         let record = reader.item().ok_or_else(|| format!("record {number} of the state is damaged or cut off"))?;
-        saved.take(kind, &record);
+        match kind {
+            kind::CA_ROOT | kind::CA_PROVIDER | kind::CA_CONFIG => ca_records.push((kind, record)),
+            _ => saved.take(kind, &record),
+        }
         number += 1;
     }
+    saved.take_mesh_ca(&ca_records);
+    saved.skip_orphaned_rules();
     Ok(saved)
 }
 
 impl Saved {
     fn take(&mut self, kind: u8, record: &Item) {
+        if let Some((reason, name_field)) = skip_reason(kind, record) {
+            return self.skip(reason, record.text(name_field));
+        }
         match kind {
-            0 => self.registrations.extend(registration(record)),
-            2 => self.keys.push(key(record)),
-            3 => self.leave_out("sessions"),
-            7 if !record.text("Session").is_empty() => self.leave_out("queries of sessions"),
-            7 => self.queries.push(without(record, &["ID"])),
-            17 if !record.text("AuthMethod").is_empty() => self.leave_out("tokens of logins"),
-            17 if matches!(record.get("ExpirationTime"), Some(Item::Bytes(_))) => self.leave_out("tokens that expire"),
-            // From before there were policies: without these rules it would be another token.
-            17 if !record.text("Rules").is_empty() => self.leave_out("tokens with rules of their own"),
-            17 if record.text("AccessorID").starts_with(BUILT_IN) && no_links(record) => {}
-            17 => self.tokens.push(without(record, &["Hash", "CreateTime", "ExpirationTTL", "Type", "Rules"])),
-            19 if record.text("ID").starts_with(BUILT_IN) => {}
-            19 => self.policies.push(without(record, &["ID", "Hash", "Syntax"])),
-            23 => self.roles.push(without(record, &["ID", "Hash"])),
-            25 => self.binding_rules.push(without(record, &["ID"])),
-            27 => self.auth_methods.push(without(record, &[])),
-            12 => self.intentions.push(without(record, &["ID", "Hash", "Precedence", "CreatedAt", "UpdatedAt"])),
-            22 => match entry(record) {
+            kind::REGISTRATION => self.registrations.extend(registration(record)),
+            kind::KEY => self.keys.push(key(record)),
+            kind::QUERY => self.queries.push(without(record, &[])),
+            kind::TOKEN if record.text("AccessorID").starts_with(BUILT_IN) && no_links(record) => {}
+            kind::TOKEN => self.tokens.push(without(record, &["Hash", "CreateTime", "ExpirationTTL", "Type", "Rules"])),
+            kind::POLICY if record.text("ID") == MANAGEMENT_ID => {}
+            kind::POLICY => {
+                let mut policy = without(record, &["Hash", "Syntax"]);
+                if record.text("ID").starts_with(BUILT_IN) {
+                    // `builtin/global-read-only` becomes an ordinary policy.
+                    policy["Name"] = record.text("Name").replace('/', "-").into();
+                }
+                self.policies.push(policy);
+            }
+            kind::ROLE => self.roles.push(without(record, &["Hash"])),
+            kind::BINDING_RULE => self.binding_rules.push(without(record, &[])),
+            kind::AUTH_METHOD => self.auth_methods.push(without(record, &[])),
+            kind::INTENTION => self.intentions.push(without(record, &["Hash", "Precedence", "CreatedAt", "UpdatedAt"])),
+            kind::CONFIG_ENTRY => match entry(record) {
                 Some(entry) => self.entries.push(entry),
-                None => self.leave_out("configuration entries that can't be read"),
+                None => self.skip("unreadable config entries", String::new()),
             },
-            13..=15 | 21 => self.leave_out("records of the mesh's certificate authority"),
-            // Tombstones, coordinates, indexes, how the servers are cared for: other servers have their own.
-            _ => {}
+            _ => self.skip(&format!("records of unknown type {kind}"), String::new()),
         }
     }
 
-    fn leave_out(&mut self, what: &'static str) {
-        *self.left_out.entry(what).or_default() += 1;
+    fn take_mesh_ca(&mut self, records: &[(u8, Item)]) {
+        let of = |wanted| records.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, record)| record);
+        for root in of(kind::CA_ROOT) {
+            let certificate = root.text("RootCert");
+            // In a secondary datacenter, the key belongs to an intermediate certificate.
+            let has_key = |provider: &&Item| {
+                provider.text("RootCert").trim() == certificate.trim() && provider.text("IntermediateCert").is_empty()
+            };
+            match (root.get("Active"), of(kind::CA_PROVIDER).find(has_key).zip(of(kind::CA_CONFIG).next())) {
+                (Some(Item::Bool(true)), Some((provider, settings))) => {
+                    let config = settings.get("Config").map(|config| said(config, &[]));
+                    let mut config = config.filter(Value::is_object).unwrap_or_default();
+                    config["RootCert"] = certificate.into();
+                    config["PrivateKey"] = provider.text("PrivateKey").into();
+                    self.mesh_ca = Some(MeshCa { cluster_id: settings.text("ClusterID"), config });
+                }
+                (Some(Item::Bool(true)), None) => self.skip("mesh CA roots without a private key", root.text("ID")),
+                _ => self.skip("inactive mesh CA roots", root.text("ID")),
+            }
+        }
     }
+
+    fn skip_orphaned_rules(&mut self) {
+        for rule in std::mem::take(&mut self.binding_rules) {
+            match self.auth_methods.iter().any(|method| method["Name"] == rule["AuthMethod"]) {
+                true => self.binding_rules.push(rule),
+                false => self.skip("binding rules of skipped auth methods", rule["ID"].as_str().unwrap_or("").into()),
+            }
+        }
+    }
+
+    fn skip(&mut self, reason: &str, name: String) {
+        self.skipped.entry(reason.to_owned()).or_default().push(name);
+    }
+}
+
+/// Why a record is skipped, and the field that names it.
+fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> {
+    let has = |field| !record.text(field).is_empty();
+    let is_binary = |field| matches!(record.get(field), Some(Item::Bytes(bytes)) if str::from_utf8(bytes).is_err());
+    Some(match kind {
+        kind::REGISTRATION if has("PeerName") => ("catalog records of peers", "Node"),
+        kind::KEY if is_binary("Key") => ("keys whose names are not UTF-8", "Key"),
+        kind::SESSION => ("sessions", "Name"),
+        kind::QUERY if has("Session") => ("queries of sessions", "Name"),
+        kind::TOKEN if has("AuthMethod") => ("tokens of logins", "AccessorID"),
+        kind::TOKEN if has("ExpirationTime") => ("tokens that expire", "AccessorID"),
+        kind::TOKEN if has("Rules") => ("legacy tokens", "AccessorID"),
+        kind::LEGACY_TOKEN => ("legacy tokens", "Name"),
+        kind::AUTH_METHOD if record.text("Type") != "jwt" => ("auth methods of unsupported types", "Name"),
+        kind::AUTOPILOT => ("autopilot settings", ""),
+        _ if kind::INTERNAL.contains(&kind) => ("internal records", ""),
+        _ if kind::VIRTUAL_IP.contains(&kind) => ("virtual IPs", ""),
+        _ if kind::PEERING.contains(&kind) => ("peering records", "Name"),
+        _ => return None,
+    })
 }
 
 fn key(record: &Item) -> Key {
     let number = |name| match record.get(name) {
         Some(Item::Int(number)) => number.cast_unsigned(),
+        Some(Item::Large(number)) => *number,
         _ => 0,
     };
     let value = match record.get("Value") {
@@ -131,14 +229,19 @@ fn entry(record: &Item) -> Option<Value> {
         Item::Bytes(kind) => String::from_utf8(kind).ok()?,
         _ => return None,
     };
-    let mut entry = without(reader.item()?.get("Entry")?, &["RaftIndex", "EnterpriseMeta"]);
-    entry["Kind"] = kind.into();
+    let mut entry = without(reader.item()?.get("Entry")?, &["Hash"]);
+    entry.as_object_mut()?.insert("Kind".to_owned(), kind.into());
+    let sources = entry.get_mut("Sources").and_then(Value::as_array_mut).into_iter().flatten();
+    for source in sources.filter_map(Value::as_object_mut) {
+        // The times are in Go's binary format.
+        source.retain(|name, _| !["LegacyCreateTime", "LegacyUpdateTime", "EnterpriseMeta"].contains(&name.as_str()));
+    }
     Some(entry)
 }
 
 /// Whether a token has no rights of its own.
 fn no_links(token: &Item) -> bool {
-    let links = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
+    let links = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];
     links.iter().all(|name| !matches!(token.get(name), Some(Item::List(links)) if !links.is_empty()))
 }
 
@@ -187,16 +290,11 @@ fn said(record: &Item, within: &[&str]) -> Value {
     fields.filter(|(_, value)| says(value)).collect::<Map<_, _>>().into()
 }
 
-/// A record without some of its fields and its indexes. What it links to is named, for ids are others elsewhere.
+/// A record without some of its fields and its indexes.
 fn without(record: &Item, left_out: &[&str]) -> Value {
     let mut record = said(record, &[]);
     if let Value::Object(fields) = &mut record {
-        fields.retain(|name, _| !left_out.contains(&name.as_str()));
-        for name in ["Policies", "Roles"] {
-            for link in fields.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten() {
-                *link = json!({"Name": link["Name"]});
-            }
-        }
+        fields.retain(|name, _| !left_out.iter().chain(&["RaftIndex", "EnterpriseMeta"]).any(|field| field == name));
     }
     record
 }
@@ -211,10 +309,26 @@ mod tests {
     fn a_state_of_consul_is_read_whole_or_not_at_all() {
         let saved = read(SMALL).expect("Consul 1.8.7 has written it");
         assert_eq!(saved.keys, [Key { key: "a/b".to_owned(), value: b"hello".to_vec(), flags: 0 }]);
-        assert_eq!((saved.queries.len(), saved.left_out.get("sessions")), (1, Some(&1)));
+        assert_eq!((saved.queries.len(), saved.skipped["sessions"].len()), (1, 1));
         assert!(saved.registrations.iter().any(|found| found["Service"]["Port"] == 5432));
         assert!(read(&SMALL[..SMALL.len() - 1]).is_err_and(|reason| reason.contains("cut off")));
         assert!(read(b"hello").is_err());
+    }
+
+    #[test]
+    fn records_of_newer_versions_are_listed_and_reading_continues() {
+        let records: [&[u8]; 5] = [
+            SMALL,
+            b"\x63\xc4\x02\xff\xfe",
+            b"\x00\x82\xa4Node\xa1n\xa8PeerName\xa1p",
+            b"\x16\xaa\xa1k\x81\xa5Entry\x01",
+            b"\x02\x81\xa3Key\xa1z",
+        ];
+        let saved = read(&records.concat()).unwrap();
+        assert_eq!(saved.skipped["records of unknown type 99"].len(), 1);
+        assert_eq!(saved.skipped["catalog records of peers"], ["n"]);
+        assert_eq!(saved.skipped["unreadable config entries"].len(), 1);
+        assert_eq!(saved.keys.last().unwrap().key, "z");
     }
 
     #[test]
@@ -223,6 +337,6 @@ mod tests {
         let fields = [("SecretID", text("s")), ("Rules", text("key \"\" { policy = \"read\" }"))];
         let mut saved = Saved::default();
         saved.take(17, &Item::Map(fields.map(|(name, item)| (name.to_owned(), item)).into()));
-        assert_eq!((saved.tokens.len(), saved.left_out.len()), (0, 1));
+        assert_eq!((saved.tokens.len(), saved.skipped.len()), (0, 1));
     }
 }

@@ -18,6 +18,8 @@ pub enum Item {
     Bool(bool),
     /// A whole number.
     Int(i64),
+    /// A whole number above `i64::MAX`.
+    Large(u64),
     /// Any other number.
     Float(f64),
     /// A text, or bytes.
@@ -51,6 +53,7 @@ impl Item {
             Item::Nil => Value::Null,
             Item::Bool(value) => (*value).into(),
             Item::Int(value) => (*value).into(),
+            Item::Large(value) => (*value).into(),
             Item::Float(value) => (*value).into(),
             Item::Bytes(bytes) => match std::str::from_utf8(bytes) {
                 Ok(text) => text.into(),
@@ -130,7 +133,10 @@ impl<'a> Reader<'a> {
             0xd4..=0xd8 => Item::Bytes(self.take((1 << (kind - 0xd4)) + 1)?[1..].to_vec()),
             0xca => Item::Float(f32::from_bits(u32::try_from(self.number(4)?).ok()?).into()),
             0xcb => Item::Float(f64::from_bits(self.number(8)?)),
-            0xcc..=0xcf => Item::Int(i64::try_from(self.number(1 << (kind - 0xcc))?).unwrap_or(i64::MAX)),
+            0xcc..=0xcf => {
+                let number = self.number(1 << (kind - 0xcc))?;
+                i64::try_from(number).map_or(Item::Large(number), Item::Int)
+            }
             0xd0..=0xd3 => {
                 let bits = 8 << (kind - 0xd0);
                 // The sign is the first bit.
@@ -168,7 +174,8 @@ mod tests {
 
     #[test]
     fn every_kind_is_read() {
-        let cases: [(&[u8], Value); 14] = [
+        let cases: [(&[u8], Value); 15] = [
+            (b"\xcf\xff\xff\xff\xff\xff\xff\xff\xff", json!(u64::MAX)),
             (b"\x07", json!(7)),
             (b"\xff", json!(-1)),
             (b"\xc0", json!(null)),

@@ -4,6 +4,8 @@
 //! texts of failures, which read as Consul's Go client words them. It knows no
 //! command and interprets no answer beyond its status.
 
+use std::fs::File;
+use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,15 +13,17 @@ use agent_core::go;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::Request;
-use hyper::body::Incoming;
+use hyper::body::{Body, Frame, Incoming};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use serde_json::Value;
 
 use super::address::{Address, Target};
 use super::events::Events;
+use super::progress::Progress;
 use super::tls::TlsSettings;
 use crate::api_call::Caller;
 pub use crate::api_call::{Answer, Call};
@@ -30,6 +34,11 @@ use crate::tls::{NOT_TLS, handshake};
 const ANSWER_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How much of an uploaded file is read at a time, in bytes.
+const UPLOAD_BATCH_BYTES: usize = 256 << 10;
+
+type RequestBody = UnsyncBoxBody<Bytes, io::Error>;
 
 /// How to reach the agent and as whom.
 #[derive(Clone, Debug, Default)]
@@ -95,6 +104,57 @@ impl Client {
     /// As [`Client::send`].
     pub async fn answer(&self, call: Call) -> Result<Answer, String> {
         let (url, response) = self.open(call).await?;
+        Self::read(&url, response).await
+    }
+
+    /// Writes the body of the response to `file`. Returns the index of the response.
+    ///
+    /// # Errors
+    /// As [`Client::send`], a status other than 200, or a write error.
+    pub fn download(&self, call: Call, mut file: &File, progress: &Progress) -> Result<u64, String> {
+        self.runtime.block_on(async {
+            let (url, response) = self.open(call).await?;
+            let (head, mut body) = response.into_parts();
+            if head.status != 200 {
+                return refusal(head.status.as_u16(), body).await;
+            }
+            progress.start("Downloading", body.size_hint().lower());
+            while let Some(frame) = body.frame().await {
+                let frame = frame.map_err(|error| format!("could not read the response of {url}: {error}"))?;
+                if let Some(bytes) = frame.data_ref() {
+                    file.write_all(bytes).map_err(|error| format!("write: {}", go::io_error(&error)))?;
+                    progress.advance(bytes.len());
+                }
+            }
+            Ok(head.headers.get("x-consul-index").and_then(|index| index.to_str().ok()?.parse().ok()).unwrap_or(0))
+        })
+    }
+
+    /// Sends `call` with `file` as its body. The file may be a pipe.
+    ///
+    /// # Errors
+    /// As [`Client::send`].
+    pub fn upload(&self, call: Call, mut file: File, progress: Progress) -> Result<Answer, String> {
+        let length = file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
+        progress.start("Uploading", length.unwrap_or(0));
+        let frames = std::iter::from_fn(move || {
+            let mut batch = vec![0; UPLOAD_BATCH_BYTES];
+            let read = file.read(&mut batch).map(|count| {
+                if progress.advance(count) || count == 0 {
+                    progress.start("Waiting for the servers", 0);
+                }
+                (count > 0).then(|| Frame::data(Bytes::from(batch).slice(..count)))
+            });
+            read.transpose()
+        });
+        let body = StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync();
+        self.runtime.block_on(async {
+            let (url, response) = self.open_with(call, body, length).await?;
+            Self::read(&url, response).await
+        })
+    }
+
+    async fn read(url: &str, response: hyper::Response<Incoming>) -> Result<Answer, String> {
         let status = response.status().as_u16();
         let number = |name| response.headers().get(name).and_then(|value| value.to_str().ok()?.parse().ok());
         let index = number("x-consul-index");
@@ -156,6 +216,17 @@ impl Client {
     }
 
     async fn open(&self, mut call: Call) -> Result<(String, hyper::Response<Incoming>), String> {
+        let body = Full::new(Bytes::from(std::mem::take(&mut call.body))).map_err(io::Error::other).boxed_unsync();
+        self.open_with(call, body, None).await
+    }
+
+    /// `length` is that of a streamed body, if known.
+    async fn open_with(
+        &self,
+        mut call: Call,
+        body: RequestBody,
+        length: Option<u64>,
+    ) -> Result<(String, hyper::Response<Incoming>), String> {
         if !self.settings.datacenter.is_empty() {
             call = call.with("dc", self.settings.datacenter.clone());
         }
@@ -165,12 +236,15 @@ impl Client {
         let target = call.target();
         let url = format!("{}{target}", self.settings.address.url_root());
         let verb = title_case(call.method);
-        let request = self.request(&call, &target).map_err(|error| format!("{verb} \"{url}\": {error}"))?;
+        let mut request = self.request(&call, &target, body).map_err(|error| format!("{verb} \"{url}\": {error}"))?;
+        if let Some(length) = length {
+            request.headers_mut().insert(hyper::header::CONTENT_LENGTH, length.into());
+        }
         let response = self.exchange(request).await.map_err(|error| format!("{verb} \"{url}\": {error}"))?;
         Ok((url, response))
     }
 
-    fn request(&self, call: &Call, target: &str) -> Result<Request<Full<Bytes>>, String> {
+    fn request(&self, call: &Call, target: &str, body: RequestBody) -> Result<Request<RequestBody>, String> {
         let mut builder = Request::builder()
             .method(call.method)
             .uri(target)
@@ -182,10 +256,10 @@ impl Client {
         if let Some(auth) = &self.settings.basic_auth {
             builder = builder.header("Authorization", format!("Basic {}", STANDARD.encode(auth)));
         }
-        builder.body(Full::new(Bytes::from(call.body.clone()))).map_err(|error| error.to_string())
+        builder.body(body).map_err(|error| error.to_string())
     }
 
-    async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<hyper::Response<Incoming>, String> {
+    async fn exchange(&self, request: Request<RequestBody>) -> Result<hyper::Response<Incoming>, String> {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()).await;
         let stream = connecting.map_err(|_| "dial tcp: i/o timeout".to_owned())??;
         let (mut sender, connection) =

@@ -42,6 +42,7 @@ mod options;
 mod ordered;
 mod plugin;
 mod process_tree;
+mod progress;
 mod reload;
 mod rtt;
 mod services;

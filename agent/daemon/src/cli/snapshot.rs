@@ -1,16 +1,18 @@
 //! `snapshot`: saves the state of the servers to a file, restores it, and says what a file is.
 
+use std::fs::File;
+use std::io;
 use std::path::Path;
 
 use agent_core::go;
-use agent_core::state::restore::SIZE_BYTES_MAX;
 
 use super::client::{Answer, Call};
 use super::command::{BASE, Command, Failure, GROUP, Invocation, text, too_many};
 use super::options::Http;
+use super::progress::Progress;
 use super::table;
 use crate::http::snapshot::archive;
-use crate::persist::replace_secret;
+use crate::http::snapshot::file::Draft;
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -35,7 +37,7 @@ pub const COMMANDS: &[Command] = &[
         name: "snapshot restore",
         synopsis: "Restore the state of the servers from a file",
         arguments: "[options] FILE",
-        about: "Puts what was saved in the place of all that the servers keep now: all of it, or nothing if\nthe file is damaged. Who belongs to the data centre stays as it is.",
+        about: "Replaces the state of the servers with the snapshot. A damaged file or an interrupted restore\nchanges nothing. New servers adopt the CA in the snapshot, so existing agents reconnect.",
         examples: &["snapshot restore backup.snap"],
         http: Http::Servers,
         run: Some(restore),
@@ -53,7 +55,8 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-fn file(run: &Invocation) -> Result<String, Failure> {
+/// The FILE argument.
+pub(super) fn file(run: &Invocation) -> Result<String, Failure> {
     match run.args() {
         [] => Err(Failure::new("Missing FILE argument")),
         [file] => Ok(file.clone()),
@@ -61,37 +64,49 @@ fn file(run: &Invocation) -> Result<String, Failure> {
     }
 }
 
-fn read(file: &str) -> Result<Vec<u8>, Failure> {
-    std::fs::read(file)
-        .map_err(|error| Failure::new(format!("Error opening snapshot file: open {file}: {}", go::io_error(&error))))
+/// Opens an archive for reading.
+pub(super) fn open(file: &str) -> Result<File, Failure> {
+    let opened = match Path::new(file).is_dir() {
+        true => Err(rustix::io::Errno::ISDIR.into()),
+        false => File::open(file),
+    };
+    opened.map_err(|error| Failure::new(format!("Error opening snapshot file: open {file}: {}", go::io_error(&error))))
 }
 
 fn save(run: &mut Invocation) -> Result<(), Failure> {
-    let file = file(run)?;
-    let answer = run.client()?.send(Call::new("GET", "/v1/snapshot")).and_then(Answer::ok);
-    let answer = answer.map_err(|error| Failure::new(format!("Error saving snapshot: {error}")))?;
-    archive::unpack(&answer.body, SIZE_BYTES_MAX)
+    let (file, client) = (file(run)?, run.client()?);
+    let unwritable =
+        |error: io::Error| Failure::new(format!("Error writing snapshot file: open {file}: {}", go::io_error(&error)));
+    let mut draft = Draft::create(Path::new(&file)).map_err(unwritable)?;
+    let (progress, line) = Progress::show();
+    progress.start("Waiting for the servers", 0);
+    let index = client.download(Call::new("GET", "/v1/snapshot"), draft.file(), &progress);
+    let index = index.map_err(|error| Failure::new(format!("Error saving snapshot: {error}")))?;
+    archive::verify_checksums(progress.reading("Verifying", draft.synced().map_err(unwritable)?))
         .map_err(|error| Failure::new(format!("Error verifying snapshot file: {error}")))?;
-    replace_secret(Path::new(&file), &answer.body)
-        .map_err(|error| Failure::new(format!("Error writing snapshot file: open {file}: {}", go::io_error(&error))))?;
-    run.line(&format!("Saved and verified snapshot to index {}", answer.index));
+    draft.commit().map_err(unwritable)?;
+    drop(line);
+    run.line(&format!("Saved and verified snapshot to index {index}"));
     Ok(())
 }
 
 fn restore(run: &mut Invocation) -> Result<(), Failure> {
-    let bytes = read(&file(run)?)?;
-    let answer = run.client()?.send(Call::new("PUT", "/v1/snapshot").body(bytes));
+    let archive = open(&file(run)?)?;
+    let (progress, line) = Progress::show();
+    let answer = run.client()?.upload(Call::new("PUT", "/v1/snapshot"), archive, progress);
     answer.and_then(Answer::ok).map_err(|error| Failure::new(format!("Error restoring snapshot: {error}")))?;
+    drop(line);
     run.line("Restored snapshot");
     Ok(())
 }
 
 fn inspect(run: &mut Invocation) -> Result<(), Failure> {
-    let bytes = read(&file(run)?)?;
-    let archive = archive::unpack(&bytes, SIZE_BYTES_MAX)
+    let archive = open(&file(run)?)?;
+    let (progress, line) = Progress::show();
+    let meta = archive::verify_checksums(progress.reading("Verifying", &archive))
         .map_err(|error| Failure::new(format!("Error verifying snapshot: {error}")))?;
-    let rows =
-        ["ID", "Size", "Index", "Term", "Version"].map(|member| (member.to_owned(), text(&archive.meta, member)));
+    drop(line);
+    let rows = ["ID", "Size", "Index", "Term", "Version"].map(|member| (member.to_owned(), text(&meta, member)));
     run.line(&table::pairs(&rows));
     run.line("");
     Ok(())

@@ -7,9 +7,10 @@ use super::routes::{Handler, Route};
 use crate::load_shedding::rate::Budget;
 use crate::message::{ApiError, Request};
 
-/// Routes without a rate limit. Operators need the first three during an overload. If the others failed, a flood of
+/// Routes without a rate limit. Operators need the first four during an overload. If the others failed, a flood of
 /// requests would keep cached authorization decisions in use after a revocation.
-const UNLIMITED: [&str; 5] = [
+const UNLIMITED: [&str; 6] = [
+    "/v1/snapshot/part",
     "/v1/status/",
     "/v1/operator/raft/",
     "/v1/operator/autopilot/",

@@ -17,6 +17,7 @@ mod event;
 pub mod gauges;
 mod health;
 mod identify;
+mod import_id;
 pub mod invitation;
 mod keyring;
 mod kv;

@@ -54,13 +54,13 @@ pub enum BodyLimit {
     KvValue,
     /// `limits.txn_max_req_len`.
     Txn,
-    /// [`SNAPSHOT_BYTES_MAX`].
+    /// A snapshot archive. A large one is streamed.
     Snapshot,
     /// [`OTHER_BYTES_MAX`].
     Other,
 }
 
-/// The largest file that a saved state comes in, in bytes: as much as one agent passes on to another.
+/// The largest snapshot archive that one agent forwards to another in a single request, in bytes.
 pub const SNAPSHOT_BYTES_MAX: usize = 63 << 20;
 
 /// The largest body of anything but a key or a transaction, in bytes.
@@ -375,6 +375,9 @@ async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
 /// Decides who answers: this agent, a server, or the leader.
 async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Response, ApiError> {
     request.authorizer.or_token(|| api.access.token(TokenUse::Default));
+    if let Some(body) = request.upload.take() {
+        return Box::pin(snapshot::restore_upload(api, request, *body)).await;
+    }
     match (route.handler, api) {
         (Handler::Here(handler), api) => {
             identify_here(api, request, route).await?;
@@ -405,13 +408,16 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
     }
 }
 
-/// The answer of another data centre with the addresses that are wanted of it.
+/// Completes a response that another agent may have sent: verifies a snapshot, or translates WAN addresses.
 async fn as_wanted(
     api: &AgentApi,
     request: &Request,
     answered: Result<Response, ApiError>,
 ) -> Result<Response, ApiError> {
     match answered {
+        Ok(response) if request.path == snapshot::PATH => {
+            Box::pin(snapshot::verify_relayed(api, request, response)).await
+        }
         Ok(response)
             if api.limits.wan_addresses && (elsewhere(api, request).is_some() || named_peer(request).is_some()) =>
         {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use agent_core::acl::Resolved;
 use agent_core::go;
 use bytes::Bytes;
+use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName};
 use hyper::{Method, Uri};
 
@@ -25,6 +26,8 @@ pub struct Request {
     pub raw_query: Option<String>,
     /// The body, within the route's limit.
     pub body: Bytes,
+    /// The unread body of a large snapshot, instead of `body`.
+    pub upload: Option<Box<Incoming>>,
     /// Who sent it; `None` on a Unix socket.
     pub peer: Option<SocketAddr>,
     /// Where in the path the route's pattern ends.
@@ -73,6 +76,7 @@ impl Request {
             query,
             raw_query: uri.query().map(str::to_owned),
             body,
+            upload: None,
             peer,
             rest_at: 0,
             authorizer: Authorizer::new(token),

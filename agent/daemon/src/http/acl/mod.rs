@@ -38,6 +38,7 @@ pub(super) use replication::news_of;
 pub use secondary::PrimaryOverWan;
 pub(super) use secondary::delegated_to;
 
+use super::import_id::new_id;
 use super::read::{Consistency, ReadOptions, barrier, read};
 use super::routes::{Reach, Route, route};
 use super::{AgentApi, ServerApi};
@@ -171,8 +172,9 @@ impl Kind {
     fn target(&self, api: &ServerApi, request: &Request, fields: &Fields<'_>) -> Result<Record, ApiError> {
         let (id, given) = (request.rest(), self.text(fields, "ID")?);
         if id.is_empty() {
+            let exists = |id: &str| api.store.read(|state| Record::by_id(state, self.collection, id).is_some());
             return match given.is_empty() {
-                true => Ok(Record::new(self.collection, &api.env.uuid(), "")),
+                true => Ok(Record::new(self.collection, &new_id(request, api.env.uuid(), exists)?, "")),
                 false => Err(bad_request(format!("Cannot specify the ID when creating a new {}", self.name))),
             };
         }

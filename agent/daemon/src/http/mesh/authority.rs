@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use super::root::{CERTIFICATE, KEY, new_root};
 use super::{overtaken, write};
 use crate::http::ServerApi;
+use crate::http::import_id::import_id;
 use crate::http::read::{Found, ReadOptions, read};
 use crate::http::routes::{Reach, Route, route};
 use crate::http::view::time;
@@ -157,6 +158,9 @@ async fn configure(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     let Kept { mut content, modify_index, .. } = authority(api).await?;
     let is_new = [KEY, CERTIFICATE].iter().any(|member| config.get(*member).is_some_and(|value| *value != ""));
     if is_new {
+        if let Some(cluster) = import_id(request)? {
+            content.known.trust_domain = format!("{cluster}.consul");
+        }
         let now_ms = api.env.clock.wall_ms();
         let next = new_root(&content.known, &config, now_ms).map_err(wrong)?;
         // A supplied certificate may extend the life of the current key.

@@ -17,6 +17,7 @@ use super::settings::default_decision;
 use super::{overtaken, require_write, write};
 use crate::definition::{Fields, Source};
 use crate::http::ServerApi;
+use crate::http::import_id::new_id;
 use crate::http::read::{Consistency, ReadOptions, barrier, check_namespace, read};
 use crate::http::routes::{Reach, Route, route};
 use crate::http::view::time;
@@ -256,7 +257,8 @@ async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
         }
     }
     require(api, request, &destination)?;
-    let id = before.as_ref().map_or_else(|| api.env.uuid(), |before| before.id.clone());
+    let exists = |id: &str| api.store.read(|state| Intention::by_id(state, id).is_some());
+    let id = before.as_ref().map_or_else(|| new_id(request, api.env.uuid(), exists), |before| Ok(before.id.clone()))?;
     store(api, Intention { id, source, destination, ..one }, before.as_ref()).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::ServerApi;
 use super::catalog::listing::Near;
+use super::import_id::new_id;
 use super::read::{ReadOptions, read};
 use super::routes::{Route, route};
 use super::view::HealthView;
@@ -117,7 +118,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     if !query.id.is_empty() {
         return Err(ApiError::internal("ID must be empty when creating a new prepared query"));
     }
-    let query = Query { id: api.env.uuid(), ..query };
+    let exists = |id: &str| api.store.read(|state| Query::by_id(state, id).is_some());
+    let query = Query { id: new_id(request, api.env.uuid(), exists)?, ..query };
     write(api, request, &query, 0).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({"ID": query.id})))
 }

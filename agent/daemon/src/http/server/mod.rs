@@ -24,7 +24,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::routes::{BodyLimit, OTHER_BYTES_MAX, SNAPSHOT_BYTES_MAX, route_of};
+use super::routes::{BodyLimit, OTHER_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
+use super::snapshot::BUFFERED_BYTES_MAX;
 use super::{Api, respond, stream};
 use crate::accept;
 use crate::env::{Listener, Stream, boxed};
@@ -133,6 +134,9 @@ async fn read_body<'a>(
     let (max, setting) = match route.map_or(BodyLimit::Other, |route| route.body) {
         BodyLimit::KvValue => (api.limits.kv_value_bytes_max, "kv_max_value_size"),
         BodyLimit::Txn => (api.limits.txn_bytes_max, "txn_max_req_len"),
+        BodyLimit::Snapshot if body.size_hint().exact().is_none_or(|bytes| bytes > BUFFERED_BYTES_MAX) => {
+            return Box::pin(defer_body(api, request, route, body)).await;
+        }
         BodyLimit::Snapshot => (SNAPSHOT_BYTES_MAX, "snapshot"),
         BodyLimit::Other => (OTHER_BYTES_MAX, "http_config"),
     };
@@ -164,6 +168,18 @@ async fn read_body<'a>(
         }
         Err(error) => Err(ApiError::bad_request(format!("could not read the request body: {error}"))),
     }
+}
+
+/// Checks the token, and leaves the body for the handler to stream.
+async fn defer_body<'a>(
+    api: &'a Api,
+    request: &mut Request,
+    route: Option<&Route>,
+    body: Incoming,
+) -> Result<[Option<SemaphorePermit<'a>>; 2], ApiError> {
+    let unverified = upload::admit(api, request, route, BUFFERED_BYTES_MAX).await?;
+    request.upload = Some(Box::new(body));
+    Ok([api.shedding.room_for(BUFFERED_BYTES_MAX)?, unverified])
 }
 
 /// Open connections by client address.

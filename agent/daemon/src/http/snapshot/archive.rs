@@ -1,10 +1,11 @@
-//! The file that a snapshot is saved in: Consul's archive, for tools and habits that know it.
+//! The snapshot archive, read and written as a stream. It has Consul's layout, so existing tools can handle it.
 //!
-//! It is a compressed tar with `meta.json`, which says when it was made, `state.bin`, the state in lictor's own form, and `SHA256SUMS` of both.
+//! It is a gzipped tar with `meta.json`, `state.bin` (the state in lictor's own format) and `SHA256SUMS` of both.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, Read, Take, Write};
 
 use agent_core::plugin::digest::Digest;
+use agent_core::state::restore::SIZE_BYTES_MAX;
 use agent_core::state::{State, snapshot};
 use flate2::bufread::MultiGzDecoder;
 use ring::digest::{Context, SHA256};
@@ -21,58 +22,76 @@ const NAME_BYTES_MAX: usize = 100;
 /// The largest of the small files in it, in bytes.
 const NOTE_BYTES_MAX: u64 = 1 << 20;
 
-/// A snapshot out of its file.
+/// The most files in an archive.
+const FILES_MAX: usize = 64;
+
+/// The size of the read buffers, in bytes.
+const BUFFER_BYTES: usize = 64 << 10;
+
+const STATE_FILE: &str = "state.bin";
+
+/// An archive whose checksums match.
 #[derive(Debug)]
-pub struct Archive {
+pub struct Archive<T> {
     /// Consul's description: `ID`, `Index`, `Term`, `Version`, `Size`; and `Lictor`, the version that saved it.
     pub meta: Value,
-    /// The state.
-    pub state: Vec<u8>,
+    /// The result of reading the state.
+    pub state: T,
 }
 
-impl Archive {
-    /// Whether lictor saved it: Consul's state has another form.
+impl<T> Archive<T> {
+    /// Whether lictor saved it. Consul's state has another format.
     pub fn is_ours(&self) -> bool {
         self.meta["Lictor"].is_string()
     }
 }
 
-/// Makes the digest of what is written on to somewhere else.
-struct Digested<W> {
-    to: W,
+/// Computes the digest of the bytes that pass through it.
+struct Digested<S> {
+    stream: S,
     digest: Context,
+}
+
+impl<R: Read> Read for Digested<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.stream.read(buffer)?;
+        self.digest.update(&buffer[..count]);
+        Ok(count)
+    }
 }
 
 impl<W: Write> Write for Digested<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.to.write(bytes)?;
+        let count = self.stream.write(bytes)?;
         self.digest.update(&bytes[..count]);
         Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
+        self.stream.flush()
     }
 }
 
 /// Packs a state. `term` is that of the leader, and `now_ms` the time.
 ///
 /// # Errors
-/// A record is too long.
-pub fn pack(state: &State, term: u64, now_ms: u64) -> io::Result<Vec<u8>> {
-    // It is measured first, so that it is never there whole beside its compressed form.
+/// `out` failed, or the state is too large.
+pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::Result<()> {
     let size = snapshot::size(state);
+    if size > SIZE_BYTES_MAX {
+        return Err(io::Error::other(format!("the state has {size} bytes; an archive holds at most {SIZE_BYTES_MAX}")));
+    }
     let meta = json!({
         "Version": 1, "ID": format!("{term}-{}-{now_ms}", state.index), "Index": state.index, "Term": term, "Peers": "",
         "Configuration": {"Servers": []}, "ConfigurationIndex": 0, "Size": size, "Lictor": env!("CARGO_PKG_VERSION"),
     });
     let meta = format!("{meta}\n");
-    compress::on_all_cores(|out| {
+    compress::on_all_cores(out, |out| {
         head(out, "meta.json", meta.len() as u64)?;
         out.write_all(meta.as_bytes())?;
         fill(out, meta.len() as u64)?;
-        head(out, "state.bin", size)?;
-        let mut digested = Digested { to: &mut *out, digest: Context::new(&SHA256) };
+        head(out, STATE_FILE, size)?;
+        let mut digested = Digested { stream: &mut *out, digest: Context::new(&SHA256) };
         snapshot::write(state, &mut digested)?;
         let of_state = Digest::finish(digested.digest);
         fill(out, size)?;
@@ -89,7 +108,8 @@ pub fn pack(state: &State, term: u64, now_ms: u64) -> io::Result<Vec<u8>> {
 /// # Errors
 /// A name is too long.
 pub fn pack_files(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
-    compress::on_all_cores(|out| {
+    let mut packed = Vec::new();
+    compress::on_all_cores(&mut packed, |out| {
         for (name, bytes) in files {
             if name.len() > NAME_BYTES_MAX {
                 return Err(io::Error::other(format!("{name} is too long a name for an archive")));
@@ -99,7 +119,8 @@ pub fn pack_files(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
             fill(out, bytes.len() as u64)?;
         }
         out.write_all(&[0; 2 * BLOCK_BYTES])
-    })
+    })?;
+    Ok(packed)
 }
 
 /// Writes what stands before a file.
@@ -132,66 +153,152 @@ fn padding(size: u64) -> usize {
     (BLOCK_BYTES - (size % BLOCK_BYTES as u64) as usize) % BLOCK_BYTES
 }
 
-/// Unpacks a snapshot whose state has `state_bytes_max` at most, and compares everything with its digests.
+/// Reads a whole archive and verifies its checksums. `read_state` gets the state and its size, and may stop early.
 ///
 /// # Errors
 /// What is wrong with the file.
-pub fn unpack(bytes: &[u8], state_bytes_max: u64) -> Result<Archive, String> {
-    let mut from = MultiGzDecoder::new(bytes);
+pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T) -> Result<Archive<T>, String> {
+    let (mut tar, mut read_state) = (Tar::new(from), Some(read_state));
     let (mut meta, mut state, mut sums) = (None, None, None);
-    loop {
-        let mut block = [0; BLOCK_BYTES];
-        from.read_exact(&mut block).map_err(|error| undecompressed(&error))?;
-        if block == [0; BLOCK_BYTES] {
-            break;
-        }
-        let text = |from: usize, to: usize| {
-            let field = &block[from..to];
-            String::from_utf8_lossy(&field[..field.iter().position(|byte| *byte == 0).unwrap_or(field.len())])
-                .into_owned()
-        };
-        let size = u64::from_str_radix(text(124, 136).trim(), 8).map_err(|_| "it is no snapshot: no tar is in it")?;
-        let (known, max) = match text(0, 100).trim_start_matches("./") {
-            "meta.json" => (Some(&mut meta), NOTE_BYTES_MAX),
-            "state.bin" => (Some(&mut state), state_bytes_max),
-            "SHA256SUMS" => (Some(&mut sums), NOTE_BYTES_MAX),
-            _ => (None, NOTE_BYTES_MAX),
-        };
-        if size > max {
-            return Err(format!("a file in the snapshot has {size} bytes, and may have {max}"));
-        }
-        let mut content = Vec::new();
-        let whole = size + padding(size) as u64;
-        from.by_ref().take(whole).read_to_end(&mut content).map_err(|error| undecompressed(&error))?;
-        if content.len() as u64 != whole {
-            return Err("failed to decompress snapshot: unexpected EOF".to_owned());
-        }
-        content.truncate(usize::try_from(size).map_err(|error| error.to_string())?);
-        if let Some(known) = known {
-            *known = Some(content);
+    while let Some(name) = tar.next_file()? {
+        match name.as_str() {
+            "meta.json" => meta = Some(tar.read_up_to(NOTE_BYTES_MAX)?),
+            "SHA256SUMS" => sums = Some(tar.read_up_to(NOTE_BYTES_MAX)?),
+            STATE_FILE => {
+                let read_state = read_state.take().ok_or("the snapshot is damaged: it contains state.bin twice")?;
+                let size = tar.remaining();
+                let digested = Digested { stream: &mut tar.file, digest: Context::new(&SHA256) };
+                let mut reader = BufReader::with_capacity(BUFFER_BYTES, digested);
+                let found = read_state(&mut reader, size);
+                discard(&mut reader)?;
+                state = Some((found, Digest::finish(reader.into_inner().digest)));
+            }
+            _ => {}
         }
     }
-    // What follows the last file is compared with the digest of the compressed whole.
-    io::copy(&mut from.take(NOTE_BYTES_MAX), &mut io::sink()).map_err(|error| undecompressed(&error))?;
-    let missing = |name: &str| format!("it is no snapshot: {name} is not in it");
+    let missing = |name: &str| format!("not a snapshot: {name} is missing from the archive");
     let meta = meta.ok_or_else(|| missing("meta.json"))?;
-    let state = state.ok_or_else(|| missing("state.bin"))?;
+    let (state, state_digest) = state.ok_or_else(|| missing(STATE_FILE))?;
     let sums = String::from_utf8_lossy(&sums.ok_or_else(|| missing("SHA256SUMS"))?).into_owned();
-    for (name, content) in [("meta.json", &meta), ("state.bin", &state)] {
-        let found = Digest::of(content).hex();
-        if !sums.lines().any(|line| line.split_whitespace().eq([found.as_str(), name])) {
-            return Err(format!("the snapshot is damaged: {name} is not what SHA256SUMS says"));
+    for (name, digest) in [("meta.json", Digest::of(&meta).hex()), (STATE_FILE, state_digest.hex())] {
+        if !sums.lines().any(|line| line.split_whitespace().eq([digest.as_str(), name])) {
+            return Err(format!("the snapshot is damaged: {name} does not match SHA256SUMS"));
         }
     }
     let meta = serde_json::from_slice(&meta).map_err(|error| format!("meta.json of the snapshot: {error}"))?;
     Ok(Archive { meta, state })
 }
 
+/// Verifies the checksums of an archive of any version of lictor or Consul. Returns its `meta.json`.
+///
+/// # Errors
+/// What is wrong with the file.
+pub fn verify_checksums(from: impl Read) -> Result<Value, String> {
+    scan(from, |_, _| ()).map(|archive| archive.meta)
+}
+
+/// Verifies that this version can restore an archive. Returns the number of records.
+///
+/// # Errors
+/// Why it cannot.
+pub fn verify(from: impl Read) -> Result<u64, String> {
+    let archive = scan(from, |mut state, _| {
+        let records = snapshot::check(&mut state).map_err(|error| error.to_string())?;
+        match discard(&mut state)? {
+            0 => Ok(records),
+            extra => Err(format!("could not read the snapshot: {extra} unexpected bytes after its end")),
+        }
+    })?;
+    match archive.is_ours() {
+        true => archive.state,
+        false => Err("the snapshot is Consul's and cannot be restored here: use `lictor import-consul`".to_owned()),
+    }
+}
+
+/// Reads the files of a gzipped tar in order.
+pub struct Tar<R> {
+    /// The rest of the current file.
+    file: Take<MultiGzDecoder<BufReader<R>>>,
+    padding: u64,
+    files: usize,
+}
+
+impl<R: Read> Tar<R> {
+    fn new(from: R) -> Self {
+        Tar { file: MultiGzDecoder::new(BufReader::with_capacity(BUFFER_BYTES, from)).take(0), padding: 0, files: 0 }
+    }
+
+    /// Opens the state of a verified archive.
+    ///
+    /// # Errors
+    /// The archive cannot be read.
+    pub fn at_state(from: R) -> Result<Self, String> {
+        let mut tar = Tar::new(from);
+        while tar.next_file()?.ok_or("state.bin is missing from the archive")? != STATE_FILE {}
+        Ok(tar)
+    }
+
+    /// The unread bytes of the current file.
+    pub fn remaining(&self) -> u64 {
+        self.file.limit()
+    }
+
+    /// The next part of the state. The last part is returned only after all gzip checksums have matched.
+    ///
+    /// # Errors
+    /// The archive cannot be read.
+    pub fn next_part(&mut self, bytes_max: u64) -> Result<Vec<u8>, String> {
+        let part = self.read_up_to(bytes_max)?;
+        if self.remaining() == 0 {
+            while self.next_file()?.is_some() {}
+        }
+        Ok(part)
+    }
+
+    /// The underlying reader.
+    pub fn into_inner(self) -> R {
+        self.file.into_inner().into_inner().into_inner()
+    }
+
+    fn read_up_to(&mut self, bytes_max: u64) -> Result<Vec<u8>, String> {
+        let mut bytes = vec![0; usize::try_from(self.remaining().min(bytes_max)).map_err(|error| error.to_string())?];
+        self.file.read_exact(&mut bytes).map_err(|error| undecompressed(&error))?;
+        Ok(bytes)
+    }
+
+    /// Skips the rest of the current file. Returns the name of the next one.
+    fn next_file(&mut self) -> Result<Option<String>, String> {
+        self.file.set_limit(self.remaining() + self.padding);
+        discard(&mut self.file)?;
+        let mut header = [0; BLOCK_BYTES];
+        self.file.get_mut().read_exact(&mut header).map_err(|error| undecompressed(&error))?;
+        if header == [0; BLOCK_BYTES] {
+            // gzip verifies its checksum at the end of the stream.
+            return discard(&mut self.file.get_mut().take(NOTE_BYTES_MAX)).map(|_| None);
+        }
+        let text = |field: &[u8]| String::from_utf8_lossy(field).split('\0').next().unwrap_or_default().to_owned();
+        let size = u64::from_str_radix(text(&header[124..136]).trim(), 8);
+        let size = size.map_err(|_| "not a snapshot: the gzip stream does not contain a tar archive")?;
+        let name = text(&header[..NAME_BYTES_MAX]).trim_start_matches("./").to_owned();
+        self.files += 1;
+        if self.files > FILES_MAX || name != STATE_FILE && size > NOTE_BYTES_MAX {
+            return Err(format!("not a snapshot: unexpected file {name:?} of {size} bytes in the archive"));
+        }
+        self.file.set_limit(size);
+        self.padding = padding(size) as u64;
+        Ok(Some(name))
+    }
+}
+
+fn discard(from: &mut impl Read) -> Result<u64, String> {
+    io::copy(from, &mut io::sink()).map_err(|error| undecompressed(&error))
+}
+
 /// In Go's words, which clients know.
 fn undecompressed(error: &io::Error) -> String {
     let reason = match error.kind() {
         io::ErrorKind::UnexpectedEof => "unexpected EOF".to_owned(),
-        io::ErrorKind::InvalidInput => "gzip: invalid header".to_owned(),
+        io::ErrorKind::InvalidInput if error.to_string().contains("header") => "gzip: invalid header".to_owned(),
         _ => error.to_string(),
     };
     format!("failed to decompress snapshot: {reason}")
@@ -202,27 +309,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_packed_is_unpacked_and_damage_is_said() {
-        let state = State { index: 7, ..State::default() };
-        let packed = pack(&state, 3, 1_000).unwrap();
-        let archive = unpack(&packed, 1 << 20).unwrap();
-        assert!(archive.is_ours());
-        assert_eq!((&archive.meta["ID"], &archive.meta["Index"]), (&json!("3-7-1000"), &json!(7)));
-        assert_eq!(snapshot::decode(&archive.state).unwrap().index, 7);
+    fn an_archive_reads_back_and_damage_is_reported() {
+        let (state, mut packed) = (State { index: 7, ..State::default() }, Vec::new());
+        pack(&state, 3, 1_000, &mut packed).unwrap();
+        let meta = verify_checksums(&packed[..]).unwrap();
+        assert_eq!((&meta["ID"], &meta["Index"]), (&json!("3-7-1000"), &json!(7)));
+        assert_eq!(unpack(&packed), Ok(state.clone()));
 
         for end in 0..packed.len() {
-            assert!(unpack(&packed[..end], 1 << 20).is_err(), "cut off at {end}");
+            assert!(verify_checksums(&packed[..end]).is_err(), "truncated at {end}");
         }
         for at in 0..packed.len() {
             let mut damaged = packed.clone();
             damaged[at] ^= 0x10;
-            // Some bytes of the compressed head say nothing.
-            if let Ok(archive) = unpack(&damaged, 1 << 20) {
-                assert_eq!(snapshot::decode(&archive.state).unwrap(), state, "damaged at {at}");
-            }
+            // Some bytes of the gzip header have no meaning.
+            assert!(unpack(&damaged).ok().is_none_or(|found| found == state), "damaged at {at}");
         }
-        assert_eq!(unpack(b"abc", 1).unwrap_err(), "failed to decompress snapshot: unexpected EOF");
-        assert_eq!(unpack(b"{\"Version\": 1}", 1).unwrap_err(), "failed to decompress snapshot: gzip: invalid header");
-        assert!(unpack(&packed, 10).unwrap_err().contains("may have 10"));
+        assert_eq!(unpack(b"abc").unwrap_err(), "failed to decompress snapshot: unexpected EOF");
+        assert_eq!(unpack(b"{\"Version\": 1}").unwrap_err(), "failed to decompress snapshot: gzip: invalid header");
+    }
+
+    #[test]
+    fn unexpected_files_are_rejected() {
+        let cases =
+            [(STATE_FILE, 1, 2, "twice"), ("x", 1, FILES_MAX + 1, "unexpected"), ("x", 2 << 20, 1, "unexpected")];
+        for (name, size, count, expected) in cases {
+            let packed = pack_files(&vec![(name.to_owned(), vec![1; size]); count]).unwrap();
+            assert!(unpack(&packed).unwrap_err().contains(expected));
+        }
+    }
+
+    fn unpack(packed: &[u8]) -> Result<State, String> {
+        verify(packed)?;
+        Ok(snapshot::decode(&Tar::at_state(packed)?.next_part(1 << 20)?).unwrap())
     }
 }

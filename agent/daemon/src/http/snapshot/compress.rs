@@ -13,16 +13,19 @@ use flate2::write::GzEncoder;
 /// What is compressed at a time, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Compresses everything that `write` writes.
+/// The most threads. Each needs about 2 MiB.
+const THREADS_MAX: usize = 8;
+
+/// Compresses everything that `write` writes into `out`.
 ///
 /// # Errors
-/// Those of `write`.
-pub fn on_all_cores(write: impl FnOnce(&mut Compressor) -> io::Result<()>) -> io::Result<Vec<u8>> {
-    let cores = available_parallelism().map_or(1, usize::from);
+/// Those of `write` and `out`.
+pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>) -> io::Result<()>) -> io::Result<()> {
+    let cores = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     scope(|scope| {
         let core = |_| {
-            let ((pieces, taken), (done, members)) = (sync_channel(1), sync_channel(1));
-            scope.spawn(move || taken.into_iter().try_for_each(|piece| done.send(compress(piece))));
+            let ((pieces, taken), (done, members)) = (sync_channel::<Vec<u8>>(1), sync_channel(1));
+            scope.spawn(move || taken.into_iter().try_for_each(|piece| done.send(compress(&piece))));
             Core { pieces, members }
         };
         let mut compressor = Compressor {
@@ -30,20 +33,21 @@ pub fn on_all_cores(write: impl FnOnce(&mut Compressor) -> io::Result<()>) -> io
             piece: Vec::with_capacity(PIECE_BYTES),
             begun: 0,
             ended: 0,
-            compressed: Vec::new(),
+            out,
         };
         write(&mut compressor)?;
         compressor.begin()?;
         while compressor.ended < compressor.begun {
             compressor.end()?;
         }
-        Ok(compressor.compressed)
+        compressor.out.flush()
     })
 }
 
-fn compress(piece: Vec<u8>) -> io::Result<Vec<u8>> {
+/// Compresses `piece` into one gzip member.
+pub fn compress(piece: &[u8]) -> io::Result<Vec<u8>> {
     let mut member = GzEncoder::new(Vec::new(), Compression::fast());
-    member.write_all(&piece)?;
+    member.write_all(piece)?;
     member.finish()
 }
 
@@ -54,19 +58,19 @@ struct Core {
 }
 
 /// Takes what is to be compressed.
-pub struct Compressor {
+pub struct Compressor<'a> {
     /// Take the pieces in turns.
     cores: Vec<Core>,
     /// Is filled.
     piece: Vec<u8>,
     /// Pieces that a core has or had.
     begun: usize,
-    /// Those whose member is in `compressed`.
+    /// Those whose member has been written.
     ended: usize,
-    compressed: Vec<u8>,
+    out: &'a mut dyn Write,
 }
 
-impl Compressor {
+impl Compressor<'_> {
     /// Hands on the piece that was filled.
     fn begin(&mut self) -> io::Result<()> {
         // Each core has one piece in work and the next one ready.
@@ -83,7 +87,7 @@ impl Compressor {
     /// Waits for the first piece that is under way.
     fn end(&mut self) -> io::Result<()> {
         let member = self.cores[self.ended % self.cores.len()].members.recv().map_err(|_| failed())??;
-        self.compressed.extend(member);
+        self.out.write_all(&member)?;
         self.ended += 1;
         Ok(())
     }
@@ -93,7 +97,7 @@ fn failed() -> io::Error {
     io::Error::other("compressing failed")
 }
 
-impl Write for Compressor {
+impl Write for Compressor<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = bytes.len().min(PIECE_BYTES - self.piece.len());
         self.piece.extend_from_slice(&bytes[..count]);
@@ -120,11 +124,12 @@ mod tests {
     fn pieces_are_read_as_one_whole() {
         for length in [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 5 * PIECE_BYTES + 7] {
             let content: Vec<u8> = (0..length).map(|place| (place / 251 + place) as u8).collect();
-            let compressed = on_all_cores(|to| to.write_all(&content)).expect("it is compressed");
+            let mut compressed = Vec::new();
+            on_all_cores(&mut compressed, |to| to.write_all(&content)).expect("it is compressed");
             let mut read = Vec::new();
             MultiGzDecoder::new(&compressed[..]).read_to_end(&mut read).expect("it is whole");
             assert!(read == content, "{length} bytes");
         }
-        on_all_cores(|_| Err(io::Error::other("no"))).expect_err("it says so");
+        on_all_cores(&mut io::sink(), |_| Err(io::Error::other("no"))).expect_err("it says so");
     }
 }

@@ -1,0 +1,111 @@
+//! A progress line on standard error, for commands that may take long. Silent unless that is a terminal.
+
+use std::io::{self, IsTerminal, Read, Write};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// How often the line is drawn. A command that finishes sooner shows none.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Draws the line until it is dropped, and then erases it.
+pub struct ProgressLine(Option<(SyncSender<()>, JoinHandle<()>)>);
+
+/// Updates the line. Clones share it.
+#[derive(Clone, Default)]
+pub struct Progress(Arc<Mutex<Phase>>);
+
+#[derive(Default)]
+struct Phase {
+    label: &'static str,
+    done: u64,
+    /// Zero if unknown.
+    total: u64,
+}
+
+impl Progress {
+    /// Starts to draw the line.
+    pub fn show() -> (Progress, ProgressLine) {
+        let progress = Progress::default();
+        let drawing = io::stderr().is_terminal().then(|| {
+            let ((tx, rx), progress) = (sync_channel(0), progress.clone());
+            (tx, std::thread::spawn(move || progress.draw(&rx)))
+        });
+        (progress, ProgressLine(drawing))
+    }
+
+    /// Starts a phase of `total` units of work; zero if that is unknown.
+    pub fn start(&self, label: &'static str, total: u64) {
+        *self.phase() = Phase { label, done: 0, total };
+    }
+
+    /// Counts finished work. Returns whether the phase is complete.
+    pub fn advance(&self, units: usize) -> bool {
+        let mut phase = self.phase();
+        phase.done += units as u64;
+        phase.done == phase.total
+    }
+
+    /// Starts a phase that consists of reading `file`.
+    pub fn reading<'a>(&'a self, label: &'static str, file: &'a std::fs::File) -> impl Read + 'a {
+        self.start(label, file.metadata().map_or(0, |metadata| metadata.len()));
+        Counted(file, self)
+    }
+
+    fn phase(&self) -> MutexGuard<'_, Phase> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Write errors are ignored: a closed terminal must not stop the command.
+    fn draw(&self, stop: &Receiver<()>) {
+        let (mut elapsed, mut width) = (Duration::ZERO, 0);
+        while stop.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            elapsed += INTERVAL;
+            let line = self.phase().line(elapsed);
+            width = line.len().max(width);
+            let _ = write!(io::stderr(), "\r{line:width$}");
+        }
+        if width > 0 {
+            let _ = write!(io::stderr(), "\r{:width$}\r", "");
+        }
+    }
+}
+
+impl Phase {
+    fn line(&self, elapsed: Duration) -> String {
+        let percent = (self.done.min(self.total) * 100).checked_div(self.total);
+        let percent = percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
+        format!("{}{percent} ({}s)", self.label, elapsed.as_secs())
+    }
+}
+
+impl Drop for ProgressLine {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            // A panic there has been reported already.
+            let _ = thread.join();
+        }
+    }
+}
+
+struct Counted<'a, R>(R, &'a Progress);
+
+impl<R: Read> Read for Counted<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).inspect(|count| _ = self.1.advance(*count))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_percentage_is_shown_if_the_total_is_known() {
+        for (total, expected) in [(0, "Uploading (3s)"), (200, "Uploading 25% (3s)"), (10, "Uploading 100% (3s)")] {
+            assert_eq!(Phase { label: "Uploading", done: 50, total }.line(Duration::from_secs(3)), expected);
+        }
+    }
+}
