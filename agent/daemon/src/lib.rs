@@ -9,6 +9,7 @@ mod accounts;
 pub mod agent;
 pub mod agent_requests;
 pub mod api_call;
+pub mod backup;
 pub mod checks;
 pub mod cli;
 pub mod client;

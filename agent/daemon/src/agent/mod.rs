@@ -196,6 +196,7 @@ impl Agent {
         let agent = AgentApi {
             sessions: Sessions::new(env.clone(), &settings.identity.node_id),
             next_events: NextEvents::default(),
+            backup: arc_swap::ArcSwapOption::empty(),
             #[cfg(feature = "mesh")]
             leaves: Default::default(),
             env,

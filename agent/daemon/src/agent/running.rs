@@ -56,6 +56,9 @@ impl Running {
         self.keep_below(settings.memory_bytes_max, api, dns);
         self.send_metrics(settings.collectors.clone(), api);
         self.follow_containers(&settings.containers, &api.local);
+        if let (Some(backup), Api::Server(server)) = (&settings.backup, &**api) {
+            self.spawn_until_stopped(crate::backup::run(Arc::clone(server), backup.clone()));
+        }
         if settings.runs_sidecars {
             self.run_sidecars(api);
         }

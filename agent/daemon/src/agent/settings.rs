@@ -18,6 +18,7 @@ use agent_raft::Timing;
 use serde_json::{Map, Value, json};
 
 use crate::access::{AccessSettings, Secret};
+use crate::backup::BackupSettings;
 use crate::config::checked::Containers;
 use crate::config::{self, Config, Resources, UnixSockets};
 use crate::dns::EncryptedAddresses;
@@ -97,6 +98,8 @@ pub struct Settings {
     pub collectors: Vec<Collector>,
     /// Whose containers are registered as services, and how.
     pub containers: Containers,
+    /// Scheduled backups, if enabled.
+    pub backup: Option<BackupSettings>,
     /// Whether it runs the proxies of its own services.
     pub runs_sidecars: bool,
     /// What the authority of the service mesh begins with, as JSON.
@@ -221,6 +224,7 @@ impl Settings {
             metrics: naming(&config.telemetry, &identity.node_name),
             collectors: collectors(&config.telemetry),
             containers: config.containers.clone(),
+            backup: config.backup.clone(),
             runs_sidecars: config.runs_sidecars,
             mesh_authority: config.mesh_authority.clone(),
             invitation: config.gossip.invitation.clone(),
@@ -283,6 +287,7 @@ impl Settings {
             metrics: Naming { node: node_name.to_owned(), ..Naming::default() },
             collectors: Vec::new(),
             containers: Containers::default(),
+            backup: None,
             runs_sidecars: false,
             mesh_authority: None,
             invitation: None,

@@ -21,6 +21,7 @@ use serde_json::Value;
 use super::ConfigError;
 use super::access;
 use super::address;
+use super::backup;
 use super::checked::{
     Checks, Config, Http, Leave, Limits, Log, NodeIdentity, Plugins, Server, Telemetry, UnixSockets, WebUi,
 };
@@ -86,6 +87,7 @@ pub(super) fn config(
     let https_tls = tls::https(&mut reader);
     let checks = checks(&mut reader);
     let plugins = plugins(&mut reader, &resources);
+    let backup = backup::config(&mut reader);
     let containers = containers::config(&mut reader);
     let log = log(&mut reader)?;
     let leave = leave(&mut reader, server_enabled);
@@ -127,6 +129,7 @@ pub(super) fn config(
         certificate_lifetime,
         checks,
         plugins,
+        backup,
         containers,
         runs_sidecars: document.bool("connect.sidecars").unwrap_or(false),
         mesh_authority: mesh::authority(document, dev, warnings)?,

@@ -19,6 +19,7 @@ use serde_json::Value;
 
 use super::resources::Resources;
 use crate::access::{AccessSettings, Secret};
+use crate::backup::BackupSettings;
 use crate::dns::EncryptedAddresses;
 use crate::env::ListenAddress;
 pub use crate::gossip::RetryJoin;
@@ -71,6 +72,8 @@ pub struct Config {
     pub plugins: Plugins,
     /// Services of containers.
     pub containers: Containers,
+    /// Scheduled backups, if enabled.
+    pub backup: Option<BackupSettings>,
     /// Whether the agent runs the proxies of its own services (`connect.sidecars`).
     pub runs_sidecars: bool,
     /// What the authority of the service mesh begins with (`connect.ca_config`): an object as JSON, by the names of the API.

@@ -8,6 +8,7 @@
 
 mod access;
 mod address;
+mod backup;
 mod build;
 pub mod checked;
 mod containers;

@@ -137,6 +137,9 @@ static ROWS: &[Row] = &[
     Row("", Text, Used, &["check_update_interval", "session_ttl_min", "max_query_time", "default_query_time"]),
     Row("", Text, Ignored, &["discovery_max_stale=0s"]),
     Row("", Any, Used, &["watches", "replicate"]),
+    // Scheduled backups.
+    Row("backup", Text, Used, &["interval", "directory", "command"]),
+    Row("backup", Int, Used, &["retain"]),
     // Services that appear with their containers.
     Row("containers", Text, Used, &["socket", "address", "token"]),
     Row("containers", Bool, Used, &["internal", "explicit"]),

@@ -8,9 +8,10 @@ use agent_core::state::tables::SessionId;
 use agent_core::state::{Applied, Command, Reply};
 use agent_core::store::Store;
 use agent_raft::Consensus;
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::mpsc;
 
+use super::snapshot::status::BackupStatus;
 use super::stream::shared::NextEvents;
 use super::ui::sessions::Sessions;
 use super::{Encoded, Limits};
@@ -109,6 +110,8 @@ pub struct AgentApi {
     pub sessions: Sessions,
     /// What streams wait for.
     pub next_events: NextEvents,
+    /// The outcome of scheduled backups, if they are configured.
+    pub backup: ArcSwapOption<BackupStatus>,
     /// The certificates of services that were asked for here.
     #[cfg(feature = "mesh")]
     pub leaves: super::mesh::leaf::Leaves,

@@ -284,6 +284,7 @@ async fn server(
         shedding: LoadShedding::default(),
         sessions: Sessions::new(Env::real(), NODE_ID),
         next_events: NextEvents::default(),
+        backup: arc_swap::ArcSwapOption::empty(),
         #[cfg(feature = "mesh")]
         leaves: Default::default(),
     };

@@ -42,5 +42,6 @@ mod switch;
 pub use catalog::AgentCatalog;
 pub use follow::Ask;
 pub use machine::Machine;
+pub use program::run_line;
 pub use session::{Ended, Order, Renderers, Session};
 pub use settings::Settings;

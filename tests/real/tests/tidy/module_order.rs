@@ -58,6 +58,7 @@ const ORDER: &[&str] = &[
     "plugin_updates",
     "watch",
     "template",
+    "backup",
     "sidecar",
     // The whole.
     "config",

@@ -67,6 +67,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
         Api::Client(client) => found.push(gauges::plain("client.servers", client.servers.count() as f64)),
     }
     found.extend(gauges::of_certificates(api));
+    found.extend(api.backup.load().iter().flat_map(|status| status.gauges()));
     if let Some(plugins) = &api.plugins {
         let view = api.local.view();
         found.extend(gauges::of_plugins(plugins, |check| view.checks.contains_key(check)));

@@ -1,0 +1,120 @@
+//! Scheduled backups: each server with a `backup` block saves its own copy of the state.
+//!
+//! A run writes and verifies an archive if the state has changed, passes it to the configured command, and removes old
+//! archives. Everything that must survive a restart is in the backup [`directory`].
+
+mod directory;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::state::tables::Index;
+use tokio::time::{Instant, sleep};
+
+use crate::env::boxed_work;
+use crate::http::ServerApi;
+use crate::http::read::{Consistency, barrier};
+use crate::http::snapshot::status::BackupStatus;
+use crate::template::run_line;
+use directory::{Backup, Directory};
+
+/// The delay after the first failed run. It doubles up to the interval.
+const RETRY: Duration = Duration::from_secs(15);
+
+/// The command may run for one interval, but at least this long.
+const COMMAND_TIMEOUT_MIN: Duration = Duration::from_secs(600);
+
+/// The `backup` block.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupSettings {
+    /// The time between runs.
+    pub interval: Duration,
+    /// How many archives are kept; zero keeps all.
+    pub retain: usize,
+    /// Where they are kept.
+    pub directory: PathBuf,
+    /// A shell command that receives each new archive.
+    pub command: Option<String>,
+}
+
+/// Runs for as long as it is polled.
+pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
+    let mut status = BackupStatus { measured_at: Instant::now(), age: Duration::ZERO, index: 0, failures: 0 };
+    api.backup.store(Some(Arc::new(status)));
+    let directory = Arc::new(Directory::new(&settings.directory, &api.identity.node_name, cluster(&api).await));
+    // If the directory is unreadable, the first run reports that.
+    let mut newest = on_disk(&directory, Directory::newest_intact).await.unwrap_or_default();
+    let mut wait = Duration::ZERO;
+    if let Some(backup) = newest.as_ref().filter(|backup| !backup.is_pending) {
+        // A restart does not reset the schedule, unless the clock is now behind the backup.
+        let age = api.env.clock.wall_ms().checked_sub(backup.saved_ms).map_or(settings.interval, Duration::from_millis);
+        (status.age, status.index, wait) = (age, backup.index, settings.interval.saturating_sub(age));
+    }
+    loop {
+        api.backup.store(Some(Arc::new(status)));
+        sleep(wait).await;
+        let started = Instant::now();
+        match back_up(&api, &settings, &directory, &mut newest).await {
+            Ok(index) => {
+                status = BackupStatus { measured_at: started, age: Duration::ZERO, index, failures: 0 };
+                wait = settings.interval;
+            }
+            Err(error) => {
+                tracing::error!(%error, directory = %settings.directory.display(), "scheduled backup failed");
+                wait = RETRY.saturating_mul(2_u32.saturating_pow(status.failures)).min(settings.interval);
+                status.failures = status.failures.saturating_add(1);
+            }
+        }
+    }
+}
+
+/// Waits until this server belongs to a cluster.
+async fn cluster(api: &ServerApi) -> u128 {
+    loop {
+        match api.consensus.cluster() {
+            Some(cluster) => return cluster,
+            None => sleep(Duration::from_secs(1)).await,
+        }
+    }
+}
+
+/// One run. Returns the index of the current backup.
+async fn back_up(
+    api: &ServerApi,
+    settings: &BackupSettings,
+    directory: &Arc<Directory>,
+    newest: &mut Option<Backup>,
+) -> io::Result<Index> {
+    // A server that is cut off would mistake its old state for an unchanged one.
+    barrier(api, Consistency::Default).await.map_err(io::Error::other)?;
+    let (state, term, now_ms) = (api.store.snapshot(), api.consensus.stats().term, api.env.clock.wall_ms());
+    let (last, retain, has_command) = (newest.clone(), settings.retain, settings.command.is_some());
+    let current = on_disk(directory, move |directory| {
+        let backup = match last.filter(|last| last.index >= state.last_change() && last.path.exists()) {
+            Some(unchanged) => unchanged,
+            None => directory.save(&state, term, now_ms, has_command)?,
+        };
+        directory.prune(retain, &backup).map(|()| backup)
+    });
+    let backup = newest.insert(current.await?);
+    if backup.is_pending {
+        if let Some(command) = &settings.command {
+            let variables = vec![("LICTOR_BACKUP_FILE".to_owned(), backup.path.to_string_lossy().into_owned())];
+            let ran = run_line(command, settings.interval.max(COMMAND_TIMEOUT_MIN), &variables).await;
+            ran.map_err(|why| io::Error::other(format!("backup.command: {why}")))?;
+        }
+        on_disk(directory, Directory::clear_pending).await?;
+        backup.is_pending = false;
+    }
+    Ok(backup.index)
+}
+
+async fn on_disk<T: Send + 'static>(
+    directory: &Arc<Directory>,
+    work: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let directory = Arc::clone(directory);
+    tokio::task::spawn_blocking(boxed_work(move || work(&directory))).await?
+}
