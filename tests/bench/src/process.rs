@@ -46,6 +46,22 @@ pub fn usage(id: u32) -> io::Result<Usage> {
     })
 }
 
+/// The highest resident memory since the last [`reset_peak`], in bytes.
+///
+/// # Errors
+/// The process is gone.
+pub fn peak_resident(id: u32) -> io::Result<u64> {
+    Ok(number_after(&fs::read_to_string(format!("/proc/{id}/status"))?, "VmHWM:") * 1024)
+}
+
+/// Resets [`peak_resident`] to the current resident memory.
+///
+/// # Errors
+/// The process is gone.
+pub fn reset_peak(id: u32) -> io::Result<()> {
+    fs::write(format!("/proc/{id}/clear_refs"), "5")
+}
+
 /// The counters of this process.
 ///
 /// # Errors

@@ -2,8 +2,8 @@
 
 use crate::options::Kind;
 use crate::parts::{
-    catalog, cluster, dns, failover, idle, key, mesh, plugin, pool, register, restart, sites, snapshot, soak, start,
-    streams, template, tls, token, watch,
+    backup, catalog, cluster, dns, failover, idle, key, mesh, plugin, pool, register, restart, sites, snapshot, soak,
+    start, streams, template, tls, token, watch,
 };
 use crate::report::{
     ANONYMOUS, CPU, DISK, EACH, ERRORS, GROWTH, Metric, P50, P99, RATE, RESIDENT, Report, SHARE, TIME, TOTAL_WRITTEN,
@@ -48,6 +48,9 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (restart::RESTART, TIME, Bound::Share(0.25)),
     (restart::RESTART, RESIDENT, Bound::Share(0.25)),
     (restart::RESTART, DISK, Bound::Share(0.25)),
+    (backup::SAVE, backup::OVERHEAD, Bound::AtMost(64.0)),
+    (backup::RESTORE, backup::OVERHEAD, Bound::AtMost(64.0)),
+    (backup::REPLACE, backup::OVERHEAD, Bound::AtMost(64.0)),
     (snapshot::SAVE, TIME, Bound::Share(0.1)),
     (snapshot::RESTORE, TIME, Bound::Share(1.0 / 3.0)),
     (idle::IDLE, RESIDENT, Bound::Share(1.0 / 3.0)),

@@ -1,5 +1,6 @@
 //! The parts, one file for each scene; a turn of a part measures one process once.
 
+pub mod backup;
 pub mod catalog;
 pub mod cluster;
 pub mod dns;
@@ -99,5 +100,6 @@ pub const PARTS: &[Part] = &[
         long: true,
         ..part("sites", "another data centre is asked through bad weather; as root", BOTH, sites::read)
     },
+    Part { long: true, ..part("backup", "the memory to save and restore 1 GB", &[Kind::Lictor], backup::backup) },
     Part { long: true, ..part("soak", "full load from 256 connections", &[Kind::Lictor], soak::soak) },
 ];

@@ -1,0 +1,74 @@
+//! The memory that a server needs to save and restore 1 GB of incompressible values.
+
+use std::io;
+use std::process::Command;
+
+use tokio::time::Instant;
+
+use crate::http::each;
+use crate::options::{Kind, Options};
+use crate::process::{peak_resident, reset_peak};
+use crate::report::{Figure, Metric, RESIDENT, TIME, mib};
+use crate::subject::{Mode, Subject, Target, data_folder};
+use crate::wire;
+
+/// Saving from a server that holds the state.
+pub const SAVE: &str = "1 GB saved";
+/// Restoring onto an empty server.
+pub const RESTORE: &str = "1 GB restored";
+/// Restoring over a state of the same size.
+pub const REPLACE: &str = "1 GB restored over 1 GB";
+/// Peak resident memory minus that of the old and the new state.
+pub const OVERHEAD: Metric = Metric { name: "peak beyond the states", unit: "MiB" };
+
+const KEYS: u64 = 100_000;
+const VALUE_BYTES: usize = 10_000;
+const CLIENTS: usize = 16;
+
+/// Runs `snapshot save` and `snapshot restore`.
+pub fn backup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let directory = tempfile::tempdir_in(data_folder()?)?;
+    let mut figures = Vec::new();
+    let mut measure = |line, subject: &Subject, verb, new_state_bytes| {
+        subject.settle()?;
+        reset_peak(subject.id())?;
+        let (before, started) = (subject.usage()?.resident, Instant::now());
+        let mut command = Command::new(&options.lictor);
+        command.args(["snapshot", verb, &format!("-http-addr={}:8500", subject.address)]);
+        let output = command.arg(directory.path().join("backup.snap")).output()?;
+        if !output.status.success() {
+            return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned()));
+        }
+        let time_ms = started.elapsed().as_secs_f64() * 1e3;
+        subject.settle()?;
+        let overhead = mib(peak_resident(subject.id())?) - mib(before + new_state_bytes);
+        let values = [(TIME, time_ms), (OVERHEAD, overhead), (RESIDENT, mib(subject.usage()?.resident))];
+        figures.extend(values.map(|(metric, value)| Figure { line, metric, value }));
+        Ok(())
+    };
+    let source = Subject::ready(options, kind, Mode::Quick)?;
+    let empty_bytes = source.usage()?.resident;
+    each(&source, CLIENTS, KEYS, |key, request| {
+        wire::put(request, format_args!("/v1/kv/bench/{key:06}"), &value(key))
+    })?;
+    source.settle()?;
+    let state_bytes = source.usage()?.resident - empty_bytes;
+    measure(SAVE, &source, "save", 0)?;
+    drop(source);
+    let mut target = Subject::ready(options, kind, Mode::Quick)?;
+    measure(RESTORE, &target, "restore", state_bytes)?;
+    measure(REPLACE, &target, "restore", state_bytes)?;
+    match target.caller.get(&format!("/v1/kv/bench/{:06}?raw", KEYS - 1))? == value(KEYS - 1) {
+        true => Ok(figures),
+        false => Err(io::Error::other("the snapshot was not restored")),
+    }
+}
+
+fn value(key: u64) -> Vec<u8> {
+    let (mut value, mut state) = (Vec::with_capacity(VALUE_BYTES), key);
+    while value.len() < VALUE_BYTES {
+        state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
+        value.extend_from_slice(&(state ^ state >> 32).to_le_bytes());
+    }
+    value
+}

@@ -1,0 +1,178 @@
+//! All servers are lost. New ones receive the backup, and no other host is touched.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use real::agent::PATIENCE;
+use real::guests::{digest, write};
+use real::pool::until;
+use serde_json::json;
+
+use crate::api::{Api, deny, eventually, root_token, text};
+use crate::lab::Lab;
+
+const GOSSIP: &str = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
+const TLS: &str = "-hcl=verify_incoming = true verify_outgoing = true";
+const MESH: &str = "-hcl=connect { enabled = true sidecars = true }";
+const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
+const UPSTREAM_PORT: u16 = 9191;
+
+#[test]
+fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
+    let mut lab = Lab::new();
+    let hub = start_hub(&mut lab);
+    let root = &hub[0];
+    let client = lab.start("client", &[&join(&lab, root, "invite"), &deny(""), &root_token(), MESH]);
+    let invitation = format!("-retry-join-wan={}", lab.run(root, "invite -wan"));
+    let site = lab.bootstrap("site", &["-datacenter=dc2", &invitation]);
+    let peer = lab.bootstrap("peer", &[MESH]);
+    let token = lab.run(root, "peering generate-token -name=east");
+    lab.run(&peer, &format!("peering establish -name=hub -peering-token={token}"));
+    root.ok(
+        r#"PUT config {"Kind": "exported-services", "Services": [{"Name": "db", "Consumers": [{"Peer": "east"}]}]}"#,
+    );
+    let app = root.token("app", r#"key_prefix "" { policy = "write" }"#);
+    let plugin = publish_plugin(&lab, root);
+    root.ok(r#"POST connect/intentions {"SourceName": "web", "DestinationName": "db", "Action": "allow"}"#);
+    register_services(&client);
+    let roots = root.call("GET connect/ca/roots?pem").text();
+    let all_connected = || {
+        for agent in hub.iter().chain([&client, &site]) {
+            let app = Api { address: agent.address, ..app.clone() };
+            reconnects("write to the hub", || app.status("PUT kv/k?dc=dc1 v") == 200);
+        }
+        reconnects("write to the site", || client.status("PUT kv/k?dc=dc2 v") == 200);
+        reconnects("exported service", || peer.call("GET health/service/db?peer=hub").text().contains("client"));
+        reconnects("mesh roots", || client.call("GET agent/connect/ca/roots?pem").text() == roots);
+        reconnects("mesh connection", || through_mesh(&client).is_some());
+        assert_eq!(client.call(&format!("GET plugin/chunk/{plugin}?offset=0")).text(), "component");
+    };
+    all_connected();
+    lab.run(&client, "snapshot save backup.snap");
+
+    SERVERS.iter().for_each(|name| lab.destroy(name));
+    start_hub(&mut lab);
+    assert_ne!(root.call("GET connect/ca/roots?pem").text(), roots);
+    lab.run(&hub[1], "snapshot restore backup.snap");
+
+    all_connected();
+    for (name, server) in SERVERS.iter().zip(&hub) {
+        let id = server.ok("GET agent/self")["Config"]["NodeID"].take();
+        reconnects("new node ID", || root.call(&format!("GET catalog/node/{name}")).text().contains(text(&id)));
+    }
+    // The invited servers still have a certificate of the replaced CA on disk.
+    SERVERS.iter().for_each(|name| lab.kill(name));
+    SERVERS.iter().for_each(|name| _ = lab.start(name, &["-server", GOSSIP, TLS, MESH, &deny(""), &root_token()]));
+    all_connected();
+}
+
+#[test]
+fn clients_of_both_cas_renew_their_certificates_unless_revoked() {
+    let (mut lab, flags) = (Lab::new(), [TLS, r#"-hcl=certificate_lifetime = "1m""#]);
+    let server = lab.bootstrap("server", &flags);
+    let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&join(&lab, &server, "invite")]));
+    lab.run(&server, "revoke revoked");
+    lab.run(&server, "snapshot save backup.snap");
+    lab.destroy("server");
+    lab.bootstrap("server", &flags);
+    let early = lab.start("early", &[&join(&lab, &server, "invite")]);
+
+    lab.run(&server, "snapshot restore backup.snap");
+
+    let certificates = || ["old", "early"].map(|name| fs::read(lab.path(&format!("{name}/tls/agent.pem"))).unwrap());
+    let before = certificates();
+    reconnects("renewals", || certificates().iter().all(|certificate| !before.contains(certificate)));
+    let late = lab.start("late", &[&join(&lab, &server, "invite")]);
+    for client in [old, early, late] {
+        reconnects("write", || client.status("PUT kv/k v") == 200);
+    }
+    reconnects("rejection", || lab.agent("revoked").said().iter().any(|line| line.contains("was revoked")));
+}
+
+#[test]
+fn an_auto_encrypt_client_reconnects() {
+    let mut lab = Lab::new();
+    let offline = Api { address: real::address::own_address(), secret: String::new() };
+    lab.run(&offline, "tls ca create");
+    lab.run(&offline, "tls cert create -server");
+    let ca = format!("-hcl=verify_outgoing = true ca_file = {:?}", lab.path("consul-agent-ca.pem"));
+    let own = lab.path("dc1-server-consul-0");
+    let own = format!(r#"-hcl=cert_file = "{own}.pem" key_file = "{own}-key.pem" auto_encrypt {{ allow_tls = true }}"#);
+    let server = lab.bootstrap("server", &[TLS, &ca, &own]);
+    let client =
+        lab.start("client", &[&ca, "-hcl=auto_encrypt { tls = true }", &format!("-retry-join={}", server.address)]);
+    eventually("first write", || client.status("PUT kv/k v") == 200);
+    lab.run(&server, "snapshot save backup.snap");
+    lab.destroy("server");
+    lab.bootstrap("server", &[TLS, &ca, &own]);
+
+    lab.run(&server, "snapshot restore backup.snap");
+
+    reconnects("read", || client.call("GET kv/k?raw").text() == "v");
+}
+
+#[test]
+fn a_bootstrap_token_survives_a_backup_from_before_acls() {
+    let mut lab = Lab::new();
+    let anonymous = Api { secret: String::new(), ..lab.bootstrap("server", &[]) };
+    anonymous.ok("PUT kv/k v");
+    lab.run(&anonymous, "snapshot save backup.snap");
+    lab.destroy("server");
+    lab.start("server", &["-server", "-bootstrap", &deny("")]);
+    let root = Api { secret: text(&anonymous.ok("PUT acl/bootstrap")["SecretID"]).to_owned(), ..anonymous.clone() };
+
+    lab.run(&root, "snapshot restore backup.snap");
+
+    assert_eq!(root.call("GET kv/k?raw").text(), "v");
+    assert_eq!(["GET kv/k", "PUT acl/bootstrap"].map(|line| anonymous.status(line)), [403, 403]);
+}
+
+/// Waits through the backoff of an agent that has lost its servers.
+fn reconnects(what: &str, mut holds: impl FnMut() -> bool) {
+    until(3 * PATIENCE, what, || holds().then_some(()));
+}
+
+fn join(lab: &Lab, inviter: &Api, command: &str) -> String {
+    format!("-join={}", lab.run(inviter, command))
+}
+
+fn start_hub(lab: &mut Lab) -> Vec<Api> {
+    let flags = [GOSSIP, TLS, MESH, &deny(""), &root_token(), r#"-hcl=autopilot { server_stabilization_time = "1s" }"#];
+    let mut hub = vec![lab.bootstrap(SERVERS[0], &flags)];
+    for name in &SERVERS[1..] {
+        let invitation = join(lab, &hub[0], "invite -server");
+        hub.push(lab.start(name, &[&flags[..], &["-server", &invitation]].concat()));
+    }
+    let voters = || hub[0].call("GET operator/raft/configuration").text().matches(r#""Voter":true"#).count();
+    reconnects("three voters", || voters() == SERVERS.len());
+    hub
+}
+
+/// Returns the digest. Servers store a plugin without running it.
+fn publish_plugin(lab: &Lab, root: &Api) -> String {
+    let digest = digest(&write(lab.path("").as_ref(), "plugin.wasm", b"component"));
+    root.ok(&format!("PUT plugin/chunk/{digest}?offset=0&size=9 component"));
+    root.ok(&format!("PUT plugin/name/probe {}", json!({"Digest": digest})));
+    digest
+}
+
+/// Registers `db`, which greets its callers, and `web` with an upstream for it.
+fn register_services(client: &Api) {
+    let db = real::servers::ours(|mut stream| _ = stream.write_all(b"db"));
+    let address = client.address.to_string();
+    let upstream = json!({"DestinationName": "db", "LocalBindAddress": address, "LocalBindPort": UPSTREAM_PORT});
+    for (name, proxy) in
+        [("db", json!({"LocalServiceAddress": db.ip().to_string()})), ("web", json!({"Upstreams": [upstream]}))]
+    {
+        let connect = json!({"SidecarService": {"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}}});
+        let service = json!({"Name": name, "Address": address, "Port": db.port(), "Connect": connect});
+        eventually("registration", || client.status(&format!("PUT agent/service/register {service}")) == 200);
+    }
+}
+
+fn through_mesh(client: &Api) -> Option<()> {
+    let mut stream = TcpStream::connect((client.address, UPSTREAM_PORT)).ok()?;
+    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    stream.read_exact(&mut [0; 2]).ok()
+}

@@ -1,0 +1,78 @@
+//! `import-consul` with a cluster that has a history. `import_consul.rs` compares the ordinary records.
+
+use real::agent::Binary;
+use serde_json::json;
+
+use crate::api::{Api, eventually, server, text};
+use crate::lab::Lab;
+
+const READ: &str = r#"key_prefix "" { policy = "read" }"#;
+const WRITE: &str = r#"key_prefix "" { policy = "write" }"#;
+
+#[test]
+fn links_ids_flags_and_the_mesh_ca_are_preserved() {
+    let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
+    let policy = |name| format!("acl/policy/{}", text(&old.ok(&format!("GET acl/policy/name/{name}"))["ID"]));
+    let [deleted, reused, renamed] = ["deleted", "reused", "renamed"].map(|name| old.token(name, READ));
+    old.ok(&format!("DELETE {}", policy("deleted")));
+    old.ok(&format!("DELETE {}", policy("reused")));
+    old.ok(&format!("PUT {} {}", policy("renamed"), json!({"Name": "after", "Rules": READ})));
+    ["reused", "renamed"].iter().for_each(|name| _ = old.token(name, WRITE));
+    old.ok(&format!("PUT kv/k?flags={} v", u64::MAX));
+    old.ok("PUT kv/other v");
+    old.ok(r#"PUT acl/role {"Name": "staff", "Policies": [{"Name": "after"}]}"#);
+    ["a", "b"]
+        .iter()
+        .for_each(|name| _ = old.ok(&format!("POST query {}", json!({"Name": name, "Service": {"Service": name}}))));
+    old.ok(r#"POST connect/intentions {"SourceName": "web", "DestinationName": "db", "Action": "deny"}"#);
+    eventually("mesh CA", || old.call("GET connect/ca/roots").text().contains("BEGIN"));
+    let roots = old.ok("GET connect/ca/roots");
+    let jwt = "eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJ4In0.c2ln";
+    let host = format!("https://{}:6443", old.address);
+    let config = json!({"Host": host, "CACert": roots["Roots"][0]["RootCert"], "ServiceAccountJWT": jwt});
+    old.ok(&format!("PUT acl/auth-method {}", json!({"Name": "k8s", "Type": "kubernetes", "Config": config})));
+    old.ok(r#"PUT acl/binding-rule {"AuthMethod": "k8s", "BindType": "role", "BindName": "staff"}"#);
+    lab.run(&old, "snapshot save consul.snap");
+    let (lictor, new) = server(Binary::Lictor, &[]);
+
+    for _ in 0..2 {
+        let (succeeded, said) = lictor.command(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
+        assert!(
+            succeeded && said.contains(r#"unsupported types): "k8s""#) && said.contains("deleted policy"),
+            "{said}"
+        );
+    }
+
+    let access = |token: &Api| ["GET kv/k", "PUT kv/k v"].map(|line| token.at(&lictor).status(line));
+    assert_eq!([&deleted, &reused, &renamed].map(access), [[403, 403], [403, 403], [200, 403]]);
+    assert_eq!(new.ok("GET kv/k")[0]["Flags"], u64::MAX);
+    for path in ["acl/policies", "acl/roles", "query", "connect/intentions"] {
+        let ids = |api: &Api| api.list(path).iter().map(|record| record["ID"].clone()).collect::<Vec<_>>();
+        assert_eq!(ids(&new), ids(&old), "{path}");
+    }
+    let imported = new.ok("GET connect/ca/roots");
+    assert_eq!(imported["TrustDomain"], roots["TrustDomain"]);
+    assert_eq!(imported["Roots"][0]["RootCert"], roots["Roots"][0]["RootCert"]);
+    assert!(text(&new.ok("GET agent/connect/ca/leaf/web")["ServiceURI"]).contains(text(&roots["TrustDomain"])));
+
+    let chosen = format!(
+        r#"POST query?import-id={} {{"Name": "c", "Service": {{"Service": "c"}}}}"#,
+        text(&new.list("query")[0]["ID"])
+    );
+    let author = new.token("author", r#"query_prefix "" { policy = "write" }"#);
+    assert_eq!([author.status(&chosen), new.status(&chosen)], [403, 400]);
+}
+
+#[test]
+fn a_rejected_record_is_reported_and_the_others_are_imported() {
+    let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
+    old.ok(&format!("PUT kv/large {}", "x".repeat(5_000)));
+    old.ok("PUT kv/small v");
+    lab.run(&old, "snapshot save consul.snap");
+    let (_lictor, new) = server(Binary::Lictor, &["-hcl=limits { kv_max_value_size = 1000 }"]);
+
+    let error = lab.try_run(&new, "import-consul consul.snap").unwrap_err();
+
+    assert!(error.contains(r#"Rejected key "large""#) && error.contains("all but 1 "), "{error}");
+    assert_eq!(new.list("kv/?keys"), ["small"]);
+}

@@ -1,0 +1,82 @@
+//! The `backup` block.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use real::pool::throughout;
+
+use crate::api::{Api, eventually, text};
+use crate::lab::Lab;
+
+#[test]
+fn changes_are_backed_up_and_only_this_clusters_files_are_rotated() {
+    let mut lab = Lab::new();
+    let block = format!(r#"-hcl=backup {{ interval = "1s" retain = 2 directory = {:?} }}"#, lab.path("backups"));
+    let server = lab.bootstrap("server", &[&block]);
+    ["1", "2", "3"].iter().for_each(|value| write_and_await_backup(&server, value));
+    let saved = archives(&lab, "backups");
+    assert_eq!(saved.len(), 2);
+    assert_eq!(fs::metadata(&saved[1]).unwrap().permissions().mode() & 0o777, 0o600);
+
+    server.ok("PUT kv/k?cas=0 rejected");
+    throughout(Duration::from_secs(3), || assert_eq!(archives(&lab, "backups"), saved));
+    eventually("confirmation of the unchanged backup", || gauge(&server, "backup.age") < 2.0);
+
+    lab.destroy("server");
+    lab.bootstrap("server", &[&block]);
+    ["a", "b", "c"].iter().for_each(|value| write_and_await_backup(&server, value));
+    lab.run(&server, &format!("snapshot restore {}", saved[1].display()));
+    assert_eq!(server.call("GET kv/k?raw").text(), "3");
+}
+
+#[test]
+fn a_failed_command_is_retried_and_a_damaged_backup_is_replaced_after_a_restart() {
+    let mut lab = Lab::new();
+    let block =
+        format!(r#"-hcl=backup {{ interval = "1s" command = "cp $LICTOR_BACKUP_FILE {}/" }}"#, lab.path("remote"));
+    let server = lab.bootstrap("server", &[&block]);
+    eventually("failures", || gauge(&server, "backup.failures") >= 3.0);
+    assert!(gauge(&server, "backup.age") >= 2.0 && gauge(&server, "backup.index") < 1.0);
+
+    lab.kill("server");
+    fs::create_dir(lab.path("remote")).unwrap();
+    lab.bootstrap("server", &[&block]);
+    eventually("successful command", || gauge(&server, "backup.index") > 0.0);
+    lab.run(&server, &format!("snapshot inspect {}", archives(&lab, "remote")[0].display()));
+
+    lab.kill("server");
+    let newest = |lab: &Lab| archives(lab, "server/backups").pop().unwrap();
+    fs::write(newest(&lab), "damaged").unwrap();
+    lab.bootstrap("server", &[&block]);
+    eventually("replacement", || lab.try_run(&server, &format!("snapshot inspect {}", newest(&lab).display())).is_ok());
+}
+
+#[test]
+fn invalid_settings_are_rejected() {
+    let (lab, offline) = (Lab::new(), Api { address: real::address::own_address(), secret: String::new() });
+    let config = r#"data_dir = "x" bind_addr = "127.0.0.1" backup { interval = "0s" retain = -1 }"#;
+    fs::write(lab.path("agent.hcl"), config).unwrap();
+    let error = lab.try_run(&offline, "validate agent.hcl").unwrap_err();
+    assert!(["backup.interval", "backup.retain", "server = true"].iter().all(|part| error.contains(part)), "{error}");
+}
+
+fn write_and_await_backup(server: &Api, value: &str) {
+    server.ok(&format!("PUT kv/k {value}"));
+    let index = server.ok("GET kv/k")[0]["ModifyIndex"].as_f64().expect("an index");
+    eventually("backup", || gauge(server, "backup.index") >= index);
+}
+
+fn gauge(server: &Api, name: &str) -> f64 {
+    let metrics = server.ok("GET agent/metrics");
+    let found = metrics["Gauges"].as_array().into_iter().flatten().find(|gauge| text(&gauge["Name"]).ends_with(name));
+    found.and_then(|gauge| gauge["Value"].as_f64()).expect("the gauge exists")
+}
+
+fn archives(lab: &Lab, directory: &str) -> Vec<PathBuf> {
+    let files = fs::read_dir(lab.path(directory)).expect("the directory exists").flatten().map(|entry| entry.path());
+    let mut archives: Vec<_> = files.filter(|path| path.extension().is_some_and(|suffix| suffix == "snap")).collect();
+    archives.sort();
+    archives
+}

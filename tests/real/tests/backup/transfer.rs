@@ -1,0 +1,145 @@
+//! Archives of any size and age are restored whole or not at all, through any agent.
+
+use std::fs;
+
+use real::http::{Connection, request};
+use serde_json::Value;
+
+use crate::api::{Api, ROOT, deny, eventually, root_token};
+use crate::lab::Lab;
+
+const VALUE_BYTES: usize = 500_000;
+
+#[test]
+fn an_archive_larger_than_any_rpc_message_goes_through_a_client_to_another_datacenter() {
+    let mut lab = Lab::new();
+    let hub = lab.bootstrap("hub", &[]);
+    let site =
+        lab.bootstrap("site", &["-datacenter=dc2", &format!("-retry-join-wan={}", lab.run(&hub, "invite -wan"))]);
+    let client = lab.start("client", &[&format!("-retry-join={}", hub.address)]);
+    eventually("federation", || client.status("PUT kv/k?dc=dc2 v") == 200);
+    fill(&site, 140);
+
+    round_trip(&lab, &client, "-datacenter=dc2");
+
+    assert!(fs::metadata(lab.path("backup.snap")).unwrap().len() > 64 << 20);
+    assert_filled(&site, 140);
+    assert_eq!(hub.status("GET kv/big/0"), 404);
+}
+
+#[test]
+fn a_leader_a_follower_and_a_client_all_stream() {
+    let (mut lab, acl, token) = (Lab::new(), deny(""), root_token());
+    let leader = lab.bootstrap("leader", &[&acl, &token]);
+    let join = format!("-retry-join={}", leader.address);
+    let follower = lab.start("follower", &["-server", &join, &acl, &token]);
+    let client = lab.start("client", &[&join, &acl, &token]);
+    fill(&leader, 8);
+    for agent in [&leader, &follower, &client] {
+        eventually("joined agent", || agent.status("GET kv/big/7") == 200);
+        round_trip(&lab, agent, "-datacenter=dc1");
+        assert_filled(&follower, 8);
+        let saved = agent.call("GET snapshot");
+        assert_eq!(saved.header("content-length"), Some(&*saved.body.len().to_string()));
+
+        let anonymous = Api { secret: String::new(), ..agent.clone() };
+        assert_eq!(begin_upload(&anonymous, 1 << 30).response().unwrap().status, 403, "rejected without a body");
+        assert_eq!(anonymous.status("PUT snapshot/part?id=1&size=1&records=1&offset=0 x"), 403);
+        let error = lab.try_run(&anonymous, "snapshot restore backup.snap").unwrap_err();
+        assert!(error.contains("403 (Permission denied)"), "{error}");
+    }
+}
+
+#[test]
+fn an_interrupted_or_damaged_restore_changes_nothing() {
+    let mut lab = Lab::new();
+    let server = lab.bootstrap("server", &[]);
+    fill(&server, 60);
+    let archive = server.call("GET snapshot").body;
+    server.ok("DELETE kv/big?recurse");
+    server.ok("PUT kv/newer v");
+    let is_unchanged = || server.list("kv/?keys") == ["newer"];
+
+    begin_upload(&server, archive.len()).send(&archive[..archive.len() - 1]).unwrap();
+    let mut damaged = archive.clone();
+    damaged[archive.len() / 2] ^= 1;
+    for bad in [&damaged, &archive[..archive.len() - 1]] {
+        assert_eq!(request(server.address, "PUT", "/v1/snapshot", bad).status, 500);
+        assert!(is_unchanged());
+    }
+
+    let applied = || server.ok("GET agent/self")["Stats"]["raft"]["applied_index"].take();
+    let (before, mut upload) = (applied(), begin_upload(&server, archive.len()));
+    upload.send(&archive).unwrap();
+    eventually("start of the restore", || applied() != before);
+    lab.bootstrap("server", &[]);
+    // On a fast machine the restore may finish before the kill.
+    if !is_unchanged() {
+        assert_filled(&server, 60);
+    }
+    assert_eq!(request(server.address, "PUT", "/v1/snapshot", &archive).status, 200);
+    assert_filled(&server, 60);
+}
+
+#[test]
+fn a_blocked_endpoint_also_blocks_large_uploads() {
+    let mut lab = Lab::new();
+    let server = lab.bootstrap("server", &[r#"-hcl=http_config { block_endpoints = ["/v1/snapshot"] }"#]);
+    assert_eq!(begin_upload(&server, 1 << 30).response().unwrap().status, 403);
+}
+
+#[test]
+fn an_archive_of_0_6_is_restored_whole_on_a_new_server() {
+    let mut lab = Lab::new();
+    let root = lab.bootstrap("server", &[&deny(""), &root_token()]);
+    let archive = include_bytes!("../../../cases/data/backup-0.6.snap");
+
+    let restored = request(root.address, "PUT", &format!("/v1/snapshot?token={ROOT}"), archive);
+
+    assert_eq!(restored.status, 200, "{}", restored.text());
+    let expected: Value = serde_json::from_str(include_str!("../../../cases/data/backup-0.6.json")).unwrap();
+    for (path, expected) in expected.as_object().unwrap() {
+        assert!(contains(&root.ok(&format!("GET {path}")), expected), "{path}: {}", root.ok(&format!("GET {path}")));
+    }
+}
+
+/// Equality, except that later versions may add fields.
+fn contains(found: &Value, expected: &Value) -> bool {
+    match (found, expected) {
+        (_, Value::Object(fields)) => fields.iter().all(|(name, value)| contains(&found[name], value)),
+        (Value::Array(found), Value::Array(items)) => {
+            found.len() == items.len() && found.iter().zip(items).all(|(found, item)| contains(found, item))
+        }
+        _ => found == expected,
+    }
+}
+
+fn round_trip(lab: &Lab, agent: &Api, datacenter: &str) {
+    lab.run(agent, &format!("snapshot save {datacenter} backup.snap"));
+    lab.run(agent, &format!("kv delete {datacenter} -recurse big"));
+    lab.run(agent, &format!("snapshot restore {datacenter} backup.snap"));
+}
+
+fn begin_upload(api: &Api, length: usize) -> Connection {
+    let mut connection = Connection::open(api.address).expect("the agent listens");
+    let head = format!("PUT /v1/snapshot?token={} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n", api.secret);
+    connection.send(head.as_bytes()).expect("the agent reads");
+    connection
+}
+
+/// Incompressible: the pattern is longer than gzip's window.
+fn value(seed: u64) -> Vec<u8> {
+    let states =
+        std::iter::successors(Some(seed), |state| Some(state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1)));
+    states.take(VALUE_BYTES / 10).map(|state| state.to_be_bytes()[0]).collect::<Vec<u8>>().repeat(10)
+}
+
+fn fill(api: &Api, keys: u64) {
+    for key in 0..keys {
+        assert_eq!(request(api.address, "PUT", &format!("/v1/kv/big/{key}?token={ROOT}"), &value(key)).status, 200);
+    }
+}
+
+fn assert_filled(api: &Api, keys: u64) {
+    (0..keys).for_each(|key| assert!(api.call(&format!("GET kv/big/{key}?raw")).body == value(key), "key {key}"));
+}
