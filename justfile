@@ -101,6 +101,10 @@ week COUNT="100" FIRST="0":
     program="$(cargo test --workspace --test week --no-run --config profile.dev.opt-level=1 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
         seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_week --nocapture
 
+# The real storage code under power cuts and damage, on one server and on three: COUNT seeds from FIRST on.
+disk-faults COUNT="2000" FIRST="0":
+    SEEDS={{COUNT}} SEED={{FIRST}} cargo test --workspace --lib --quiet disk::faults::seeded -- --nocapture
+
 # The simulated clusters of the test suite with every assertion of openraft, and without any: both must hold.
 sim-asserts:
     cargo nextest run -p sim --test cluster --config 'profile.dev.package.validit.debug-assertions=true'

@@ -18,6 +18,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
@@ -31,6 +32,7 @@ use crate::watch::{Ticket, Topic, Watches};
 /// The state as readers see it, and those who wait for it to change.
 pub struct Store {
     state: ArcSwap<State>,
+    is_behind: AtomicBool,
     history: Mutex<History>,
     waiting: Arc<Mutex<Waiting>>,
 }
@@ -38,7 +40,12 @@ pub struct Store {
 impl Store {
     /// A store that starts from `state`.
     pub fn new(state: State) -> Self {
-        Store { state: ArcSwap::from_pointee(state), history: Mutex::default(), waiting: Arc::default() }
+        Store {
+            state: ArcSwap::from_pointee(state),
+            is_behind: AtomicBool::new(false),
+            history: Mutex::default(),
+            waiting: Arc::default(),
+        }
     }
 
     /// The latest published state. Holding it costs memory only for what changes meanwhile.
@@ -50,6 +57,17 @@ impl Store {
     /// must be short.
     pub fn read<T>(&self, ask: impl FnOnce(&State) -> T) -> T {
         ask(&self.state.load())
+    }
+
+    /// Whether the state may be older than what this server served before it restarted. Such a state must not be used
+    /// for any response, not even a stale one, or to resolve a token.
+    pub fn is_behind(&self) -> bool {
+        self.is_behind.load(Ordering::Acquire)
+    }
+
+    /// Sets [`Store::is_behind`].
+    pub fn set_behind(&self, is_behind: bool) {
+        self.is_behind.store(is_behind, Ordering::Release);
     }
 
     /// When checks changed, as far as this server has seen it.

@@ -18,7 +18,7 @@ pub use agent_http::Stream;
 use agent_raft::disk::Disk;
 use agent_raft::disk::file::{FileDisk, Tuning};
 use agent_raft::disk::memory::MemoryDisk;
-use agent_raft::disk::open::OpenError;
+use agent_raft::disk::open::{OnDamage, OpenError};
 use rand::Rng;
 
 /// The name of this machine.
@@ -207,13 +207,17 @@ impl Random for SystemRandom {
 pub struct SystemDisks {
     /// What each log takes of the host.
     pub tuning: Tuning,
+    /// What happens to a damaged log.
+    pub on_damage: OnDamage,
 }
 
 impl Disks for SystemDisks {
     fn open<'a>(&'a self, data_dir: Option<&'a Path>) -> BoxFuture<'a, Result<Arc<dyn Disk>, OpenError>> {
         Box::pin(async move {
             match data_dir {
-                Some(data_dir) => FileDisk::open_tuned(data_dir, self.tuning).await.map(|disk| disk as Arc<dyn Disk>),
+                Some(data_dir) => {
+                    FileDisk::open_with(data_dir, self.tuning, self.on_damage).await.map(|disk| disk as Arc<dyn Disk>)
+                }
                 None => Ok(Arc::new(MemoryDisk::new()) as Arc<dyn Disk>),
             }
         })

@@ -1,6 +1,6 @@
 //! What the agent keeps on its own disk beside Raft: registered services and checks, TTL states, its node id.
 //!
-//! One small JSON file per record, named by a hash of its id, under
+//! One small JSON file with a checksum per record, named by a hash of its id, under
 //! `services/`, `checks/` and `checks/state/` of the data directory. Files are
 //! replaced atomically (write beside, sync, rename), so a crash leaves the old
 //! one or the new one. A file that cannot be read is kept aside with a warning
@@ -9,6 +9,7 @@
 
 #[cfg(feature = "extras")]
 mod consul;
+pub(crate) mod mirrored;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,6 +35,9 @@ const CLOCK_SET_FROM_MS: UnixMs = 1_577_836_800_000;
 /// The longest file that is read, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
+/// Starts the last field of a record: the CRC-32 of everything before it. Earlier versions ignore the field.
+const CHECKSUM_FIELD: &str = ",\"crc32\":";
+
 /// The agent's records in its data directory. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Persist {
@@ -42,9 +46,14 @@ pub struct Persist {
 }
 
 #[derive(Serialize, Deserialize)]
+// A damaged field name must not make the checksum look absent.
+#[serde(deny_unknown_fields)]
 struct Stored<T> {
     version: u32,
     record: T,
+    /// Absent in files of 0.6 and earlier.
+    #[serde(skip_serializing)]
+    crc32: Option<u32>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -90,7 +99,8 @@ impl Persist {
         for (folder, read, since_ms) in taken {
             // Those that were taken over have an extension.
             for path in files(&folder).into_iter().filter(|path| path.extension().is_none()) {
-                let Some(record) = fs::read(&path).ok().and_then(|bytes| read(&bytes)) else { continue };
+                let bytes = read_bounded(&path).inspect_err(|error| warn!("skipping {}: {error}", path.display()));
+                let Some(record) = bytes.ok().and_then(|bytes| read(&bytes)) else { continue };
                 let aside = path.with_extension("consul");
                 let kept = record.and_then(|record| self.store(&record, since_ms).map_err(|error| error.to_string()));
                 match kept.and_then(|()| fs::rename(&path, &aside).map_err(|error| error.to_string())) {
@@ -126,7 +136,7 @@ impl Persist {
     /// # Errors
     /// As the operating system says, with the file's name.
     pub fn forget_service(&self, id: &str) -> io::Result<()> {
-        remove(&self.services().join(file_name(id)))
+        remove_durably(&self.services().join(file_name(id)))
     }
 
     /// Removes a check and its TTL state. Those that are not there are no error.
@@ -135,7 +145,7 @@ impl Persist {
     /// As the operating system says, with the file's name.
     pub fn forget_check(&self, id: &str) -> io::Result<()> {
         remove(&self.states().join(file_name(id)))?;
-        remove(&self.checks().join(file_name(id)))
+        remove_durably(&self.checks().join(file_name(id)))
     }
 
     /// The node id of a server: as [`Persist::node_id`], but another one where its Raft log is gone.
@@ -153,7 +163,7 @@ impl Persist {
                 );
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
             }
-            remove(&self.data_dir.join("node-id"))?;
+            mirrored::remove(&self.data_dir.join("node-id"))?;
         }
         self.node_id(fresh)
     }
@@ -164,7 +174,7 @@ impl Persist {
     /// When the file cannot be read or written, or does not hold a UUID.
     pub fn node_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
         let path = self.data_dir.join("node-id");
-        match fs::read_to_string(&path) {
+        match mirrored::read_to_string(&path) {
             Ok(text) => {
                 let id = text.trim();
                 let invalid = |_| {
@@ -179,7 +189,7 @@ impl Persist {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let id = fresh();
-                replace(&path, id.as_bytes(), Durability::Synced).map_err(|error| named(&path, &error))?;
+                mirrored::write_public(&path, id.as_bytes()).map_err(|error| named(&path, &error))?;
                 Ok(id)
             }
             Err(error) => Err(named(&path, &error)),
@@ -215,13 +225,16 @@ fn file_name(id: &str) -> String {
     format!("{hash:032x}")
 }
 
-fn named(path: &Path, error: &io::Error) -> io::Error {
+/// Adds the file's name to an error.
+pub(crate) fn named(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durability) -> io::Result<()> {
     let path = folder.join(file_name(id));
-    let bytes = serde_json::to_vec(&Stored { version: VERSION, record }).map_err(io::Error::other)?;
+    let mut bytes = serde_json::to_vec(&Stored { version: VERSION, record, crc32: None }).map_err(io::Error::other)?;
+    bytes.pop();
+    bytes.extend_from_slice(ending(checksum(&bytes)).as_bytes());
     // Clients register the same again and again; that must not wear the disk out.
     if fs::read(&path).is_ok_and(|known| known == bytes) {
         return Ok(());
@@ -267,6 +280,15 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Removes a file so that a power cut cannot bring it back.
+fn remove_durably(path: &Path) -> io::Result<()> {
+    let directory = path.parent().expect("a stored file is in a directory");
+    match fs::remove_file(path).and_then(|()| fs::File::open(directory)?.sync_all()) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(path, &error)),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
 /// The files of a folder in the order of their names.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let entries = match fs::read_dir(folder) {
@@ -303,13 +325,36 @@ fn read_all<T: DeserializeOwned>(folder: &Path) -> Vec<(PathBuf, T)> {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
-    let mut bytes = Vec::new();
-    fs::File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    let bytes = read_bounded(path)?;
     let stored: Stored<T> = serde_json::from_slice(&bytes)?;
     if stored.version > VERSION {
         return Err(io::Error::other(format!("format {} is newer than this agent's {VERSION}", stored.version)));
     }
+    if let Some(expected) = stored.crc32
+        && bytes.trim_ascii_end().strip_suffix(ending(expected).as_bytes()).map(checksum) != Some(expected)
+    {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
+    }
     Ok(stored.record)
+}
+
+/// The end of a record's JSON.
+fn ending(checksum: u32) -> String {
+    format!("{CHECKSUM_FIELD}{checksum}}}")
+}
+
+fn checksum(bytes: &[u8]) -> u32 {
+    let mut crc = flate2::Crc::new();
+    crc.update(bytes);
+    crc.sum()
+}
+
+fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
+    }
+    Ok(bytes)
 }
 
 fn keep_aside(path: &Path, error: &io::Error) {
@@ -435,6 +480,22 @@ mod tests {
         assert!(!persist.services().join("interrupted.tmp").exists());
         persist.store(&Record::Service(Box::new(service("a"))), 0).unwrap();
         assert_eq!(persist.load(0).services.len(), 2, "it can be registered again");
+    }
+
+    #[test]
+    fn no_bit_flip_changes_a_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(file_name("a"));
+        write(directory.path(), "a", &("web", 8080), Durability::Lazy).unwrap();
+        let intact = fs::read(&path).unwrap();
+        for bit in 0..8 * intact.len() {
+            let mut bytes = intact.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, bytes).unwrap();
+            assert!(read::<(String, u16)>(&path).is_err(), "bit {bit}");
+        }
+        fs::write(&path, r#"{"version":1,"record":7}"#).unwrap();
+        assert_eq!(read::<u16>(&path).unwrap(), 7, "earlier versions wrote no checksum");
     }
 
     #[test]

@@ -1,67 +1,84 @@
-//! Whether a server that began with an empty disk may vote yet.
+//! Whether a server that may have lost acknowledged entries takes part in elections.
 //!
-//! It may be one that lost its disk and is back under its old id, which its
-//! configuration names. What it had acknowledged is then on fewer servers than
-//! Raft counts on: it must not help one to lead that lacks it. So it abstains
-//! until it has all that was committed when a leader first spoke to it.
+//! Raft counts on every server to remember what it acknowledged. One that has forgotten could elect a leader that lacks
+//! a committed entry. There are three cases:
+//!
+//! - **Empty disk.** The server may be back under its configured ID. It abstains until it has the entries that the
+//!   first leader to contact it had.
+//! - **Damaged log.** It abstains until it has caught up with a leader that a quorum confirms.
+//! - **Torn tail.** A power cut can leave one on every server, so waiting for a leader could last forever. Once all
+//!   other voters have reported their last entry, the server supports any candidate that has the newest of them.
+//!
+//! These are only the rules; [`crate::catch_up`] drives and stores them.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use crate::disk::{Integrity, Standing};
+use crate::types::LogId;
 
-/// It may vote.
-const FREE: u64 = 0;
-
-/// No leader has spoken to it.
-const UNKNOWN: u64 = u64::MAX;
-
-/// What a server must have before it votes.
-#[derive(Debug)]
+/// What restricts this server in elections.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Abstention {
-    /// The index of the entry, [`FREE`] or [`UNKNOWN`].
-    until: AtomicU64,
+    /// The stored part.
+    pub standing: Standing,
+    /// Whether the disk was empty and no leader has made contact yet.
+    pub awaits_leader: bool,
+    /// Whether a leader has matched its log with this one since the start, and so no longer counts on lost entries.
+    pub is_matched: bool,
+    /// The newest entry of the other voters, once all have reported theirs.
+    pub newest_elsewhere: Option<Option<LogId>>,
 }
 
 impl Abstention {
-    pub(crate) fn new(began_empty: bool) -> Abstention {
-        Abstention { until: AtomicU64::new(if began_empty { UNKNOWN } else { FREE }) }
+    pub fn new(standing: Standing, began_empty: bool) -> Abstention {
+        Abstention { standing, awaits_leader: began_empty, is_matched: false, newest_elsewhere: None }
     }
 
-    /// A leader spoke, and has this much: the first one counts.
-    pub(crate) fn hear_leader(&self, index: u64) {
-        // One that lost the race to say so first says the same.
-        let _ = self.until.compare_exchange(UNKNOWN, index, Ordering::AcqRel, Ordering::Acquire);
+    /// Whether the log, which ends at `own`, is known to lack entries.
+    pub fn is_incomplete(&self, own: Option<LogId>) -> bool {
+        self.standing.integrity == Integrity::Damaged || own.map_or(0, |id| id.index) < self.standing.required_index
     }
 
-    /// Whether it may vote, having `own_index`, for a candidate whose newest entry is of `last_term`. In the first term
-    /// there is a cluster that has just been formed, and nothing to be lost.
-    pub(crate) fn may_vote(&self, own_index: u64, last_term: u64) -> bool {
-        match self.until.load(Ordering::Acquire) {
-            FREE => true,
-            UNKNOWN => last_term <= 1,
-            index if own_index < index => false,
-            _ => {
-                self.until.store(FREE, Ordering::Release);
-                true
-            }
-        }
+    /// Whether the server may vote for a candidate, itself included, whose log ends at `candidate`.
+    pub fn may_vote(&self, own: Option<LogId>, candidate: Option<LogId>) -> bool {
+        // In the first term the cluster has just been formed, and there is nothing to lose.
+        let is_forming = candidate.is_none_or(|id| id.leader_id.term <= 1);
+        let has_tail = self.newest_elsewhere.is_some_and(|newest| candidate >= newest);
+        !self.is_incomplete(own)
+            && (!self.awaits_leader || is_forming)
+            && (self.standing.integrity != Integrity::TornTail || has_tail)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::log_id;
 
-    #[test]
-    fn a_server_with_a_log_votes() {
-        assert!(Abstention::new(false).may_vote(0, 9));
+    fn at(term: u64, index: u64) -> Option<LogId> {
+        Some(log_id(term, index))
+    }
+
+    fn with(integrity: Integrity, required_index: u64) -> Abstention {
+        Abstention::new(Standing { integrity, required_index, ..Standing::default() }, false)
     }
 
     #[test]
-    fn an_empty_one_votes_when_the_cluster_is_formed_and_later_once_it_has_what_the_leader_had() {
-        let server = Abstention::new(true);
-        assert!(server.may_vote(0, 0) && server.may_vote(0, 1) && !server.may_vote(0, 2));
-        server.hear_leader(7);
-        server.hear_leader(3);
-        assert!(!server.may_vote(6, 1));
-        assert!(server.may_vote(7, 2) && server.may_vote(0, 2));
+    fn an_empty_server_votes_when_the_cluster_forms_and_once_it_has_what_the_leader_had() {
+        let empty = Abstention::new(Standing::default(), true);
+        assert!(empty.may_vote(None, None) && empty.may_vote(None, at(1, 1)) && !empty.may_vote(None, at(2, 2)));
+        let contacted = with(Integrity::Intact, 7);
+        assert!(!contacted.may_vote(at(1, 6), at(1, 9)) && contacted.may_vote(at(1, 7), at(2, 9)));
+    }
+
+    #[test]
+    fn a_damaged_server_does_not_vote_even_in_the_first_term() {
+        assert!(!with(Integrity::Damaged, 0).may_vote(None, at(1, 9)));
+    }
+
+    #[test]
+    fn a_server_with_a_torn_tail_votes_only_for_the_newest_log() {
+        let mut torn = with(Integrity::TornTail, 0);
+        assert!(!torn.may_vote(at(1, 5), at(1, 6)));
+        torn.newest_elsewhere = Some(at(1, 6));
+        assert!(!torn.may_vote(at(1, 5), at(1, 5)) && torn.may_vote(at(1, 5), at(1, 6)));
     }
 }

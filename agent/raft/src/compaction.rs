@@ -21,8 +21,9 @@ const REPLAY_BYTES_MIN: u64 = 256 << 10;
 pub struct Meter {
     grown_bytes: AtomicU64,
     snapshot_bytes: AtomicU64,
-    /// A start has replayed a long log.
+    /// A start has replayed a long log, or the snapshot is unreadable.
     is_overdue: AtomicBool,
+    is_paused: AtomicBool,
     due: Notify,
 }
 
@@ -35,10 +36,24 @@ impl Meter {
         }
     }
 
+    /// Asks for a snapshot regardless of the log's size.
+    pub fn request(&self) {
+        self.is_overdue.store(true, Ordering::Relaxed);
+        self.due.notify_one();
+    }
+
+    /// Defers snapshots while a restore is staged: one would hold the staged chunks in memory and write them again.
+    pub fn pause(&self, is_paused: bool) {
+        if self.is_paused.swap(is_paused, Ordering::Relaxed) && self.is_due() {
+            self.due.notify_one();
+        }
+    }
+
     /// Whether a snapshot is due.
     pub fn is_due(&self) -> bool {
         let limit = GROWTH_BYTES_MIN.max(self.snapshot_bytes.load(Ordering::Relaxed));
-        self.grown_bytes.load(Ordering::Relaxed) > limit || self.is_overdue.load(Ordering::Relaxed)
+        let has_grown = self.grown_bytes.load(Ordering::Relaxed) > limit;
+        has_grown && !self.is_paused.load(Ordering::Relaxed) || self.is_overdue.load(Ordering::Relaxed)
     }
 
     /// Returns when a snapshot is due, or was a moment ago.

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use agent_core::state::{Applied, Command, Proposal, Reply};
+use agent_core::store::Store;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 
 use crate::abstention::Abstention;
 use crate::disk::Disk;
+use crate::log::LogStore;
 use crate::machine::Machine;
 use crate::network::{CallError, Transport, call, locate};
 use crate::proposals::Proposals;
@@ -157,7 +159,11 @@ pub(crate) struct Inner {
     /// When the leader was last heard, or this server began or ceased to lead.
     pub(crate) heard: Mutex<Option<Instant>>,
     /// Whether this server may vote.
-    pub(crate) abstention: Abstention,
+    pub(crate) abstention: Mutex<Abstention>,
+    /// Held while the standing is written.
+    pub(crate) storing: tokio::sync::Mutex<()>,
+    pub(crate) log: LogStore,
+    pub(crate) store: Arc<Store>,
     /// This server is the only voter, leads, and has applied everything its log held when it began to lead.
     pub(crate) alone: AtomicBool,
     /// Proposals of this server, as the leader, that are under way.
@@ -363,7 +369,9 @@ impl Inner {
     }
 
     pub(crate) fn cluster(&self) -> u128 {
-        cluster_of(self.raft.server_metrics().borrow_watched().membership_config.membership())
+        let in_log = cluster_of(self.raft.server_metrics().borrow_watched().membership_config.membership());
+        // A server under repair has no log, but must neither join nor form another cluster.
+        if in_log == 0 { self.abstention().standing.cluster } else { in_log }
     }
 
     pub(crate) fn leader(&self) -> Leader {

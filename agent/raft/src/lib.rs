@@ -10,6 +10,7 @@
 //! ```
 
 mod abstention;
+mod catch_up;
 mod compaction;
 pub mod consensus;
 pub mod disk;

@@ -9,15 +9,16 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use agent_core::state::Proposal;
+use futures_util::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
-use tokio::sync::oneshot;
 
 use crate::compaction::Meter;
-use crate::disk::{Disk, Done, Op, closed};
+use crate::disk::{Disk, Done, Op, Standing, write_durably};
 use crate::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
 use crate::trace;
 use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
@@ -31,12 +32,26 @@ const ENTRY_BYTES: usize = size_of::<(Entry, usize)>() + size_of::<Proposal>() +
 /// Encoded size of the entries one replication message carries, beyond its first one.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
+/// How long the commit index must stand still before it gets a write of its own.
+const COMMIT_SYNC_DELAY: Duration = Duration::from_secs(1);
+
+/// The entries that are in the log but not applied.
+#[derive(Default)]
+pub(crate) struct Tail {
+    /// The newest membership among them.
+    pub(crate) membership: Option<Membership>,
+    /// Whether any of them changes the state.
+    pub(crate) has_writes: bool,
+}
+
 /// The log of one server. Clones share it.
 #[derive(Clone)]
 pub struct LogStore {
     disk: Arc<dyn Disk>,
     log: Arc<Mutex<Log>>,
     meter: Arc<Meter>,
+    /// The standing when the log was loaded.
+    pub(crate) initial_standing: Standing,
 }
 
 struct Log {
@@ -49,6 +64,8 @@ struct Log {
     purged: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
+    /// Whether [`sync_committed`] is running.
+    is_sync_scheduled: bool,
 }
 
 impl LogStore {
@@ -66,12 +83,13 @@ impl LogStore {
             ring_bytes: 0,
             ring_start: next_index(last),
             last,
+            is_sync_scheduled: false,
             purged,
             vote: loaded.vote.as_deref().map(decode_vote).transpose()?,
             committed: loaded.committed.as_deref().map(|id| decode_log_id("committed log id", id)).transpose()?,
         };
         meter.found_log(loaded.log_bytes);
-        Ok(LogStore { disk, log: Arc::new(Mutex::new(log)), meter })
+        Ok(LogStore { disk, log: Arc::new(Mutex::new(log)), meter, initial_standing: loaded.standing })
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {
@@ -83,21 +101,27 @@ impl LogStore {
         self.log().vote.is_some()
     }
 
-    /// The newest membership among the entries after `applied`.
+    pub(crate) fn last(&self) -> Option<LogId> {
+        self.log().last
+    }
+
+    /// Describes the entries after `applied`.
     ///
     /// # Errors
     /// The disk failed or holds what cannot be read.
-    pub(crate) async fn newest_membership(&self, applied: Option<LogId>) -> io::Result<Option<Membership>> {
+    pub(crate) async fn tail(&self, applied: Option<LogId>) -> io::Result<Tail> {
         let mut from = next_index(applied);
-        let mut newest = None;
+        let mut tail = Tail::default();
         loop {
             // A piece at a time: the whole log may be larger than the state.
             let entries = self.entries(from, u64::MAX, MESSAGE_BYTES_MAX).await?;
-            let Some(last) = entries.last() else { return Ok(newest) };
+            let Some(last) = entries.last() else { return Ok(tail) };
             from = last.log_id.index + 1;
             for entry in entries {
-                if let Payload::Membership(membership) = entry.payload {
-                    newest = Some(membership);
+                match entry.payload {
+                    Payload::Membership(membership) => tail.membership = Some(membership),
+                    Payload::Normal(_) => tail.has_writes = true,
+                    Payload::Blank => {}
                 }
             }
         }
@@ -122,9 +146,9 @@ impl LogStore {
             };
             let older = self.disk.read(from, older_end, room).await?;
             from = older_end;
-            for bytes in &older {
+            for bytes in older {
                 room = room.saturating_sub(bytes.len());
-                let entry = decode_entry(bytes)?;
+                let entry = decode_entry(&bytes)?;
                 from = entry.log_id.index + 1;
                 entries.push(entry);
             }
@@ -136,6 +160,10 @@ impl LogStore {
 }
 
 impl Log {
+    fn should_have(&self, index: u64) -> bool {
+        (next_index(self.purged)..next_index(self.last)).contains(&index)
+    }
+
     fn copy(&self, from: u64, to: u64, mut room: usize, entries: &mut Vec<Entry>) {
         let skip = usize::try_from(from - self.ring_start).unwrap_or(usize::MAX);
         for (entry, size) in self.ring.iter().skip(skip) {
@@ -192,6 +220,22 @@ impl Log {
     }
 }
 
+/// Writes the commit index once writes have paused. The record also proves that the one before it was complete.
+async fn sync_committed(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>, mut seen: Option<LogId>) {
+    loop {
+        tokio::time::sleep(COMMIT_SYNC_DELAY).await;
+        let Some(log) = log.upgrade() else { return };
+        let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
+        if std::mem::replace(&mut seen, log.committed) == log.committed {
+            log.is_sync_scheduled = false;
+            break;
+        }
+    }
+    if let Some(disk) = disk.upgrade() {
+        disk.submit(Op::Sync, Done::nobody()).await;
+    }
+}
+
 fn next_index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
@@ -220,6 +264,31 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(from, to, usize::MAX).await
     }
 
+    /// Reads one message's worth at a time: the entries to apply may be larger than the memory.
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let ((from, to), log) = (bounds(&range), &*self);
+        let batches = stream::try_unfold(from, move |from| async move {
+            if from >= to {
+                return Ok(None);
+            }
+            let entries = log.entries(from, to, MESSAGE_BYTES_MAX).await?;
+            // A database page that is damaged while the server runs can hide entries without changing any.
+            let has_gap = entries.iter().zip(from..).any(|(entry, index)| entry.log_id.index != index);
+            if (has_gap || entries.is_empty()) && log.log().should_have(from) {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    format!("log entries from {from} on are missing"),
+                ));
+            }
+            let next = entries.last().map(|last| last.log_id.index + 1);
+            Ok(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), next)))
+        });
+        batches.try_flatten()
+    }
+
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         Ok(self.log().vote)
     }
@@ -242,11 +311,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let (answer, durable) = oneshot::channel();
-        // Raft may have been dropped meanwhile: then nobody waits.
-        let done = Done::new(move |result| drop(answer.send(result)));
-        self.disk.submit(Op::Vote(encode_vote(vote)), done).await;
-        durable.await.map_err(|_| closed())??;
+        write_durably(&*self.disk, Op::Vote(encode_vote(vote))).await?;
         self.log().vote = Some(*vote);
         Ok(())
     }
@@ -255,13 +320,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let Some(committed) = committed else { return Ok(()) };
         self.log().committed = Some(committed);
         self.disk.submit(Op::Committed(encode_log_id(committed)), Done::nobody()).await;
+        if !std::mem::replace(&mut self.log().is_sync_scheduled, true) {
+            tokio::spawn(sync_committed(Arc::downgrade(&self.log), Arc::downgrade(&self.disk), Some(committed)));
+        }
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let log = self.log();
-        // A crash may keep the newer committed id of a log whose tail was never acknowledged: it says no more than the log.
-        Ok(log.committed.min(log.last))
+        // Older formats could store a commit ahead of its entries. It proves nothing about the entries that are here.
+        Ok(log.committed.filter(|committed| Some(*committed) <= log.last && committed.index < next_index(log.last)))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>

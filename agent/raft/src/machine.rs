@@ -10,16 +10,20 @@ use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use agent_core::state::{Applied, Command, Proposal, State, apply, snapshot as encoding};
+use agent_core::state::{Applied, Command, Proposal, State, apply};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
 use futures_util::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 
+use crate::disk::{SnapshotData, snapshot_data};
 use crate::snapshot::{SnapshotBuilder, SnapshotStore, off_runtime};
 use crate::trace::TraceId;
 use crate::types::{Answer, Entry, LogId, Payload, Proposed, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+
+/// After this many other entries, an unfinished restore no longer defers snapshots.
+const RESTORE_IDLE_ENTRIES_MAX: u64 = 10_000;
 
 /// The replicated state, as its one writer sees it.
 pub struct Machine {
@@ -29,11 +33,20 @@ pub struct Machine {
     snapshots: SnapshotStore,
     /// Whether the record of checks has begun.
     has_noted: bool,
+    /// The index of the last entry that belonged to a restore.
+    restore_index: u64,
 }
 
 impl Machine {
     pub(crate) fn new(store: Arc<Store>, snapshots: SnapshotStore) -> Self {
-        Machine { store, state: State::default(), reached: Arc::default(), snapshots, has_noted: false }
+        Machine {
+            store,
+            state: State::default(),
+            reached: Arc::default(),
+            snapshots,
+            has_noted: false,
+            restore_index: 0,
+        }
     }
 
     /// How far the state has come, for whoever starts the machine.
@@ -43,6 +56,11 @@ impl Machine {
 
     fn lock(&self) -> MutexGuard<'_, SnapshotMeta> {
         self.reached.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn defer_snapshots(&self) {
+        let idle = self.lock().last_log_id.map_or(0, |id| id.index.saturating_sub(self.restore_index));
+        self.snapshots.meter.pause(self.state.restoring.is_some() && idle < RESTORE_IDLE_ENTRIES_MAX);
     }
 
     async fn apply_entry(&mut self, entry: Entry, touched: &mut BTreeSet<Topic>) -> io::Result<Answer> {
@@ -55,9 +73,13 @@ impl Machine {
             }
             Payload::Normal(Proposed(proposal)) => {
                 let (index, now_ms, trace) = (entry.log_id.index, proposal.now_ms, TraceId(proposal.id));
-                let applied = match &proposal.command {
-                    Command::Restore(_) => self.apply_beside(index, proposal).await?,
-                    _ => apply(&mut self.state, index, &proposal),
+                let is_restore = matches!(proposal.command, Command::Restore(_) | Command::Recover(_));
+                if is_restore {
+                    self.restore_index = index;
+                }
+                let applied = match is_restore || self.state.restoring.is_some() {
+                    true => self.apply_beside(index, proposal).await?,
+                    false => apply(&mut self.state, index, &proposal),
                 };
                 tracing::trace!(trace_id = %trace, index = applied.index, changes = ?applied.changes, "applied");
                 touched.extend(applied.changes);
@@ -83,7 +105,7 @@ impl Machine {
 }
 
 impl RaftStateMachine<TypeConfig> for Machine {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = SnapshotData;
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
@@ -104,6 +126,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         }
         // With a restored state the record of checks begins anew.
         self.has_noted &= !touched.contains(&Topic::Everything);
+        self.defer_snapshots();
         self.store.publish(self.state.clone(), &Vec::from_iter(touched));
         let is_lone = answers.len() == 1;
         answers.into_iter().for_each(|(responder, answer)| responder.send(answer));
@@ -120,17 +143,17 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.snapshots.builder(meta, self.state.clone())
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> Result<(), io::Error> {
-        let data = Arc::new(snapshot);
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotData) -> Result<(), io::Error> {
         let decoded = off_runtime({
             let data = data.clone();
-            move || encoding::decode(&data)
+            move || snapshot_data::decode(&*data)
         });
-        let state = decoded.await?.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+        let state = decoded.await??;
         // Only what can be read back is kept.
         self.snapshots.keep(meta, &data).await?;
         self.state = state;
         *self.lock() = meta.clone();
+        self.defer_snapshots();
         self.store.replace(self.state.clone());
         self.has_noted = false;
         Ok(())

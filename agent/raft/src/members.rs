@@ -104,7 +104,7 @@ impl Consensus {
                 "this server is not one of the initial servers of the cluster".to_owned(),
             ));
         }
-        if lowest != Some(self.inner.raft_id) || self.inner.cluster() != 0 {
+        if lowest != Some(self.inner.raft_id) || self.inner.cluster() != 0 || !self.inner.may_campaign() {
             return Ok(false);
         }
         initialize(&self.inner.raft, servers, (self.inner.stamp)().0).await?;
@@ -243,7 +243,7 @@ impl Inner {
         self.propose_change(&membership, ChangeMembers::ReplaceAllVoters(last.clone()), true).await
     }
 
-    fn membership(&self) -> StoredMembership {
+    pub(crate) fn membership(&self) -> StoredMembership {
         StoredMembership::clone(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 

@@ -21,9 +21,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::Server;
-use crate::disk::BoxFuture;
+use crate::disk::{BoxFuture, SnapshotData};
+use crate::snapshot::{SnapshotStore, read_chunk};
 use crate::types::{ServerNode, Snapshot, TypeConfig, Vote};
-use crate::wire::{self, CHUNK_BYTES, Chunk, Envelope, Received, Refused, Rpc};
+use crate::wire::{self, Chunk, Envelope, Received, Refused, Rpc};
 
 /// The time one piece of a snapshot may take.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,6 +132,7 @@ pub(crate) async fn call<A: DeserializeOwned>(
 /// Makes a [`Peer`] for every other server.
 pub struct Network {
     pub(crate) id: u64,
+    pub(crate) snapshots: SnapshotStore,
     pub(crate) transport: Arc<dyn Transport>,
 }
 
@@ -139,7 +141,12 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: u64, node: &ServerNode) -> Peer {
         let envelope = Envelope { cluster: node.cluster, from: self.id, to: target };
-        Peer { envelope, server: node.to_server(true), transport: self.transport.clone() }
+        Peer {
+            envelope,
+            server: node.to_server(true),
+            transport: self.transport.clone(),
+            snapshots: self.snapshots.clone(),
+        }
     }
 }
 
@@ -147,6 +154,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub struct Peer {
     envelope: Envelope,
     server: Server,
+    snapshots: SnapshotStore,
     transport: Arc<dyn Transport>,
 }
 
@@ -178,14 +186,14 @@ impl Peer {
         snapshot: Snapshot,
     ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
         let Snapshot { meta, snapshot } = snapshot;
-        let mut chunk =
-            Chunk { vote, meta, size_bytes: snapshot.len() as u64, offset: 0, bytes: Vec::with_capacity(CHUNK_BYTES) };
+        let mut chunk = Chunk { vote, meta, size_bytes: snapshot.size_bytes(), offset: 0, bytes: Vec::new() };
         loop {
-            let from = usize::try_from(chunk.offset).unwrap_or(usize::MAX).min(snapshot.len());
-            let to = (from + CHUNK_BYTES).min(snapshot.len());
-            chunk.bytes.clear();
-            chunk.bytes.extend_from_slice(&snapshot[from..to]);
-            let limit = if to == snapshot.len() { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT };
+            chunk.bytes = read_chunk(&snapshot, chunk.offset).await.map_err(|error| {
+                self.snapshots.report_unreadable(&error);
+                NetworkError::new(&error)
+            })?;
+            let is_last = chunk.offset + chunk.bytes.len() as u64 == chunk.size_bytes;
+            let limit = if is_last { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT };
             match self.call(Rpc::Snapshot, RPCTypes::InstallSnapshot, limit, &chunk).await? {
                 Received::Whole(response) => return Ok(response),
                 Received::From(offset) if offset != chunk.offset && offset < chunk.size_bytes => chunk.offset = offset,
@@ -199,7 +207,7 @@ impl Peer {
 }
 
 impl RaftNetworkV2<TypeConfig> for Peer {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,

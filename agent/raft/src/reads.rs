@@ -40,7 +40,7 @@ impl Inner {
     }
 
     /// Tries once to see every write that was acknowledged before now; `None` says to try again.
-    async fn catch_up(&self, mode: ReadMode) -> Option<Result<(), ReadError>> {
+    pub(crate) async fn catch_up(&self, mode: ReadMode) -> Option<Result<(), ReadError>> {
         if self.resigned.load(Ordering::Relaxed) {
             return Some(Err(ReadError::NoLeader));
         }
@@ -65,7 +65,10 @@ impl Inner {
         };
         let mut applied = self.raft.watch_apply_progress();
         match tokio::time::timeout(patience, applied.wait_until_ge(&Some(entry))).await {
-            Ok(Ok(_)) => Some(Ok(())),
+            Ok(Ok(_)) => {
+                self.store.set_behind(false);
+                Some(Ok(()))
+            }
             Ok(Err(_)) => Some(self.still_runs()),
             Err(_) => None,
         }

@@ -20,14 +20,14 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use agent_core::state::{State, apply, snapshot as encoding};
+use agent_core::state::{State, apply};
 use openraft::RaftLogReader;
 use openraft::impls::leader_id_std::LeaderId;
 use openraft::storage::RaftLogStorage;
 
 use crate::Server;
 use crate::compaction::Meter;
-use crate::disk::Disk;
+use crate::disk::{Disk, Integrity, Op, Standing, snapshot_data, write_durably};
 use crate::log::LogStore;
 use crate::snapshot::SnapshotStore;
 use crate::types::{LogId, Membership, Payload, Proposed, ServerNode, SnapshotMeta, StoredMembership, Vote};
@@ -41,6 +41,8 @@ pub enum RecoverError {
     Disk(io::Error),
     /// No cluster was ever joined or formed.
     Empty,
+    /// The log was set aside as damaged.
+    UnderRepair,
     /// The log does not have this server among its members.
     NotMember {
         /// The node id that was looked for.
@@ -56,6 +58,10 @@ impl fmt::Display for RecoverError {
             RecoverError::Disk(source) => write!(f, "could not read or write the raft log: {source}"),
             RecoverError::Empty => f.write_str(
                 "the raft log is empty: this server was never a member of a cluster, there is nothing to recover",
+            ),
+            RecoverError::UnderRepair => f.write_str(
+                "the raft log was set aside as damaged: recover an intact server, or run \
+                 `lictor operator raft verify -salvage` first",
             ),
             RecoverError::NotMember { id, members } => {
                 let known: Vec<String> =
@@ -82,6 +88,9 @@ pub struct Survivor {
     pub others: Vec<Server>,
     /// Everything its snapshot and log come to.
     pub state: State,
+    /// Whether the log lost entries to damage.
+    pub is_damaged: bool,
+    disk: Arc<dyn Disk>,
     last: LogId,
     cluster: u128,
     log: LogStore,
@@ -102,12 +111,13 @@ impl Survivor {
     pub async fn examine(disk: Arc<dyn Disk>, node_id: &str) -> Result<Survivor, RecoverError> {
         let meter = Arc::new(Meter::default());
         let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await?;
-        let mut log = LogStore::load(disk, meter).await?;
+        let mut log = LogStore::load(disk.clone(), meter).await?;
+        let is_damaged = log.initial_standing.integrity == Integrity::Damaged;
         let (mut state, mut reached) = restore(&snapshots).await?;
         replay(&mut log, &mut state, &mut reached).await?;
         let membership = reached.last_membership.membership();
         let (Some(last), true) = (reached.last_log_id, membership.nodes().next().is_some()) else {
-            return Err(RecoverError::Empty);
+            return Err(if is_damaged { RecoverError::UnderRepair } else { RecoverError::Empty });
         };
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let server = |(id, node): (&u64, &ServerNode)| node.to_server(voters.contains(id));
@@ -119,6 +129,8 @@ impl Survivor {
                 others: others.into_iter().map(server).collect(),
                 cluster: cluster_of(membership),
                 state,
+                is_damaged,
+                disk,
                 last,
                 log,
                 snapshots,
@@ -143,12 +155,15 @@ impl Survivor {
     /// Makes the server the only member of `cluster`, which has to be a new one. The disk can be closed afterwards.
     ///
     /// # Errors
-    /// The disk failed: the server is then either as it was, or recovered.
+    /// The disk failed: run the recovery again.
     pub async fn recover(self, cluster: u128) -> io::Result<()> {
-        let mut log = self.log.clone();
+        let (mut log, disk) = (self.log.clone(), self.disk.clone());
         let at = self.stand_alone(cluster).await?;
         // A crash before this does no harm: a start, too, forgets a log that ends before the snapshot.
-        log.purge(at).await
+        log.purge(at).await?;
+        // Last, so that a damaged server never votes in its old cluster.
+        let standing = Standing { cluster, has_other_voters: Some(false), ..Standing::default() };
+        write_durably(&*disk, Op::Standing(standing)).await
     }
 
     /// Makes what there is a snapshot whose only member is this server, and returns its place in the log.
@@ -170,7 +185,7 @@ impl Survivor {
 
 async fn restore(snapshots: &SnapshotStore) -> io::Result<(State, SnapshotMeta)> {
     let Some(snapshot) = snapshots.current().await? else { return Ok(Default::default()) };
-    let state = encoding::decode(&snapshot.snapshot).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+    let state = snapshot_data::decode(&*snapshot.snapshot)?;
     Ok((state, snapshot.meta))
 }
 

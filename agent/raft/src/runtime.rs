@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
-use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
 use crate::watch::FifoWatch;
 
@@ -35,6 +35,11 @@ fn next_seed() -> u64 {
         }
         None => rand::random(),
     }
+}
+
+/// 64 random bits, which follow from the thread's seed if it has one.
+pub(crate) fn random() -> u64 {
+    SmallRng::seed_from_u64(next_seed()).next_u64()
 }
 
 /// Tokio with a seedable generator and a first-come-first-served watch.

@@ -11,10 +11,13 @@ use std::time::Duration;
 use agent_core::state::Proposal;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use tokio::time::Instant;
 
+use crate::catch_up::is_probe;
 use crate::consensus::{Consensus, Inner, Outcome, ReadError, ReadMode, WriteError, explain};
+use crate::disk::{SnapshotData, Spool};
+use crate::snapshot::off_runtime;
 use crate::trace::TraceId;
 use crate::types::{Proposed, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
@@ -24,13 +27,23 @@ use crate::wire::{
 /// How long the pieces of a snapshot are kept after the last one came.
 const RECEIVING_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A snapshot up to this size is received in memory, which saves writing it twice, in bytes.
+const IN_MEMORY_BYTES_MAX: u64 = 4 << 20;
+
+/// The state of a transfer after a chunk.
+enum Progress {
+    /// The offset of the next chunk.
+    Partial(u64),
+    Complete(SnapshotData),
+}
+
 /// A snapshot that is not whole yet.
 pub(crate) struct Receiving {
     from: u64,
     vote: Vote,
     meta: SnapshotMeta,
     size_bytes: u64,
-    bytes: Vec<u8>,
+    spool: Box<dyn Spool>,
     touched: Instant,
 }
 
@@ -62,7 +75,7 @@ impl Inner {
     }
 
     /// Refuses at once where Raft has stopped, so that whoever asks knows that nothing was begun.
-    fn runs(&self) -> Result<(), Refused> {
+    pub(crate) fn runs(&self) -> Result<(), Refused> {
         if self.shut_down.load(Ordering::Acquire) {
             return Err(Refused::Stopped("the agent is shutting down".to_owned()));
         }
@@ -79,10 +92,11 @@ impl Inner {
                 let request: AppendEntriesRequest<TypeConfig> = read(body)?;
                 let vote = request.vote;
                 let known = request.leader_commit.max(request.prev_log_id);
-                self.abstention.hear_leader(known.map_or(0, |id| id.index));
+                self.note_first_leader(known).await.map_err(disk_failed)?;
                 // Before, so that whoever is told of a leader finds it heard; and after, since the disk may take its time.
                 self.hear_leader(&vote);
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
+                self.abstention().is_matched |= matches!(answer, AppendEntriesResponse::Success);
                 self.hear_leader(&vote);
                 Ok(write(&answer))
             }
@@ -90,17 +104,24 @@ impl Inner {
                 let request = self.vote_request(body)?;
                 raft.vote(request).await.map(|answer| write(&answer)).map_err(stopped)
             }
+            Rpc::PreVote if is_probe(&read(body)?) => {
+                // An incomplete log cannot win an election, so the sender must not wait for it.
+                let last = self.log.last().filter(|last| !self.abstention().is_incomplete(Some(*last)));
+                let vote = raft.server_metrics().borrow_watched().vote;
+                Ok(write(&VoteResponse::<TypeConfig>::new(vote, last, false)))
+            }
             Rpc::PreVote => {
                 let request = self.vote_request(body)?;
                 raft.pre_vote(request).await.map(|answer| write(&answer)).map_err(stopped)
             }
+            Rpc::TransferLeader if !self.may_campaign() => Err(Refused::Abstains),
             Rpc::TransferLeader => match raft.handle_transfer_leader(read(body)?).await {
                 Ok(answer) => Ok(write(&answer)),
                 Err(fatal) => Err(Refused::Stopped(explain(&fatal))),
             },
             Rpc::Snapshot => {
                 let chunk: Chunk = read(body)?;
-                self.abstention.hear_leader(chunk.meta.last_log_id.map_or(0, |id| id.index));
+                self.note_first_leader(chunk.meta.last_log_id).await.map_err(disk_failed)?;
                 self.hear_leader(&chunk.vote);
                 self.receive(envelope.from, chunk).await.map(|answer| write(&answer))
             }
@@ -123,9 +144,8 @@ impl Inner {
     /// What a candidate asks, unless this server abstains.
     fn vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, Refused> {
         let request: VoteRequest<TypeConfig> = read(body)?;
-        let own_index = self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
-        let last_term = request.last_log_id.map_or(0, |id| id.leader_id.term);
-        if self.abstention.may_vote(own_index, last_term) { Ok(request) } else { Err(Refused::Abstains) }
+        let own = self.log.last();
+        if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(Refused::Abstains) }
     }
 
     /// Notes that a leader lives, unless it was deposed and does not know yet.
@@ -147,8 +167,10 @@ impl Inner {
     /// Takes a piece of a snapshot; with the last one, installs it.
     async fn receive(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Received, Refused> {
         let (vote, meta) = (chunk.vote, chunk.meta.clone());
-        let Some(snapshot) = self.collect(from, chunk)? else {
-            return Ok(Received::From(self.received()));
+        let inner = Arc::clone(self);
+        let snapshot = match off_runtime(move || inner.collect(from, chunk)).await.map_err(disk_failed)?? {
+            Progress::Partial(offset) => return Ok(Received::From(offset)),
+            Progress::Complete(snapshot) => snapshot,
         };
         let raft = self.raft.clone();
         // In a task of its own, since it must not stop half-way, and since Raft panics when it is told what cannot be.
@@ -160,8 +182,8 @@ impl Inner {
         }
     }
 
-    /// Adds a piece to those that are there. Returns the snapshot when it is whole.
-    fn collect(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Option<Vec<u8>>, Refused> {
+    /// Adds a piece to those that are there. May block.
+    fn collect(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Progress, Refused> {
         let Chunk { vote, meta, size_bytes, offset, bytes } = chunk;
         if size_bytes > SNAPSHOT_BYTES_MAX || offset.saturating_add(bytes.len() as u64) > size_bytes {
             let piece = bytes.len();
@@ -170,30 +192,26 @@ impl Inner {
             )));
         }
         let mut receiving = self.receiving.lock().unwrap_or_else(PoisonError::into_inner);
-        let goes_on = receiving.as_ref().is_some_and(|known| {
+        if receiving.is_none() {
+            tokio::spawn(forget(Arc::downgrade(self)));
+        }
+        let resumed = receiving.take().filter(|known| {
             known.from == from && known.vote == vote && known.meta == meta && known.size_bytes == size_bytes
         });
-        if !goes_on {
-            if receiving.is_none() {
-                tokio::spawn(forget(Arc::downgrade(self)));
-            }
-            *receiving = Some(Receiving { from, vote, meta, size_bytes, bytes: Vec::new(), touched: Instant::now() });
+        let mut spool = match resumed {
+            Some(known) => known.spool,
+            None if size_bytes <= IN_MEMORY_BYTES_MAX => Box::new(Vec::new()),
+            None => self.disk.spool().map_err(disk_failed)?,
+        };
+        if spool.size_bytes() == offset {
+            spool.push_chunk(&bytes).map_err(disk_failed)?;
         }
-        let Some(known) = receiving.as_mut() else { return Ok(None) };
-        known.touched = Instant::now();
-        if known.bytes.len() as u64 == offset {
-            known.bytes.extend_from_slice(&bytes);
+        let received = spool.size_bytes();
+        if received == size_bytes {
+            return Ok(Progress::Complete(spool.finish()));
         }
-        if known.bytes.len() as u64 == size_bytes {
-            return Ok(receiving.take().map(|known| known.bytes));
-        }
-        Ok(None)
-    }
-
-    /// Where the next piece goes.
-    fn received(&self) -> u64 {
-        let receiving = self.receiving.lock().unwrap_or_else(PoisonError::into_inner);
-        receiving.as_ref().map_or(0, |known| known.bytes.len() as u64)
+        *receiving = Some(Receiving { from, vote, meta, size_bytes, spool, touched: Instant::now() });
+        Ok(Progress::Partial(received))
     }
 }
 
@@ -213,6 +231,10 @@ async fn forget(inner: std::sync::Weak<Inner>) {
         };
         tokio::time::sleep_until(until).await;
     }
+}
+
+fn disk_failed(error: std::io::Error) -> Refused {
+    Refused::Stopped(format!("could not write to the disk: {error}"))
 }
 
 fn stopped(error: RaftError<crate::types::TypeConfig>) -> Refused {

@@ -6,37 +6,44 @@
 //! op makes them the snapshot: a crash before it leaves the old one.
 
 use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use agent_core::state::{State, snapshot as encoding};
 use openraft::RaftSnapshotBuilder;
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use crate::compaction::Meter;
-use crate::disk::{Bytes, Disk, Done, Op, StoredSnapshot, closed};
+use crate::disk::snapshot_data::CHUNK_BYTES;
+use crate::disk::{Bytes, Disk, Op, SnapshotData, StoredSnapshot, closed, write_durably};
 use crate::record::{SnapshotHead, decode_snapshot_head, encode_snapshot_head};
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
-
-/// The size of a piece: small enough not to hold up the writes queued behind it.
-const CHUNK_BYTES: usize = 256 << 10;
 
 /// The current snapshot on the disk. Clones share it.
 #[derive(Clone)]
 pub(crate) struct SnapshotStore {
     disk: Arc<dyn Disk>,
-    meter: Arc<Meter>,
+    pub(crate) meter: Arc<Meter>,
     head: Arc<Mutex<Option<SnapshotHead>>>,
     /// Held from the look at what is there to the last op: a snapshot that arrives while one is made would otherwise take
     /// its pieces away, or be replaced by it although it is newer.
     writing: Arc<tokio::sync::Mutex<()>>,
+    /// Whether reading the stored snapshot has failed.
+    is_unreadable: Arc<AtomicBool>,
 }
 
 impl SnapshotStore {
     pub(crate) async fn load(disk: Arc<dyn Disk>, meter: Arc<Meter>) -> io::Result<Self> {
         let head = disk.load().await?.snapshot.as_deref().map(decode_snapshot_head).transpose()?;
         meter.found(head.as_ref().map_or(0, |head| head.size_bytes));
-        Ok(SnapshotStore { disk, meter, head: Arc::new(Mutex::new(head)), writing: Arc::default() })
+        Ok(SnapshotStore {
+            disk,
+            meter,
+            head: Arc::new(Mutex::new(head)),
+            writing: Arc::default(),
+            is_unreadable: Arc::default(),
+        })
     }
 
     fn head(&self) -> MutexGuard<'_, Option<SnapshotHead>> {
@@ -45,29 +52,40 @@ impl SnapshotStore {
 
     /// Whether the disk already holds a snapshot that reaches as far as `meta`.
     fn reaches(&self, meta: &SnapshotMeta) -> bool {
-        self.head().as_ref().is_some_and(|head| head.meta.last_log_id >= meta.last_log_id)
+        let is_readable = !self.is_unreadable.load(Ordering::Acquire);
+        let stored = self.head().as_ref().map(|head| head.meta.last_log_id);
+        stored.is_some_and(|stored| stored > meta.last_log_id || stored == meta.last_log_id && is_readable)
+    }
+
+    /// Has the stored snapshot replaced by a new one from the state in memory.
+    pub(crate) fn report_unreadable(&self, error: &io::Error) {
+        if !self.is_unreadable.swap(true, Ordering::AcqRel) {
+            tracing::error!(%error, "could not read the snapshot for a follower; writing a new one");
+        }
+        self.meter.request();
     }
 
     pub(crate) async fn current(&self) -> io::Result<Option<Snapshot>> {
         // The head comes from the disk as well: ours is older than the bytes where a newer snapshot is kept meanwhile.
         let Some(StoredSnapshot { record, data }) = self.disk.read_snapshot().await? else { return Ok(None) };
         let head = decode_snapshot_head(&record)?;
-        if data.len() as u64 != head.size_bytes {
-            let why = format!("the stored snapshot has {} bytes instead of {}", data.len(), head.size_bytes);
+        if data.size_bytes() != head.size_bytes {
+            let why = format!("the stored snapshot has {} bytes instead of {}", data.size_bytes(), head.size_bytes);
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         Ok(Some(Snapshot { meta: head.meta, snapshot: data }))
     }
 
     /// Keeps `data` durably, unless a newer snapshot is there already.
-    pub(crate) async fn keep(&self, meta: &SnapshotMeta, data: &[u8]) -> io::Result<()> {
+    pub(crate) async fn keep(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
         let _one_at_a_time = self.writing.lock().await;
         if self.reaches(meta) {
             return Ok(());
         }
         let mut draft = Draft::new(self, meta);
-        for piece in data.chunks(CHUNK_BYTES) {
-            draft.append(Bytes::from(piece)).await?;
+        while draft.head.size_bytes < data.size_bytes() {
+            let chunk = read_chunk(data, draft.head.size_bytes).await?;
+            draft.append(chunk.into()).await?;
         }
         draft.finish().await
     }
@@ -94,9 +112,7 @@ impl SnapshotStore {
 
     /// Waits for each piece, so that at most one of them stands before a log write in the queue.
     async fn write(&self, op: Op) -> io::Result<()> {
-        let (answer, durable) = oneshot::channel();
-        self.disk.submit(op, Done::new(move |result| drop(answer.send(result)))).await;
-        durable.await.map_err(|_| closed())?
+        write_durably(&*self.disk, op).await
     }
 
     pub(crate) fn builder(&self, meta: SnapshotMeta, state: State) -> SnapshotBuilder {
@@ -128,6 +144,7 @@ impl<'a> Draft<'a> {
     async fn finish(self) -> io::Result<()> {
         self.store.write(Op::Snapshot { id: self.id, record: encode_snapshot_head(&self.head) }).await?;
         *self.store.head() = Some(self.head);
+        self.store.is_unreadable.store(false, Ordering::Release);
         Ok(())
     }
 }
@@ -165,22 +182,28 @@ pub struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let state = std::mem::take(&mut self.state);
         // Raft looks at what the snapshot is of and drops its bytes. Who sends one asks for the current one.
-        let mut snapshot = Vec::new();
+        let mut snapshot: SnapshotData = Arc::new(Vec::new());
         if has_threads() {
             self.store.keep_state(&self.meta, state).await?;
         } else {
-            snapshot = encoding::encode(&state);
+            snapshot = Arc::new(encoding::encode(&state));
             self.store.keep(&self.meta, &snapshot).await?;
         }
         let size = self.store.head().as_ref().map_or(0, |head| head.size_bytes);
         self.store.meter.finished(self.begun, size);
         Ok(Snapshot { meta: self.meta.clone(), snapshot })
     }
+}
+
+/// Reads a chunk without blocking the runtime.
+pub(crate) async fn read_chunk(data: &SnapshotData, offset: u64) -> io::Result<Vec<u8>> {
+    let data = Arc::clone(data);
+    off_runtime(move || data.chunk_at(offset)).await?
 }
 
 /// Whether work can go on beside the runtime. In simulations there is a single thread.

@@ -21,14 +21,14 @@ use openraft::{RaftLogReader, ReadPolicy, SnapshotPolicy};
 use crate::abstention::Abstention;
 use crate::compaction::Meter;
 use crate::consensus::{Consensus, Expired, Hold, Inner, Raft, Server, explain};
-use crate::disk::Disk;
+use crate::disk::{Disk, Integrity, Op, write_durably};
 use crate::log::LogStore;
 use crate::machine::Machine;
 use crate::members::{ChangeError, initialize};
 use crate::network::{Network, Transport};
 use crate::proposals::Proposals;
 use crate::snapshot::SnapshotStore;
-use crate::types::{Membership, SnapshotMeta, TypeConfig, is_quorum, raft_id};
+use crate::types::{Membership, TypeConfig, is_quorum, raft_id};
 
 /// The time all pieces of a snapshot may take. What has arrived by then is not sent again.
 const SNAPSHOT_TIMEOUT_MS: u64 = 600_000;
@@ -126,7 +126,7 @@ impl Consensus {
     /// Restores the state from the disk and takes part in Raft.
     ///
     /// A server that is alone leads and has published everything its log holds before this returns. One that is not
-    /// has published its snapshot and what it knows to be committed.
+    /// has published its snapshot and what it knows to be committed, and sets [`Store::is_behind`] if it knew more.
     ///
     /// # Errors
     /// [`StartError`]; the disk is closed again.
@@ -146,19 +146,28 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let meter = Arc::new(Meter::default());
     let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
     let log = LogStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
-    let machine = Machine::new(store, snapshots);
+    let machine = Machine::new(store.clone(), snapshots.clone());
     let reached = machine.reached();
     let settings = Arc::new(settings(timing)?);
-    let network = Network { id, transport: transport.clone() };
+    let network = Network { id, snapshots, transport: transport.clone() };
     let raft = Raft::build(id, settings, network, log.clone(), machine).await?;
 
-    let membership = newest_membership(&log, &reached).await.map_err(StartError::Disk)?;
+    let reached = reached.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let tail = log.tail(reached.last_log_id).await.map_err(StartError::Disk)?;
+    // The newest membership in the log is in force, committed or not.
+    let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());
+    let abstention = abstention(&*disk, &log, &membership, id, bootstrap).await.map_err(StartError::Disk)?;
+    // An incomplete log may end at a time when the cluster had only its first server.
+    let is_complete = !abstention.is_incomplete(log.last());
+    let bootstrap = bootstrap && is_complete;
     if bootstrap {
         check_owner(&membership, id, &server)?;
     }
     let is_new = membership.nodes().next().is_none();
-    let alone = is_alone(&membership, id) || (is_new && bootstrap);
-    let abstention = Abstention::new(is_new && !bootstrap && !log.has_vote());
+    let alone = (is_complete && is_alone(&membership, id)) || (is_new && bootstrap);
+    let is_intact = is_complete && abstention.standing.integrity == Integrity::Intact;
+    store.set_behind(!alone && (tail.has_writes || !is_intact));
+    raft.runtime_config().elect(is_intact);
     if !alone || voted_for_another(&log, id).await.map_err(StartError::Disk)? {
         // A lease granted before the restart is forgotten, and its holder may still read under it: let it run out.
         if log.has_vote() {
@@ -190,11 +199,15 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         receiving: Mutex::default(),
         heard: Mutex::default(),
         proposals: Proposals::default(),
-        abstention,
+        abstention: Mutex::new(abstention),
+        storing: tokio::sync::Mutex::default(),
+        log,
+        store,
         alone: AtomicBool::new(alone),
         resigned: AtomicBool::new(false),
         shut_down: AtomicBool::new(false),
     });
+    tokio::spawn(crate::catch_up::run(Arc::downgrade(&inner)));
     tokio::spawn(note_lead(Arc::downgrade(&inner), inner.raft.server_metrics()));
     tokio::spawn(attend(Arc::downgrade(&inner), inner.raft.server_metrics(), meter));
     Ok(Consensus { inner })
@@ -226,11 +239,24 @@ fn settings(timing: Timing) -> Result<openraft::Config, StartError> {
     settings.validate().map_err(|error| StartError::Settings(error.to_string()))
 }
 
-/// The membership in force: the newest in the log, committed or not, else that of the state.
-async fn newest_membership(log: &LogStore, reached: &Mutex<SnapshotMeta>) -> io::Result<Membership> {
-    let reached = reached.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let newer = log.newest_membership(reached.last_log_id).await?;
-    Ok(newer.unwrap_or_else(|| reached.last_membership.membership().clone()))
+/// The restrictions with which a server starts.
+async fn abstention(
+    disk: &dyn Disk,
+    log: &LogStore,
+    membership: &Membership,
+    id: u64,
+    bootstrap: bool,
+) -> io::Result<Abstention> {
+    let mut standing = log.initial_standing;
+    let is_torn = standing.integrity == Integrity::TornTail;
+    if is_torn && membership.voter_ids().all(|voter| voter == id) {
+        // No other server can have the last record. Only if the stored membership was lost with it, one does.
+        let lost_membership = standing.has_other_voters == Some(true);
+        standing.integrity = if lost_membership { Integrity::Damaged } else { Integrity::Intact };
+        write_durably(disk, Op::Standing(standing)).await?;
+    }
+    let is_empty = membership.nodes().next().is_none() && !log.has_vote();
+    Ok(Abstention::new(standing, is_empty && !bootstrap))
 }
 
 /// Whether the last vote was another server's. Then this one may be the last of several, and one that was removed may not know.

@@ -21,11 +21,8 @@ pub const WIRE_VERSION: u8 = 1;
 /// The largest message between servers, in bytes. The largest one sent is an entry of the largest size that HTTP takes.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// The bytes of a snapshot that one message carries.
-pub(crate) const CHUNK_BYTES: usize = 256 << 10;
-
-/// The largest snapshot that is accepted, in bytes: it is held in memory until it is whole.
-pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 2 << 30;
+/// The largest snapshot that is accepted, in bytes.
+pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 
 /// What a message asks of the server it goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -70,7 +67,7 @@ pub enum Refused {
     Damaged(String),
     /// Raft has stopped here.
     Stopped(String),
-    /// It asks for a vote, and this server began with an empty disk.
+    /// It asks for a vote, and this server may have lost log entries.
     Abstains,
 }
 
@@ -85,7 +82,7 @@ impl fmt::Display for Refused {
             Refused::Damaged(why) => write!(f, "message cannot be read: {why}"),
             Refused::Stopped(why) => write!(f, "raft has stopped: {why}"),
             Refused::Abstains => f.write_str(
-                "this server may have lost its disk: it abstains from votes until it has caught up with the leader",
+                "this server may have lost log entries: it abstains from votes until it has caught up with the leader",
             ),
         }
     }

@@ -111,7 +111,7 @@ fn data_directories_of_all_formats_open() {
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cases/data");
     let files = fs::read_dir(stored).expect("the folder is there").map(|entry| entry.expect("it can be read").path());
     let archives: Vec<PathBuf> = files.filter(|file| file.extension().is_some_and(|end| end == "gz")).collect();
-    assert!(archives.len() >= 2, "{archives:?}");
+    assert!(archives.len() >= 4, "{archives:?}");
     for archive in archives {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let unpacked = Command::new("tar").arg("-C").arg(folder.path()).arg("-xzf").arg(&archive).status();

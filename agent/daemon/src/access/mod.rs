@@ -279,6 +279,10 @@ impl AccessControl {
 
     /// Resolves a token from this datacenter's own state.
     fn local(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+        if self.settings.enabled && store.is_behind() {
+            // The token may have been deleted since.
+            return Err(UnknownToken);
+        }
         if !self.holds(store) {
             return Ok(None);
         }

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use agent_core::order::Gather;
 use serde_json::{Map, Value};
 
-use crate::persist::replace_secret;
+use crate::persist::mirrored;
 
 /// What a token of the agent is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,7 +72,7 @@ impl AgentTokens {
     /// Those that were kept in a data folder. Blocks.
     pub fn kept_in(folder: &Path) -> AgentTokens {
         let (file, mut tokens) = (file(folder), AgentTokens::default());
-        let kept = match fs::read(&file) {
+        let kept = match mirrored::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return tokens,
             read => read.and_then(|bytes| {
                 let text = agent_core::text::decode(&bytes).map_err(io::Error::other)?;
@@ -99,7 +98,7 @@ impl AgentTokens {
     pub fn keep(&self, folder: &Path) -> io::Result<()> {
         let token = |(wanted, words): &(TokenUse, &[&str])| Some((words[0].to_owned(), self.get(*wanted)?.into()));
         let kept: Map<String, Value> = WORDS.iter().filter_map(token).gather();
-        replace_secret(&file(folder), Value::Object(kept).to_string().as_bytes())
+        mirrored::write(&file(folder), Value::Object(kept).to_string().as_bytes())
     }
 }
 

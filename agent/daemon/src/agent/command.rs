@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_raft::disk::open::OnDamage;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Interval;
@@ -125,7 +126,9 @@ async fn live(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -> End
 async fn lead_a_life(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -> Result<End, String> {
     let Loaded { config, warnings, definitions, watches, templates } = loaded;
     let manager = ServiceManager::from_environment()?;
-    let env = Env::real().with_disks(Arc::new(SystemDisks { tuning: config.resources.log }));
+    let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
+    let on_damage = OnDamage::Repair { expects_other_voters };
+    let env = Env::real().with_disks(Arc::new(SystemDisks { tuning: config.resources.log, on_damage }));
     let persist = config.data_dir.clone().map(Persist::new);
     let node_id = settings::node_id(&config, persist.as_ref(), &env).map_err(|error| error.to_string())?;
     log.print(&banner::text(name, &config, &node_id));

@@ -45,6 +45,7 @@ const FAMILIES: &[&[Command]] = &[
     operator::autopilot::COMMANDS,
     operator::raft::COMMANDS,
     operator::raft_recover::COMMANDS,
+    operator::raft_verify::COMMANDS,
     #[cfg(feature = "extras")]
     operator::usage::COMMANDS,
     plugin::COMMANDS,

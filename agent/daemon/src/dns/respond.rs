@@ -117,6 +117,21 @@ pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u
     Responded { next: Next::Ask { reverse }, ..responded }
 }
 
+/// Responds on a server whose catalog is not usable yet: SERVFAIL for questions that need it. `view` is of an empty state.
+fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> Responded {
+    let responded = relay(view, bytes, transport, out);
+    match responded.next {
+        Next::Ask { reverse: true } if !view.config.recursors.is_empty() => {
+            Responded { next: Next::Forward, ..responded }
+        }
+        Next::Ask { .. } => {
+            fail(bytes, out);
+            Responded { next: Next::Send, ..responded }
+        }
+        _ => responded,
+    }
+}
+
 /// As [`respond`], for an agent of which is known whether it has recursors, but not which.
 pub(super) fn respond_as(
     view: View<'_>,
@@ -314,6 +329,11 @@ impl Responder {
         let started = tokio::time::Instant::now();
         let seed = self.env.random.u64();
         let responded = match &self.catalog {
+            Catalog::Here(store) if store.is_behind() => {
+                self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
+                    without_catalog(view, bytes, transport, out)
+                })
+            }
             Catalog::Here(store) => {
                 let rights = self.rights(store);
                 let rights = rights.as_deref();

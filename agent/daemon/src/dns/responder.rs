@@ -69,7 +69,7 @@ impl DnsResponder {
     /// The answer to a packet by a token, with the addresses that are tagged `wan` if those are wanted.
     ///
     /// # Errors
-    /// No client sends that; the text says why.
+    /// The request is malformed, or the catalog is not usable yet; the text says why.
     pub fn answer(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<DnsAnswer, String> {
         let (next, out) = self.next(token, head, packet, wan_addresses)?;
         let (reply, out) = match next {
@@ -111,6 +111,9 @@ impl DnsResponder {
     }
 
     fn next(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<(Next, Vec<u8>), String> {
+        if self.store.is_behind() {
+            return Err("this server has restarted and has not caught up with a leader yet".to_owned());
+        }
         if packet.len() > MESSAGE_BYTES_MAX {
             return Err(format!("a dns packet has at most {MESSAGE_BYTES_MAX} bytes"));
         }

@@ -2,12 +2,11 @@
 //!
 //! One file with the key, the certificate and the authority, in this order, so that they change together.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::env::boxed_work;
-use crate::persist::replace_secret;
+use crate::persist::mirrored;
 use crate::tls::{Holders, IssuedCertificate};
 
 /// How a certificate begins.
@@ -23,6 +22,11 @@ impl KeptCertificate {
     /// That of an agent with this data folder.
     pub fn below(data_dir: &Path) -> KeptCertificate {
         KeptCertificate { path: data_dir.join("tls").join("agent.pem") }
+    }
+
+    /// The certificate that a server issued for itself.
+    pub fn for_server(data_dir: &Path) -> KeptCertificate {
+        KeptCertificate { path: data_dir.join("tls").join("server.pem") }
     }
 
     /// The HTTPS certificate of an `auto_encrypt` client.
@@ -50,7 +54,7 @@ impl KeptCertificate {
     /// # Errors
     /// The file can't be read. The text names it.
     pub fn load(&self) -> Result<Option<IssuedCertificate>, String> {
-        let text = match fs::read_to_string(&self.path) {
+        let text = match mirrored::read_to_string(&self.path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(format!("could not read {}: {error}", self.path.display())),
@@ -72,13 +76,15 @@ impl KeptCertificate {
     /// # Errors
     /// The file can't be written. The text names it.
     pub fn store(&self, issued: &IssuedCertificate) -> Result<(), String> {
-        let written = replace_secret(&self.path, format!("{}{}", issued.key, issued.chain).as_bytes());
+        let written = mirrored::write(&self.path, format!("{}{}", issued.key, issued.chain).as_bytes());
         written.map_err(|error| format!("could not write {}: {error}", self.path.display()))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

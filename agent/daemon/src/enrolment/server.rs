@@ -1,7 +1,8 @@
 //! A server issues its own certificate as soon as the built-in CA exists, and the next one at half its lifetime.
 //!
 //! After a power cut the CA may be missing from the state until a leader is elected, and the election needs
-//! certificates. The server then takes the CA from the part of its Raft log that is not applied yet.
+//! certificates. The server then takes the CA from the part of its Raft log that is not applied yet. A server whose
+//! log was damaged has no CA at all, and uses its stored certificate until it has caught up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use agent_raft::disk::Disk;
 use agent_raft::recover::Survivor;
 use tokio::time::{Instant, sleep};
 
+use super::kept::KeptCertificate;
 use super::{half_of, names, validity};
 use crate::http::ServerApi;
 use crate::http::invitation::authority;
@@ -42,6 +44,14 @@ pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<Authority> 
 pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<Authority>) {
     // An entry that was never committed must not override a later invitation.
     let logged = logged.filter(|logged| tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
+    if api.store.is_behind()
+        && api.store.read(State::authority).is_none()
+        && let Some(file) = certificate_file(&api)
+        && let Some(stored) = file.recall().await
+        && let Err(error) = tls.hold(IssuedCertificate { holders: Holders::MostServers, ..stored }).await
+    {
+        tracing::error!(%error, "could not use this server's stored certificate");
+    }
     loop {
         let changed = api.store.watch(&[Topic::document(Collection::Authority, AUTHORITY_ID)]);
         let replicated = api.store.read(State::authority);
@@ -103,6 +113,7 @@ async fn certify(api: &ServerApi, tls: &AgentTls, authority: &Authority) -> Resu
     let names = names(&identity.node_name, true, &identity.datacenter, &identity.domain);
     let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
     let made = signer.issue(&names, validity)?;
+    let current_ca = &authority.certificate;
     let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
     // After a restore, some agents know only the CA that it replaced. So does a follower that has not applied it yet.
     for former in api.store.read(State::former_authorities) {
@@ -111,5 +122,18 @@ async fn certify(api: &ServerApi, tls: &AgentTls, authority: &Authority) -> Resu
         chain.push_str(&former.certificate);
         authority.push_str(&former.certificate);
     }
-    tls.hold(IssuedCertificate { chain, key: made.key, authority, holders: Holders::MostServers }).await
+    let mut issued = IssuedCertificate { chain, key: made.key, authority, holders: Holders::MostServers };
+    tls.hold(issued.clone()).await?;
+    if let Some(file) = certificate_file(api) {
+        // The last certificate in the file is the one that is trusted.
+        if !issued.chain.ends_with(current_ca) {
+            issued.chain.push_str(current_ca);
+        }
+        file.save(issued).await;
+    }
+    Ok(())
+}
+
+fn certificate_file(api: &ServerApi) -> Option<KeptCertificate> {
+    api.access.settings.data_dir.as_deref().map(KeptCertificate::for_server)
 }

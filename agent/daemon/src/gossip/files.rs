@@ -4,7 +4,6 @@
 //! are replaced whole, so that a crash leaves the old one or the new one.
 //! Peers are written when they change and not otherwise.
 
-use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,13 +18,10 @@ use tokio::sync::watch;
 use agent_core::go;
 
 use crate::env::boxed_work;
-use crate::persist::replace_secret;
+use crate::persist::mirrored;
 
 /// How long changes of peers are gathered before they are written.
 const PEERS_PAUSE: Duration = Duration::from_millis(500);
-
-/// The longest file that is read, in bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Whom to look for at the next start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,7 +83,7 @@ impl Files {
     pub(super) fn store_keys(&self, ring: &KeyRing) -> Result<(), String> {
         let texts: Vec<String> = ring.keys().map(encode_key).collect();
         let text = serde_json::to_string_pretty(&texts).expect("texts are always JSON");
-        let stored = replace_secret(&self.keys, text.as_bytes());
+        let stored = mirrored::write(&self.keys, text.as_bytes());
         stored.map_err(|error| format!("could not save the keyring {}: {error}", self.keys.display()))
     }
 
@@ -108,11 +104,8 @@ impl Files {
 
     fn store_peers(&self, text: Option<&str>) -> io::Result<()> {
         match text {
-            Some(text) => replace_secret(&self.peers, text.as_bytes()),
-            None => match fs::remove_file(&self.peers) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                Ok(()) | Err(_) => Ok(()),
-            },
+            Some(text) => mirrored::write(&self.peers, text.as_bytes()),
+            None => mirrored::remove(&self.peers),
         }
     }
 }
@@ -175,15 +168,14 @@ pub(crate) fn decode_key(text: &str) -> Result<Key, String> {
 }
 
 fn read(path: &Path) -> io::Result<String> {
-    use io::Read;
-    let mut bytes = Vec::new();
-    fs::File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    let bytes = mirrored::read(path)?;
     // Operators write keys by hand, too.
     Ok(agent_core::text::decode(&bytes).map_err(io::Error::other)?.into_owned())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
@@ -210,7 +202,7 @@ mod tests {
         let written = "\u{feff}[\"MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1u\"]\r\n";
         let utf16: Vec<u8> = written.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [written.as_bytes(), &utf16] {
-            replace_secret(&files.keys, bytes).expect("written");
+            crate::persist::replace_secret(&files.keys, bytes).expect("written");
             let ring = files.load_keys(None).expect("a key of 24 bytes");
             assert_eq!(ring.primary().map(encode_key).as_deref(), Some("MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1u"));
         }
@@ -221,7 +213,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let files = Files::below(folder.path());
         for text in ["", "[]", "[\"x\"]", "[\"Zm9v\"]", "{}"] {
-            replace_secret(&files.keys, text.as_bytes()).expect("written");
+            crate::persist::replace_secret(&files.keys, text.as_bytes()).expect("written");
             let refused = files.load_keys(None).expect_err(text);
             assert!(
                 refused.starts_with("could not use the keyring ") && refused.contains("local.keyring"),

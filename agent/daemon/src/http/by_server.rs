@@ -68,6 +68,13 @@ impl ClientApi {
         });
         match (answered.await, question) {
             (Ok(response), question) => {
+                // A server that is behind after a power cut refuses even stale reads.
+                if may_be_old(options.as_ref())
+                    && complaint(&response) == Some(NO_LEADER)
+                    && let Some((seen, age_ms)) = question.as_ref().and_then(|question| servers.seen.recall(question))
+                {
+                    return Ok(seen.response(age_ms));
+                }
                 if rejects_token(request, &response) && !is_elsewhere {
                     self.evict(request.authorizer.token());
                 }

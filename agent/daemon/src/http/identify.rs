@@ -5,7 +5,7 @@ use agent_core::plugin::digest::Digest;
 use hyper::{Method, StatusCode};
 
 use super::read::{Consistency, barrier};
-use super::routes::{LocalHandler, Reach, Right, Route, ServerHandler, check, elsewhere};
+use super::routes::{Handler, LocalHandler, Reach, Right, Route, ServerHandler, check, elsewhere};
 use super::{Api, ServerApi};
 use crate::access::{DENIED, Rights, UnknownToken};
 use crate::message::{ApiError, Request, Response};
@@ -28,6 +28,10 @@ pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Rout
 
 /// Resolves the token of a request on a server. A request for another datacenter is authorized there.
 pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
+    if api.store.is_behind() && needs_state(api, request, route) {
+        // A deleted token or an empty catalog must not reappear after a power cut.
+        Box::pin(barrier(api, if request.has("stale") { Consistency::Stale } else { Consistency::Default })).await?;
+    }
     if !api.access.settings.enabled || route.reach != Reach::Here && elsewhere(api, request).is_some() {
         return Ok(());
     }
@@ -49,6 +53,14 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
     limit(request, route, found)
+}
+
+/// Whether the response or its authorization depends on this server's replicated state.
+fn needs_state(api: &ServerApi, request: &Request, route: &Route) -> bool {
+    let is_remote = route.reach != Reach::Here && elsewhere(api, request).is_some();
+    let reads_state = matches!(route.handler, Handler::Server(_)) && !request.path.starts_with("/v1/operator/");
+    let needs_token = api.access.settings.enabled && route.right != Right::Nothing;
+    !is_remote && !request.path.starts_with("/v1/status/") && (reads_state || needs_token)
 }
 
 fn limit(request: &mut Request, route: &Route, found: Result<Rights, UnknownToken>) -> Result<(), ApiError> {

@@ -18,7 +18,7 @@ use agent_core::order::Gather;
 use agent_core::state::tables::Index;
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
-use agent_raft::ReadMode;
+use agent_raft::{ReadError, ReadMode};
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
@@ -36,6 +36,9 @@ pub(super) const FROM_BEFORE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How soon a query looks again whose index may be from before, or from a server that is ahead of this one.
 const AHEAD_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long a stale read waits for a restarted server to regain the state that it had.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How fresh an answer must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -284,6 +287,7 @@ async fn has_caught_up(api: &ServerApi, consistency: Consistency, deadline: Inst
 /// 500 `No cluster leader`.
 pub async fn barrier(api: &ServerApi, consistency: Consistency) -> Result<(), ApiError> {
     let mode = match consistency {
+        Consistency::Stale if api.store.is_behind() => return Box::pin(catch_up(api)).await,
         Consistency::Stale => return Ok(()),
         Consistency::Default => ReadMode::Lease,
         Consistency::Consistent => ReadMode::Quorum,
@@ -294,6 +298,11 @@ pub async fn barrier(api: &ServerApi, consistency: Consistency) -> Result<(), Ap
         api.metrics.time(Timer::ConsistentRead, started.elapsed().as_secs_f64() * 1000.0);
     }
     Ok(())
+}
+
+async fn catch_up(api: &ServerApi) -> Result<(), ApiError> {
+    let result = timeout_at(Instant::now() + CATCH_UP_TIMEOUT, api.consensus.barrier(ReadMode::Lease)).await;
+    result.unwrap_or(Err(ReadError::NoLeader)).map_err(|error| ApiError::internal(error.to_string()))
 }
 
 impl<T> Found<T> {

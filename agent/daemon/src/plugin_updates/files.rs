@@ -18,12 +18,10 @@ use agent_core::state::tables::UnixMs;
 use bytes::Bytes;
 
 use crate::env::boxed_work;
+use crate::persist::{mirrored, named};
 
 /// The copies that are kept, by number.
 const COPIES_MAX: usize = 32;
-
-/// The longest record, in bytes: three versions with their texts stay far below.
-const RECORD_BYTES_MAX: u64 = 64 << 10;
 
 /// The folder of the copies. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -73,7 +71,7 @@ impl Files {
     /// What was last kept about a plugin.
     pub async fn record(&self, name: &str) -> Option<Vec<u8>> {
         let path = self.record_path(name);
-        tokio::task::spawn_blocking(boxed_work(move || read(&path, RECORD_BYTES_MAX).ok())).await.ok().flatten()
+        tokio::task::spawn_blocking(boxed_work(move || mirrored::read(&path).ok())).await.ok().flatten()
     }
 
     /// Keeps what the servers say about a plugin. Writes nothing if that is there already.
@@ -82,9 +80,9 @@ impl Files {
     /// As the operating system says, with the file's name.
     pub async fn keep_record(&self, name: &str, bytes: Bytes) -> io::Result<()> {
         let path = self.record_path(name);
-        let known = move || match read(&path, RECORD_BYTES_MAX) {
+        let known = move || match mirrored::read(&path) {
             Ok(known) if known == bytes => Ok(()),
-            Ok(_) | Err(_) => write(&path, &bytes),
+            Ok(_) | Err(_) => mirrored::write(&path, &bytes).map_err(|error| named(&path, &error)),
         };
         blocking(known).await
     }
@@ -95,11 +93,7 @@ impl Files {
     /// As the operating system says.
     pub async fn forget_record(&self, name: &str) -> io::Result<()> {
         let path = self.record_path(name);
-        let remove = move || match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => Ok(()),
-        };
-        blocking(remove).await
+        blocking(move || mirrored::remove(&path)).await
     }
 
     fn path(&self, digest: &Digest) -> PathBuf {

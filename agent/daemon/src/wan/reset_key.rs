@@ -1,12 +1,11 @@
 //! The key by which a server that has restarted tells others that their links with it are gone. Without it they would wait half a
 //! minute for a silent link to end, and so it is kept on disk.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
 use crate::env::Env;
-use crate::persist::replace_secret;
+use crate::persist::mirrored;
 
 /// A key, in bytes.
 pub(super) type ResetKey = [u8; 32];
@@ -19,14 +18,14 @@ pub(super) fn load(data_dir: Option<&Path>, env: &Env) -> Result<ResetKey, Strin
     let mut key = ResetKey::default();
     key.chunks_exact_mut(8).for_each(|part| part.copy_from_slice(&env.random.u64().to_be_bytes()));
     let Some(path) = data_dir.map(|folder| folder.join("tls").join("links.key")) else { return Ok(key) };
-    match fs::read(&path) {
+    match mirrored::read(&path) {
         Ok(kept) if kept.len() == key.len() => key.copy_from_slice(&kept),
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(format!("could not read {}: {error}", path.display()));
         }
         // What is damaged is of no use to anybody.
         Ok(_) | Err(_) => {
-            replace_secret(&path, &key).map_err(|error| format!("could not write {}: {error}", path.display()))?;
+            mirrored::write(&path, &key).map_err(|error| format!("could not write {}: {error}", path.display()))?;
         }
     }
     Ok(key)
@@ -34,6 +33,8 @@ pub(super) fn load(data_dir: Option<&Path>, env: &Env) -> Result<ResetKey, Strin
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[tokio::test]

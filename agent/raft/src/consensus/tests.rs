@@ -120,7 +120,7 @@ async fn a_steady_load_is_compacted_and_the_file_stays_small() {
         (again, stats)
     };
 
-    let size = std::fs::metadata(dir.path().join("raft/raft.redb")).unwrap().len();
+    let size = std::fs::metadata(dir.path().join("raft/log.redb")).unwrap().len();
     assert!(before.snapshot_index > 100, "{before:?}");
     assert!(size < 16 << 20, "20 MB were written and the file has {size} bytes");
     assert!(consensus.stats().applied_index > before.applied_index);
@@ -131,7 +131,7 @@ async fn an_idle_server_writes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, _) = start_in(dir.path()).await;
     consensus.write(put("k", b"v")).await.unwrap();
-    let file = dir.path().join("raft/raft.redb");
+    let file = dir.path().join("raft/log.redb");
     let before = std::fs::read(&file).unwrap();
 
     tokio::time::pause();

@@ -1,171 +1,234 @@
-//! A small file in front of the database: a batch is appended to it with one sync, and the database takes many batches at once.
+//! The journal: a fixed-size file that makes a batch durable with one write and one sync.
 //!
-//! The file is made in full once and then written over and over, in whole blocks and past the system's cache, which would write
-//! all of it again for each change of a byte. So a lone write costs one block. Each time it begins anew is a round; its number is in every record, and the database holds
-//! that of the round which it lacks. What is torn, older or not written yet ends what is read.
+//! Each record starts in a new block, so an append never touches a block with an acknowledged record. When the file is
+//! full, the database takes its records and the next round starts at the first block. Every block is checksummed from
+//! the moment the file is created. The journal therefore ends at an intact block of an earlier round, and a zeroed
+//! block is never mistaken for unused space. [`scan`] decides between an interrupted append and damage.
 //!
 //! ```text
-//! record: check (4 bytes), length of the rest (4), round (8), number in the round (4), operations
+//! block: log ID (8 bytes), round (8), position (8), first block of the record (8), record length (8), payload, CRC-32
 //! ```
 
 use std::io;
+use std::ops::Range;
 
-use redb::StorageBackend;
-
+use super::checksum::{CHECKSUM_BYTES, seal, unseal};
+use super::directory::{BLOCK_BYTES, File, damage, if_intact, read_at};
 use super::{Bytes, Op};
 
-/// The size of the file, in bytes: some thousand writes, which the database takes in a moment.
-pub(super) const SIZE_BYTES: u64 = 512 << 10;
+pub(super) const NAME: &str = "journal";
 
-/// The largest batch that is worth a journal, in bytes.
-pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
+/// The size of the file, in blocks. Up to this many batches share a database transaction.
+pub(super) const BLOCKS: usize = 256;
 
-/// What is written at least, and where it may begin, in bytes.
-const BLOCK_BYTES: usize = 4096;
+/// The largest record, in blocks. Larger batches go directly to the database, so they are written only once.
+pub(super) const RECORD_BLOCKS_MAX: usize = 17;
 
-/// What a record has before its operations, in bytes.
-const HEAD_BYTES: usize = 20;
+const HEAD_BYTES: usize = 40;
+const PAYLOAD_BYTES: usize = BLOCK_BYTES - HEAD_BYTES - CHECKSUM_BYTES;
 
-/// The file, and how far it is written.
+/// The round of blocks that hold no record.
+const UNUSED: u64 = 0;
+
+/// Operation codes.
+const ENTRY: u8 = 1;
+const TRUNCATE: u8 = 2;
+/// Only in format 3.
+const VOTE: u8 = 3;
+const COMMITTED: u8 = 4;
+
+/// The writing side of a journal.
 pub(super) struct Journal {
-    file: Box<dyn StorageBackend>,
+    file: File,
+    log_id: u64,
     round: u64,
-    /// How many records the round has.
-    number: u32,
+    /// The next block to write.
     end: usize,
-    /// What was written of the block in which it ends.
-    begun: Vec<u8>,
-    blocks: Blocks,
-}
-
-/// Memory that begins where a block may.
-#[derive(Default)]
-struct Blocks(Vec<u8>);
-
-impl Blocks {
-    /// Room for so many bytes.
-    fn of(&mut self, bytes: usize) -> &mut [u8] {
-        if self.0.len() < bytes + BLOCK_BYTES {
-            self.0 = vec![0; bytes + BLOCK_BYTES];
-        }
-        let begin = self.0.as_ptr().addr().next_multiple_of(BLOCK_BYTES) - self.0.as_ptr().addr();
-        &mut self.0[begin..begin + bytes]
-    }
+    buffer: Vec<u8>,
 }
 
 impl Journal {
-    /// Opens a file whose operations of this `round` the database lacks, and returns them in order.
-    ///
-    /// # Errors
-    /// As the file.
-    pub fn open(file: Box<dyn StorageBackend>, round: u64) -> io::Result<(Journal, Vec<Op>)> {
-        let mut blocks = Blocks::default();
-        let written = blocks.of(SIZE_BYTES as usize);
-        if file.len()? < SIZE_BYTES {
-            // Zeros that are written, not a hole: filling that would change more than the blocks of a record.
-            file.set_len(SIZE_BYTES)?;
-            file.write(0, written)?;
-            file.sync_data()?;
-        }
-        file.read(0, written)?;
-        let (mut ops, mut rest, mut number) = (Vec::new(), &*written, 0);
-        while let Some((found, after)) = record(rest, round, number) {
-            ops.extend(found);
-            (rest, number) = (after, number + 1);
-        }
-        Ok((Journal { file, round, number: 0, end: 0, begun: Vec::new(), blocks: Blocks::default() }, ops))
+    /// Starts a round that has no block in the file yet.
+    pub fn new(file: File, log_id: u64, round: u64) -> Journal {
+        Journal { file, log_id, round, end: 0, buffer: Vec::new() }
     }
 
-    /// The round that the file is in.
     pub fn round(&self) -> u64 {
         self.round
     }
 
-    /// Makes operations durable, if there is room for them.
-    ///
-    /// # Errors
-    /// As the file. What was written may be read later all the same.
-    pub fn append<'a>(&mut self, ops: impl Iterator<Item = &'a Op>) -> io::Result<bool> {
-        let begin = self.begun.len();
-        let record = &mut self.begun;
-        record.extend_from_slice(&[0; 8]);
-        record.extend_from_slice(&self.round.to_le_bytes());
-        record.extend_from_slice(&self.number.to_le_bytes());
-        ops.for_each(|op| encode(op, record));
-        let size = record.len() - begin;
-        if self.end + size > SIZE_BYTES as usize {
-            record.truncate(begin);
+    /// Starts the next round. The database must have all records.
+    pub fn next_round(&mut self) {
+        (self.round, self.end) = (self.round + 1, 0);
+    }
+
+    /// Marks blocks as unused. `positions` are ascending.
+    pub fn format(&mut self, positions: &[usize]) -> io::Result<()> {
+        for run in positions.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(RECORD_BLOCKS_MAX)) {
+            self.write(run[0]..run[0] + run.len(), UNUSED, &[])?;
+        }
+        self.buffer = Vec::new();
+        self.file.sync_data()
+    }
+
+    /// Makes `ops` durable. Returns false, and writes nothing, if they must go to the database instead.
+    pub fn append(&mut self, ops: &[Op]) -> io::Result<bool> {
+        let is_small = ops.iter().map(Op::size_bytes).sum::<usize>() <= RECORD_BLOCKS_MAX * PAYLOAD_BYTES;
+        let Some(record) = is_small.then(|| encode(ops)).flatten() else { return Ok(false) };
+        let blocks = extent(self.end, record.len());
+        if blocks.len() > RECORD_BLOCKS_MAX || blocks.end > BLOCKS {
             return Ok(false);
         }
-        let length = u32::try_from(size - 8).expect("the file is smaller");
-        record[begin + 4..begin + 8].copy_from_slice(&length.to_le_bytes());
-        let check = crc32fast::hash(&record[begin + 4..]);
-        record[begin..begin + 4].copy_from_slice(&check.to_le_bytes());
-        let blocks = self.blocks.of(record.len().next_multiple_of(BLOCK_BYTES));
-        blocks[..record.len()].copy_from_slice(record);
-        blocks[record.len()..].fill(0);
-        self.file.write((self.end - begin) as u64, blocks)?;
-        self.file.sync_data()?;
-        record.drain(..record.len() / BLOCK_BYTES * BLOCK_BYTES);
-        self.end += size;
-        self.number += 1;
-        Ok(true)
+        self.end = blocks.end;
+        self.write(blocks, self.round, &record)?;
+        self.file.sync_data().map(|()| true)
     }
 
-    /// Begins the next round: the database has all that was written.
-    pub fn begin_anew(&mut self) {
-        (self.round, self.number, self.end) = (self.round + 1, 0, 0);
-        self.begun.clear();
+    fn write(&mut self, blocks: Range<usize>, round: u64, record: &[u8]) -> io::Result<()> {
+        // Direct I/O needs aligned memory.
+        self.buffer.clear();
+        self.buffer.resize((blocks.len() + 1) * BLOCK_BYTES, 0);
+        let address = self.buffer.as_ptr().addr();
+        let aligned = &mut self.buffer[address.next_multiple_of(BLOCK_BYTES) - address..][..blocks.len() * BLOCK_BYTES];
+        let mut payloads = record.chunks(PAYLOAD_BYTES);
+        for (block, position) in aligned.chunks_mut(BLOCK_BYTES).zip(blocks.clone()) {
+            let head = [self.log_id, round, position as u64, blocks.start as u64, record.len() as u64];
+            block[..HEAD_BYTES].copy_from_slice(head.map(u64::to_le_bytes).as_flattened());
+            let payload = payloads.next().unwrap_or_default();
+            block[HEAD_BYTES..][..payload.len()].copy_from_slice(payload);
+            seal(block);
+        }
+        self.file.write((blocks.start * BLOCK_BYTES) as u64, aligned)
     }
 }
 
-/// Whether a journal takes an operation. Those about snapshots and purges are rare and for the database.
-pub(super) fn takes(op: &Op) -> bool {
-    matches!(op, Op::Append(_) | Op::Truncate { .. } | Op::Vote(_))
+/// The blocks of a record.
+fn extent(first: usize, record_bytes: usize) -> Range<usize> {
+    first..first + record_bytes.div_ceil(PAYLOAD_BYTES).max(1)
 }
 
-fn encode(op: &Op, out: &mut Vec<u8>) {
-    let mut text = |kind: u8, number: u64, bytes: &[u8]| {
-        out.push(kind);
-        out.extend_from_slice(&number.to_le_bytes());
-        out.extend_from_slice(&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
-        out.extend_from_slice(bytes);
-    };
-    match op {
-        Op::Append(entries) => entries.iter().for_each(|(index, bytes)| text(1, *index, bytes)),
-        Op::Truncate { from } => text(2, *from, &[]),
-        Op::Vote(record) => text(3, 0, record),
-        Op::Purge { .. } | Op::Committed(_) | Op::SnapshotChunk { .. } | Op::Snapshot { .. } => {
-            unreachable!("a journal does not take it")
+/// The header of an intact block.
+#[derive(Clone, Copy)]
+struct Head {
+    log_id: u64,
+    round: u64,
+    first: usize,
+    record_bytes: usize,
+}
+
+/// Reads the header, if the block is intact, and the payload.
+fn read_block(file: &File, position: usize) -> io::Result<(Option<Head>, Vec<u8>)> {
+    let block = if_intact(read_at(file, (position * BLOCK_BYTES) as u64, BLOCK_BYTES))?;
+    let block = block.unwrap_or_else(|| vec![0; BLOCK_BYTES]);
+    let head = unseal(&block).and_then(|content| {
+        let [log_id, round, at, first, record_bytes] = content.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
+        let head = Head { log_id, round, first: first as usize, record_bytes: record_bytes as usize };
+        (at == position as u64).then_some(head)
+    });
+    Ok((head, block[HEAD_BYTES..][..PAYLOAD_BYTES].to_vec()))
+}
+
+/// What a journal holds.
+#[derive(Debug, Default)]
+pub(super) struct Scan {
+    /// The operations of all complete records.
+    pub ops: Vec<Op>,
+    /// Whether the last record is unreadable: its write was interrupted, or it was damaged after it was acknowledged.
+    pub has_torn_tail: bool,
+    /// The blocks that must be formatted again.
+    pub invalid: Vec<usize>,
+}
+
+/// Reads the records of `round`.
+///
+/// # Errors
+/// Damage that one interrupted append cannot explain.
+pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
+    let mut scan = Scan::default();
+    let (mut heads, mut record, mut end) = (Vec::new(), Vec::new(), 0);
+    for position in 0..BLOCKS {
+        let (head, payload) = read_block(file, position)?;
+        let head = head.filter(|head| head.log_id == log_id);
+        heads.push(head);
+        match head {
+            None => scan.invalid.push(position),
+            Some(head) if head.round < round => {}
+            Some(head) if head.round > round => return Err(damage("the journal is newer than the database")),
+            Some(head) if head.first != end => {
+                return Err(damage(format!("the record at block {end} is unreadable, and later records exist")));
+            }
+            Some(head) => {
+                record.extend_from_slice(&payload);
+                if let Some(whole) = record.get(..head.record_bytes) {
+                    scan.ops.extend(decode(whole).ok_or_else(|| damage("a record is malformed"))?);
+                    (end, record) = (position + 1, Vec::new());
+                }
+            }
         }
     }
+    // An intact block of an earlier round proves that no complete record reaches that far.
+    let tail = heads[end..].iter().take_while(|head| head.is_none_or(|head| head.round == round)).count();
+    let partial = heads[end..].iter().flatten().find(|head| head.round == round);
+    let expected = partial.map(|head| extent(end, head.record_bytes).len());
+    if end + tail > (file.len()? / BLOCK_BYTES as u64) as usize {
+        return Err(damage("the file is truncated"));
+    }
+    if tail > expected.unwrap_or(RECORD_BLOCKS_MAX) {
+        return Err(damage(format!("{tail} blocks from block {end} on are unreadable, more than one write covers")));
+    }
+    scan.has_torn_tail = tail >= expected.unwrap_or(1);
+    Ok(scan)
 }
 
-/// The operations of the record that `bytes` begin with, if it is this one, and what comes after it.
-fn record(bytes: &[u8], round: u64, number: u32) -> Option<(Vec<Op>, &[u8])> {
-    let (check, rest) = bytes.split_first_chunk::<4>()?;
-    let length = u32::from_le_bytes(*rest.first_chunk()?) as usize;
-    let whole = rest.get(..4 + length).filter(|whole| whole.len() >= HEAD_BYTES - 4)?;
-    let (head, mut ops) = whole[4..].split_at(12);
-    let is_it = head[..8] == round.to_le_bytes() && head[8..] == number.to_le_bytes();
-    if !is_it || crc32fast::hash(whole).to_le_bytes() != *check {
-        return None;
+/// For salvage: the log ID of any intact block, and the unverified payloads of all blocks.
+pub(super) fn raw(file: &File) -> io::Result<(Option<u64>, Vec<u8>)> {
+    let (mut log_id, mut payloads) = (None, Vec::new());
+    for position in 0..BLOCKS {
+        let (head, payload) = read_block(file, position)?;
+        log_id = log_id.or(head.map(|head| head.log_id));
+        payloads.extend_from_slice(&payload);
     }
-    let mut found = Vec::new();
-    while let Some((kind, after)) = ops.split_first() {
-        let (number, after) = after.split_first_chunk()?;
-        let (length, after) = after.split_first_chunk()?;
-        let (bytes, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    Ok((log_id, payloads))
+}
+
+/// `None` if an operation cannot be journaled.
+fn encode(ops: &[Op]) -> Option<Vec<u8>> {
+    let mut record = Vec::new();
+    let mut push = |code: u8, number: u64, bytes: &[u8]| {
+        record.push(code);
+        record.extend_from_slice(&number.to_le_bytes());
+        record.extend_from_slice(&u32::try_from(bytes.len()).expect("the batch is small").to_le_bytes());
+        record.extend_from_slice(bytes);
+    };
+    for op in ops {
+        match op {
+            Op::Append(entries) => entries.iter().for_each(|(index, bytes)| push(ENTRY, *index, bytes)),
+            Op::Truncate { from } => push(TRUNCATE, *from, &[]),
+            Op::Committed(id) => push(COMMITTED, 0, id),
+            Op::Purge { .. } | Op::Snapshot { .. } => return None,
+            Op::Vote(_) | Op::Standing(_) | Op::SnapshotChunk { .. } | Op::Sync => return None,
+        }
+    }
+    Some(record)
+}
+
+pub(super) fn decode(mut record: &[u8]) -> Option<Vec<Op>> {
+    let mut ops = Vec::new();
+    while let Some((code, rest)) = record.split_first() {
+        let (number, rest) = rest.split_first_chunk()?;
+        let (length, rest) = rest.split_first_chunk()?;
+        let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         let (number, bytes) = (u64::from_le_bytes(*number), Bytes::from(bytes));
-        found.push(match kind {
-            1 => Op::Append(vec![(number, bytes)]),
-            2 => Op::Truncate { from: number },
-            3 => Op::Vote(bytes),
+        ops.push(match *code {
+            ENTRY => Op::Append(vec![(number, bytes)]),
+            TRUNCATE => Op::Truncate { from: number },
+            VOTE => Op::Vote(bytes),
+            COMMITTED => Op::Committed(bytes),
             _ => return None,
         });
-        ops = after;
+        record = rest;
     }
-    Some((found, &rest[4 + length..]))
+    Some(ops)
 }
 
 #[cfg(test)]
@@ -178,50 +241,58 @@ mod tests {
         Op::Append(vec![(index, vec![index as u8; size].into())])
     }
 
-    /// The same bytes for another journal.
-    fn copy(journal: &Journal) -> Box<dyn StorageBackend> {
-        let mut bytes = vec![0; SIZE_BYTES as usize];
-        journal.file.read(0, &mut bytes).unwrap();
-        let file = InMemoryBackend::new();
-        file.set_len(SIZE_BYTES).unwrap();
-        file.write(0, &bytes).unwrap();
-        Box::new(file)
+    /// Records at blocks 0, 1 and 2 to 4.
+    fn journal() -> Journal {
+        let mut journal = Journal::new(Box::new(InMemoryBackend::new()), 9, 1);
+        journal.file.set_len((BLOCKS * BLOCK_BYTES) as u64).unwrap();
+        journal.format(&Vec::from_iter(0..BLOCKS)).unwrap();
+        for op in [entry(1, 10), entry(2, 10), entry(3, 10_000)] {
+            assert!(journal.append(&[op]).unwrap());
+        }
+        journal
+    }
+
+    /// The number of operations and whether the tail is torn; `None` for damage.
+    fn outcome(journal: &Journal) -> Option<(usize, bool)> {
+        scan(&journal.file, 9, journal.round).ok().map(|scan| (scan.ops.len(), scan.has_torn_tail))
     }
 
     #[test]
-    fn what_was_appended_in_this_round_is_read() {
-        let (mut journal, found) = Journal::open(Box::new(InMemoryBackend::new()), 7).unwrap();
-        assert_eq!(found, []);
-        let ops = [entry(1, 10), Op::Vote(b"vote".as_slice().into()), Op::Truncate { from: 1 }, entry(1, 0)];
-        assert!(journal.append(ops[..2].iter()).unwrap() && journal.append(ops[2..].iter()).unwrap());
-        assert_eq!(Journal::open(copy(&journal), 7).unwrap().1, ops);
-        assert_eq!(Journal::open(copy(&journal), 8).unwrap().1, [], "the database has them");
+    fn only_the_current_round_of_this_log_is_read() {
+        let mut journal = journal();
+        journal.next_round();
+        let ops = [Op::Truncate { from: 3 }, entry(3, 0), Op::Committed([1].into())];
+        journal.append(&ops).unwrap();
 
-        journal.begin_anew();
-        journal.append([entry(2, 1)].iter()).unwrap();
-        assert_eq!(Journal::open(copy(&journal), 8).unwrap().1, [entry(2, 1)], "older records follow it");
+        assert_eq!(scan(&journal.file, 9, 2).unwrap().ops, ops);
+        assert!(scan(&journal.file, 9, 1).is_err() && scan(&journal.file, 8, 2).is_err());
     }
 
     #[test]
-    fn a_torn_record_ends_it() {
-        let (mut journal, _) = Journal::open(Box::new(InMemoryBackend::new()), 1).unwrap();
-        journal.append([entry(1, 100)].iter()).unwrap();
-        let first = journal.end;
-        journal.append([entry(2, 100)].iter()).unwrap();
-        for at in first as u64..journal.end as u64 {
-            let file = copy(&journal);
-            let mut byte = [0];
-            file.read(at, &mut byte).unwrap();
-            file.write(at, &[byte[0] ^ 1]).unwrap();
-            assert_eq!(Journal::open(file, 1).unwrap().1, [entry(1, 100)], "byte {at} is another");
+    fn zeroed_blocks_are_classified() {
+        let (torn, intact) = (Some((2, true)), Some((3, false)));
+        let cases =
+            [(0..1, None), (1..3, None), (3..4, torn), (2..5, torn), (4..6, None), (2..30, None), (6..99, intact)];
+        for (blocks, expected) in cases {
+            let journal = journal();
+            journal.file.write((blocks.start * BLOCK_BYTES) as u64, &vec![0; blocks.len() * BLOCK_BYTES]).unwrap();
+            assert_eq!(outcome(&journal), expected, "{blocks:?}");
         }
     }
 
     #[test]
-    fn it_says_when_it_is_full() {
-        let (mut journal, _) = Journal::open(Box::new(InMemoryBackend::new()), 1).unwrap();
-        let half = entry(1, SIZE_BYTES as usize / 2 - HEAD_BYTES - 13);
-        assert_eq!([&half, &half, &half].map(|op| journal.append([op].into_iter()).unwrap()), [true, true, false]);
-        assert_eq!(Journal::open(copy(&journal), 1).unwrap().1.len(), 2);
+    fn a_record_with_an_unwritten_block_was_never_acknowledged() {
+        for unwritten in 2..5 {
+            let mut journal = journal();
+            journal.format(&[unwritten]).unwrap();
+            assert_eq!(outcome(&journal), Some((2, false)));
+        }
+    }
+
+    #[test]
+    fn a_full_journal_accepts_nothing_and_is_read_completely() {
+        let mut journal = journal();
+        while journal.append(&[entry(4, 1)]).unwrap() {}
+        assert_eq!(outcome(&journal), Some((BLOCKS - 2, false)));
     }
 }

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{BoxFuture, Bytes, Disk, Done, Loaded, Op, StoredSnapshot};
+use super::{BoxFuture, Bytes, Disk, Done, Loaded, Op, Standing, StoredSnapshot};
 
 /// What a disk holds, as plain maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,6 +17,7 @@ pub struct Records {
     purged: Option<Bytes>,
     chunks: BTreeMap<(u64, u32), Bytes>,
     snapshot: Option<(u64, Bytes)>,
+    standing: Standing,
 }
 
 impl Records {
@@ -29,6 +30,8 @@ impl Records {
                 self.log = self.log.split_off(&(up_to + 1));
                 self.purged = Some(record);
             }
+            Op::Sync => {}
+            Op::Standing(standing) => self.standing = standing,
             Op::Vote(record) => self.vote = Some(record),
             Op::Committed(record) => self.committed = Some(record),
             Op::SnapshotChunk { id, number, bytes } => drop(self.chunks.insert((id, number), bytes)),
@@ -42,6 +45,7 @@ impl Records {
     /// What is held beside the entries.
     pub fn load(&self) -> Loaded {
         Loaded {
+            standing: self.standing,
             vote: self.vote.clone(),
             committed: self.committed.clone(),
             purged: self.purged.clone(),
@@ -70,7 +74,7 @@ impl Records {
         let (id, record) = self.snapshot.as_ref()?;
         let mut data = Vec::new();
         self.chunks.range((*id, 0)..=(*id, u32::MAX)).for_each(|(_, chunk)| data.extend_from_slice(chunk));
-        Some(StoredSnapshot { record: record.clone(), data })
+        Some(StoredSnapshot { record: record.clone(), data: Arc::new(data) })
     }
 }
 
@@ -141,12 +145,12 @@ mod tests {
         records.apply(chunk(3, 0, b"old"));
         records.apply(Op::Snapshot { id: 3, record: b"3".as_slice().into() });
         records.apply(chunk(9, 0, b"ne"));
-        assert_eq!(records.read_snapshot().unwrap().data, b"old");
+        assert_eq!(records.read_snapshot().unwrap().data.chunk_at(0).unwrap(), b"old");
         records.apply(chunk(9, 1, b"w"));
 
         records.apply(Op::Snapshot { id: 9, record: b"9".as_slice().into() });
 
-        assert_eq!(records.read_snapshot().unwrap().data, b"new");
+        assert_eq!(records.read_snapshot().unwrap().data.chunk_at(0).unwrap(), b"new");
         assert_eq!(records.chunks.len(), 2);
     }
 }

@@ -1,20 +1,71 @@
 //! Where the log, the vote and the snapshots are kept: the one trait between Raft and a disk.
 //!
-//! A [`Disk`] takes writes in order and says when each is durable. [`file`]
-//! keeps them in a redb file with a journal in front of it, [`memory`] nowhere (`-dev`), and the simulator brings
-//! one that crashes. A disk knows records only as bytes.
+//! A [`Disk`] takes writes in order and says when each is durable. [`file`] stores them in files, [`memory`] nowhere
+//! (`-dev`), and the simulator has a disk that crashes. `docs/storage.md` describes the fault model.
+//!
+//! ```text
+//! file (queue, thread) -> storage -+-> journal        the newest batches
+//!                                  +-> database       the log, in redb
+//!                                  +-> snapshot_file  the state
+//!                                  +-> manifest       vote, standing and database header, in two copies
+//!
+//! open, verify -> legacy, repair -> rebuild           replaces all of these files at once
+//! ```
 
+mod backend;
+mod checksum;
+mod database;
+mod directory;
+#[cfg(test)]
+pub(crate) mod faults;
 pub mod file;
 mod journal;
+mod legacy;
+mod manifest;
 pub mod memory;
 pub mod open;
+mod rebuild;
+mod remains;
+mod repair;
+pub(crate) mod snapshot_data;
 mod snapshot_file;
+mod storage;
+pub mod verify;
 
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
 
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+pub use self::snapshot_data::{SnapshotData, SnapshotSource, Spool};
 pub use crate::record::Bytes;
+
+/// What a server must know about its role in the cluster even if its log is lost.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standing {
+    /// The cluster ID; zero if unknown.
+    pub cluster: u128,
+    /// Whether the cluster has other voters to repair from; `None` before the server is a member.
+    pub has_other_voters: Option<bool>,
+    /// The index that a server which started empty must reach before it votes.
+    pub required_index: u64,
+    /// Whether acknowledged entries may be missing.
+    pub integrity: Integrity,
+}
+
+/// Whether a log has every entry that its server acknowledged, from best to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Integrity {
+    /// Nothing is missing.
+    #[default]
+    Intact,
+    /// The last write was unreadable. It was probably interrupted, but may have been acknowledged.
+    TornTail,
+    /// The log was replaced, and the server has not caught up since.
+    Damaged,
+}
 
 /// A boxed future, because disks are used as objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -40,6 +91,10 @@ pub enum Op {
     Vote(Bytes),
     /// Replaces the committed log id. May wait for the next other write: it must never cost a flush of its own.
     Committed(Bytes),
+    /// Writes a committed log id that is still waiting.
+    Sync,
+    /// Replaces the standing.
+    Standing(Standing),
     /// Keeps a piece of the snapshot `id` that is being written.
     SnapshotChunk {
         /// Which snapshot.
@@ -63,7 +118,7 @@ impl Op {
     pub fn size_bytes(&self) -> usize {
         match self {
             Op::Append(entries) => entries.iter().map(|(_, bytes)| bytes.len() + 8).sum(),
-            Op::Truncate { .. } => 8,
+            Op::Truncate { .. } | Op::Sync | Op::Standing(_) => 8,
             Op::Purge { record, .. } | Op::Snapshot { record, .. } => record.len(),
             Op::Vote(bytes) | Op::Committed(bytes) | Op::SnapshotChunk { bytes, .. } => bytes.len(),
         }
@@ -101,6 +156,14 @@ impl Drop for Done {
     }
 }
 
+/// Submits `op` and waits until it is durable.
+pub(crate) async fn write_durably(disk: &dyn Disk, op: Op) -> io::Result<()> {
+    let (tx, rx) = oneshot::channel();
+    // The caller may have been dropped meanwhile.
+    disk.submit(op, Done::new(move |result| drop(tx.send(result)))).await;
+    rx.await.map_err(|_| closed())?
+}
+
 /// The error of a disk that was closed.
 pub fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the disk was closed before the write was durable")
@@ -121,15 +184,17 @@ pub struct Loaded {
     pub log_bytes: u64,
     /// What the snapshot is.
     pub snapshot: Option<Bytes>,
+    /// The standing.
+    pub standing: Standing,
 }
 
 /// The current snapshot, as one read found it: a newer one may take its place right after.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct StoredSnapshot {
     /// What it is, as [`Op::Snapshot`] said.
     pub record: Bytes,
-    /// Its chunks, joined.
-    pub data: Vec<u8>,
+    /// The encoded state.
+    pub data: SnapshotData,
 }
 
 /// Keeps what Raft must not forget.
@@ -158,6 +223,14 @@ pub trait Disk: Send + Sync + 'static {
     /// # Errors
     /// The disk failed.
     fn read_snapshot(&self) -> BoxFuture<'_, io::Result<Option<StoredSnapshot>>>;
+
+    /// Temporary storage for a large snapshot that is being received. May block.
+    ///
+    /// # Errors
+    /// The disk failed.
+    fn spool(&self) -> io::Result<Box<dyn Spool>> {
+        Ok(Box::new(Vec::new()))
+    }
 
     /// Makes durable what was submitted, then releases the storage. Later ops fail.
     fn close(&self) -> BoxFuture<'_, ()>;

@@ -1,44 +1,43 @@
-//! Opening the redb file: creating it whole, and saying clearly why it cannot be opened.
-//!
-//! Owns the format version of the file. A new file is prepared under another
-//! name and renamed, so a crash leaves either none or a usable one.
+//! Opens the Raft directory: creates, migrates or repairs it, or says why the server cannot start.
 
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use redb::backends::FileBackend;
-use redb::{Builder, Database, DatabaseError, ReadableDatabase, StorageBackend};
-use rustix::fs::OFlags;
+use super::directory::{self, Dir, is_damage};
+use super::legacy::{self, Legacy};
+use super::manifest::{self, Contents, Manifest};
+use super::rebuild::{self, DAMAGED, Phase, Rebuild};
+use super::storage::Storage;
+use super::{database, repair};
 
-use super::file::{META, Tuning, commit, create_tables, lacked_round};
-use super::journal::{Journal, SIZE_BYTES};
+/// The newest disk format this build reads, and the one it writes.
+pub const FORMAT_VERSION: u8 = 4;
 
-/// The newest file format this build reads, and the one it writes.
-///
-/// 1 kept snapshots in the database; since 2 they are files beside it; since 3 the newest operations are in a journal.
-pub const FORMAT_VERSION: u8 = 3;
-
-/// The record that holds the format version.
-pub(super) const FORMAT: &str = "format";
-
-/// The file's name inside the `raft` directory.
-pub(super) const FILE_NAME: &str = "raft.redb";
-
-/// The name of the journal beside it.
-const JOURNAL_NAME: &str = "journal";
-
-/// The directory of the file inside a data directory.
+/// The Raft directory inside a data directory.
 pub(super) const DIRECTORY: &str = "raft";
 
-/// Whether a data directory holds the log of a server.
+/// Whether a data directory holds the log of a server, or a part of it.
 ///
 /// # Errors
-/// As the operating system says, when it does not let us look.
+/// The directory cannot be read.
 pub fn has_log(data_dir: &Path) -> io::Result<bool> {
-    data_dir.join(DIRECTORY).join(FILE_NAME).try_exists()
+    let mut names = [legacy::DATABASE, database::NAME].into_iter().chain(manifest::NAMES);
+    names.try_fold(false, |found, name| Ok(found || data_dir.join(DIRECTORY).join(name).try_exists()?))
+}
+
+/// What opening does with a damaged log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnDamage {
+    /// Return [`OpenError::Damaged`].
+    #[default]
+    Fail,
+    /// If the cluster has other voters, set the files aside and start with an empty log. Otherwise fail.
+    Repair {
+        /// Whether the configuration implies other voters. Used only if the manifest does not say.
+        expects_other_voters: bool,
+    },
 }
 
 /// Why the Raft file could not be opened.
@@ -91,7 +90,8 @@ impl fmt::Display for OpenError {
             OpenError::Io { file, source } => write!(f, "could not open {}: {source}", file.display()),
             OpenError::Damaged { file, why } => write!(
                 f,
-                "{} is damaged: {why}; move it away and restore a snapshot, or copy it back from a backup",
+                "{} is damaged: {why}. Run `lictor operator raft verify -data-dir=DIR` to see what -salvage can keep, \
+                 or start with an empty -data-dir and rejoin the cluster or restore a snapshot",
                 file.display()
             ),
             OpenError::Thread(source) => write!(f, "could not start the thread of the raft log: {source}"),
@@ -101,130 +101,102 @@ impl fmt::Display for OpenError {
 
 impl std::error::Error for OpenError {}
 
-/// The two halves of an open disk. The database has all that was ever written.
-pub(super) struct Opened {
-    pub journal: Journal,
-    pub database: Database,
-}
-
-pub(super) fn open_file(dir: &Path, cache_bytes: usize) -> Result<Opened, OpenError> {
-    let file = dir.join(FILE_NAME);
-    fs::create_dir_all(dir).map_err(|source| OpenError::Io { file: dir.into(), source })?;
-    if !file.try_exists().map_err(|source| OpenError::Io { file: file.clone(), source })? {
-        create(dir, &file)?;
-    }
-    let database = builder(cache_bytes).open(&file).map_err(|error| explain(error, &file))?;
-    let format = check_format(&database, &file)?;
-    let journal = dir.join(JOURNAL_NAME);
-    let open = |flags: OFlags| {
-        let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(false);
-        options.custom_flags(i32::try_from(flags.bits()).unwrap_or(0)).open(&journal)
-    };
-    // File systems in memory have nothing else than the cache.
-    let opened = open(OFlags::DIRECT).or_else(|_| open(OFlags::empty()));
-    let backend = opened.map_err(|source| OpenError::Io { file: journal.clone(), source })?;
-    let backend = FileBackend::new(backend).map_err(|error| explain(error, &journal))?;
-    if lacked_round(&database).map_err(|error| explain_any(error, &file))?.is_none() {
-        // The journal is new: its name has to be as durable as what will be in it.
-        let synced = File::open(dir).and_then(|dir| dir.sync_all());
-        synced.map_err(|source| OpenError::Io { file: dir.into(), source })?;
-    }
-    with_journal(Box::new(backend), database, format, &journal)
-}
-
-/// Has the database take what the journal has and it lacks, whatever ended the agent before.
-fn with_journal(
-    journal: Box<dyn StorageBackend>,
-    database: Database,
-    format: u8,
-    name: &Path,
-) -> Result<Opened, OpenError> {
-    let damaged = |error| explain_any(error, name);
-    let lacked = lacked_round(&database).map_err(damaged)?;
-    let unread = |source| OpenError::Io { file: name.into(), source };
-    if lacked.is_some() && journal.len().map_err(unread)? < SIZE_BYTES {
-        let why = "it is missing or cut off, and may have the newest writes".to_owned();
-        return Err(OpenError::Damaged { file: name.into(), why });
-    }
-    // A journal that was left from another database must have no round of this one.
-    let round = lacked.unwrap_or_else(|| rand::random::<u64>() >> 1);
-    let (mut journal, ops) = Journal::open(journal, round).map_err(unread)?;
-    if format < FORMAT_VERSION {
-        // An older build would not see what is in the journal.
-        create_tables(&database, FORMAT_VERSION).map_err(damaged)?;
-    }
-    if lacked.is_none() || !ops.is_empty() {
-        journal.begin_anew();
-        commit(&database, (None, journal.round()), ops.iter(), true).map_err(damaged)?;
-    }
-    Ok(Opened { journal, database })
-}
-
-pub(super) fn open_backend(journal: impl StorageBackend, backend: impl StorageBackend) -> Result<Opened, OpenError> {
-    let name = Path::new("(storage backend)");
-    let is_new = backend.len().map_err(|source| OpenError::Io { file: name.into(), source })? == 0;
-    let database =
-        builder(Tuning::default().cache_bytes).create_with_backend(backend).map_err(|error| explain(error, name))?;
-    if is_new {
-        create_tables(&database, FORMAT_VERSION).map_err(|error| explain_any(error, name))?;
-    }
-    let format = check_format(&database, name)?;
-    with_journal(Box::new(journal), database, format, name)
-}
-
-/// Prepares a database beside `file`, then puts it in place durably.
-fn create(dir: &Path, file: &Path) -> Result<(), OpenError> {
-    let draft = file.with_extension("redb.new");
-    let database = match Database::create(&draft) {
-        Err(error @ DatabaseError::DatabaseAlreadyOpen) => return Err(explain(error, file)),
-        // A crash during an earlier first start left half a file, which nobody has ever used.
-        Err(_) if draft.exists() => fs::remove_file(&draft)
-            .map_err(|source| OpenError::Io { file: draft.clone(), source })
-            .and_then(|()| Database::create(&draft).map_err(|error| explain(error, &draft))),
-        other => other.map_err(|error| explain(error, &draft)),
-    }?;
-    create_tables(&database, FORMAT_VERSION).map_err(|error| explain_any(error, &draft))?;
-    drop(database);
-    let in_place = || {
-        fs::rename(&draft, file)?;
-        File::open(dir)?.sync_all()?;
-        dir.parent().map_or(Ok(()), |data_dir| File::open(data_dir)?.sync_all())
-    };
-    in_place().map_err(|source| OpenError::Io { file: file.into(), source })
-}
-
-fn builder(cache_bytes: usize) -> Builder {
-    let mut builder = Database::builder();
-    builder.set_cache_size(cache_bytes);
-    builder
-}
-
-fn check_format(database: &Database, file: &Path) -> Result<u8, OpenError> {
-    let read = || {
-        let meta = database.begin_read()?.open_table(META)?;
-        let format = meta.get(FORMAT)?.map(|record| record.value().to_vec());
-        Ok::<_, redb::Error>(format)
-    };
-    match read().map_err(|error| explain_any(error, file))?.as_deref() {
-        Some([format @ 1..=FORMAT_VERSION]) => Ok(*format),
-        Some([found, ..]) if *found > FORMAT_VERSION => Err(OpenError::Newer { file: file.into(), found: *found }),
-        _ => Err(OpenError::Damaged { file: file.into(), why: "it has no format version".into() }),
+impl OpenError {
+    pub(super) fn of(file: PathBuf, source: io::Error) -> OpenError {
+        let why = match source.kind() {
+            _ if !is_damage(&source) => return OpenError::Io { file, source },
+            io::ErrorKind::NotFound => "the file is missing".to_owned(),
+            io::ErrorKind::UnexpectedEof => "the file is truncated".to_owned(),
+            _ => source.to_string(),
+        };
+        OpenError::Damaged { file, why }
     }
 }
 
-fn explain(error: DatabaseError, file: &Path) -> OpenError {
-    match error {
-        DatabaseError::DatabaseAlreadyOpen => OpenError::InUse { file: file.into() },
-        other => explain_any(other.into(), file),
-    }
-}
-
-fn explain_any(error: redb::Error, file: &Path) -> OpenError {
-    match error {
-        redb::Error::Io(source) if source.kind() != io::ErrorKind::InvalidData => {
-            OpenError::Io { file: file.into(), source }
+/// For errors that occur while the server runs.
+impl From<OpenError> for io::Error {
+    fn from(error: OpenError) -> io::Error {
+        match error {
+            OpenError::Damaged { file, why } => directory::damage(format!("{} is damaged: {why}", file.display())),
+            other => io::Error::other(other),
         }
-        other => OpenError::Damaged { file: file.into(), why: other.to_string() },
     }
+}
+
+/// Attributes an I/O error to a file.
+pub(super) trait InFile<T> {
+    fn at(self, file: PathBuf) -> Result<T, OpenError>;
+}
+
+impl<T> InFile<T> for io::Result<T> {
+    fn at(self, file: PathBuf) -> Result<T, OpenError> {
+        self.map_err(|source| OpenError::of(file, source))
+    }
+}
+
+/// What a directory holds.
+pub(super) enum Layout {
+    Empty,
+    Legacy,
+    /// The current format, with its manifest unless both copies are lost.
+    Current(Option<Box<Contents>>),
+}
+
+pub(super) fn layout(dir: &Dir) -> Result<Layout, OpenError> {
+    let names = dir.list().at(dir.path(""))?;
+    let has = |wanted: &str| names.iter().any(|name| name == wanted);
+    let is_current = has(database::NAME) || manifest::NAMES.into_iter().any(has);
+    Ok(if is_current && !rebuild::is_uncommitted(dir).at(dir.path(""))? {
+        Layout::Current(manifest::read(dir)?.map(Box::new))
+    } else if has(legacy::DATABASE) || names.iter().any(|name| rebuild::is_data(name)) {
+        Layout::Legacy
+    } else {
+        Layout::Empty
+    })
+}
+
+/// Locks the Raft directory under `data_dir`, creating both if necessary.
+pub(super) fn create_directory(data_dir: &Path) -> Result<Dir, OpenError> {
+    let path = data_dir.join(DIRECTORY);
+    if !path.is_dir() {
+        let created = fs::create_dir_all(&path).and_then(|()| File::open(data_dir)?.sync_all());
+        created.map_err(|source| OpenError::Io { file: path.clone(), source })?;
+    }
+    directory::lock(&path)
+}
+
+pub(super) fn open(dir: &Dir, cache_bytes: usize, on_damage: OnDamage) -> Result<Storage, OpenError> {
+    let manifest = match (rebuild::resume(dir)?, layout(dir)?) {
+        (Some(manifest), _) => Ok(manifest),
+        (None, Layout::Empty) => Ok(Rebuild::begin(dir)?.commit_migration(Phase::Install)?),
+        (None, Layout::Legacy) => Ok(migrate(dir)?),
+        (None, Layout::Current(_)) => Err(manifest::lost(dir)),
+    };
+    let opened = manifest.and_then(|manifest| Storage::open(dir.clone(), manifest, cache_bytes));
+    let (Err(OpenError::Damaged { file, why }), OnDamage::Repair { expects_other_voters }) = (&opened, on_damage)
+    else {
+        return opened;
+    };
+    let old = manifest::read(dir)?;
+    if !old.as_ref().and_then(|old| old.standing.has_other_voters).unwrap_or(expects_other_voters) {
+        return opened;
+    }
+    tracing::error!(
+        "{} is damaged: {why}. This server fetches its data from the leader and does not vote until it has caught up. \
+         The old files are kept as {}*",
+        file.display(),
+        dir.path(DAMAGED).display()
+    );
+    Storage::open(dir.clone(), repair::reset(dir, old.as_ref())?, cache_bytes)
+}
+
+fn migrate(dir: &Dir) -> Result<Manifest, OpenError> {
+    let mut legacy = Legacy::open(dir)?;
+    if let Some((error, _)) = legacy.gap.take() {
+        return Err(error);
+    }
+    tracing::info!(directory = %dir.path("").display(), "migrating the raft log to format {FORMAT_VERSION}");
+    let mut rebuild = Rebuild::begin(dir)?;
+    legacy.copy_to(&mut rebuild).at(dir.path(""))?;
+    rebuild.commit_migration(Phase::Discard)
 }

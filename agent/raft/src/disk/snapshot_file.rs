@@ -1,133 +1,160 @@
-//! Snapshots as files of their own, beside the log.
+//! Snapshot files, written once and verified chunk by chunk whenever they are read.
 //!
-//! Owns `raft/snapshot-INDEX` and its draft. A database never gives back what a
-//! snapshot took, and moves every page of it twice; a file is written once and
-//! removed. The log's database says which file counts: one it does not name is
-//! left over from a crash and goes at the next start.
+//! The database names the current file. The trailer describes it too, so salvage needs no database. Only the encoded
+//! state is sent to other servers.
+//!
+//! ```text
+//! raft/snapshot-INDEX: encoded state, trailer, CRC-32 of the trailer (4 bytes), length of those two (4)
+//! ```
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
-/// What the names of snapshots begin with.
-const PREFIX: &str = "snapshot-";
+use serde::{Deserialize, Serialize};
 
-/// The files of one directory, and the snapshot that is being written.
-#[derive(Debug)]
-pub(super) struct SnapshotFiles {
-    dir: PathBuf,
-    draft: Option<(u64, File)>,
+use super::StoredSnapshot;
+use super::checksum::{CHECKSUM_BYTES, seal, unseal};
+use super::directory::{Dir, File, Mode, damage, read_at};
+use super::open::InFile;
+use super::snapshot_data::{CHUNK_BYTES, SnapshotData, SnapshotSource, Spool};
+
+pub(super) const PREFIX: &str = "snapshot-";
+
+/// The name of a snapshot that is being written.
+const DRAFT: &str = "snapshot-draft";
+
+/// The name that a spool has between its creation and its unlinking.
+const SPOOL: &str = "incoming";
+
+/// Enough for the checksums of 200 GB.
+const TRAILER_BYTES_MAX: u64 = 4 << 20;
+
+pub(super) fn name(id: u64) -> String {
+    format!("{PREFIX}{id}")
 }
 
-impl SnapshotFiles {
-    /// Those of `dir`, of which only `current` counts. Removes all others.
-    pub(super) fn open(dir: PathBuf, current: Option<u64>) -> Self {
-        let files = SnapshotFiles { dir, draft: None };
-        files.sweep(current);
-        files
+#[derive(Default, Serialize, Deserialize)]
+struct Trailer {
+    id: u64,
+    record: Vec<u8>,
+    size_bytes: u64,
+    /// One for each [`CHUNK_BYTES`] of the state.
+    checksums: Vec<u32>,
+}
+
+pub(super) struct SnapshotFile {
+    file: File,
+    path: PathBuf,
+    trailer: Trailer,
+}
+
+impl SnapshotFile {
+    fn create(dir: &Dir, name: &str) -> io::Result<SnapshotFile> {
+        Ok(SnapshotFile { file: dir.open(name, Mode::Create)?, path: dir.path(name), trailer: Trailer::default() })
     }
 
-    /// Those of `dir`, whichever counts.
-    pub(super) fn untouched(dir: PathBuf) -> Self {
-        SnapshotFiles { dir, draft: None }
+    pub fn draft(dir: &Dir) -> io::Result<SnapshotFile> {
+        SnapshotFile::create(dir, DRAFT)
     }
 
-    fn path(&self, id: u64) -> PathBuf {
-        self.dir.join(format!("{PREFIX}{id}"))
+    /// A file that disappears when it is dropped.
+    pub fn spool(dir: &Dir) -> io::Result<SnapshotFile> {
+        let spool = SnapshotFile::create(dir, SPOOL)?;
+        dir.remove(SPOOL).map(|()| spool)
     }
 
-    fn draft_path(&self, id: u64) -> PathBuf {
-        self.dir.join(format!("{PREFIX}{id}.new"))
+    pub fn sync(&self) -> io::Result<()> {
+        self.file.sync_data()
     }
 
-    /// Appends a piece; the first one begins the draft anew. Durable when it returns, so that the end has little to sync.
-    pub(super) fn append(&mut self, id: u64, number: u32, bytes: &[u8]) -> io::Result<()> {
-        if number == 0 {
-            self.draft = Some((id, File::create(self.draft_path(id))?));
-        }
-        match &mut self.draft {
-            Some((of, file)) if *of == id => {
-                file.write_all(bytes)?;
-                file.sync_data()
-            }
-            _ => Err(io::Error::other(format!("chunk {number} of snapshot {id} arrived without the first chunk"))),
-        }
+    /// Completes a draft and gives it its name, durably.
+    pub fn publish(self, dir: &Dir, id: u64, record: &[u8]) -> io::Result<()> {
+        let trailer = Trailer { id, record: record.to_vec(), ..self.trailer };
+        let mut bytes = postcard::to_stdvec(&trailer).map_err(io::Error::other)?;
+        bytes.extend([0; CHECKSUM_BYTES]);
+        seal(&mut bytes);
+        bytes.extend(u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes());
+        self.file.write(trailer.size_bytes, &bytes)?;
+        self.file.sync_data()?;
+        dir.rename(DRAFT, &name(id))?;
+        dir.sync()
     }
 
-    /// Gives the draft its name, durably. A snapshot without pieces is an empty file.
-    pub(super) fn finish(&mut self, id: u64) -> io::Result<()> {
-        match self.draft.take() {
-            Some((of, file)) if of == id => file.sync_all()?,
-            _ => File::create(self.draft_path(id))?.sync_all()?,
-        }
-        fs::rename(self.draft_path(id), self.path(id))?;
-        File::open(&self.dir)?.sync_all()
+    /// Opens a published file and verifies its trailer.
+    pub fn open(dir: &Dir, id: u64) -> io::Result<SnapshotFile> {
+        let file = dir.open(&name(id), Mode::Read)?;
+        let invalid = || damage("the trailer is missing or fails its checksum");
+        let end = file.len()?.checked_sub(4).ok_or_else(invalid)?;
+        let mut length = [0; 4];
+        file.read(end, &mut length)?;
+        let length = u64::from(u32::from_le_bytes(length));
+        let start = end.checked_sub(length).filter(|_| length <= TRAILER_BYTES_MAX).ok_or_else(invalid)?;
+        let bytes = read_at(&file, start, length as usize)?;
+        let trailer = unseal(&bytes).and_then(|bytes| postcard::from_bytes::<Trailer>(bytes).ok());
+        let trailer = trailer.filter(|trailer| (trailer.id, trailer.size_bytes) == (id, start)).ok_or_else(invalid)?;
+        Ok(SnapshotFile { file, path: dir.path(&name(id)), trailer })
     }
 
-    /// A whole snapshot, if it is a file.
-    pub(super) fn read(&self, id: u64) -> io::Result<Option<Vec<u8>>> {
-        match fs::read(self.path(id)) {
-            Ok(whole) => Ok(Some(whole)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+    /// Verifies every chunk.
+    pub fn verify(self) -> io::Result<SnapshotFile> {
+        (0..self.trailer.checksums.len()).try_for_each(|number| self.chunk(number).map(drop)).map(|()| self)
     }
 
-    /// Removes every snapshot but `current`, as far as the system lets it: what stays only takes room.
-    pub(super) fn sweep(&self, current: Option<u64>) {
-        let keep = current.map(|id| self.path(id));
-        let Ok(entries) = fs::read_dir(&self.dir) else { return };
-        for path in entries.flatten().map(|entry| entry.path()) {
-            let is_ours = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX));
-            if is_ours
-                && Some(&path) != keep.as_ref()
-                && let Err(error) = fs::remove_file(&path)
-            {
-                tracing::warn!(file = %path.display(), %error, "could not remove an old snapshot");
-            }
+    pub fn into_stored(self) -> StoredSnapshot {
+        StoredSnapshot { record: self.trailer.record.as_slice().into(), data: Arc::new(self) }
+    }
+
+    fn chunk(&self, number: usize) -> io::Result<Vec<u8>> {
+        let offset = number as u64 * CHUNK_BYTES as u64;
+        let bytes = read_at(&self.file, offset, (self.trailer.size_bytes - offset).min(CHUNK_BYTES as u64) as usize)?;
+        match self.trailer.checksums.get(number) == Some(&crc32fast::hash(&bytes)) {
+            true => Ok(bytes),
+            false => Err(damage(format!("checksum mismatch in the chunk at offset {offset}"))),
         }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn names(dir: &std::path::Path) -> Vec<String> {
-        let mut names: Vec<_> =
-            fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-        names.sort();
-        names
+impl SnapshotSource for SnapshotFile {
+    fn size_bytes(&self) -> u64 {
+        self.trailer.size_bytes
     }
 
-    #[test]
-    fn only_the_snapshot_that_counts_survives_a_start() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut files = SnapshotFiles::open(dir.path().into(), None);
-        for id in [3, 7] {
-            files.append(id, 0, b"whole ").unwrap();
-            files.append(id, 1, b"state").unwrap();
-            files.finish(id).unwrap();
+    fn chunk_at(&self, offset: u64) -> io::Result<Vec<u8>> {
+        if offset >= self.trailer.size_bytes {
+            return Ok(Vec::new());
         }
-        files.append(9, 0, b"half").unwrap();
-        fs::write(dir.path().join("raft.redb"), b"log").unwrap();
+        let mut bytes = self.chunk((offset / CHUNK_BYTES as u64) as usize).at(self.path.clone())?;
+        bytes.drain(..(offset % CHUNK_BYTES as u64) as usize);
+        Ok(bytes)
+    }
+}
 
-        let files = SnapshotFiles::open(dir.path().into(), Some(3));
-
-        assert_eq!(files.read(3).unwrap().unwrap(), b"whole state");
-        assert_eq!(files.read(7).unwrap(), None);
-        assert_eq!(names(dir.path()), ["raft.redb", "snapshot-3"]);
+impl Spool for SnapshotFile {
+    fn push_chunk(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        let Trailer { size_bytes, checksums, .. } = &mut self.trailer;
+        self.file.write(*size_bytes, bytes)?;
+        while !bytes.is_empty() {
+            let filled = (*size_bytes % CHUNK_BYTES as u64) as usize;
+            let (part, rest) = bytes.split_at(bytes.len().min(CHUNK_BYTES - filled));
+            let mut hasher = crc32fast::Hasher::new_with_initial(checksums.pop_if(|_| filled > 0).unwrap_or(0));
+            hasher.update(part);
+            checksums.push(hasher.finalize());
+            *size_bytes += part.len() as u64;
+            bytes = rest;
+        }
+        Ok(())
     }
 
-    #[test]
-    fn a_draft_that_is_begun_again_starts_empty() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut files = SnapshotFiles::open(dir.path().into(), None);
-        files.append(3, 0, b"something longer").unwrap();
-        files.append(3, 0, b"new").unwrap();
-        files.finish(3).unwrap();
+    fn finish(self: Box<Self>) -> SnapshotData {
+        Arc::new(*self)
+    }
+}
 
-        assert_eq!(files.read(3).unwrap().unwrap(), b"new");
-        assert!(files.append(4, 1, b"second").is_err());
+/// Removes every snapshot except `current`. A file that stays only takes space.
+pub(super) fn sweep(dir: &Dir, current: Option<u64>) {
+    let current = current.map(name);
+    if let Err(error) = dir.remove_where(&|name| name.starts_with(PREFIX) && Some(name) != current.as_deref()) {
+        tracing::warn!(%error, "could not remove an old snapshot");
     }
 }

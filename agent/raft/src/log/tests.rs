@@ -7,10 +7,9 @@ use agent_core::state::{Command, Proposal, State};
 use agent_core::store::Store;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
-use redb::backends::InMemoryBackend;
 
 use super::*;
-use crate::disk::file::FileDisk;
+use crate::disk::faults::file_system::FileSystem;
 use crate::disk::memory::MemoryDisk;
 use crate::machine::Machine;
 use crate::snapshot::SnapshotStore;
@@ -35,10 +34,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for InMemory {
 
 impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for InRedb {
     async fn build(&self) -> Result<((), LogStore, Machine), StorageError<TypeConfig>> {
-        let (log, machine) = store_on(
-            FileDisk::open_backend(InMemoryBackend::new(), InMemoryBackend::new(), Duration::ZERO).await.unwrap(),
-        )
-        .await;
+        let (log, machine) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
         Ok(((), log, machine))
     }
 }
@@ -64,9 +60,7 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
 }
 
 async fn filled() -> LogStore {
-    let (mut log, _) =
-        store_on(FileDisk::open_backend(InMemoryBackend::new(), InMemoryBackend::new(), Duration::ZERO).await.unwrap())
-            .await;
+    let (mut log, _) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
     for index in 1..=8 {
         log.append([big(index)], IOFlushed::noop()).await.unwrap();
     }
@@ -85,9 +79,7 @@ async fn entries_that_left_the_ring_are_read_from_the_disk() {
 
 #[tokio::test]
 async fn small_entries_count_with_all_the_memory_they_take() {
-    let (mut log, _) =
-        store_on(FileDisk::open_backend(InMemoryBackend::new(), InMemoryBackend::new(), Duration::ZERO).await.unwrap())
-            .await;
+    let (mut log, _) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
     let small = |index| Entry { log_id: log_id(1, index), payload: Payload::Blank };
 
     log.append((1..=20_000).map(small), IOFlushed::noop()).await.unwrap();

@@ -6,7 +6,7 @@ use tokio::sync::Semaphore;
 
 use super::*;
 use crate::disk::memory::MemoryDisk;
-use crate::disk::{BoxFuture, Loaded};
+use crate::disk::{BoxFuture, Done, Loaded};
 use crate::types::{StoredMembership, log_id};
 
 /// A disk that reads its snapshot, and says that one is durable, only when it is let.
@@ -84,7 +84,7 @@ fn meta(index: u64) -> SnapshotMeta {
 }
 
 /// The encoded state after so many writes.
-fn state(writes: u64) -> Vec<u8> {
+fn state(writes: u64) -> SnapshotData {
     let mut state = State::default();
     for index in 1..=writes {
         let write = KvWrite { key: index.to_string(), value: vec![7; 1000].into(), flags: 0 };
@@ -94,7 +94,7 @@ fn state(writes: u64) -> Vec<u8> {
             &Proposal { id: u128::from(index), now_ms: 0, command: Command::Kv(KvOp::Set(write)) },
         );
     }
-    encoding::encode(&state)
+    Arc::new(encoding::encode(&state))
 }
 
 #[tokio::test]
@@ -124,5 +124,5 @@ async fn a_snapshot_that_is_read_while_a_newer_one_takes_its_place_is_one_of_the
         read if read == meta(9) => state(9),
         read => panic!("{read:?} was never kept"),
     };
-    assert_eq!(found.snapshot, expected);
+    assert_eq!(found.snapshot.chunk_at(0).unwrap(), expected.chunk_at(0).unwrap());
 }

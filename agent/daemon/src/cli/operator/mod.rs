@@ -3,6 +3,7 @@
 pub mod autopilot;
 pub mod raft;
 pub mod raft_recover;
+pub mod raft_verify;
 #[cfg(feature = "extras")]
 pub mod usage;
 

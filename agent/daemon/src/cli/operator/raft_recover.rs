@@ -10,6 +10,7 @@ use std::sync::Arc;
 use agent_raft::Server;
 use agent_raft::disk::Disk;
 use agent_raft::disk::file::FileDisk;
+use agent_raft::disk::open::has_log;
 use agent_raft::recover::Survivor;
 
 use crate::cli::command::{BASE, Command, Failure, Invocation};
@@ -63,12 +64,13 @@ fn recover(run: &mut Invocation) -> Result<(), Failure> {
     ))
 }
 
-fn data_dir(run: &Invocation) -> Result<PathBuf, String> {
+/// The `-data-dir` flag, if it names the data directory of a server.
+pub(super) fn data_dir(run: &Invocation) -> Result<PathBuf, String> {
     let given = run.flags.last("data-dir").filter(|path| !path.is_empty());
     let data_dir = PathBuf::from(given.ok_or("-data-dir is missing: name the data folder of the stopped server")?);
     // Opening would create it.
     let log = data_dir.join("raft/raft.redb");
-    match log.try_exists() {
+    match has_log(&data_dir) {
         Ok(true) => Ok(data_dir),
         Ok(false) => Err(format!("{} is not there: this is not the data folder of a server", log.display())),
         Err(error) => Err(format!("{}: {error}", log.display())),
@@ -115,6 +117,9 @@ fn summary(survivor: &Survivor) -> Vec<String> {
         format!("Last entry  term {term}, index {index}"),
         format!("It holds    {held}"),
     ];
+    if survivor.is_damaged {
+        lines.push("Warning     the log was damaged and may lack acknowledged writes".to_owned());
+    }
     match survivor.others.is_empty() {
         true => lines.push("To go on    alone, as it is already".to_owned()),
         false => lines.extend(survivor.others.iter().map(|server| format!("Without     {}", named(server)))),

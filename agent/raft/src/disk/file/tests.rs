@@ -1,8 +1,5 @@
-//! The file under bad luck: power cuts at every write, a full disk, a newer format.
+//! The file under bad luck: power cuts at every write, a full disk, missing files.
 
-mod faulty;
-
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -12,44 +9,15 @@ use agent_core::store::Store;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use self::faulty::FaultyBackend;
 use super::*;
+use crate::disk::faults::file_system::FileSystem;
 use crate::network::Alone;
 use crate::record::encode_log_id;
 use crate::types::log_id;
 use crate::{Config, Consensus, Server, StartError, Timing, WriteError};
 
-/// The files of a server, which lose power together.
-#[derive(Clone)]
-struct Files {
-    journal: FaultyBackend,
-    database: FaultyBackend,
-}
-
-/// What they hold.
-#[derive(Clone)]
-struct Images {
-    journal: Vec<u8>,
-    database: Vec<u8>,
-}
-
-impl Files {
-    fn of(images: &Images) -> Files {
-        let journal = FaultyBackend::from_image(images.journal.clone());
-        Files { database: journal.beside(images.database.clone()), journal }
-    }
-
-    async fn open(&self, commit_pause: Duration) -> Result<Arc<FileDisk>, OpenError> {
-        FileDisk::open_backend(self.journal.clone(), self.database.clone(), commit_pause).await
-    }
-
-    fn images(&self, image: impl Fn(&FaultyBackend) -> Vec<u8>) -> Images {
-        Images { journal: image(&self.journal), database: image(&self.database) }
-    }
-}
-
-async fn start(files: &Files) -> Result<(Consensus, Arc<Store>), StartError> {
-    let disk = files.open(Duration::ZERO).await.map_err(|error| StartError::Stopped(error.to_string()))?;
+async fn start(files: &FileSystem) -> Result<(Consensus, Arc<Store>), StartError> {
+    let disk = files.open_disk(Duration::ZERO).await.map_err(|error| StartError::Stopped(error.to_string()))?;
     let store = Arc::new(Store::new(State::default()));
     let ids = AtomicU64::new(0);
     let config = Config {
@@ -75,14 +43,14 @@ fn put(number: u64, size: usize) -> Command {
 }
 
 /// What a new server begins with.
-async fn empty() -> Images {
-    let files = Files::of(&Images { journal: Vec::new(), database: Vec::new() });
-    files.open(Duration::ZERO).await.unwrap().close().await;
-    files.images(FaultyBackend::durable)
+async fn empty() -> FileSystem {
+    let files = FileSystem::default();
+    files.open_disk(Duration::ZERO).await.unwrap().close().await;
+    files
 }
 
 /// Writes one by one and in groups, more than the journal holds, with a snapshot in the middle, and counts what was acknowledged.
-async fn workload(files: &Files) -> u64 {
+async fn workload(files: &FileSystem) -> u64 {
     let Ok((consensus, _)) = start(files).await else { return 0 };
     let mut acknowledged = 0;
     let mut sent = 0;
@@ -110,8 +78,8 @@ async fn workload(files: &Files) -> u64 {
 }
 
 /// Opens what a power cut left and checks that it is a prefix of the writes with everything that was acknowledged.
-async fn check_survivor(images: &Images, acknowledged: u64, context: &str) {
-    let (consensus, store) = start(&Files::of(images)).await.expect(context);
+async fn check_survivor(images: &FileSystem, acknowledged: u64, context: &str) {
+    let (consensus, store) = start(images).await.expect(context);
     let state = store.snapshot();
     let found = state.kv.len() as u64;
     assert!(found >= acknowledged, "{context}: {acknowledged} were acknowledged, {found} are there");
@@ -127,15 +95,14 @@ async fn a_power_cut_at_any_write_loses_nothing_that_was_acknowledged() {
     let empty = empty().await;
     let mut cut = 0;
     loop {
-        let files = Files::of(&empty);
-        files.journal.cut_after(cut);
+        let files = FileSystem::from_files(empty.files());
+        files.cut_after(cut);
         let acknowledged = workload(&files).await;
         for seed in 0..3 {
-            let random = Mutex::new(SmallRng::seed_from_u64(cut * 3 + seed));
-            let images = files.images(|file| file.image_after_power_cut(&mut random.lock().unwrap()));
+            let images = files.after_power_cut(&mut SmallRng::seed_from_u64(cut * 3 + seed));
             check_survivor(&images, acknowledged, &format!("cut after {cut} operations, seed {seed}")).await;
         }
-        if !files.journal.is_cut() {
+        if !files.is_cut() {
             break;
         }
         cut += 1;
@@ -145,8 +112,8 @@ async fn a_power_cut_at_any_write_loses_nothing_that_was_acknowledged() {
 
 #[tokio::test]
 async fn a_full_disk_stops_raft_and_acknowledges_nothing_more() {
-    let files = Files::of(&empty().await);
-    files.database.limit_size(3 << 20);
+    let files = empty().await;
+    files.limit_size(3 << 20);
     let (consensus, _) = start(&files).await.unwrap();
 
     let mut acknowledged = 0;
@@ -163,14 +130,14 @@ async fn a_full_disk_stops_raft_and_acknowledges_nothing_more() {
     assert!(acknowledged > 3);
     assert!(matches!(consensus.write(put(acknowledged, 1)).await, Err(WriteError::Stopped(_))));
     consensus.shutdown().await;
-    check_survivor(&files.images(FaultyBackend::live), acknowledged, "after the disk was full").await;
+    check_survivor(&FileSystem::from_files(files.files()), acknowledged, "after the disk was full").await;
 }
 
 #[tokio::test]
 async fn a_failed_write_fails_all_that_follow() {
-    let files = Files::of(&empty().await);
-    let disk = files.open(Duration::ZERO).await.unwrap();
-    files.journal.cut_after(0);
+    let files = empty().await;
+    let disk = files.open_disk(Duration::ZERO).await.unwrap();
+    files.cut_after(0);
     let append = |index| Op::Append(vec![(index, Bytes::from([1]))]);
 
     let mut answers = Vec::new();
@@ -187,51 +154,53 @@ async fn a_failed_write_fails_all_that_follow() {
 #[tokio::test]
 async fn who_writes_alone_waits_for_nobody_and_others_share_a_sync() {
     let pause = Duration::from_secs(1);
-    let files = Files::of(&empty().await);
-    let disk = files.open(pause).await.unwrap();
+    let files = empty().await;
+    let disk = files.open_disk(pause).await.unwrap();
     let append = |index| Op::Append(vec![(index, Bytes::from([1]))]);
-    let before = files.journal.syncs();
+    let before = files.syncs();
     let began = tokio::time::Instant::now();
     submit(&disk, append(1)).await;
-    assert!(began.elapsed() < pause && files.journal.syncs() == before + 1);
+    assert!(began.elapsed() < pause && files.syncs() == before + 1);
 
     // While one is being written, two others come: there is company.
     let waiting = {
-        let _held = files.journal.hold();
+        let _held = files.hold();
         let (sender, answers) = std::sync::mpsc::channel();
         for index in 2..5 {
             let sender = sender.clone();
             let told = Done::new(move |result| sender.send(result).unwrap());
-            disk.requests.try_send(Request::Write(append(index), told)).unwrap();
+            disk.requests
+                .try_send(Request::Write { committed: None, op: append(index), done: told, _queued: None })
+                .unwrap();
         }
         answers
     };
     tokio::task::spawn_blocking(move || waiting.iter().for_each(|written| written.unwrap())).await.unwrap();
-    let (before, began) = (files.journal.syncs(), tokio::time::Instant::now());
+    let (before, began) = (files.syncs(), tokio::time::Instant::now());
     futures_util::future::join_all((5..9).map(|index| submit(&disk, append(index)))).await;
 
-    assert_eq!(files.journal.syncs(), before + 1);
+    assert_eq!(files.syncs(), before + 1);
     assert!(began.elapsed() >= pause, "the first waits for the others");
 }
 
 #[tokio::test]
 async fn the_database_takes_what_the_journal_has_when_that_is_full_or_the_log_is_read() {
-    let files = Files::of(&empty().await);
-    let disk = files.open(Duration::ZERO).await.unwrap();
+    let files = empty().await;
+    let disk = files.open_disk(Duration::ZERO).await.unwrap();
     let entry = |index| (index, Bytes::from(vec![index as u8; 60_000]));
-    let before = files.database.syncs();
+    let before = files.syncs();
     for index in 1..8 {
         submit(&disk, Op::Append(vec![entry(index)])).await;
     }
-    assert_eq!(files.database.syncs(), before, "one sync for each, of the journal");
+    assert_eq!(files.syncs(), before + 7, "one sync for each, of the journal");
     submit(&disk, Op::Append(vec![entry(8), entry(9)])).await;
-    let after = files.database.syncs();
-    assert!(after > before);
+    let after = files.syncs();
+    assert!(after > before + 8);
     submit(&disk, Op::Truncate { from: 9 }).await;
     submit(&disk, Op::Append(vec![entry(9), entry(10)])).await;
 
     assert_eq!(disk.read(1, 99, usize::MAX).await.unwrap(), (1..11).map(|index| entry(index).1).collect::<Vec<_>>());
-    assert!(files.database.syncs() > after);
+    assert!(files.syncs() > after);
 }
 
 #[tokio::test]
@@ -242,9 +211,9 @@ async fn a_journal_of_another_database_is_not_read() {
     FileDisk::open(other.path()).await.unwrap().close().await;
     std::fs::copy(one.path().join("raft/journal"), other.path().join("raft/journal")).unwrap();
 
-    let disk = FileDisk::open(other.path()).await.unwrap();
+    let error = FileDisk::open(other.path()).await.unwrap_err().to_string();
 
-    assert_eq!(disk.load().await.unwrap(), Loaded::default());
+    assert!(error.contains("raft/journal is damaged"), "{error}");
 }
 
 #[tokio::test]
@@ -256,22 +225,7 @@ async fn a_journal_that_is_missing_is_no_empty_one() {
     for _ in 0..2 {
         let error = FileDisk::open(dir.path()).await.unwrap_err().to_string();
 
-        assert!(error.contains("raft/journal is damaged: it is missing or cut off"), "{error}");
-    }
-}
-
-#[tokio::test]
-async fn a_newer_format_is_refused_every_time() {
-    let dir = tempfile::tempdir().unwrap();
-    FileDisk::open(dir.path()).await.unwrap().close().await;
-    let file = dir.path().join("raft/raft.redb");
-    create_tables(&Database::open(&file).unwrap(), open::FORMAT_VERSION + 1).unwrap();
-
-    for _ in 0..2 {
-        let error = FileDisk::open(dir.path()).await.unwrap_err();
-
-        assert!(matches!(&error, OpenError::Newer { found: 4, .. }), "{error}");
-        assert!(error.to_string().contains("raft.redb has format version 4, and this agent reads versions up to 3"));
+        assert!(error.contains("raft/journal is damaged: the file is missing"), "{error}");
     }
 }
 
@@ -290,7 +244,7 @@ async fn a_file_that_is_no_database_is_refused() {
 async fn half_a_first_start_is_forgotten() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("raft")).unwrap();
-    std::fs::write(dir.path().join("raft/raft.redb.new"), b"half a database").unwrap();
+    std::fs::write(dir.path().join("raft/new.log.redb"), b"half a database").unwrap();
 
     let disk = FileDisk::open(dir.path()).await.unwrap();
 
@@ -321,34 +275,6 @@ fn snapshot(id: u64, text: &[u8]) -> [Op; 3] {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_the_first_format_is_read_until_the_next_one_takes_its_place() {
-    let dir = tempfile::tempdir().unwrap();
-    FileDisk::open(dir.path()).await.unwrap().close().await;
-    let raft = dir.path().join("raft");
-    {
-        let database = Database::open(raft.join("raft.redb")).unwrap();
-        commit(&database, (None, 0), snapshot(3, b"in the database").iter(), false).unwrap();
-        create_tables(&database, 1).unwrap();
-    }
-
-    let disk = FileDisk::open(dir.path()).await.unwrap();
-    assert_eq!(disk.read_snapshot().await.unwrap().unwrap().data, b"in the database");
-    for op in snapshot(9, b"in a file") {
-        submit(&disk, op).await;
-    }
-
-    assert_eq!(disk.read_snapshot().await.unwrap().unwrap().data, b"in a file");
-    disk.close().await;
-    assert_eq!(std::fs::read(raft.join("snapshot-9")).unwrap(), b"in a file");
-    let database = Database::open(raft.join("raft.redb")).unwrap();
-    assert_eq!(read_chunks(&database, 3).unwrap(), b"");
-    assert_eq!(
-        database.begin_read().unwrap().open_table(META).unwrap().get(open::FORMAT).unwrap().unwrap().value(),
-        [3]
-    );
-}
-
-#[tokio::test]
 async fn a_snapshot_whose_end_was_not_written_leaves_the_one_before() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(dir.path()).await.unwrap();
@@ -363,11 +289,11 @@ async fn a_snapshot_whose_end_was_not_written_leaves_the_one_before() {
 
     let disk = FileDisk::open(dir.path()).await.unwrap();
 
-    assert_eq!(disk.read_snapshot().await.unwrap().unwrap().data, b"whole");
+    assert_eq!(disk.read_snapshot().await.unwrap().unwrap().data.chunk_at(0).unwrap(), b"whole");
     let mut names: Vec<_> =
         std::fs::read_dir(dir.path().join("raft")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     names.sort();
-    assert_eq!(names, ["journal", "raft.redb", "snapshot-3"]);
+    assert_eq!(names, ["journal", "log.redb", "manifest-a", "manifest-b", "raft.redb", "snapshot-3"]);
 }
 
 #[tokio::test]
@@ -378,7 +304,7 @@ async fn the_first_purge_after_a_start_gives_back_what_the_log_took() {
         submit(&disk, Op::Append(vec![(index, vec![7; 40_000].into())])).await;
     }
     disk.close().await;
-    let size = || std::fs::metadata(dir.path().join("raft/raft.redb")).unwrap().len();
+    let size = || std::fs::metadata(dir.path().join("raft/log.redb")).unwrap().len();
     let full = size();
 
     let disk = FileDisk::open(dir.path()).await.unwrap();

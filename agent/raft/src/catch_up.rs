@@ -1,0 +1,151 @@
+//! Brings a server back to full service after a power cut, a repair or the loss of its disk.
+//!
+//! Owns the stored [`Standing`] and ends the restrictions of [`crate::abstention`]. The task sleeps while there are
+//! none and the membership does not change.
+
+use std::io;
+use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::{VoteRequest, VoteResponse};
+use tokio::time::{Instant, sleep};
+
+use crate::abstention::Abstention;
+use crate::consensus::{Inner, ReadMode};
+use crate::disk::{Integrity, Op, Standing, write_durably};
+use crate::types::{LogId, TypeConfig, Vote, cluster_of};
+use crate::wire::Rpc;
+
+/// How often a server reports that it still abstains.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Whether a pre-vote only asks for the receiver's last entry. No election has term 0, so it changes nothing.
+pub(crate) fn is_probe(request: &VoteRequest<TypeConfig>) -> bool {
+    request.vote.leader_id.term == 0
+}
+
+/// Runs until Raft stops.
+pub(crate) async fn run(weak: Weak<Inner>) {
+    let Some(mut metrics) = weak.upgrade().map(|inner| inner.raft.server_metrics()) else { return };
+    let mut report_at = Instant::now() + REPORT_INTERVAL;
+    while let Some(inner) = weak.upgrade() {
+        drop(metrics.borrow_and_update());
+        // A failed disk stops Raft, which reports it.
+        if inner.runs().is_err() || inner.advance().await.is_err() {
+            return;
+        }
+        let Standing { integrity, required_index, .. } = inner.abstention().standing;
+        if integrity != Integrity::Intact && Instant::now() >= report_at {
+            report_at = Instant::now() + REPORT_INTERVAL;
+            tracing::warn!(
+                "this server may have lost log entries and is waiting for the other servers. If they cannot elect \
+                 a leader, stop all servers and run `lictor operator raft verify` on each"
+            );
+        }
+        let is_pending = integrity != Integrity::Intact || required_index > 0 || inner.store.is_behind();
+        let retry = inner.timing.heartbeat;
+        drop(inner);
+        tokio::select! {
+            biased;
+            changed = metrics.changed() => if changed.is_err() { return },
+            () = sleep(retry), if is_pending => {}
+        }
+    }
+}
+
+impl Inner {
+    pub(crate) fn abstention(&self) -> MutexGuard<'_, Abstention> {
+        self.abstention.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stores a change after all log writes submitted so far, and only then acts on it.
+    async fn update_standing(&self, change: impl FnOnce(&mut Standing)) -> io::Result<()> {
+        let _one_at_a_time = self.storing.lock().await;
+        let before = self.abstention().standing;
+        let mut standing = before;
+        change(&mut standing);
+        if standing != before {
+            write_durably(&*self.disk, Op::Standing(standing)).await?;
+            self.abstention().standing = standing;
+        }
+        Ok(())
+    }
+
+    /// On a server that started empty, stores how far the first leader's log reaches before accepting any of it.
+    pub(crate) async fn note_first_leader(self: &Arc<Self>, known: Option<LogId>) -> io::Result<()> {
+        if !self.abstention().awaits_leader {
+            return Ok(());
+        }
+        let inner = Arc::clone(self);
+        // In a task, because the leader's request may time out before a slow disk finishes.
+        let stored = tokio::spawn(async move {
+            let require = |standing: &mut Standing| {
+                if standing.required_index == 0 {
+                    standing.required_index = known.map_or(0, |id| id.index);
+                }
+            };
+            inner.update_standing(require).await?;
+            inner.abstention().awaits_leader = false;
+            inner.update_candidacy();
+            Ok(())
+        });
+        stored.await.map_err(io::Error::other)?
+    }
+
+    pub(crate) fn may_campaign(&self) -> bool {
+        let own = self.log.last();
+        Abstention { awaits_leader: false, ..*self.abstention() }.may_vote(own, own)
+    }
+
+    fn update_candidacy(&self) {
+        self.raft.runtime_config().elect(self.may_campaign());
+    }
+
+    async fn advance(&self) -> io::Result<()> {
+        let Abstention { standing, is_matched, .. } = *self.abstention();
+        let is_leader = self.raft.server_metrics().borrow_watched().current_leader == Some(self.raft_id);
+        if standing.integrity == Integrity::Intact {
+            if self.store.is_behind() {
+                self.catch_up(ReadMode::Lease).await;
+            }
+        } else if (is_matched || is_leader) && self.catch_up(ReadMode::Quorum).await == Some(Ok(())) {
+            self.update_standing(|standing| standing.integrity = Integrity::Intact).await?;
+            tracing::info!("caught up with the cluster; this server votes again");
+        } else if standing.integrity == Integrity::TornTail
+            && let Some(newest) = self.probe_voters().await
+        {
+            self.abstention().newest_elsewhere = Some(newest);
+        }
+        self.record_membership().await?;
+        self.update_candidacy();
+        Ok(())
+    }
+
+    /// Stores what a repair needs to know. An incomplete log has an outdated membership.
+    async fn record_membership(&self) -> io::Result<()> {
+        self.update_standing(|standing| {
+            let stored = self.membership();
+            if stored.nodes().next().is_some() && !self.abstention().is_incomplete(self.log.last()) {
+                standing.required_index = 0;
+                standing.cluster = cluster_of(stored.membership());
+                standing.has_other_voters = Some(stored.voter_ids().any(|id| id != self.raft_id));
+            }
+        })
+        .await
+    }
+
+    /// The newest entry among the other voters, if all of them respond.
+    async fn probe_voters(&self) -> Option<Option<LogId>> {
+        let stored = self.membership();
+        let probe = VoteRequest::<TypeConfig>::new(Vote::new(0, self.raft_id), None);
+        let mut newest = None;
+        for id in stored.voter_ids().filter(|id| *id != self.raft_id) {
+            let server = self.server(stored.membership(), id)?;
+            let response: VoteResponse<TypeConfig> =
+                self.call((id, &server), Rpc::PreVote, &probe, self.timing.election_min).await.ok()?;
+            newest = newest.max(response.last_log_id);
+        }
+        Some(newest)
+    }
+}

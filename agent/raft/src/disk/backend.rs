@@ -1,0 +1,204 @@
+//! Storage backends that make redb safe on a disk that damages data.
+//!
+//! On its own, redb rewrites its only header in place, trusts its pages after a clean shutdown, and falls back to the
+//! previous commit when the newest one is damaged. [`Guarded`] stores the header in the manifest after the pages are
+//! durable, so the newest commit is always complete. [`verify_on_open`] then makes redb check every page of that
+//! commit and accept no other. This is the only file that knows the header layout of redb's file format 3.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use redb::StorageBackend;
+
+use super::directory::{BLOCK_BYTES, File};
+use super::manifest::Manifest;
+
+/// The size of redb's header, in bytes.
+pub(super) const HEADER_BYTES: usize = 320;
+
+const FLAGS_AT: usize = 9;
+const PRIMARY_SLOT: u8 = 1;
+const RECOVERY_REQUIRED: u8 = 2;
+const TWO_PHASE_COMMIT: u8 = 4;
+const SLOTS_AT: [usize; 2] = [64, 192];
+const SLOT_BYTES: usize = 128;
+
+/// Marks a header as left by a crash, and puts the newest commit in both slots.
+pub(super) fn verify_on_open(header: &mut [u8]) {
+    let primary = usize::from(header[FLAGS_AT] & PRIMARY_SLOT);
+    header.copy_within(SLOTS_AT[primary]..SLOTS_AT[primary] + SLOT_BYTES, SLOTS_AT[1 - primary]);
+    header[FLAGS_AT] = (header[FLAGS_AT] | RECOVERY_REQUIRED) & !TWO_PHASE_COMMIT;
+}
+
+/// Whether redb wrote this header only after the pages of its newest commit were durable.
+pub(super) fn is_two_phase(header: &[u8]) -> bool {
+    header[FLAGS_AT] & TWO_PHASE_COMMIT != 0
+}
+
+/// A database file whose header is in the manifest.
+#[derive(Debug)]
+pub(super) struct Guarded {
+    file: File,
+    manifest: Manifest,
+    header: Mutex<Vec<u8>>,
+}
+
+impl Guarded {
+    pub fn new(file: File, manifest: Manifest) -> Guarded {
+        let mut header = manifest.get(|contents| contents.header.clone());
+        match header.len() {
+            HEADER_BYTES => verify_on_open(&mut header),
+            _ => header = vec![0; HEADER_BYTES],
+        }
+        Guarded { file, manifest, header: Mutex::new(header) }
+    }
+}
+
+/// The part of the header that an access covers.
+fn in_header(offset: u64, length: usize) -> std::ops::Range<usize> {
+    let start = offset.min(HEADER_BYTES as u64) as usize;
+    start..(start + length).min(HEADER_BYTES)
+}
+
+impl StorageBackend for Guarded {
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let range = in_header(offset, out.len());
+        let (header, rest) = out.split_at_mut(range.len());
+        header.copy_from_slice(&lock(&self.header)[range]);
+        if rest.is_empty() { Ok(()) } else { self.file.read(offset + header.len() as u64, rest) }
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()?;
+        self.manifest.update(|contents| contents.header.clone_from(&lock(&self.header)))
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let range = in_header(offset, data.len());
+        let (header, rest) = data.split_at(range.len());
+        lock(&self.header)[range].copy_from_slice(header);
+        if rest.is_empty() { Ok(()) } else { self.file.write(offset + header.len() as u64, rest) }
+    }
+}
+
+/// A file whose changes stay in memory. redb writes a few pages even if it is only opened and closed.
+#[derive(Debug)]
+pub(super) struct Overlay {
+    file: File,
+    changes: Mutex<Changes>,
+}
+
+#[derive(Debug)]
+struct Changes {
+    len: u64,
+    /// How much of the file is visible.
+    file_len: u64,
+    /// Changed blocks by offset.
+    blocks: BTreeMap<u64, Vec<u8>>,
+}
+
+impl Overlay {
+    pub fn new(file: File) -> io::Result<Overlay> {
+        let len = file.len()?;
+        Ok(Overlay { file, changes: Mutex::new(Changes { len, file_len: len, blocks: BTreeMap::new() }) })
+    }
+
+    /// The block that holds `offset`, and the position of `offset` in it.
+    fn block(&self, changes: &Changes, offset: u64) -> io::Result<(Vec<u8>, usize)> {
+        let skip = offset % BLOCK_BYTES as u64;
+        let start = offset - skip;
+        if let Some(block) = changes.blocks.get(&start) {
+            return Ok((block.clone(), skip as usize));
+        }
+        let mut block = vec![0; BLOCK_BYTES];
+        let stored = changes.file_len.saturating_sub(start).min(BLOCK_BYTES as u64) as usize;
+        if stored > 0 {
+            self.file.read(start, &mut block[..stored])?;
+        }
+        Ok((block, skip as usize))
+    }
+}
+
+impl StorageBackend for Overlay {
+    fn len(&self) -> io::Result<u64> {
+        Ok(lock(&self.changes).len)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let changes = lock(&self.changes);
+        if offset + out.len() as u64 > changes.len {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut done = 0;
+        while done < out.len() {
+            let (block, skip) = self.block(&changes, offset + done as u64)?;
+            let count = (BLOCK_BYTES - skip).min(out.len() - done);
+            out[done..][..count].copy_from_slice(&block[skip..][..count]);
+            done += count;
+        }
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let mut changes = lock(&self.changes);
+        changes.blocks.retain(|start, _| *start < len);
+        (changes.len, changes.file_len) = (len, changes.file_len.min(len));
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let mut changes = lock(&self.changes);
+        let mut done = 0;
+        while done < data.len() {
+            let (mut block, skip) = self.block(&changes, offset + done as u64)?;
+            let count = (BLOCK_BYTES - skip).min(data.len() - done);
+            block[skip..][..count].copy_from_slice(&data[done..][..count]);
+            changes.blocks.insert(offset + done as u64 - skip as u64, block);
+            done += count;
+        }
+        Ok(())
+    }
+}
+
+/// A file as it is.
+#[derive(Debug)]
+pub(super) struct Plain(pub File);
+
+impl StorageBackend for Plain {
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.0.write(offset, data)
+    }
+}
+
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}

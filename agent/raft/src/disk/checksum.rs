@@ -1,0 +1,76 @@
+//! Checksummed blocks and frames.
+//!
+//! A frame wraps each value in the database and each log entry in the journal. It starts with the random ID of its
+//! log, so salvage can find entries in a file whose structure is lost, and stored values cannot imitate one.
+//!
+//! ```text
+//! frame: log ID (8 bytes), length of the value (4), index (8), epoch (4), value, CRC-32 of all that (4)
+//! ```
+
+use std::io;
+
+use super::Bytes;
+use super::directory::damage;
+
+/// The size of a checksum, in bytes.
+pub(super) const CHECKSUM_BYTES: usize = 4;
+
+/// The size of a frame before its value, in bytes.
+pub(super) const FRAME_HEAD_BYTES: usize = 24;
+
+/// The index of frames that are not log entries.
+pub(super) const NO_INDEX: u64 = u64::MAX;
+
+/// Overwrites the end of `block` with the checksum of the rest.
+pub(super) fn seal(block: &mut [u8]) {
+    let (content, checksum) = block.split_last_chunk_mut().expect("callers reserve space for the checksum");
+    *checksum = crc32fast::hash(content).to_le_bytes();
+}
+
+/// The content of a sealed block, if its checksum matches.
+pub(super) fn unseal(block: &[u8]) -> Option<&[u8]> {
+    let (content, checksum) = block.split_last_chunk()?;
+    (crc32fast::hash(content).to_le_bytes() == *checksum).then_some(content)
+}
+
+/// A value and its position in a log.
+pub(super) struct Frame<'a> {
+    pub log_id: u64,
+    pub index: u64,
+    /// See [`super::manifest::Lineage`].
+    pub epoch: u32,
+    pub value: &'a [u8],
+}
+
+impl<'a> Frame<'a> {
+    pub fn encode(&self) -> Bytes {
+        let length = u32::try_from(self.value.len()).expect("entries are bounded by the message size").to_le_bytes();
+        let (id, index, epoch) = (self.log_id.to_le_bytes(), self.index.to_le_bytes(), self.epoch.to_le_bytes());
+        let mut bytes = [&id[..], &length, &index, &epoch, self.value, &[0; CHECKSUM_BYTES]].concat();
+        seal(&mut bytes);
+        bytes.into()
+    }
+
+    /// The size that the frame at the start of `head` claims to have.
+    pub fn size(head: &[u8]) -> Option<usize> {
+        let length = u32::from_le_bytes(*head.get(8..)?.first_chunk()?);
+        (length as usize).checked_add(FRAME_HEAD_BYTES + CHECKSUM_BYTES)
+    }
+
+    pub fn decode(bytes: &'a [u8]) -> Option<Frame<'a>> {
+        let (id, rest) = unseal(bytes)?.split_first_chunk()?;
+        let (index, rest) = rest.get(4..)?.split_first_chunk()?;
+        let (epoch, value) = rest.split_first_chunk()?;
+        let (log_id, index, epoch) = (u64::from_le_bytes(*id), u64::from_le_bytes(*index), u32::from_le_bytes(*epoch));
+        Some(Frame { log_id, index, epoch, value })
+    }
+
+    /// The value of the frame that is expected at `index`.
+    pub fn value(bytes: &'a [u8], index: u64) -> io::Result<&'a [u8]> {
+        match Frame::decode(bytes).filter(|frame| frame.index == index) {
+            Some(frame) => Ok(frame.value),
+            None if index == NO_INDEX => Err(damage("checksum mismatch in the log metadata")),
+            None => Err(damage(format!("checksum mismatch in log entry {index}"))),
+        }
+    }
+}

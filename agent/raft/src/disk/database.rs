@@ -1,0 +1,150 @@
+//! The redb database: log entries and the log's metadata.
+//!
+//! Opening verifies every page. Every value is also a checksummed [`Frame`], which covers damage that occurs later.
+
+use std::io;
+
+use redb::{ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
+
+use super::backend::Guarded;
+use super::checksum::{Frame, NO_INDEX};
+use super::directory::{File, damage};
+use super::manifest::Manifest;
+use super::{Bytes, Loaded, Op};
+
+pub(super) const NAME: &str = "log.redb";
+
+pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+
+pub(super) const COMMITTED: &str = "committed";
+pub(super) const PURGED: &str = "purged";
+pub(super) const SNAPSHOT: &str = "snapshot";
+pub(super) const SNAPSHOT_ID: &str = "snapshot_id";
+/// The first journal round that is not in the database.
+pub(super) const ROUND: &str = "journal_round";
+
+pub(super) struct Database {
+    redb: redb::Database,
+    log_id: u64,
+}
+
+impl Database {
+    /// Opens and verifies a database, or creates one if the manifest has no header yet.
+    pub fn open(file: File, manifest: &Manifest, cache_bytes: usize) -> io::Result<Database> {
+        let (log_id, is_new) = manifest.get(|contents| (contents.lineage.log_id, contents.header.is_empty()));
+        if !is_new && file.len()? == 0 {
+            return Err(damage("the file is empty"));
+        }
+        Ok(Database { redb: open_redb(Guarded::new(file, manifest.clone()), cache_bytes)?, log_id })
+    }
+
+    /// Applies `ops`, whose entries are frames, in one transaction, and records the next journal round.
+    pub fn commit<'a>(&self, round: u64, ops: impl Iterator<Item = &'a Op>) -> io::Result<()> {
+        attempt(|| {
+            let transaction = self.redb.begin_write()?;
+            let (mut meta, mut log) = (transaction.open_table(META)?, transaction.open_table(LOG)?);
+            let mut set = |key, value: &[u8]| {
+                meta.insert(key, &*Frame { log_id: self.log_id, index: NO_INDEX, epoch: 0, value }.encode()).map(drop)
+            };
+            set(ROUND, &round.to_le_bytes())?;
+            let mut committed = None;
+            for op in ops {
+                match op {
+                    Op::Append(entries) => {
+                        entries.iter().try_for_each(|(index, frame)| log.insert(index, &**frame).map(drop))?;
+                    }
+                    Op::Truncate { from } => log.retain_in::<u64, _>(from.., |_, _| false)?,
+                    Op::Purge { up_to, record } => {
+                        log.retain_in::<u64, _>(..=up_to, |_, _| false)?;
+                        set(PURGED, record)?;
+                    }
+                    Op::Committed(record) => committed = Some(record),
+                    Op::Snapshot { id, record } => {
+                        set(SNAPSHOT, record)?;
+                        set(SNAPSHOT_ID, &id.to_le_bytes())?;
+                    }
+                    Op::Vote(_) | Op::Standing(_) | Op::SnapshotChunk { .. } | Op::Sync => {}
+                }
+            }
+            committed.map(|record| set(COMMITTED, record)).transpose()?;
+            drop((meta, log));
+            Ok(transaction.commit()?)
+        })
+    }
+
+    fn meta(&self, key: &str) -> io::Result<Option<Bytes>> {
+        read_meta(&self.redb, key)?.map(|frame| Frame::value(&frame, NO_INDEX).map(Bytes::from)).transpose()
+    }
+
+    pub fn round(&self) -> io::Result<u64> {
+        number(&self.meta(ROUND)?.unwrap_or_default())
+    }
+
+    pub fn snapshot_id(&self) -> io::Result<Option<u64>> {
+        self.meta(SNAPSHOT_ID)?.as_deref().map(number).transpose()
+    }
+
+    pub fn last_index(&self) -> io::Result<Option<u64>> {
+        attempt(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
+    }
+
+    /// The database's part of [`Loaded`].
+    pub fn load(&self) -> io::Result<Loaded> {
+        attempt(|| {
+            let log = self.redb.begin_read()?.open_table(LOG)?;
+            let mut log_bytes = 0;
+            for entry in log.iter()? {
+                let (index, frame) = entry?;
+                log_bytes += Frame::value(frame.value(), index.value())?.len() as u64;
+            }
+            let last = log.last()?.map(|(index, frame)| Frame::value(frame.value(), index.value()).map(Bytes::from));
+            let (committed, purged, snapshot) = (self.meta(COMMITTED)?, self.meta(PURGED)?, self.meta(SNAPSHOT)?);
+            Ok(Loaded { committed, purged, last: last.transpose()?, log_bytes, snapshot, ..Loaded::default() })
+        })
+    }
+
+    /// As [`super::Disk::read`].
+    pub fn read(&self, from: u64, to: u64, mut bytes_max: usize) -> io::Result<Vec<Bytes>> {
+        attempt(|| {
+            let mut entries = Vec::new();
+            for entry in self.redb.begin_read()?.open_table(LOG)?.range(from..to.max(from))? {
+                let (index, frame) = entry?;
+                let value = Frame::value(frame.value(), index.value())?;
+                if !entries.is_empty() && value.len() > bytes_max {
+                    break;
+                }
+                bytes_max = bytes_max.saturating_sub(value.len());
+                entries.push(Bytes::from(value));
+            }
+            Ok(entries)
+        })
+    }
+
+    /// Returns free pages to the file system.
+    pub fn compact(&mut self) -> io::Result<()> {
+        attempt(|| Ok(self.redb.compact().map(drop)?))
+    }
+}
+
+pub(super) fn open_redb(backend: impl StorageBackend, cache_bytes: usize) -> io::Result<redb::Database> {
+    attempt(|| Ok(redb::Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)?))
+}
+
+pub(super) fn read_meta(redb: &redb::Database, key: &str) -> io::Result<Option<Bytes>> {
+    attempt(|| Ok(redb.begin_read()?.open_table(META)?.get(key)?.map(|value| Bytes::from(value.value()))))
+}
+
+pub(super) fn number(bytes: &[u8]) -> io::Result<u64> {
+    bytes.try_into().map(u64::from_le_bytes).map_err(|_| damage("a number in the log metadata is malformed"))
+}
+
+/// Runs redb calls and converts their error.
+pub(super) fn attempt<T>(calls: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
+    calls().map_err(|error| match error {
+        redb::Error::Io(error) => error,
+        redb::Error::PreviousIo => io::Error::other(error),
+        redb::Error::Corrupted(why) => damage(format!("the database failed verification ({why})")),
+        other => damage(other.to_string()),
+    })
+}

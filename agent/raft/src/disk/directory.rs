@@ -1,0 +1,207 @@
+//! The `raft` directory as the storage code sees it: a flat set of named files.
+//!
+//! All storage I/O goes through [`Directory`], so fault tests run the production code on a simulated file system.
+
+use std::fs::{self, TryLockError};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use redb::StorageBackend;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+
+use super::legacy;
+use super::open::{InFile, OpenError};
+
+/// The unit that a power cut may destroy while it is written, in bytes.
+pub(super) const BLOCK_BYTES: usize = 4096;
+
+/// An open file. It stays readable after it is removed.
+pub(crate) type File = Box<dyn StorageBackend>;
+
+/// How a file is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Read,
+    Write,
+    /// As `Write`, bypassing the page cache. Offsets, lengths and memory must be aligned to blocks.
+    Direct,
+    /// As `Write`; the file is created or emptied.
+    Create,
+}
+
+/// Named files. A change of names is durable only after [`Directory::sync`].
+pub(crate) trait Directory: Send + Sync {
+    /// The path of a file, for messages.
+    fn path(&self, name: &str) -> PathBuf;
+    fn open(&self, name: &str, mode: Mode) -> io::Result<File>;
+    fn list(&self) -> io::Result<Vec<String>>;
+    fn rename(&self, from: &str, to: &str) -> io::Result<()>;
+    fn remove(&self, name: &str) -> io::Result<()>;
+    fn sync(&self) -> io::Result<()>;
+
+    fn has(&self, name: &str) -> io::Result<bool> {
+        Ok(self.list()?.iter().any(|found| found == name))
+    }
+
+    fn remove_where(&self, matches: &dyn Fn(&str) -> bool) -> io::Result<()> {
+        self.list()?.iter().filter(|name| matches(name)).try_for_each(|name| self.remove(name))
+    }
+}
+
+/// A shared [`Directory`].
+pub(crate) type Dir = Arc<dyn Directory>;
+
+/// The files of `dir` whose names have a prefix, as a directory.
+pub(super) fn prefixed(dir: &Dir, prefix: &'static str) -> Dir {
+    Arc::new(Prefixed { dir: Arc::clone(dir), prefix })
+}
+
+struct Prefixed {
+    dir: Dir,
+    prefix: &'static str,
+}
+
+impl Prefixed {
+    fn full(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
+    }
+}
+
+impl Directory for Prefixed {
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path(&self.full(name))
+    }
+
+    fn open(&self, name: &str, mode: Mode) -> io::Result<File> {
+        self.dir.open(&self.full(name), mode)
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        Ok(self.dir.list()?.iter().filter_map(|name| Some(name.strip_prefix(self.prefix)?.to_owned())).collect())
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.dir.rename(&self.full(from), &self.full(to))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.dir.remove(&self.full(name))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.dir.sync()
+    }
+}
+
+/// Locks an existing directory against other processes until the result is dropped.
+pub(super) fn lock(path: &Path) -> Result<Dir, OpenError> {
+    let locked = |file: &Path| {
+        let handle = fs::File::open(file).map_err(|source| OpenError::Io { file: file.into(), source })?;
+        match handle.try_lock() {
+            Ok(()) => Ok(handle),
+            Err(TryLockError::WouldBlock) => Err(OpenError::InUse { file: file.into() }),
+            Err(TryLockError::Error(source)) => Err(OpenError::Io { file: file.into(), source }),
+        }
+    };
+    let handle = locked(path)?;
+    let old = path.join(legacy::DATABASE);
+    let _legacy_lock = old.try_exists().at(old.clone())?.then(|| locked(&old)).transpose()?;
+    Ok(Arc::new(SystemDirectory { path: path.into(), handle, _legacy_lock }))
+}
+
+struct SystemDirectory {
+    path: PathBuf,
+    handle: fs::File,
+    /// Versions before format 4 lock their database, not the directory.
+    _legacy_lock: Option<fs::File>,
+}
+
+impl Directory for SystemDirectory {
+    fn path(&self, name: &str) -> PathBuf {
+        self.path.join(name)
+    }
+
+    fn open(&self, name: &str, mode: Mode) -> io::Result<File> {
+        let open = |flags: OFlags| {
+            let mut options = fs::File::options();
+            options.read(true).write(mode != Mode::Read).create(mode == Mode::Create).truncate(mode == Mode::Create);
+            options.custom_flags(i32::try_from(flags.bits()).unwrap_or(0)).open(self.path(name))
+        };
+        let file = match mode {
+            // Not every file system supports direct I/O.
+            Mode::Direct => open(OFlags::DIRECT).or_else(|_| open(OFlags::empty())),
+            Mode::Read | Mode::Write | Mode::Create => open(OFlags::empty()),
+        };
+        Ok(Box::new(SystemFile(file?)))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        fs::read_dir(&self.path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        fs::rename(self.path(from), self.path(to))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        fs::remove_file(self.path(name))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.handle.sync_all()
+    }
+}
+
+#[derive(Debug)]
+struct SystemFile(fs::File);
+
+impl StorageBackend for SystemFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read_exact_at(out, offset).map_err(|error| match Errno::from_io_error(&error) {
+            // An unreadable sector, or a checksum failure in the file system.
+            Some(Errno::IO | Errno::BADMSG) => damage(error.to_string()),
+            _ => error,
+        })
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.0.write_all_at(data, offset)
+    }
+}
+
+/// The error for content that is not what was written.
+pub(super) fn damage(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
+}
+
+/// Whether an error means lost content, as opposed to a condition such as a full disk or missing permissions.
+pub(super) fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof | io::ErrorKind::NotFound)
+}
+
+/// Maps damage to `None`.
+pub(super) fn if_intact<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if is_damage(&error) { Ok(None) } else { Err(error) })
+}
+
+/// Reads exactly `length` bytes.
+pub(super) fn read_at(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; length];
+    file.read(offset, &mut bytes)?;
+    Ok(bytes)
+}

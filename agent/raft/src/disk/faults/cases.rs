@@ -1,0 +1,208 @@
+//! Specific faults that random seeds reach rarely or cannot check.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::file_system::FileSystem;
+use super::world::World;
+use crate::disk::directory::BLOCK_BYTES;
+use crate::disk::{Integrity, Op, database, journal, snapshot_file, write_durably};
+use crate::record::encode_entry;
+use crate::recover::{RecoverError, Survivor};
+use crate::types::{Entry, Payload, log_id};
+
+const ALL: [usize; 3] = [0, 1, 2];
+const IDLE: Duration = Duration::from_secs(5);
+
+async fn with_writes(servers: usize, count: usize) -> World {
+    let mut world = World::new(1, servers).await;
+    for _ in 0..count {
+        assert!(world.write(0, &[10]).await);
+        world.converge().await;
+    }
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_power_cut_a_lone_member_has_its_state_or_says_that_it_is_behind() {
+    for (pause, is_behind) in [(IDLE, false), (Duration::from_millis(20), true)] {
+        let mut world = with_writes(3, 5).await;
+        sleep(pause).await;
+        world.cut_power(&ALL).await;
+
+        world.start(0).await.unwrap();
+
+        assert_eq!(world.server(0).inner.store.is_behind(), is_behind);
+        assert_eq!(world.missing(0).len(), usize::from(is_behind));
+        world.start(1).await.unwrap();
+        sleep(IDLE).await;
+        assert!(!world.server(0).inner.store.is_behind() && world.missing(0).is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damage_to_the_last_write_of_an_idle_server_is_not_taken_for_a_torn_tail() {
+    let mut world = with_writes(1, 3).await;
+    sleep(IDLE).await;
+    world.cut_power(&[0]).await;
+    world.files[0].flip(journal::NAME, "value-2.");
+
+    assert!(world.start(0).await.unwrap_err().starts_with("raft/journal is damaged"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_costs_about_one_block_and_an_idle_cluster_writes_nothing() {
+    let mut world = with_writes(3, 1).await;
+    let written = |world: &World| world.files.iter().map(FileSystem::written_bytes).sum::<usize>();
+    let before = written(&world);
+    for _ in 0..600 {
+        assert!(world.write(0, &[100]).await);
+    }
+    sleep(IDLE).await;
+    let after = written(&world);
+    sleep(20 * IDLE).await;
+
+    assert!((after - before) / (3 * 600) < BLOCK_BYTES * 5 / 4, "{}", after - before);
+    assert_eq!(written(&world), after);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_last_record_is_not_outvoted() {
+    let mut world = with_writes(3, 1).await;
+    world.stop(2).await;
+    world.converge().await;
+    assert!(world.write(0, &[10]).await);
+    world.cut_power(&ALL).await;
+    world.files[0].flip(journal::NAME, "value-1.");
+
+    world.start(2).await.unwrap();
+    for _ in 0..2 {
+        world.start(0).await.unwrap();
+        assert_eq!(world.integrity(0), Integrity::TornTail);
+        assert!(!world.write(2, &[10]).await);
+        world.stop(0).await;
+    }
+
+    world.start_all().await;
+    world.converge().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_torn_tail_on_every_server_needs_no_operator() {
+    let mut world = with_writes(3, 2).await;
+    sleep(Duration::from_millis(20)).await;
+    world.cut_power(&ALL).await;
+    world.files.iter().for_each(|files| files.flip(journal::NAME, "value-1."));
+    world.writes[1].1 = None;
+
+    world.start_all().await;
+
+    world.converge().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn if_all_servers_are_damaged_none_starts_over_and_the_data_can_be_salvaged() {
+    let mut world = with_writes(3, 9).await;
+    world.cut_power(&ALL).await;
+    world.files.iter().for_each(|files| files.flip(journal::NAME, "value-5."));
+    world.bootstrap = true;
+    for _ in 0..2 {
+        world.start_all().await;
+        assert!(!world.write(0, &[10]).await);
+        assert!(
+            ALL.iter().all(|id| world.server(*id).inner.store.is_behind() && world.server(*id).cluster().is_some())
+        );
+        world.cut_power(&ALL).await;
+        // A second repair must not replace the files that the first one set aside.
+        world.files[0].edit(database::NAME, Vec::clear);
+    }
+    assert!(matches!(Survivor::examine(world.open(0).unwrap(), "0").await, Err(RecoverError::UnderRepair)));
+
+    let salvage = world.inspect(0).salvage(true).unwrap();
+    Survivor::examine(world.open(0).unwrap(), "0").await.unwrap().recover(7).await.unwrap();
+    world.cut_power(&[0]).await;
+    world.start(0).await.unwrap();
+
+    assert_eq!(salvage.lost, world.writes[5].1.zip(world.writes[8].1));
+    assert_eq!(world.missing(0).len(), 4);
+    assert!(world.write(0, &[10]).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_repairs_keep_one_set_of_damaged_files() {
+    let mut world = with_writes(3, 1).await;
+    for _ in 0..3 {
+        assert!(world.write(0, &[10]).await);
+        world.server(0).compact().await;
+        sleep(IDLE).await;
+        world.stop(0).await;
+        world.files[0].edit(database::NAME, Vec::clear);
+        world.start_all().await;
+        world.converge().await;
+    }
+
+    assert_eq!(world.files[0].files().keys().filter(|name| name.starts_with("damaged.")).count(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_snapshot_that_is_damaged_on_a_running_leader_is_rewritten_and_sent() {
+    let mut world = with_writes(3, 1).await;
+    world.stop(2).await;
+    world.converge().await;
+    assert!(world.write(0, &[500_000; 10]).await);
+    for id in [0, 1] {
+        sleep(IDLE).await;
+        world.server(id).compact().await;
+        sleep(IDLE).await;
+        world.files[id].flip(&snapshot_file::name(world.server(id).stats().snapshot_index), "value-7.");
+    }
+
+    world.start_all().await;
+
+    world.converge().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_entry_that_is_damaged_while_the_server_runs_is_not_returned() {
+    let mut world = with_writes(1, 0).await;
+    // More than the page cache holds.
+    assert!(world.write(0, &[400_000; 6]).await);
+    (0..6).for_each(|number| world.files[0].flip(database::NAME, &format!("value-{number}.")));
+
+    let error = world.server(0).inner.disk.read(0, 99, usize::MAX).await.map(drop).unwrap_err();
+
+    assert!(error.to_string().contains("log.redb is damaged: checksum mismatch in log entry"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn salvage_does_not_bring_back_truncated_entries() {
+    let mut world = with_writes(1, 5).await;
+    let from = world.writes[2].1.unwrap();
+    let disk = world.server(0).inner.disk.clone();
+    let replacement = encode_entry(&Entry { log_id: log_id(9, from), payload: Payload::Blank });
+    write_durably(&*disk, Op::Truncate { from }).await.unwrap();
+    write_durably(&*disk, Op::Append(vec![(from, replacement)])).await.unwrap();
+    world.cut_power(&[0]).await;
+
+    let salvage = world.inspect(0).salvage(false).unwrap();
+
+    assert_eq!((salvage.kept, salvage.lost), (Some((9, from)), None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_lost_its_disk_still_abstains_after_a_restart() {
+    let mut world = with_writes(3, 5).await;
+    world.cut_power(&ALL).await;
+    world.files[0] = FileSystem::default();
+    world.start(0).await.unwrap();
+    world.server(0).inner.note_first_leader(Some(log_id(1, 6))).await.unwrap();
+    world.cut_power(&[0]).await;
+
+    world.start(0).await.unwrap();
+    world.start(1).await.unwrap();
+
+    assert!(!world.write(1, &[10]).await);
+    world.start_all().await;
+    world.converge().await;
+}

@@ -1,0 +1,277 @@
+//! A directory in memory that loses power, runs full and damages its files.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, RngExt};
+use redb::StorageBackend;
+
+use crate::disk::directory::{BLOCK_BYTES, Dir, Directory, File, Mode};
+use crate::disk::file::{FileDisk, Tuning};
+use crate::disk::open::{OnDamage, OpenError};
+
+#[derive(Debug, Default)]
+struct Inode {
+    bytes: Vec<u8>,
+    /// The lengths that the file has had since its last sync.
+    lengths: Vec<usize>,
+    /// The synced content of the blocks that were written since, by offset.
+    dirty: BTreeMap<usize, Vec<u8>>,
+}
+
+#[derive(Debug, Default)]
+struct Volume {
+    inodes: Vec<Inode>,
+    names: BTreeMap<String, usize>,
+    /// The states of `names` since the last sync of the directory.
+    unsynced_names: Vec<BTreeMap<String, usize>>,
+    operations_left: Option<u64>,
+    file_bytes_max: Option<usize>,
+    syncs: u64,
+    written_bytes: usize,
+}
+
+impl Volume {
+    fn operate(&mut self) -> io::Result<&mut Volume> {
+        match &mut self.operations_left {
+            Some(0) => return Err(io::Error::other("the power is off")),
+            Some(left) => *left -= 1,
+            None => {}
+        }
+        Ok(self)
+    }
+
+    fn change_names(&mut self) -> io::Result<&mut BTreeMap<String, usize>> {
+        self.operate()?;
+        self.unsynced_names.push(self.names.clone());
+        Ok(&mut self.names)
+    }
+
+    fn resize(&mut self, inode: usize, length: usize) -> io::Result<&mut Inode> {
+        if self.file_bytes_max.is_some_and(|max| length > max) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let inode = &mut self.operate()?.inodes[inode];
+        inode.lengths.push(inode.bytes.len());
+        set_length(&mut inode.bytes, length);
+        Ok(inode)
+    }
+}
+
+/// `Vec::resize`, which is slow without full optimization.
+fn set_length(bytes: &mut Vec<u8>, length: usize) {
+    bytes.truncate(length);
+    bytes.extend_from_slice(&vec![0; length - bytes.len()]);
+}
+
+/// Clones share the files.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FileSystem(Arc<Mutex<Volume>>);
+
+impl FileSystem {
+    fn volume(&self) -> MutexGuard<'_, Volume> {
+        self.0.lock().unwrap()
+    }
+
+    pub fn from_files(files: BTreeMap<String, Vec<u8>>) -> FileSystem {
+        let names = files.keys().cloned().zip(0..).collect();
+        let inodes = files.into_values().map(|bytes| Inode { bytes, ..Inode::default() }).collect();
+        FileSystem(Arc::new(Mutex::new(Volume { inodes, names, ..Volume::default() })))
+    }
+
+    pub fn files(&self) -> BTreeMap<String, Vec<u8>> {
+        let volume = self.volume();
+        volume.names.iter().map(|(name, inode)| (name.clone(), volume.inodes[*inode].bytes.clone())).collect()
+    }
+
+    pub fn dir(&self) -> Dir {
+        Arc::new(self.clone())
+    }
+
+    /// Opens the disk with its real thread.
+    pub async fn open_disk(&self, commit_pause: Duration) -> Result<Arc<FileDisk>, OpenError> {
+        let dir = self.dir();
+        FileDisk::start(|| Ok(dir), Tuning { commit_pause, ..Tuning::default() }, OnDamage::Fail).await
+    }
+
+    /// Allows this many more changes and syncs, then fails all of them.
+    pub fn cut_after(&self, operations: u64) {
+        self.volume().operations_left = Some(operations);
+    }
+
+    pub fn is_cut(&self) -> bool {
+        self.volume().operations_left == Some(0)
+    }
+
+    /// Blocks all I/O while the guard lives.
+    pub fn hold(&self) -> impl Sized + '_ {
+        self.volume()
+    }
+
+    pub fn syncs(&self) -> u64 {
+        self.volume().syncs
+    }
+
+    pub fn written_bytes(&self) -> usize {
+        self.volume().written_bytes
+    }
+
+    pub fn limit_size(&self, file_bytes_max: usize) {
+        self.volume().file_bytes_max = Some(file_bytes_max);
+    }
+
+    /// What a power cut leaves. Each unsynced block is written, unwritten, torn, zeroed or garbled.
+    pub fn after_power_cut(&self, random: &mut SmallRng) -> FileSystem {
+        let volume = self.volume();
+        let names = volume.unsynced_names.get(random.random_range(0..=volume.unsynced_names.len()));
+        let files = names.unwrap_or(&volume.names).iter().map(|(name, inode)| {
+            let Inode { bytes, lengths, dirty } = &volume.inodes[*inode];
+            let mut bytes = bytes.clone();
+            if let Some(length) = lengths.get(random.random_range(0..=lengths.len())) {
+                set_length(&mut bytes, *length);
+            }
+            for (start, old) in dirty {
+                let end = bytes.len().min(start + old.len());
+                let Some(block) = bytes.get_mut(*start..end) else { continue };
+                let (length, torn_at) = (block.len(), block.len().min(512 * random.random_range(1..8)));
+                match random.random_range(0..8) {
+                    0 => block.fill(0),
+                    1 => random.fill_bytes(block),
+                    2 => block[torn_at..].copy_from_slice(&old[torn_at..length]),
+                    3 | 4 => block.copy_from_slice(&old[..length]),
+                    _ => {}
+                }
+            }
+            (name.clone(), bytes)
+        });
+        FileSystem::from_files(files.collect())
+    }
+
+    /// Changes a file behind the back of its user.
+    pub fn edit<T>(&self, name: &str, change: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+        let mut volume = self.volume();
+        let inode = volume.names[name];
+        change(&mut volume.inodes[inode].bytes)
+    }
+
+    /// Flips a bit in every occurrence of `text`.
+    pub fn flip(&self, name: &str, text: &str) {
+        self.edit(name, |bytes| {
+            let found: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())).collect();
+            assert!(!found.is_empty(), "{name} does not contain {text}");
+            found.into_iter().for_each(|at| bytes[at] ^= 1);
+        });
+    }
+
+    /// Applies one random fault to a file and describes it. Prefers blocks that hold data.
+    pub fn damage(&self, name: &str, random: &mut SmallRng) -> String {
+        if random.random_ratio(1, 20) {
+            self.volume().names.remove(name);
+            return format!("{name}: removed");
+        }
+        self.edit(name, |bytes| {
+            let blocks = || (0..bytes.len()).step_by(BLOCK_BYTES);
+            let has_data = |start: &usize| bytes[*start..].iter().skip(40).take(24).any(|byte| *byte != 0);
+            let anywhere = random.random_ratio(1, 8);
+            let candidates: Vec<_> = blocks().filter(|start| anywhere || has_data(start)).collect();
+            let Some(&start) = candidates.choose(random) else { return format!("{name}: unchanged") };
+            let end = bytes.len().min(start + BLOCK_BYTES * [1, 1, 1, 3, 32].choose(random).unwrap());
+            let reach = [16, 256, BLOCK_BYTES].choose(random).unwrap();
+            let at = random.random_range(start..end.min(start + reach));
+            let fault =
+                *["bit flip", "bit flip", "zeroed", "garbled", "truncated", "misplaced"].choose(random).unwrap();
+            match fault {
+                "bit flip" => bytes[at] ^= 1 << random.random_range(0..8),
+                "zeroed" => bytes[start..end].fill(0),
+                "garbled" => random.fill_bytes(&mut bytes[at..end]),
+                "truncated" => bytes.truncate(*[0, start, at].choose(random).unwrap()),
+                _ => bytes.copy_within(0..end - start, start),
+            }
+            format!("{name}: {fault} at {at} of {start}..{end}")
+        })
+    }
+}
+
+impl Directory for FileSystem {
+    fn path(&self, name: &str) -> PathBuf {
+        Path::new("raft").join(name)
+    }
+
+    fn open(&self, name: &str, mode: Mode) -> io::Result<File> {
+        let mut volume = self.volume();
+        if mode == Mode::Create {
+            let inode = volume.inodes.len();
+            volume.inodes.push(Inode::default());
+            let inode = *volume.change_names()?.entry(name.to_owned()).or_insert(inode);
+            volume.resize(inode, 0)?;
+        }
+        let inode = *volume.names.get(name).ok_or(io::ErrorKind::NotFound)?;
+        Ok(Box::new(Handle { files: self.clone(), inode }))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        Ok(self.volume().names.keys().cloned().collect())
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let mut volume = self.volume();
+        let inode = volume.change_names()?.remove(from).ok_or(io::ErrorKind::NotFound)?;
+        volume.names.insert(to.to_owned(), inode);
+        Ok(())
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.volume().change_names()?.remove(name).map(drop).ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.volume().operate().map(|volume| volume.unsynced_names.clear())
+    }
+}
+
+#[derive(Debug)]
+struct Handle {
+    files: FileSystem,
+    inode: usize,
+}
+
+impl StorageBackend for Handle {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.files.volume().inodes[self.inode].bytes.len() as u64)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let (volume, range) = (self.files.volume(), offset as usize..offset as usize + out.len());
+        out.copy_from_slice(volume.inodes[self.inode].bytes.get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.files.volume().resize(self.inode, len as usize).map(drop)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        let mut volume = self.files.volume();
+        volume.operate()?.syncs += 1;
+        volume.inodes[self.inode].dirty.clear();
+        volume.inodes[self.inode].lengths.clear();
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let (mut volume, start) = (self.files.volume(), offset as usize);
+        let length = volume.inodes[self.inode].bytes.len().max(start + data.len());
+        let Inode { bytes, dirty, .. } = volume.resize(self.inode, length)?;
+        for block in (start / BLOCK_BYTES * BLOCK_BYTES..start + data.len()).step_by(BLOCK_BYTES) {
+            dirty.entry(block).or_insert_with(|| bytes[block..length.min(block + BLOCK_BYTES)].to_vec());
+        }
+        bytes[start..][..data.len()].copy_from_slice(data);
+        volume.written_bytes += data.len();
+        Ok(())
+    }
+}

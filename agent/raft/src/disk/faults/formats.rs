@@ -1,0 +1,130 @@
+//! The golden data directories of every disk format, and power cuts at every step of creating or migrating one.
+
+use std::fs;
+use std::process::Command;
+
+use agent_core::state::{State, snapshot as encoding};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+
+use super::file_system::FileSystem;
+use crate::disk::backend::Plain;
+use crate::disk::database::{self, META, open_redb, read_meta};
+use crate::disk::directory::Mode;
+use crate::disk::open::{self, FORMAT_VERSION, OnDamage, OpenError};
+use crate::disk::verify::Inspection;
+use crate::disk::{Bytes, Loaded, checksum, journal, legacy, manifest};
+
+fn golden(name: &str) -> FileSystem {
+    let unpacked = tempfile::tempdir().unwrap();
+    let archive = format!("{}/../../tests/cases/data/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    assert!(Command::new("tar").arg("-C").arg(unpacked.path()).args(["-xzf", &archive]).status().unwrap().success());
+    let entries = fs::read_dir(unpacked.path().join("raft")).unwrap().map(Result::unwrap);
+    let files = entries.map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap()));
+    FileSystem::from_files(files.collect())
+}
+
+/// The metadata, the entries and the start of the snapshot.
+fn contents(files: &FileSystem) -> Result<(Loaded, Vec<Bytes>, Option<Vec<u8>>), OpenError> {
+    let mut storage = open::open(&files.dir(), 1 << 20, OnDamage::Fail)?;
+    let snapshot = storage.read_snapshot().unwrap().map(|snapshot| snapshot.data.chunk_at(0).unwrap());
+    Ok((storage.load().unwrap(), storage.read(0, u64::MAX, usize::MAX).unwrap(), snapshot))
+}
+
+fn legacy_database(files: &FileSystem) -> redb::Database {
+    open_redb(Plain(files.dir().open(legacy::DATABASE, Mode::Write).unwrap()), 1 << 20).unwrap()
+}
+
+fn survives_every_power_cut(original: &FileSystem) {
+    let before = original.files();
+    let expected = contents(original).unwrap();
+    for cut in 0.. {
+        let files = FileSystem::from_files(before.clone());
+        files.cut_after(cut);
+        if open::open(&files.dir(), 1 << 20, OnDamage::Fail).is_ok() {
+            return assert!(cut > 50);
+        }
+        let files = files.after_power_cut(&mut SmallRng::seed_from_u64(cut));
+        // The previous version finds either its files unchanged or a format that it rejects.
+        let after = files.files();
+        if !before.iter().all(|(name, bytes)| after.get(name) == Some(bytes)) {
+            assert_eq!(*read_meta(&legacy_database(&files), legacy::FORMAT).unwrap().unwrap(), [FORMAT_VERSION]);
+        }
+        assert!(contents(&files).unwrap() == expected, "cut after {cut} operations");
+        assert!(files.files().keys().eq(original.files().keys()), "cut after {cut} operations");
+    }
+}
+
+#[test]
+fn the_first_start_survives_every_power_cut() {
+    survives_every_power_cut(&FileSystem::default());
+}
+
+#[test]
+fn migration_of_format_2_survives_every_power_cut() {
+    survives_every_power_cut(&golden("format-2"));
+}
+
+#[test]
+fn migration_of_format_3_survives_every_power_cut() {
+    survives_every_power_cut(&golden("format-3-snapshot"));
+}
+
+#[test]
+fn a_snapshot_inside_the_database_of_format_1_is_migrated() {
+    let (files, state) = (golden("format-2"), encoding::encode(&State::default()));
+    let redb = legacy_database(&files);
+    let transaction = redb.begin_write().unwrap();
+    let id = 3u64.to_le_bytes();
+    for (key, value) in [(legacy::FORMAT, &[1][..]), (database::SNAPSHOT, b"head"), (database::SNAPSHOT_ID, &id)] {
+        transaction.open_table(META).unwrap().insert(key, value).unwrap();
+    }
+    for (number, chunk) in (0..).zip(state.chunks(4)) {
+        transaction.open_table(legacy::CHUNKS).unwrap().insert((3, number), chunk).unwrap();
+    }
+    transaction.commit().unwrap();
+    drop(redb);
+
+    assert_eq!(contents(&files).unwrap().2, Some(state));
+}
+
+#[test]
+fn damage_in_an_older_format_is_not_migrated() {
+    for (name, file) in [("format-2", legacy::DATABASE), ("format-3", journal::NAME)] {
+        let files = golden(name);
+        files.flip(file, "value 110");
+
+        let error = contents(&files).map(drop).unwrap_err().to_string();
+
+        assert!(error.starts_with(&format!("raft/{file} is damaged")), "{error}");
+        assert_eq!(files.written_bytes(), 0);
+    }
+}
+
+#[test]
+fn a_damaged_journal_of_format_3_can_be_salvaged() {
+    let files = golden("format-3");
+    files.flip(journal::NAME, "value 110");
+
+    let (first, last) = Inspection { dir: files.dir() }.salvage(true).unwrap().lost.unwrap();
+
+    assert!(last - first + 1 >= 90);
+    assert_eq!(contents(&files).unwrap().1, contents(&golden("format-3")).unwrap().1[..first as usize]);
+}
+
+#[test]
+fn a_newer_format_is_rejected_and_not_repaired() {
+    let files = FileSystem::default();
+    contents(&files).unwrap();
+    files.edit(manifest::NAMES[1], |block| {
+        block[0] += 1;
+        checksum::seal(block);
+    });
+    let before = files.files();
+
+    let opened = open::open(&files.dir(), 1 << 20, OnDamage::Repair { expects_other_voters: true });
+
+    let error = opened.map(drop).unwrap_err().to_string();
+    assert!(error.contains("has format version 5, and this agent reads versions up to 4"), "{error}");
+    assert!(files.files() == before);
+}

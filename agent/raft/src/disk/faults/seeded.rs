@@ -1,0 +1,179 @@
+//! Random workloads, power cuts and damage. `SEED` is the first seed and `SEEDS` their number; see `just disk-faults`.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::seq::{IndexedRandom, SliceRandom};
+use tokio::time::sleep;
+
+use super::world::World;
+use crate::disk::verify::Finding;
+use crate::disk::{Integrity, journal, rebuild};
+
+#[test]
+fn a_single_server_returns_correct_data_or_an_error() {
+    run_seeds(single_server);
+}
+
+#[test]
+fn three_servers_with_one_damaged_disk_lose_nothing() {
+    run_seeds(three_servers);
+}
+
+async fn single_server(seed: u64) -> &'static str {
+    let mut world = World::new(seed, 1).await;
+    // Power cuts alone lose nothing.
+    workload(&mut world).await;
+    shut_down(&mut world, &[0]).await;
+    interrupted_start(&mut world, 0).await;
+    world.start_all().await;
+    world.converge().await;
+
+    workload(&mut world).await;
+    shut_down(&mut world, &[0]).await;
+    let faults = damage(&mut world, 0);
+    let findings = world.inspect(0).verify().unwrap();
+    assert_eq!(world.files[0].written_bytes(), 0, "verification writes nothing");
+    let is_damaged = findings.iter().any(|(_, finding)| matches!(finding, Finding::Damaged(_)));
+    let started = world.start(0).await;
+    assert_eq!(started.is_err(), is_damaged, "{faults:?}: {started:?}, {findings:?}");
+    let Err(error) = started else {
+        let Some(first) = world.missing(0).into_iter().min() else { return "all data" };
+        // The documented limit: damage to the end of the journal that looks like an interrupted write.
+        let is_reported =
+            findings.iter().any(|(_, finding)| matches!(finding, Finding::Warning(why) if why.contains("last record")));
+        assert!(is_reported && faults.contains_key(journal::NAME), "{faults:?} lost writes: {findings:?}");
+        assert_eq!(world.missing(0), acknowledged_from(&world, first));
+        return "end of the journal lost, with a warning";
+    };
+    assert!(faults.keys().any(|name| error.starts_with(&format!("raft/{name} is damaged"))), "{faults:?}: {error}");
+    let Some((_, kept)) = world.inspect(0).salvage(true).unwrap().kept else { return "error, nothing to salvage" };
+    world.start_all().await;
+    let missing = world.missing(0);
+    assert_eq!(missing, acknowledged_from(&world, kept + 1), "{faults:?}");
+    assert!(world.write(0, &[1]).await);
+    if missing.is_empty() { "error, all data salvaged" } else { "error, prefix salvaged" }
+}
+
+async fn three_servers(seed: u64) -> &'static str {
+    let mut world = World::new(seed, 3).await;
+    let mut ids = [0, 1, 2];
+    ids.shuffle(&mut world.random);
+    let [victim, lagging, witness] = ids;
+    workload(&mut world).await;
+    if world.random.random_bool(0.7) {
+        // From here on, the victim has one of only two copies.
+        shut_down(&mut world, &[lagging]).await;
+        world.converge().await;
+        workload(&mut world).await;
+    }
+    let stopping = if world.random.random_bool(0.7) { world.running() } else { vec![victim] };
+    shut_down(&mut world, &stopping).await;
+    damage(&mut world, victim);
+    interrupted_start(&mut world, victim).await;
+    world.start(victim).await.unwrap();
+    let found = world.server(victim).inner.log.initial_standing.integrity;
+
+    // If the witness is down, the other two must not elect a leader that lacks a write.
+    if !world.running().contains(&lagging) {
+        world.start(lagging).await.unwrap();
+    }
+    world.write(lagging, &[10]).await;
+    if world.random.random_bool(0.5) {
+        world.files[victim].cut_after(world.random.random_range(0..30));
+        world.start_all().await;
+        world.write(lagging, &[10]).await;
+        world.cut_power(&[victim, witness]).await;
+        world.start(victim).await.unwrap();
+        world.write(lagging, &[10]).await;
+    }
+    world.start_all().await;
+    world.converge().await;
+
+    // The victim counts toward the quorum again.
+    world.stop(witness).await;
+    world.converge().await;
+    assert!(world.write(victim, &[10]).await);
+    match found {
+        Integrity::Intact => "log intact",
+        Integrity::TornTail => "torn tail resolved",
+        Integrity::Damaged => "repaired",
+    }
+}
+
+fn acknowledged_from(world: &World, first: u64) -> Vec<u64> {
+    world.writes.iter().filter_map(|(_, index)| *index).filter(|index| *index >= first).collect()
+}
+
+/// Writes and takes snapshots until it is done or a write fails. Some runs fill the journal.
+async fn workload(world: &mut World) {
+    let is_long = world.random.random_ratio(1, 30);
+    for _ in 0..if is_long { journal::BLOCKS } else { world.random.random_range(1..12) } {
+        let id = *world.running().choose(&mut world.random).unwrap();
+        let choices: &[usize] = if is_long { &[10, 10, 5_000] } else { &[0, 10, 10, 100, 100, 900, 5_000, 40_000] };
+        let count = *[1, 1, 1, 4].choose(&mut world.random).unwrap();
+        let sizes: Vec<usize> = (0..count).map(|_| *choices.choose(&mut world.random).unwrap()).collect();
+        if !is_long && world.random.random_ratio(1, 8) {
+            world.server(id).compact().await;
+        }
+        if !world.write(id, &sizes).await {
+            return;
+        }
+    }
+}
+
+/// Stops servers cleanly, or cuts their power when idle, right after a write, or during writes.
+async fn shut_down(world: &mut World, ids: &[usize]) {
+    match world.random.random_range(0..6) {
+        0 => {
+            for id in ids {
+                world.stop(*id).await;
+            }
+        }
+        1 => sleep(Duration::from_secs(3)).await,
+        2 => {}
+        _ => {
+            ids.iter().for_each(|id| world.files[*id].cut_after(world.random.random_range(0..30)));
+            workload(world).await;
+        }
+    }
+    world.cut_power(ids).await;
+}
+
+/// Sometimes cuts the power during a start, which may include a repair.
+async fn interrupted_start(world: &mut World, id: usize) {
+    if world.random.random_bool(0.4) {
+        world.files[id].cut_after(world.random.random_range(0..200));
+        let started = world.start(id).await;
+        assert!(started.is_ok() || world.files[id].is_cut(), "{started:?}");
+        world.cut_power(&[id]).await;
+    }
+}
+
+/// Damages one file, several, or all. Returns the faults by file name.
+fn damage(world: &mut World, id: usize) -> BTreeMap<String, String> {
+    let mut names = world.files[id].dir().list().unwrap();
+    let count = *[1, 1, 1, 2, 3, usize::MAX].choose(&mut world.random).unwrap();
+    if count == 1 && world.random.random_bool(0.8) {
+        names.retain(|name| rebuild::is_data(name));
+    }
+    names.shuffle(&mut world.random);
+    names.iter().take(count).map(|name| (name.clone(), world.files[id].damage(name, &mut world.random))).collect()
+}
+
+fn run_seeds(scenario: impl AsyncFn(u64) -> &'static str) {
+    let variable = |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let (first, count) = (variable("SEED", 0), variable("SEEDS", 60));
+    let (mut outcomes, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
+    for seed in first..first + count {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        match catch_unwind(AssertUnwindSafe(|| runtime.block_on(scenario(seed)))) {
+            Ok(outcome) => *outcomes.entry(outcome).or_default() += 1,
+            Err(_) => failed.push(seed),
+        }
+    }
+    println!("{count} seeds from {first}: {outcomes:?}");
+    assert!(failed.is_empty(), "seeds {failed:?} failed; repeat one with `just disk-faults 1 SEED`");
+}

@@ -1,0 +1,178 @@
+//! Reads disk formats 1 to 3 without changing them, and copies them into the current format.
+//!
+//! Format 1 has everything in `raft.redb`. Format 2 moves snapshots to files without checksums. Format 3 adds a journal
+//! of packed records. In the current format, `raft.redb` holds only the format version, which older agents reject.
+
+use std::io;
+use std::sync::Arc;
+
+use redb::{ReadableDatabase, StorageBackend, TableDefinition};
+
+use super::backend::{HEADER_BYTES, Overlay, Plain, is_two_phase, verify_on_open};
+use super::database::{self, LOG, META, attempt, number, open_redb, read_meta};
+use super::directory::{Dir, File, Mode, damage, if_intact, read_at};
+use super::open::{FORMAT_VERSION, InFile, OpenError};
+use super::rebuild::Rebuild;
+use super::snapshot_data::{self, CHUNK_BYTES, SnapshotData, SnapshotSource};
+use super::storage::OFFLINE_CACHE_BYTES;
+use super::{Bytes, Op, StoredSnapshot, journal, manifest, snapshot_file};
+use crate::record::decode_log_id;
+
+pub(super) const DATABASE: &str = "raft.redb";
+pub(super) const FORMAT: &str = "format";
+pub(super) const CHUNKS: TableDefinition<'_, (u64, u32), &[u8]> = TableDefinition::new("snapshot");
+const VOTE: &str = "vote";
+const JOURNAL_BYTES: usize = 512 << 10;
+
+/// A verified directory of an older format.
+pub(super) struct Legacy {
+    dir: Dir,
+    redb: redb::Database,
+    pub snapshot: Option<(u64, StoredSnapshot)>,
+    /// The intact prefix of the journal.
+    pub journaled: Vec<Op>,
+    /// If the journal is damaged: the reason, and the operations that are readable after the damage.
+    pub gap: Option<(OpenError, Vec<Op>)>,
+}
+
+impl Legacy {
+    pub fn open(dir: &Dir) -> Result<Legacy, OpenError> {
+        let path = || dir.path(DATABASE);
+        let redb = open_unchanged(dir).at(path())?;
+        match read_meta(&redb, FORMAT).at(path())?.as_deref() {
+            Some([1..FORMAT_VERSION]) => {}
+            Some([FORMAT_VERSION]) => return Err(manifest::lost(dir)),
+            Some([found, ..]) if *found > FORMAT_VERSION => {
+                return Err(OpenError::Newer { file: path(), found: *found });
+            }
+            _ => return Err(damage("the format version is missing")).at(path()),
+        }
+        let read_number = |key| read_meta(&redb, key).and_then(|value| value.as_deref().map(number).transpose());
+        let (round, snapshot) =
+            (read_number(database::ROUND).at(path())?, read_number(database::SNAPSHOT_ID).at(path())?);
+        let mut legacy = Legacy { dir: dir.clone(), redb, snapshot: None, journaled: Vec::new(), gap: None };
+        if let Some(id) = snapshot {
+            legacy.snapshot = Some((id, legacy.read_snapshot(id).at(dir.path(&snapshot_file::name(id)))?));
+        }
+        round.map(|round| legacy.read_journal(round)).transpose().at(dir.path(journal::NAME))?;
+        Ok(legacy)
+    }
+
+    fn read_snapshot(&self, id: u64) -> io::Result<StoredSnapshot> {
+        let data: SnapshotData = match if_intact(self.dir.open(&snapshot_file::name(id), Mode::Read))? {
+            Some(file) => Arc::new(PlainSnapshot { size_bytes: file.len()?, file }),
+            None => Arc::new(attempt(|| {
+                let mut whole = Vec::new();
+                for chunk in self.redb.begin_read()?.open_table(CHUNKS)?.range((id, 0)..=(id, u32::MAX))? {
+                    whole.extend_from_slice(chunk?.1.value());
+                }
+                Ok(whole)
+            })?),
+        };
+        // Without a checksum, decoding is the only check.
+        snapshot_data::decode(&*data)?;
+        Ok(StoredSnapshot { record: read_meta(&self.redb, database::SNAPSHOT)?.unwrap_or_default(), data })
+    }
+
+    fn read_journal(&mut self, round: u64) -> io::Result<()> {
+        let read = |file: File| read_at(&file, 0, file.len()?.min(JOURNAL_BYTES as u64) as usize);
+        let bytes = if_intact(self.dir.open(journal::NAME, Mode::Read).and_then(read))?.unwrap_or_default();
+        let (mut at, mut expected, mut later) = (0, 0, Vec::new());
+        while at < bytes.len() {
+            // A record of the next round shows that the database lost its last commit.
+            let Some((position, ops, size)) = record(&bytes[at..], round) else {
+                at += 1;
+                continue;
+            };
+            if position == (round, expected) && later.is_empty() {
+                self.journaled.extend(ops);
+                expected += 1;
+            } else {
+                later.extend(ops);
+            }
+            at += size;
+        }
+        let why = match (bytes.len() < JOURNAL_BYTES, later.is_empty()) {
+            (true, _) => "the file is missing or truncated".to_owned(),
+            (false, false) => format!("record {expected} is unreadable, and later records exist"),
+            (false, true) => return Ok(()),
+        };
+        self.gap = Some((OpenError::of(self.dir.path(journal::NAME), damage(why)), later));
+        Ok(())
+    }
+
+    /// The entries in the database.
+    pub fn entries(&self) -> io::Result<impl Iterator<Item = io::Result<(u64, Bytes)>>> {
+        let entries = attempt(|| Ok(self.redb.begin_read()?.open_table(LOG)?.range::<u64>(..)?))?;
+        Ok(entries.map(|entry| attempt(|| Ok(entry.map(|(index, bytes)| (index.value(), bytes.value().into()))?))))
+    }
+
+    /// Copies everything up to the gap, if there is one, and the newest readable vote.
+    pub fn copy_to(self, rebuild: &mut Rebuild) -> io::Result<()> {
+        if let Some((id, snapshot)) = &self.snapshot {
+            rebuild.copy_snapshot(*id, snapshot)?;
+        }
+        if let Some(record) = read_meta(&self.redb, database::PURGED)? {
+            rebuild.storage.write([Op::Purge { up_to: decode_log_id("purged log id", &record)?.index, record }])?;
+        }
+        rebuild.copy_entries(self.entries()?)?;
+        let vote = read_meta(&self.redb, VOTE)?.map(Op::Vote);
+        let committed = read_meta(&self.redb, database::COMMITTED)?.map(Op::Committed);
+        let later_votes = self.gap.into_iter().flat_map(|(_, ops)| ops).filter(|op| matches!(op, Op::Vote(_)));
+        rebuild.storage.write(vote.into_iter().chain(committed).chain(self.journaled).chain(later_votes))
+    }
+}
+
+fn open_unchanged(dir: &Dir) -> io::Result<redb::Database> {
+    let file = Overlay::new(dir.open(DATABASE, Mode::Read)?)?;
+    let mut header = [0; HEADER_BYTES];
+    file.read(0, &mut header)?;
+    // Otherwise the last commit may be incomplete, and redb verifies it without being asked.
+    if is_two_phase(&header) {
+        verify_on_open(&mut header);
+        file.write(0, &header)?;
+    }
+    open_redb(file, OFFLINE_CACHE_BYTES)
+}
+
+/// Reads a journal record of `round` or the next round: its round and number, its operations, and its size.
+///
+/// ```text
+/// record: CRC-32 of the rest (4 bytes), length of what follows (4), round (8), number (4), operations
+/// ```
+fn record(bytes: &[u8], round: u64) -> Option<((u64, u32), Vec<Op>, usize)> {
+    let (checksum, rest) = bytes.split_first_chunk()?;
+    let covered = rest.get(..(u32::from_le_bytes(*rest.first_chunk()?) as usize).checked_add(4)?)?;
+    let (found, rest) = covered[4..].split_first_chunk()?;
+    let (number, ops) = rest.split_first_chunk()?;
+    let found = u64::from_le_bytes(*found);
+    if found.wrapping_sub(round) > 1 || crc32fast::hash(covered).to_le_bytes() != *checksum {
+        return None;
+    }
+    Some(((found, u32::from_le_bytes(*number)), journal::decode(ops)?, 4 + covered.len()))
+}
+
+struct PlainSnapshot {
+    file: File,
+    size_bytes: u64,
+}
+
+impl SnapshotSource for PlainSnapshot {
+    fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
+    fn chunk_at(&self, offset: u64) -> io::Result<Vec<u8>> {
+        read_at(&self.file, offset, self.size_bytes.saturating_sub(offset).min(CHUNK_BYTES as u64) as usize)
+    }
+}
+
+/// Writes the `raft.redb` that makes older agents refuse the directory instead of starting empty.
+pub(super) fn write_marker(dir: &Dir) -> io::Result<()> {
+    let redb = open_redb(Plain(dir.open(DATABASE, Mode::Create)?), OFFLINE_CACHE_BYTES)?;
+    attempt(|| {
+        let transaction = redb.begin_write()?;
+        transaction.open_table(META)?.insert(FORMAT, [FORMAT_VERSION].as_slice())?;
+        Ok(transaction.commit()?)
+    })
+}

@@ -1,0 +1,159 @@
+//! The manifest: the few facts that no other server can supply, stored twice.
+//!
+//! Each copy is one block in its own file. An update writes and syncs one copy before it touches the other, so an
+//! intact copy always exists, and either copy alone has every completed update.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use super::Standing;
+use super::checksum::{CHECKSUM_BYTES, seal, unseal};
+use super::directory::{BLOCK_BYTES, Dir, File, Mode, damage, if_intact, read_at};
+use super::open::{FORMAT_VERSION, InFile, OpenError};
+use super::rebuild::Phase;
+
+pub(super) const NAMES: [&str; 2] = ["manifest-a", "manifest-b"];
+
+/// How many truncations are remembered. Two full lists fit in the block.
+const TRUNCATIONS_MAX: usize = 96;
+
+/// What the manifest stores.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Contents {
+    /// Counts updates.
+    pub sequence: u64,
+    pub vote: Option<Vec<u8>>,
+    pub standing: Standing,
+    /// The header of the database; see [`super::backend`].
+    pub header: Vec<u8>,
+    pub lineage: Lineage,
+    /// The lineage of the files that were set aside as damaged.
+    pub set_aside: Option<Lineage>,
+    /// The next step of an unfinished rebuild.
+    pub phase: Option<Phase>,
+}
+
+/// Lets salvage tell current entries from replaced ones that linger in free space.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lineage {
+    /// Chosen at random when the files are created.
+    pub log_id: u64,
+    /// Counts truncations. Each entry is stored with the epoch in which it was appended.
+    pub epoch: u32,
+    /// For recent truncations, the first removed index and the epoch that followed.
+    truncations: Vec<(u64, u32)>,
+}
+
+impl Lineage {
+    pub fn new(log_id: u64) -> Lineage {
+        Lineage { log_id, ..Lineage::default() }
+    }
+
+    pub fn truncate(&mut self, from: u64) {
+        self.epoch += 1;
+        self.truncations.retain(|(earlier, _)| *earlier < from);
+        if self.truncations.len() == TRUNCATIONS_MAX {
+            self.truncations.remove(0);
+        }
+        self.truncations.push((from, self.epoch));
+    }
+
+    pub fn was_truncated(&self, index: u64, epoch: u32) -> bool {
+        self.truncations.iter().any(|(from, next)| *from <= index && epoch < *next)
+    }
+}
+
+/// Reads both copies; a missing or damaged one is `None`.
+pub(super) fn read_copies(dir: &Dir) -> Result<[Option<Contents>; 2], OpenError> {
+    let [a, b] = NAMES.map(|name| {
+        let block = if_intact(dir.open(name, Mode::Read).and_then(|file| read_at(&file, 0, BLOCK_BYTES)));
+        match block.at(dir.path(name))?.as_deref().and_then(unseal) {
+            Some([FORMAT_VERSION, rest @ ..]) => Ok(postcard::from_bytes(rest).ok()),
+            Some([found, ..]) if *found > FORMAT_VERSION => {
+                Err(OpenError::Newer { file: dir.path(name), found: *found })
+            }
+            _ => Ok(None),
+        }
+    });
+    Ok([a?, b?])
+}
+
+/// Reads the newest intact copy.
+pub(super) fn read(dir: &Dir) -> Result<Option<Contents>, OpenError> {
+    Ok(read_copies(dir)?.into_iter().flatten().max_by_key(|contents| contents.sequence))
+}
+
+/// The error for a directory without an intact copy.
+pub(super) fn lost(dir: &Dir) -> OpenError {
+    OpenError::of(dir.path(NAMES[0]), damage(format!("neither this file nor its copy {} is intact", NAMES[1])))
+}
+
+/// An open manifest. Clones share it.
+#[derive(Clone, Debug)]
+pub(super) struct Manifest {
+    contents: Arc<Mutex<Contents>>,
+    files: Arc<[File]>,
+}
+
+impl Manifest {
+    /// A manifest that is not written anywhere.
+    pub fn in_memory(contents: Contents) -> Manifest {
+        Manifest { contents: Arc::new(Mutex::new(contents)), files: Arc::new([]) }
+    }
+
+    /// Makes both copies hold `contents`, starting with the damaged or older one.
+    pub fn store(dir: &Dir, mut contents: Contents) -> Result<Manifest, OpenError> {
+        let copies = read_copies(dir)?;
+        let is_stored = copies.iter().all(|copy| copy.as_ref() == Some(&contents));
+        let sequences = copies.map(|copy| copy.map(|copy| copy.sequence));
+        if !is_stored {
+            contents.sequence = sequences[0].max(sequences[1]).map_or(0, |newest| newest + 1);
+        }
+        // A killed process may have left its last update in the page cache.
+        for (name, _) in NAMES.iter().zip(sequences).filter(|(_, sequence)| sequence.is_some()) {
+            dir.open(name, Mode::Write).and_then(|file| file.sync_data()).at(dir.path(name))?;
+        }
+        let open = |copy: usize| {
+            let file = dir.open(NAMES[copy], if sequences[copy].is_some() { Mode::Write } else { Mode::Create })?;
+            if !is_stored {
+                write(&file, &contents)?;
+            }
+            dir.sync().map(|()| file)
+        };
+        let order = if sequences[0] <= sequences[1] { [0, 1] } else { [1, 0] };
+        let files = order.iter().map(|copy| open(*copy).at(dir.path(NAMES[*copy]))).collect::<Result<_, _>>()?;
+        Ok(Manifest { contents: Arc::new(Mutex::new(contents)), files })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Contents> {
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn get<T>(&self, read: impl FnOnce(&Contents) -> T) -> T {
+        read(&self.lock())
+    }
+
+    /// Changes the contents durably. Writes nothing if they stay the same.
+    pub fn update(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
+        let mut current = self.lock();
+        let mut next = current.clone();
+        change(&mut next);
+        if next != *current {
+            next.sequence += 1;
+            self.files.iter().try_for_each(|file| write(file, &next))?;
+            *current = next;
+        }
+        Ok(())
+    }
+}
+
+fn write(file: &File, contents: &Contents) -> io::Result<()> {
+    let mut block = [0; BLOCK_BYTES];
+    block[0] = FORMAT_VERSION;
+    postcard::to_slice(contents, &mut block[1..BLOCK_BYTES - CHECKSUM_BYTES]).map_err(io::Error::other)?;
+    seal(&mut block);
+    file.write(0, &block)?;
+    file.sync_data()
+}

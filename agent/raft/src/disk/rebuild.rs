@@ -1,0 +1,140 @@
+//! Replaces all files of the directory atomically: for the first start, migration, repair and salvage.
+//!
+//! The new files are written as `new.*`. Storing their manifest commits the change, and the manifest records how far
+//! the renames have come, so the next start finishes an interrupted rebuild. A migration commits one step later, when
+//! it replaces `raft.redb`: until then the previous version can still run on the directory.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use super::directory::{Dir, prefixed};
+use super::manifest::{self, Contents, Lineage, Manifest};
+use super::open::{InFile, OpenError};
+use super::storage::Storage;
+use super::{Bytes, Op, StoredSnapshot, database, journal, legacy, snapshot_file};
+
+const NEW: &str = "new.";
+
+/// The prefix of files that were set aside. There is at most one set.
+pub(super) const DAMAGED: &str = "damaged.";
+
+/// Entries are copied in batches of about this size, in bytes.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// A step of a rebuild. Each can be repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Phase {
+    /// Rename the old files to `damaged.*`.
+    SetAside,
+    /// Remove the old files.
+    Discard,
+    /// Give the new files their names.
+    Install,
+}
+
+/// New files that are not in use yet.
+pub(super) struct Rebuild {
+    pub storage: Storage,
+    dir: Dir,
+}
+
+impl Rebuild {
+    pub fn begin(dir: &Dir) -> Result<Rebuild, OpenError> {
+        let storage = clean_up(dir).and_then(|()| Storage::create(prefixed(dir, NEW)));
+        Ok(Rebuild { storage: storage.at(dir.path(""))?, dir: dir.clone() })
+    }
+
+    pub fn copy_snapshot(&mut self, id: u64, StoredSnapshot { record, data }: &StoredSnapshot) -> io::Result<()> {
+        let (mut offset, mut number) = (0, 0);
+        while offset < data.size_bytes() {
+            let bytes = Bytes::from(data.chunk_at(offset)?);
+            offset += bytes.len() as u64;
+            self.storage.write([Op::SnapshotChunk { id, number, bytes }])?;
+            number += 1;
+        }
+        self.storage.write([Op::Snapshot { id, record: record.clone() }])
+    }
+
+    pub fn copy_entries(&mut self, entries: impl Iterator<Item = io::Result<(u64, Bytes)>>) -> io::Result<()> {
+        let (mut batch, mut size) = (Vec::new(), 0);
+        for entry in entries {
+            let (index, bytes) = entry?;
+            size += bytes.len();
+            batch.push((index, bytes));
+            if size >= BATCH_BYTES {
+                self.storage.write([Op::Append(std::mem::take(&mut batch))])?;
+                size = 0;
+            }
+        }
+        self.storage.write([Op::Append(batch)])
+    }
+
+    /// Replaces files of the current format. `first` decides what happens to them.
+    pub fn commit(self, first: Phase, set_aside: Option<Lineage>) -> Result<Manifest, OpenError> {
+        let Rebuild { storage, dir } = self;
+        let contents = storage.close().at(dir.path(""))?;
+        let is_superseded = |name: &str| first == Phase::SetAside && name.starts_with(DAMAGED);
+        dir.remove_where(&is_superseded).and_then(|()| dir.sync()).at(dir.path(""))?;
+        let manifest = Manifest::store(&dir, Contents { phase: Some(first), set_aside, ..contents })?;
+        finish(&dir, &manifest).at(dir.path(""))?;
+        Ok(manifest)
+    }
+
+    /// Replaces files of an older format, or none.
+    pub fn commit_migration(self, first: Phase) -> Result<Manifest, OpenError> {
+        legacy::write_marker(&prefixed(&self.dir, NEW)).at(self.dir.path(""))?;
+        self.commit(first, None)
+    }
+}
+
+/// Whether a migration stopped before its commit. Its manifest is void.
+pub(super) fn is_uncommitted(dir: &Dir) -> io::Result<bool> {
+    prefixed(dir, NEW).has(legacy::DATABASE)
+}
+
+/// Opens the manifest, if there is one, after finishing or undoing an interrupted rebuild.
+pub(super) fn resume(dir: &Dir) -> Result<Option<Manifest>, OpenError> {
+    let contents = manifest::read(dir)?;
+    if is_uncommitted(dir).at(dir.path(""))? {
+        dir.remove_where(&|name| manifest::NAMES.contains(&name)).and_then(|()| dir.sync()).at(dir.path(""))?;
+        return Ok(None);
+    }
+    let Some(contents) = contents else { return Ok(None) };
+    for (name, _) in manifest::NAMES.iter().zip(manifest::read_copies(dir)?).filter(|(_, copy)| copy.is_none()) {
+        tracing::warn!(file = %dir.path(name).display(), "restoring a damaged manifest from its copy");
+    }
+    let manifest = Manifest::store(dir, contents)?;
+    finish(dir, &manifest).and_then(|()| clean_up(dir)).at(dir.path(""))?;
+    Ok(Some(manifest))
+}
+
+fn clean_up(dir: &Dir) -> io::Result<()> {
+    dir.remove_where(&|name| name.starts_with(NEW))
+}
+
+/// Whether a file holds a part of the log.
+pub(super) fn is_data(name: &str) -> bool {
+    name == database::NAME || name == journal::NAME || name.starts_with(snapshot_file::PREFIX)
+}
+
+fn finish(dir: &Dir, manifest: &Manifest) -> io::Result<()> {
+    let install = |name: &str| dir.rename(&format!("{NEW}{name}"), name);
+    if is_uncommitted(dir)? {
+        install(legacy::DATABASE)?;
+        dir.sync()?;
+    }
+    while let Some(phase) = manifest.get(|contents| contents.phase) {
+        match phase {
+            Phase::SetAside => {
+                let set_aside = |name: &String| dir.rename(name, &format!("{DAMAGED}{name}"));
+                dir.list()?.iter().filter(|name| is_data(name)).try_for_each(set_aside)?;
+            }
+            Phase::Discard => dir.remove_where(&is_data)?,
+            Phase::Install => prefixed(dir, NEW).list()?.iter().try_for_each(|name| install(name))?,
+        }
+        dir.sync()?;
+        manifest.update(|contents| contents.phase = (phase != Phase::Install).then_some(Phase::Install))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,89 @@
+//! Finds the intact snapshot and log entries in damaged files.
+//!
+//! It does not rely on the structure of the database or the journal: it searches their bytes for frames.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use redb::backends::InMemoryBackend;
+
+use super::checksum::{FRAME_HEAD_BYTES, Frame, NO_INDEX};
+use super::directory::{BLOCK_BYTES, Dir, File, Mode, if_intact, read_at};
+use super::manifest::Lineage;
+use super::snapshot_file::{self, SnapshotFile};
+use super::{Bytes, StoredSnapshot, database, journal};
+use crate::wire::MESSAGE_BYTES_MAX;
+
+/// What is readable in one set of files.
+pub(super) struct Remains {
+    pub snapshot: Option<(u64, StoredSnapshot)>,
+    /// The highest index for which there is any evidence.
+    pub newest_index: Option<u64>,
+    files: Vec<File>,
+    entries: BTreeMap<u64, Location>,
+}
+
+#[derive(Clone, Copy)]
+struct Location {
+    epoch: u32,
+    file: usize,
+    offset: u64,
+    size: usize,
+}
+
+impl Remains {
+    /// Without a `lineage`, the journal supplies the log ID.
+    pub fn search(dir: &Dir, lineage: Option<&Lineage>) -> io::Result<Remains> {
+        let journal = if_intact(dir.open(journal::NAME, Mode::Read).and_then(|file| journal::raw(&file)))?;
+        let (log_id, payloads) = journal.unwrap_or_default();
+        let journal: File = Box::new(InMemoryBackend::new());
+        journal.set_len(payloads.len() as u64)?;
+        journal.write(0, &payloads)?;
+        let files = if_intact(dir.open(database::NAME, Mode::Read))?.into_iter().chain([journal]).collect();
+        let mut remains = Remains { snapshot: None, newest_index: None, files, entries: BTreeMap::new() };
+        if let Some(lineage) = lineage.cloned().or(log_id.map(Lineage::new)) {
+            (0..remains.files.len()).try_for_each(|file| remains.search_file(file, &lineage))?;
+        }
+        remains.newest_index = remains.entries.keys().next_back().copied();
+        for id in dir.list()?.iter().filter_map(|name| name.strip_prefix(snapshot_file::PREFIX)?.parse().ok()) {
+            remains.newest_index = remains.newest_index.max(Some(id));
+            if remains.snapshot.as_ref().is_none_or(|(other, _)| *other < id)
+                && let Some(file) = if_intact(SnapshotFile::open(dir, id).and_then(SnapshotFile::verify))?
+            {
+                remains.snapshot = Some((id, file.into_stored()));
+            }
+        }
+        Ok(remains)
+    }
+
+    fn search_file(&mut self, file: usize, lineage: &Lineage) -> io::Result<()> {
+        let (source, marker) = (&self.files[file], lineage.log_id.to_le_bytes());
+        let length = source.len()?;
+        for start in (0..length).step_by(BLOCK_BYTES) {
+            let window = (length - start).min((BLOCK_BYTES + FRAME_HEAD_BYTES - 1) as u64) as usize;
+            let window = if_intact(read_at(source, start, window))?.unwrap_or_default();
+            let heads = window.windows(FRAME_HEAD_BYTES).zip(start..);
+            for (head, offset) in heads.filter(|(head, _)| head.first_chunk() == Some(&marker)) {
+                let Some(size) = Frame::size(head).filter(|size| *size <= MESSAGE_BYTES_MAX) else { continue };
+                let bytes = if_intact(read_at(source, offset, size))?.unwrap_or_default();
+                if let Some(Frame { index, epoch, .. }) = Frame::decode(&bytes)
+                    && index != NO_INDEX
+                    && !lineage.was_truncated(index, epoch)
+                    && self.entries.get(&index).is_none_or(|known| known.epoch < epoch)
+                {
+                    self.entries.insert(index, Location { epoch, file, offset, size });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The intact entries after the snapshot, in order, with gaps where entries are lost.
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = io::Result<(u64, Bytes)>> {
+        let from = self.snapshot.as_ref().map_or(0, |(id, _)| id + 1);
+        self.entries.range(from..).map(|(index, location)| {
+            let frame = read_at(&self.files[location.file], location.offset, location.size)?;
+            Ok((*index, Frame::value(&frame, *index)?.into()))
+        })
+    }
+}

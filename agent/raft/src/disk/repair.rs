@@ -1,0 +1,177 @@
+//! Replaces damaged files: with an empty log that the cluster refills, or with the intact prefix of the log.
+//!
+//! Both keep the vote and set the damaged files aside. A member of a cluster is marked [`Integrity::Damaged`], which
+//! stops it from voting until it has caught up.
+
+use std::io;
+
+use openraft::impls::leader_id_std::LeaderId;
+
+use super::directory::{Dir, prefixed};
+use super::legacy::Legacy;
+use super::manifest::{Contents, Manifest};
+use super::open::{InFile, OpenError};
+use super::rebuild::{DAMAGED, Phase, Rebuild};
+use super::remains::Remains;
+use super::{Bytes, Integrity, Op, Standing, StoredSnapshot};
+use crate::record::{decode_entry, decode_snapshot_head, decode_vote, encode_log_id, encode_vote};
+use crate::types::{LogId, Payload, Proposed, Vote};
+
+/// What salvage keeps and loses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Salvage {
+    /// The term and index of the last entry that is kept; `None` if nothing can be kept.
+    pub kept: Option<(u64, u64)>,
+    /// When the last kept write was made, in milliseconds since the Unix epoch, unless it is in the snapshot.
+    pub kept_until_ms: Option<u64>,
+    /// The first and last index of the entries that are known to be lost. Later ones may have left no trace.
+    pub lost: Option<(u64, u64)>,
+    /// Whether the cluster has other voters. Then the server does not vote until it has caught up or is recovered.
+    pub has_other_voters: bool,
+}
+
+impl Salvage {
+    fn after(snapshot: Option<&(u64, StoredSnapshot)>) -> io::Result<Salvage> {
+        let Some((_, snapshot)) = snapshot else { return Ok(Salvage::default()) };
+        let meta = decode_snapshot_head(&snapshot.record)?.meta;
+        let has_other_voters = meta.last_membership.voter_ids().count() > 1;
+        Ok(Salvage { kept: meta.last_log_id.map(position), has_other_voters, ..Salvage::default() })
+    }
+
+    fn next_index(&self) -> u64 {
+        self.kept.map_or(0, |(_, index)| index + 1)
+    }
+
+    /// Keeps an entry if it continues the prefix, or replaces its end in a later term.
+    fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let entry = decode_entry(bytes)?;
+        if entry.log_id.index <= self.next_index() && Some(position(entry.log_id)) > self.kept {
+            self.kept = Some(position(entry.log_id));
+            if let Payload::Normal(Proposed(proposal)) = &entry.payload {
+                self.kept_until_ms = Some(proposal.now_ms);
+            }
+        }
+        if let Payload::Membership(membership) = &entry.payload {
+            self.has_other_voters = membership.voter_ids().count() > 1;
+        }
+        Ok(())
+    }
+
+    fn ending_at(self, newest_index: Option<u64>) -> Salvage {
+        let first = self.next_index();
+        Salvage { lost: newest_index.filter(|last| *last >= first).map(|last| (first, last)), ..self }
+    }
+
+    fn standing(&self, before: Standing) -> Standing {
+        Standing { integrity: if self.has_other_voters { Integrity::Damaged } else { Integrity::Intact }, ..before }
+    }
+}
+
+fn position(id: LogId) -> (u64, u64) {
+    (id.leader_id.term, id.index)
+}
+
+/// Replaces the log with an empty one. `old` is the manifest, unless it is lost.
+pub(super) fn reset(dir: &Dir, old: Option<&Contents>) -> Result<Manifest, OpenError> {
+    let standing = Standing { integrity: Integrity::Damaged, ..old.map(|old| old.standing).unwrap_or_default() };
+    commit(dir, Rebuild::begin(dir)?, old, standing)
+}
+
+/// Finds the intact prefix and, if `apply` is set and there is one, makes it the log.
+pub(super) fn salvage(dir: &Dir, old: Option<&Contents>, apply: bool) -> Result<Salvage, OpenError> {
+    let standing = old.map(|old| old.standing).unwrap_or_default();
+    let (mut plan, remains) = longest_prefix(dir, old).at(dir.path(""))?;
+    plan.has_other_voters = standing.has_other_voters.unwrap_or(plan.has_other_voters);
+    if apply && plan.kept.is_some() {
+        let mut rebuild = Rebuild::begin(dir)?;
+        copy(&remains, plan.next_index(), &mut rebuild).at(dir.path(""))?;
+        commit(dir, rebuild, old, plan.standing(standing))?;
+    }
+    Ok(plan)
+}
+
+/// Searches the current files and, during a repair, those that were set aside.
+fn longest_prefix(dir: &Dir, old: Option<&Contents>) -> io::Result<(Salvage, Remains)> {
+    let search = |dir: &Dir, lineage| {
+        let remains = Remains::search(dir, lineage)?;
+        let mut plan = Salvage::after(remains.snapshot.as_ref())?;
+        remains.entries().try_for_each(|entry| plan.add(&entry?.1))?;
+        io::Result::Ok((plan, remains))
+    };
+    let (mut plan, mut remains) = search(dir, old.map(|old| &old.lineage))?;
+    let mut newest_index = remains.newest_index;
+    if let Some(old) = old.filter(|old| old.standing.integrity == Integrity::Damaged) {
+        let (earlier_plan, earlier) = search(&prefixed(dir, DAMAGED), old.set_aside.as_ref())?;
+        newest_index = newest_index.max(earlier.newest_index);
+        if earlier_plan.kept > plan.kept {
+            (plan, remains) = (earlier_plan, earlier);
+        }
+    }
+    Ok((plan.ending_at(newest_index), remains))
+}
+
+fn copy(remains: &Remains, end: u64, rebuild: &mut Rebuild) -> io::Result<()> {
+    if let Some((id, snapshot)) = &remains.snapshot {
+        rebuild.copy_snapshot(*id, snapshot)?;
+        let last = decode_snapshot_head(&snapshot.record)?.meta.last_log_id;
+        rebuild.storage.write(last.map(|last| Op::Purge { up_to: last.index, record: encode_log_id(last) }))?;
+    }
+    rebuild.copy_entries(remains.entries().take_while(|entry| !matches!(entry, Ok((index, _)) if *index >= end)))
+}
+
+fn commit(dir: &Dir, mut rebuild: Rebuild, old: Option<&Contents>, standing: Standing) -> Result<Manifest, OpenError> {
+    let vote = vote(dir, old).at(dir.path(""))?.map(Op::Vote);
+    rebuild.storage.write(vote.into_iter().chain([Op::Standing(standing)])).at(dir.path(""))?;
+    match old {
+        // The files that an unfinished repair set aside may be the last copy. The current ones came from a leader.
+        Some(old) if old.standing.integrity == Integrity::Damaged => {
+            rebuild.commit(Phase::Discard, old.set_aside.clone())
+        }
+        _ => rebuild.commit(Phase::SetAside, old.map(|old| old.lineage.clone())),
+    }
+}
+
+/// The stored vote. If it is lost, a vote in the newest term found in the files, which rejects deposed leaders.
+fn vote(dir: &Dir, old: Option<&Contents>) -> io::Result<Option<Bytes>> {
+    let leader_id = match old {
+        Some(old) => old.vote.as_deref().map(decode_vote).transpose()?.map(|vote| vote.leader_id),
+        None => {
+            let remains = Remains::search(dir, None)?;
+            let mut newest = Salvage::after(remains.snapshot.as_ref())?.kept;
+            for entry in remains.entries() {
+                newest = newest.max(Some(position(decode_entry(&entry?.1)?.log_id)));
+            }
+            newest.map(|(term, _)| LeaderId { term, voted_for: 0 })
+        }
+    };
+    // A committed vote for itself would make the server report itself as the leader.
+    Ok(leader_id.map(|leader_id| encode_vote(&Vote { leader_id, committed: false })))
+}
+
+/// As [`salvage`], for a directory of format 3 with a damaged journal. Applying it migrates the directory.
+pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<Salvage, OpenError> {
+    let legacy = Legacy::open(dir)?;
+    let plan = legacy_prefix(&legacy).at(dir.path(""))?;
+    if apply && plan.kept.is_some() {
+        let mut rebuild = Rebuild::begin(dir)?;
+        legacy.copy_to(&mut rebuild).at(dir.path(""))?;
+        rebuild.storage.write([Op::Standing(plan.standing(Standing::default()))]).at(dir.path(""))?;
+        rebuild.commit_migration(Phase::SetAside)?;
+    }
+    Ok(plan)
+}
+
+fn legacy_prefix(legacy: &Legacy) -> io::Result<Salvage> {
+    fn entries(ops: &[Op]) -> impl Iterator<Item = &(u64, Bytes)> {
+        ops.iter().flat_map(|op| if let Op::Append(entries) = op { entries.as_slice() } else { &[] })
+    }
+    let mut plan = Salvage::after(legacy.snapshot.as_ref())?;
+    legacy.entries()?.try_for_each(|entry| plan.add(&entry?.1))?;
+    entries(&legacy.journaled).try_for_each(|(_, bytes)| plan.add(bytes))?;
+    let lost = || legacy.gap.iter().flat_map(|(_, ops)| entries(ops));
+    // The cluster may have grown after the gap.
+    let mut whole = plan.clone();
+    lost().try_for_each(|(_, bytes)| whole.add(bytes))?;
+    plan.has_other_voters = whole.has_other_voters;
+    Ok(plan.ending_at(lost().map(|(index, _)| *index).max()))
+}

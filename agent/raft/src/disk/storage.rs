@@ -1,0 +1,201 @@
+//! The open files of a server, and the order in which a batch reaches them.
+//!
+//! Small batches go to the journal. A checkpoint moves them to the database: when the journal is full, before the log
+//! is read, with snapshots and purges, and at start and shutdown. Everything here blocks; [`super::file`] runs it on a
+//! thread. After an error the storage must not be used again.
+
+use std::io;
+
+use super::checksum::Frame;
+use super::database::{self, Database};
+use super::directory::{Dir, Mode};
+use super::journal::{self, Journal};
+use super::manifest::{Contents, Lineage, Manifest};
+use super::open::{InFile, OpenError};
+use super::snapshot_data::Spool;
+use super::snapshot_file::{self, SnapshotFile};
+use super::{Bytes, Integrity, Loaded, Op, StoredSnapshot};
+
+/// A database above this size is compacted after a purge. A smaller one is about to be filled again by the same load.
+const SHRINK_BYTES_MIN: u64 = 64 << 20;
+
+/// The page cache for migration, verification and salvage, in bytes.
+pub(super) const OFFLINE_CACHE_BYTES: usize = 512 << 10;
+
+pub(super) struct Storage {
+    database: Database,
+    journal: Journal,
+    /// The operations that are in the journal but not in the database.
+    journaled: Vec<Op>,
+    manifest: Manifest,
+    draft: Option<(u64, SnapshotFile)>,
+    /// Whether the log has not been purged since it was opened.
+    is_fresh: bool,
+    /// Dropped last, because it holds the lock.
+    dir: Dir,
+}
+
+impl Storage {
+    /// Creates empty files. Their manifest stays in memory until [`Storage::close`] returns it.
+    pub fn create(dir: Dir) -> io::Result<Storage> {
+        let log_id = crate::runtime::random();
+        let manifest = Manifest::in_memory(Contents { lineage: Lineage::new(log_id), ..Contents::default() });
+        let database = Database::open(dir.open(database::NAME, Mode::Create)?, &manifest, OFFLINE_CACHE_BYTES)?;
+        dir.open(journal::NAME, Mode::Create)?;
+        let mut journal = Journal::new(dir.open(journal::NAME, Mode::Direct)?, log_id, 0);
+        journal.format(&Vec::from_iter(0..journal::BLOCKS))?;
+        let mut storage =
+            Storage { database, journal, journaled: Vec::new(), manifest, draft: None, is_fresh: true, dir };
+        storage.checkpoint(&[]).map(|()| storage)
+    }
+
+    /// Verifies all files and replays the journal.
+    pub fn open(dir: Dir, manifest: Manifest, cache_bytes: usize) -> Result<Storage, OpenError> {
+        let (in_database, in_journal) = (|| dir.path(database::NAME), || dir.path(journal::NAME));
+        let file = dir.open(database::NAME, Mode::Write).at(in_database())?;
+        let database = Database::open(file, &manifest, cache_bytes).at(in_database())?;
+        let (round, snapshot) = (database.round().at(in_database())?, database.snapshot_id().at(in_database())?);
+        if let Some(id) = snapshot {
+            SnapshotFile::open(&dir, id).and_then(SnapshotFile::verify).at(dir.path(&snapshot_file::name(id)))?;
+        }
+        let log_id = manifest.get(|contents| contents.lineage.log_id);
+        let scan = dir.open(journal::NAME, Mode::Read).and_then(|file| journal::scan(&file, log_id, round));
+        let scan = scan.at(in_journal())?;
+        if scan.has_torn_tail {
+            tracing::warn!(
+                file = %in_journal().display(),
+                "discarded the unreadable last record of the journal; this is expected only after a power cut"
+            );
+            // Stored before the evidence is overwritten.
+            let mark = |Contents { standing, .. }: &mut Contents| {
+                standing.integrity = standing.integrity.max(Integrity::TornTail);
+            };
+            manifest.update(mark).at(dir.path(""))?;
+        } else if !scan.invalid.is_empty() {
+            tracing::warn!(file = %in_journal().display(), blocks = scan.invalid.len(), "rewriting unused damaged blocks");
+        }
+        let mut journal = Journal::new(dir.open(journal::NAME, Mode::Direct).at(in_journal())?, log_id, round);
+        journal.format(&scan.invalid).at(in_journal())?;
+        snapshot_file::sweep(&dir, snapshot);
+        let path = in_database();
+        let mut storage =
+            Storage { database, journal, journaled: scan.ops, manifest, draft: None, is_fresh: true, dir };
+        storage.abandon_partial_writes().at(path)?;
+        Ok(storage)
+    }
+
+    /// Starts a new round and epoch, so that the remains of an interrupted write never combine with later writes.
+    fn abandon_partial_writes(&mut self) -> io::Result<()> {
+        self.checkpoint(&[])?;
+        let next = self.database.last_index()?.map_or(0, |last| last + 1);
+        self.manifest.update(|contents| contents.lineage.truncate(next))
+    }
+
+    /// Makes a batch durable.
+    pub fn write(&mut self, batch: impl IntoIterator<Item = Op>) -> io::Result<()> {
+        let mut pending = Vec::new();
+        for op in batch {
+            match op {
+                Op::Append(mut entries) => {
+                    let (log_id, epoch) = self.manifest.get(|Contents { lineage, .. }| (lineage.log_id, lineage.epoch));
+                    for (index, value) in &mut entries {
+                        *value = Frame { log_id, index: *index, epoch, value }.encode();
+                    }
+                    pending.push(Op::Append(entries));
+                }
+                Op::Truncate { from } => {
+                    self.manifest.update(|contents| contents.lineage.truncate(from))?;
+                    pending.push(op);
+                }
+                Op::Purge { .. } | Op::Committed(_) => pending.push(op),
+                Op::Vote(vote) => {
+                    self.write_log(&mut pending)?;
+                    self.manifest.update(|contents| contents.vote = Some(vote.to_vec()))?;
+                }
+                Op::Standing(standing) => {
+                    self.write_log(&mut pending)?;
+                    self.manifest.update(|contents| contents.standing = standing)?;
+                }
+                Op::SnapshotChunk { id, number, bytes } => self.write_chunk(id, number, &bytes)?,
+                Op::Snapshot { id, ref record } => {
+                    let draft = self.draft.take().filter(|(of, _)| *of == id);
+                    let draft = draft.map_or_else(|| SnapshotFile::draft(&self.dir), |(_, draft)| Ok(draft))?;
+                    // The file is durable before the database names it.
+                    draft.publish(&self.dir, id, record)?;
+                    pending.push(op);
+                    self.write_log(&mut pending)?;
+                    snapshot_file::sweep(&self.dir, Some(id));
+                }
+                Op::Sync => {}
+            }
+        }
+        self.write_log(&mut pending)
+    }
+
+    /// Drains `ops` into the journal or the database.
+    fn write_log(&mut self, ops: &mut Vec<Op>) -> io::Result<()> {
+        if ops.is_empty() || self.journal.append(ops)? {
+            self.journaled.append(ops);
+            return Ok(());
+        }
+        self.checkpoint(&std::mem::take(ops))
+    }
+
+    /// Syncs each chunk, so that completing the snapshot does not stall the log.
+    fn write_chunk(&mut self, id: u64, number: u32, bytes: &[u8]) -> io::Result<()> {
+        if number == 0 {
+            self.draft = Some((id, SnapshotFile::draft(&self.dir)?));
+        }
+        match &mut self.draft {
+            Some((of, draft)) if *of == id => draft.push_chunk(bytes).and_then(|()| draft.sync()),
+            _ => Err(io::Error::other(format!("chunk {number} of snapshot {id} arrived without the first chunk"))),
+        }
+    }
+
+    /// Commits the journaled operations and then `ops` to the database.
+    fn checkpoint(&mut self, ops: &[Op]) -> io::Result<()> {
+        self.database.commit(self.journal.round() + 1, self.journaled.iter().chain(ops))?;
+        self.journaled.clear();
+        self.journal.next_round();
+        Ok(())
+    }
+
+    fn query<T>(&mut self, read: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
+        if !self.journaled.is_empty() {
+            self.checkpoint(&[])?;
+        }
+        Ok(read(&self.database).at(self.dir.path(database::NAME))?)
+    }
+
+    pub fn load(&mut self) -> io::Result<Loaded> {
+        let (vote, standing) = self.manifest.get(|contents| (contents.vote.clone(), contents.standing));
+        Ok(Loaded { vote: vote.map(Bytes::from), standing, ..self.query(Database::load)? })
+    }
+
+    pub fn read(&mut self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Bytes>> {
+        self.query(|database| database.read(from, to, bytes_max))
+    }
+
+    pub fn read_snapshot(&mut self) -> io::Result<Option<StoredSnapshot>> {
+        let Some(id) = self.database.snapshot_id().at(self.dir.path(database::NAME))? else { return Ok(None) };
+        Ok(Some(SnapshotFile::open(&self.dir, id).at(self.dir.path(&snapshot_file::name(id)))?.into_stored()))
+    }
+
+    /// Frees disk space after a purge, if it is the first one or the file is large. The log is short then.
+    pub fn shrink(&mut self) {
+        let size = self.dir.open(database::NAME, Mode::Read).and_then(|file| file.len());
+        if (std::mem::take(&mut self.is_fresh) || size.is_ok_and(|size| size > SHRINK_BYTES_MIN))
+            && let Err(error) = self.database.compact()
+        {
+            // A disk that fails here also fails the next write.
+            tracing::warn!(%error, "could not compact the raft log");
+        }
+    }
+
+    /// Empties the journal, closes the files and returns the final manifest.
+    pub fn close(mut self) -> io::Result<Contents> {
+        self.query(|_| Ok(()))?;
+        drop(self.database);
+        Ok(self.manifest.get(Contents::clone))
+    }
+}

@@ -1,0 +1,141 @@
+//! Checks and salvages the Raft files of a stopped server. Everything here blocks.
+
+use std::path::{Path, PathBuf};
+
+use super::backend::Overlay;
+use super::database::{self, Database};
+use super::directory::{self, Dir, Mode};
+use super::legacy::{self, Legacy};
+use super::manifest::{self, Contents, Manifest};
+use super::open::{DIRECTORY, InFile, Layout, OpenError, layout};
+pub use super::repair::Salvage;
+use super::snapshot_file::{self, SnapshotFile};
+use super::storage::OFFLINE_CACHE_BYTES;
+use super::{Integrity, journal, rebuild, repair};
+
+/// The result of checking one file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// All checksums match.
+    Intact,
+    /// A condition that needs no operator.
+    Warning(String),
+    /// Stored data is lost.
+    Damaged(String),
+}
+
+/// The locked Raft directory of a stopped server.
+pub struct Inspection {
+    pub(super) dir: Dir,
+}
+
+impl Inspection {
+    /// Locks the Raft directory under `data_dir`.
+    ///
+    /// # Errors
+    /// The directory is missing or in use.
+    pub fn open(data_dir: &Path) -> Result<Inspection, OpenError> {
+        Ok(Inspection { dir: directory::lock(&data_dir.join(DIRECTORY))? })
+    }
+
+    /// Checks every file. Writes nothing.
+    ///
+    /// # Errors
+    /// A file could not be checked, for a reason other than damage.
+    pub fn verify(&self) -> Result<Vec<(PathBuf, Finding)>, OpenError> {
+        let dir = &self.dir;
+        let results = match layout(dir)? {
+            Layout::Empty => Vec::new(),
+            Layout::Legacy => vec![verify_legacy(dir)],
+            Layout::Current(None) => vec![Err(manifest::lost(dir))],
+            Layout::Current(Some(contents)) if contents.phase.is_some() => {
+                vec![Ok((
+                    dir.path(""),
+                    warning("not checked; the next start finishes an interrupted file replacement"),
+                ))]
+            }
+            Layout::Current(Some(contents)) => verify_current(dir, *contents)?,
+        };
+        let finding = |result| match result {
+            Err(OpenError::Damaged { file, why }) => Ok((file, Finding::Damaged(why))),
+            other => other,
+        };
+        results.into_iter().map(finding).collect()
+    }
+
+    /// Finds the intact prefix of a damaged log. If `apply` is set and there is one, it replaces the log.
+    ///
+    /// # Errors
+    /// [`OpenError`]. The log is either unchanged or salvaged.
+    pub fn salvage(&self, apply: bool) -> Result<Salvage, OpenError> {
+        if apply {
+            rebuild::resume(&self.dir)?;
+        }
+        match layout(&self.dir)? {
+            Layout::Empty => Ok(Salvage::default()),
+            Layout::Legacy => match repair::salvage_legacy(&self.dir, apply) {
+                // Entries of older formats cannot be verified without their database.
+                Err(OpenError::Damaged { .. }) => Ok(Salvage::default()),
+                other => other,
+            },
+            Layout::Current(contents) => repair::salvage(&self.dir, contents.as_deref(), apply),
+        }
+    }
+}
+
+type FileResult = Result<(PathBuf, Finding), OpenError>;
+
+fn warning(text: &str) -> Finding {
+    Finding::Warning(text.to_owned())
+}
+
+fn verify_legacy(dir: &Dir) -> FileResult {
+    match Legacy::open(dir)?.gap {
+        Some((error, _)) => Err(error),
+        None => Ok((
+            dir.path(legacy::DATABASE),
+            warning("older format without snapshot checksums; the next start migrates it"),
+        )),
+    }
+}
+
+fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, OpenError> {
+    let mut results = Vec::new();
+    let mut add = |name: &str, result: std::io::Result<Finding>| {
+        results.push(result.map(|finding| (dir.path(name), finding)).at(dir.path(name)));
+    };
+    for (name, copy) in manifest::NAMES.iter().zip(manifest::read_copies(dir)?) {
+        add(
+            name,
+            Ok(copy.map_or(warning("unreadable; the next start restores it from its copy"), |_| Finding::Intact)),
+        );
+    }
+    if contents.standing.integrity == Integrity::Damaged {
+        add("", Ok(Finding::Damaged("the log was damaged earlier, and the server has not caught up since".to_owned())));
+    }
+    let log_id = contents.lineage.log_id;
+    let database = dir.open(database::NAME, Mode::Read).and_then(Overlay::new).and_then(|file| {
+        let database = Database::open(Box::new(file), &Manifest::in_memory(contents), OFFLINE_CACHE_BYTES)?;
+        database.load()?;
+        Ok((database.round()?, database.snapshot_id()?))
+    });
+    match database {
+        // Only the database says which journal round and which snapshot are current.
+        Err(error) => add(database::NAME, Err(error)),
+        Ok((round, snapshot)) => {
+            add(database::NAME, Ok(Finding::Intact));
+            let scan = dir.open(journal::NAME, Mode::Read).and_then(|file| journal::scan(&file, log_id, round));
+            let finding = scan.map(|scan| match (scan.has_torn_tail, scan.invalid.is_empty()) {
+                (true, _) => warning("the last record is unreadable, as after a power cut; the next start discards it"),
+                (false, false) => warning("unused blocks are unreadable; the next start rewrites them"),
+                (false, true) => Finding::Intact,
+            });
+            add(journal::NAME, finding);
+            if let Some(id) = snapshot {
+                let file = SnapshotFile::open(dir, id).and_then(SnapshotFile::verify);
+                add(&snapshot_file::name(id), file.map(|_| Finding::Intact));
+            }
+        }
+    }
+    Ok(results)
+}

@@ -1,0 +1,160 @@
+//! Real servers with damaged files: refusal and salvage, repair from the cluster, and no old state after a power cut.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::Command;
+
+use real::address::own_address;
+use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::http::{get, request};
+use real::pool::until;
+use serde_json::Value;
+
+#[test]
+fn a_single_server_refuses_a_damaged_journal_until_it_is_salvaged() {
+    let directory = tempfile::tempdir().unwrap();
+    let (data, address) = (directory.path().join("one"), own_address());
+    let start = || Agent::start_member(directory.path(), "one", address, &[], &["-server", "-bootstrap"]);
+    let mut server = start();
+    server.wait_for_leadership();
+    write_keys(address);
+    assert!(verify(&data, &[]).1.contains("in use"));
+    server.kill();
+    assert_eq!(verify(&data, &[]).0, Some(0));
+    flip(&data.join("raft/journal"), "value-10");
+
+    let (code, log) = start().wait();
+    assert!(code == 1 && log.contains("raft/journal is damaged") && log.contains("operator raft verify"), "{log}");
+    for (flags, expected) in [(&[][..], 1), (&["-salvage"], 0)] {
+        let (code, report) = verify(&data, flags);
+        assert!(code == Some(expected) && report.contains("DAMAGED") && report.contains("at least"), "{report}");
+    }
+
+    let mut server = start();
+    server.wait_for_leadership();
+    assert_eq!(count_keys(address), Some(10));
+    assert!(data.join("raft/damaged.journal").exists());
+}
+
+#[test]
+fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
+    let directory = tempfile::tempdir().unwrap();
+    let (root, addresses) = (directory.path(), [(); 3].map(|()| own_address()));
+    let settings = r#"server = true
+        encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
+        verify_incoming = true
+        verify_outgoing = true
+        performance { raft_multiplier = 5 }
+        autopilot { server_stabilization_time = "1s" }"#;
+    let settings = format!("-config-file={}", config_file(root, "server.hcl", settings));
+    let start_first = || Agent::start_member(root, "0", addresses[0], &addresses[1..], &["-bootstrap", &settings]);
+    let mut first = start_first();
+    first.wait_for_leadership();
+    let [second, _third] = [1, 2].map(|id| {
+        let (_, invitation) = first.command(&["invite", "-server"]);
+        let join = format!("-join={}", invitation.lines().next().unwrap());
+        Agent::start_member(root, &id.to_string(), addresses[id], &[], &[&join, &settings])
+    });
+    until(PATIENCE, "three voters", || {
+        let raft = get(addresses[0], "/v1/operator/raft/configuration");
+        (raft["Servers"].as_array()?.iter().filter(|server| server["Voter"] == true).count() == 3).then_some(())
+    });
+    write_keys(addresses[0]);
+    for address in addresses {
+        until(PATIENCE, "a complete log", || (count_keys(address)? == 20).then_some(()));
+    }
+    first.kill();
+    let node_id = fs::read_to_string(root.join("0/node-id")).unwrap();
+    fs::write(root.join("0/raft/log.redb"), "").unwrap();
+    for (file, text) in [("node-id", &*node_id), ("serf/local.keyring", "pUqJ"), ("tls/server.pem", "MII")] {
+        flip(&root.join("0").join(file), text);
+    }
+
+    let mut first = start_first();
+
+    first.wait_for_line("raft/log.redb is damaged");
+    first.wait_for_line("this server votes again");
+    second.kill();
+    until(PATIENCE, "a quorum with the repaired server", || (count_keys(addresses[0])? == 20).then_some(()));
+    assert_eq!(fs::read_to_string(root.join("0/node-id")).unwrap(), node_id);
+}
+
+#[test]
+fn a_server_without_a_quorum_serves_no_old_state() {
+    let directory = tempfile::tempdir().unwrap();
+    let (root, addresses) = (directory.path(), [(); 3].map(|()| own_address()));
+    let settings = r#"server = true
+        bootstrap_expect = 3
+        performance { raft_multiplier = 5, rpc_hold_timeout = "2s" }
+        acl { enabled = true, default_policy = "deny", tokens { initial_management = "root", default = "root" } }"#;
+    let settings = format!("-config-file={}", config_file(root, "server.hcl", settings));
+    let start = |id: usize| {
+        let mut server = Agent::start_member(root, &id.to_string(), addresses[id], &addresses, &[&settings]);
+        server.wait_for_line("agent running!");
+        server
+    };
+    let (servers, address) = ([0, 1, 2].map(start), addresses[0]);
+    let status = |path: &str| request(address, "GET", path, b"").status;
+    put(address, "/v1/catalog/register", r#"{"Node":"store","Address":"127.0.0.8","Service":{"Service":"db"}}"#);
+    let token = put(address, "/v1/acl/token", r#"{"Policies":[{"Name":"global-management"}]}"#);
+    let with_token = format!("/v1/agent/self?token={}", token["SecretID"].as_str().unwrap());
+    assert_eq!(status(&with_token), 200);
+    request(address, "DELETE", &format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap()), b"");
+    until(PATIENCE, "rejection of the token", || (status(&with_token) == 403).then_some(()));
+    servers.into_iter().for_each(Agent::kill);
+
+    // The commit index of the last write may or may not have reached the disk.
+    let server = start(0);
+    assert!(matches!(status(&with_token), 403 | 500));
+    let health = request(address, "GET", "/v1/health/service/db?stale", b"");
+    assert!(health.status == 500 || health.text().contains("127.0.0.8"), "{}", health.text());
+    assert!(["SERVFAIL", "127.0.0.8"].iter().any(|text| dig(address).contains(text)));
+
+    // Under repair the state is empty.
+    server.kill();
+    fs::remove_file(root.join("0/raft/journal")).unwrap();
+    let _server = start(0);
+    assert_eq!([&with_token, "/v1/health/service/db?stale", "/v1/status/leader"].map(status), [500, 500, 200]);
+    assert!(dig(address).contains("SERVFAIL"));
+
+    let _others = [1, 2].map(start);
+    until(PATIENCE, "an answer", || dig(address).contains("127.0.0.8").then_some(()));
+    assert_eq!(status(&with_token), 403);
+}
+
+fn put(address: Ipv4Addr, path: &str, body: &str) -> Value {
+    until(PATIENCE, path, || serde_json::from_str(&request(address, "PUT", path, body.as_bytes()).text()).ok())
+}
+
+fn write_keys(address: Ipv4Addr) {
+    for number in 0..20 {
+        assert_eq!(put(address, &format!("/v1/kv/k/{number}"), &format!("value-{number}")), true);
+    }
+}
+
+fn count_keys(address: Ipv4Addr) -> Option<usize> {
+    let response = request(address, "GET", "/v1/kv/k/?keys&consistent", b"");
+    serde_json::from_str::<Vec<String>>(&response.text()).ok().map(|keys| keys.len())
+}
+
+/// Flips a bit in `text` as a disk would, without changing the modification time.
+fn flip(file: &Path, text: &str) {
+    let modified = fs::metadata(file).and_then(|metadata| metadata.modified()).expect("the file exists");
+    let mut bytes = fs::read(file).expect("the file is readable");
+    let at = bytes.windows(text.len()).position(|window| window == text.as_bytes()).expect("the file has the text");
+    bytes[at] ^= 1;
+    fs::write(file, bytes).and_then(|()| fs::File::open(file)?.set_modified(modified)).expect("the file is writable");
+}
+
+fn verify(data: &Path, flags: &[&str]) -> (Option<i32>, String) {
+    let mut command = Command::new(Binary::Lictor.path());
+    command.args(["operator", "raft", "verify", "-data-dir"]).arg(data).args(flags);
+    let output = command.output().expect("the binary can be started");
+    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+fn dig(address: Ipv4Addr) -> String {
+    let output = Command::new("dig").args([&format!("@{address}"), "-p", "8600", "db.service.consul"]).output();
+    String::from_utf8_lossy(&output.expect("tests/setup has installed dig").stdout).into_owned()
+}
