@@ -126,12 +126,13 @@ impl Life {
         self.look(|agent| agent.server().map(|server| server.consensus.clone()))?
     }
 
-    /// What it answers to a client agent's DNS packet over UDP, if it has started and is a server.
+    /// What it answers to a client agent's DNS packet over UDP, if it is a server whose state is usable.
     pub fn ask_dns(&self, packet: &[u8]) -> Option<Vec<u8>> {
         let Started::Runs(running) = &*self.seat() else { return None };
         let head = DnsHead { tcp: false, policy: policy::encode(&DnsConfig::default()), resolved: None };
-        let reply = running.1.as_ref()?.answer("", &head, packet, false).expect("we ask as clients do");
-        Some(reply.packet.to_vec())
+        let reply = running.1.as_ref()?.answer("", &head, packet, false);
+        assert_eq!(reply.is_err(), running.0.server()?.store.is_behind(), "{:?}", reply.as_ref().err());
+        Some(reply.ok()?.packet.to_vec())
     }
 
     /// Runs something beside the agent, in its time and with its end.
