@@ -24,17 +24,12 @@ pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>)
     let cores = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     scope(|scope| {
         let core = |_| {
-            let ((pieces, taken), (done, members)) = (sync_channel::<Vec<u8>>(1), sync_channel(1));
-            scope.spawn(move || taken.into_iter().try_for_each(|piece| done.send(compress(&piece))));
+            let ((pieces, taken), (done, members)) = (sync_channel::<Job>(1), sync_channel(1));
+            scope.spawn(move || taken.into_iter().try_for_each(|job| done.send(job.run())));
             Core { pieces, members }
         };
-        let mut compressor = Compressor {
-            cores: (0..cores).map(core).collect(),
-            piece: Vec::with_capacity(PIECE_BYTES),
-            begun: 0,
-            ended: 0,
-            out,
-        };
+        let mut compressor =
+            Compressor { cores: (0..cores).map(core).collect(), job: Job::default(), begun: 0, ended: 0, out };
         write(&mut compressor)?;
         compressor.begin()?;
         while compressor.ended < compressor.begun {
@@ -44,17 +39,33 @@ pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>)
     })
 }
 
-/// Compresses `piece` into one gzip member.
-pub fn compress(piece: &[u8]) -> io::Result<Vec<u8>> {
-    let mut member = GzEncoder::new(Vec::new(), Compression::fast());
+/// Compresses `piece` into one gzip member, which is appended to `buffer`.
+pub fn compress(piece: &[u8], buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+    let mut member = GzEncoder::new(buffer, Compression::fast());
     member.write_all(piece)?;
     member.finish()
 }
 
+/// The buffers for one piece. They are reused, because memory that another thread frees stays resident for a while.
+#[derive(Default)]
+struct Job {
+    piece: Vec<u8>,
+    member: Vec<u8>,
+}
+
+impl Job {
+    fn run(mut self) -> io::Result<Job> {
+        self.member.clear();
+        self.member = compress(&self.piece, self.member)?;
+        self.piece.clear();
+        Ok(self)
+    }
+}
+
 /// A thread that compresses one piece after the other.
 struct Core {
-    pieces: SyncSender<Vec<u8>>,
-    members: Receiver<io::Result<Vec<u8>>>,
+    pieces: SyncSender<Job>,
+    members: Receiver<io::Result<Job>>,
 }
 
 /// Takes what is to be compressed.
@@ -62,7 +73,7 @@ pub struct Compressor<'a> {
     /// Take the pieces in turns.
     cores: Vec<Core>,
     /// Is filled.
-    piece: Vec<u8>,
+    job: Job,
     /// Pieces that a core has or had.
     begun: usize,
     /// Those whose member has been written.
@@ -74,22 +85,20 @@ impl Compressor<'_> {
     /// Hands on the piece that was filled.
     fn begin(&mut self) -> io::Result<()> {
         // Each core has one piece in work and the next one ready.
-        if self.begun == self.ended + 2 * self.cores.len() {
-            self.end()?;
-        }
-        let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(PIECE_BYTES));
+        let next = if self.begun == self.ended + 2 * self.cores.len() { self.end()? } else { Job::default() };
+        let job = std::mem::replace(&mut self.job, next);
         let core = &self.cores[self.begun % self.cores.len()];
-        core.pieces.send(piece).map_err(|_| failed())?;
+        core.pieces.send(job).map_err(|_| failed())?;
         self.begun += 1;
         Ok(())
     }
 
     /// Waits for the first piece that is under way.
-    fn end(&mut self) -> io::Result<()> {
-        let member = self.cores[self.ended % self.cores.len()].members.recv().map_err(|_| failed())??;
-        self.out.write_all(&member)?;
+    fn end(&mut self) -> io::Result<Job> {
+        let job = self.cores[self.ended % self.cores.len()].members.recv().map_err(|_| failed())??;
+        self.out.write_all(&job.member)?;
         self.ended += 1;
-        Ok(())
+        Ok(job)
     }
 }
 
@@ -99,9 +108,9 @@ fn failed() -> io::Error {
 
 impl Write for Compressor<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = bytes.len().min(PIECE_BYTES - self.piece.len());
-        self.piece.extend_from_slice(&bytes[..count]);
-        if self.piece.len() == PIECE_BYTES {
+        let count = bytes.len().min(PIECE_BYTES - self.job.piece.len());
+        self.job.piece.extend_from_slice(&bytes[..count]);
+        if self.job.piece.len() == PIECE_BYTES {
             self.begin()?;
         }
         Ok(count)

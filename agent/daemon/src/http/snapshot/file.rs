@@ -5,6 +5,7 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use tempfile::{SpooledTempFile, TempPath, spooled_tempfile_in};
 
 use super::blocking;
@@ -14,8 +15,11 @@ use crate::message::ApiError;
 /// A spool up to this size stays in memory, in bytes.
 const MEMORY_BYTES_MAX: usize = 1 << 20;
 
-/// The size of a spool's reads and writes, in bytes.
+/// The size of a spool's writes, in bytes.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
+
+/// The size of the frames of a response body, in bytes.
+pub(super) const SEND_BYTES: usize = 64 << 10;
 
 /// The disk space that is left for the Raft log, in bytes. A server stops if it cannot write.
 const RESERVE_BYTES: u64 = 16 << 20;
@@ -42,13 +46,20 @@ pub(super) struct Spool {
     size: u64,
     /// Appended but not yet written.
     batch: Vec<u8>,
+    last_read: Vec<u8>,
 }
 
 impl Spool {
     /// An empty spool in the data directory. The system's temporary directory is often in memory.
     pub fn new(api: &AgentApi) -> Spool {
         let directory = api.access.settings.data_dir.clone().unwrap_or_else(std::env::temp_dir);
-        Spool { file: spooled_tempfile_in(MEMORY_BYTES_MAX, &directory), directory, size: 0, batch: Vec::new() }
+        Spool {
+            file: spooled_tempfile_in(MEMORY_BYTES_MAX, &directory),
+            directory,
+            size: 0,
+            batch: Vec::new(),
+            last_read: Vec::new(),
+        }
     }
 
     /// The bytes written.
@@ -70,10 +81,18 @@ impl Spool {
         self.flush().and_then(|()| self.file.rewind()).map(|()| self).map_err(|error| failed(&error))
     }
 
-    /// Reads up to `bytes_max`. Blocks.
-    pub fn read_up_to(&mut self, bytes_max: usize) -> Result<Vec<u8>, String> {
-        let mut bytes = Vec::with_capacity(bytes_max.min(BATCH_BYTES));
-        self.take(bytes_max as u64).read_to_end(&mut bytes).map(|_| bytes).map_err(|error| failed(&error))
+    /// Reads up to `bytes_max`; nothing at the end. The result is valid until the next call. Blocks.
+    pub fn read_up_to(&mut self, bytes_max: usize) -> Result<&[u8], String> {
+        self.last_read.clear();
+        (&mut self.file).take(bytes_max as u64).read_to_end(&mut self.last_read).map_err(|error| failed(&error))?;
+        Ok(&self.last_read)
+    }
+
+    /// Reads the next batch without blocking the runtime.
+    pub async fn next_batch(mut self) -> Result<(Bytes, Spool), ApiError> {
+        let spool = blocking(move || self.read_up_to(SEND_BYTES).map(|_| ()).map(|()| self)).await?;
+        // The copy is allocated on the thread that frees it. Otherwise every blocking thread would retain dozens.
+        Ok((Bytes::copy_from_slice(&spool.last_read), spool))
     }
 }
 
@@ -96,8 +115,11 @@ impl Write for Spool {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let batch = std::mem::take(&mut self.batch);
-        self.write_all(&batch)
+        let mut batch = std::mem::take(&mut self.batch);
+        self.write_all(&batch)?;
+        batch.clear();
+        self.batch = batch;
+        Ok(())
     }
 }
 

@@ -60,10 +60,11 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     let cancellation = derived(request, Method::DELETE, &position.target(query), Vec::new())?;
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };
     while position.offset < position.size {
-        let part;
-        (part, tar) =
-            blocking(move || Ok((compress(&tar.next_part(PART_BYTES)?).map_err(|error| error.to_string())?, tar)))
-                .await?;
+        let mut part = stage::part_buffer();
+        (part, tar) = blocking(move || {
+            Ok((compress(&tar.next_part(PART_BYTES)?, part).map_err(|error| error.to_string())?, tar))
+        })
+        .await?;
         let response = send(api, derived(request, Method::PUT, &position.target(query), part)?).await?;
         match response.status {
             StatusCode::OK => position.offset += PART_BYTES,
@@ -99,7 +100,7 @@ async fn send_whole(api: &Api, request: &Request, query: &str, spool: Spool) -> 
         let why = "an older server accepts at most 63 MiB: upgrade it, or send the snapshot to an upgraded server";
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, why));
     }
-    let archive = blocking(move || spool.rewound()?.read_up_to(SNAPSHOT_BYTES_MAX)).await?;
+    let archive = blocking(move || spool.rewound()?.read_up_to(SNAPSHOT_BYTES_MAX).map(<[u8]>::to_vec)).await?;
     send(api, derived(request, Method::PUT, &format!("{PATH}?{query}"), archive)?).await
 }
 

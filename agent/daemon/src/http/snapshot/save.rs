@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::file::{BATCH_BYTES, Spool};
+use super::file::{BATCH_BYTES, SEND_BYTES, Spool};
 use super::{archive, blocking};
 use crate::env::boxed_work;
 use crate::http::read::{ReadOptions, read};
@@ -71,12 +71,12 @@ pub async fn verify_relayed(api: &AgentApi, request: &Request, mut response: Res
 
 async fn with_body(mut response: Response, spool: Spool) -> Result<Response, ApiError> {
     if spool.size() <= BATCH_BYTES as u64 {
-        let bytes = blocking(move || spool.rewound()?.read_up_to(BATCH_BYTES)).await?;
+        let bytes = blocking(move || spool.rewound()?.read_up_to(BATCH_BYTES).map(<[u8]>::to_vec)).await?;
         return Ok(Response { body: Content::Whole(bytes.into()), ..response });
     }
     response.headers.insert(CONTENT_LENGTH, spool.size().into());
-    let batches = unfold(blocking(move || spool.rewound()).await?, |mut spool| async move {
-        let read = blocking(move || Ok((Bytes::from(spool.read_up_to(BATCH_BYTES)?), spool))).await;
+    let batches = unfold(blocking(move || spool.rewound()).await?, |spool| async move {
+        let read = spool.next_batch().await;
         let read = read.inspect_err(|error| tracing::warn!(%error, "could not send the snapshot"));
         read.ok().filter(|(batch, _)| !batch.is_empty())
     });
@@ -85,7 +85,7 @@ async fn with_body(mut response: Response, spool: Spool) -> Result<Response, Api
 
 /// A body that a blocking thread writes as fast as it is read.
 fn piped(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
-    let (tx, rx) = mpsc::channel(4);
+    let (tx, rx) = mpsc::channel(16);
     let pipe = Pipe { tx, runtime: Handle::current() };
     tokio::task::spawn_blocking(boxed_work(move || {
         if let Err(error) = write(&mut BufWriter::with_capacity(BATCH_BYTES, pipe)) {
@@ -102,6 +102,7 @@ struct Pipe {
 
 impl Write for Pipe {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let bytes = &bytes[..bytes.len().min(SEND_BYTES)];
         // A task owns the timer, because polling one from here would panic while the runtime shuts down.
         let batch = match self.tx.try_send(Bytes::copy_from_slice(bytes)) {
             Ok(()) => return Ok(bytes.len()),

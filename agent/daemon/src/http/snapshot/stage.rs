@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::blocking;
 use super::file::check_space;
 use crate::http::ServerApi;
+use crate::http::routes::OTHER_BYTES_MAX;
 use crate::levels::Older;
 use crate::message::{ApiError, Request, Response};
 
@@ -61,16 +62,19 @@ impl Position {
     }
 }
 
+/// A buffer for a blocking thread to fill. The caller allocates it, since it also frees it.
+pub(super) fn part_buffer() -> Vec<u8> {
+    Vec::with_capacity(OTHER_BYTES_MAX)
+}
+
 /// Receives a gzipped part from the agent that holds the archive.
 pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (position, body) = (Position::of(request)?, request.body.clone());
-    let part = blocking(move || {
-        let mut part = Vec::new();
-        match GzDecoder::new(&body[..]).take(PART_BYTES + 1).read_to_end(&mut part) {
-            Ok(length) if (1..=PART_BYTES).contains(&(length as u64)) => Ok(part),
-            Ok(_) => Err(format!("a snapshot part must have 1 to {PART_BYTES} bytes")),
-            Err(error) => Err(format!("could not decompress a snapshot part: {error}")),
-        }
+    let mut part = part_buffer();
+    let part = blocking(move || match GzDecoder::new(&body[..]).take(PART_BYTES + 1).read_to_end(&mut part) {
+        Ok(length) if (1..=PART_BYTES).contains(&(length as u64)) => Ok(part),
+        Ok(_) => Err(format!("a snapshot part must have 1 to {PART_BYTES} bytes")),
+        Err(error) => Err(format!("could not decompress a snapshot part: {error}")),
     });
     propose(api, position, &part.await?).await?;
     Ok(Response::empty(StatusCode::OK))
