@@ -131,8 +131,8 @@ async fn check_capacity(api: &ServerApi, Position { size, records, .. }: Positio
     let data_dir = api.access.settings.data_dir.clone().filter(|_| size > PART_BYTES);
     blocking(move || {
         if let Some(data_dir) = data_dir {
-            // The state is written to the log, and then to a Raft snapshot.
-            check_space(&data_dir, size.saturating_mul(2)).map_err(|error| format!("cannot restore: {error}"))?;
+            // The state is written to the log, where it takes twice its size, and then to a Raft snapshot.
+            check_space(&data_dir, size.saturating_mul(3)).map_err(|error| format!("cannot restore: {error}"))?;
         }
         if limit == 0 || size <= limit / MEMORY_SHARE {
             return Ok(());
