@@ -22,6 +22,7 @@ mod proposals;
 mod reads;
 mod record;
 pub mod recover;
+mod restore_thread;
 mod rounds;
 pub mod runtime;
 mod serve;

@@ -18,6 +18,7 @@ use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 
 use crate::disk::{SnapshotData, snapshot_data};
+use crate::restore_thread::RestoreThread;
 use crate::snapshot::{SnapshotBuilder, SnapshotStore, off_runtime};
 use crate::trace::TraceId;
 use crate::types::{Answer, Entry, LogId, Payload, Proposed, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
@@ -33,6 +34,7 @@ pub struct Machine {
     snapshots: SnapshotStore,
     /// Whether the record of checks has begun.
     has_noted: bool,
+    restore_thread: RestoreThread,
     /// The index of the last entry that belonged to a restore.
     restore_index: u64,
 }
@@ -45,6 +47,7 @@ impl Machine {
             reached: Arc::default(),
             snapshots,
             has_noted: false,
+            restore_thread: RestoreThread::default(),
             restore_index: 0,
         }
     }
@@ -98,7 +101,10 @@ impl Machine {
             let applied = apply(&mut state, index, &proposal);
             (state, applied)
         };
-        let (state, applied) = off_runtime(work).await?;
+        let (state, applied) = self.restore_thread.run(work).await?;
+        if state.restoring.is_none() {
+            self.restore_thread = RestoreThread::default();
+        }
         self.state = state;
         Ok(applied)
     }

@@ -207,7 +207,7 @@ pub(crate) async fn read_chunk(data: &SnapshotData, offset: u64) -> io::Result<V
 }
 
 /// Whether work can go on beside the runtime. In simulations there is a single thread.
-fn has_threads() -> bool {
+pub(crate) fn has_threads() -> bool {
     Handle::current().runtime_flavor() != RuntimeFlavor::CurrentThread
 }
 

@@ -1,0 +1,36 @@
+//! The thread that applies entries while a restore is staged.
+//!
+//! The allocator releases memory promptly only if the thread that allocated it frees it. On a thread pool, the staged
+//! chunks would stay resident while the new state is built, which doubles the peak memory.
+
+use std::io;
+use std::sync::mpsc::{SyncSender, sync_channel};
+
+use tokio::sync::oneshot;
+
+use crate::snapshot::has_threads;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// Starts with its first job, and ends when it is dropped.
+#[derive(Default)]
+pub(crate) struct RestoreThread(Option<SyncSender<Job>>);
+
+impl RestoreThread {
+    pub(crate) async fn run<T: Send + 'static>(&mut self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        if !has_threads() {
+            return Ok(work());
+        }
+        let jobs = self.0.take().map_or_else(spawn, Ok)?;
+        let (tx, rx) = oneshot::channel();
+        // If the job is not accepted, `tx` is dropped and `rx` reports that.
+        let _ = self.0.insert(jobs).try_send(Box::new(move || drop(tx.send(work()))));
+        rx.await.map_err(|_| io::Error::other("the restore thread has stopped"))
+    }
+}
+
+fn spawn() -> io::Result<SyncSender<Job>> {
+    let (tx, rx) = sync_channel::<Job>(1);
+    std::thread::Builder::new().name("restore".to_owned()).spawn(move || rx.into_iter().for_each(|job| job()))?;
+    Ok(tx)
+}
