@@ -246,7 +246,8 @@ fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> 
     let folder = path.parent().expect("a record lies in a folder");
     fs::create_dir_all(folder)?;
     let beside = path.with_extension("tmp");
-    let mut file = fs::File::create(&beside)?;
+    // Services and checks are stored with their tokens.
+    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
     file.write_all(bytes)?;
     if durability == Durability::Synced {
         file.sync_all()?;

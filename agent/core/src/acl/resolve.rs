@@ -61,6 +61,12 @@ impl Resolved {
         self.accessor.is_empty()
     }
 
+    /// Whether the token could not be resolved and the down policy grants nothing.
+    #[must_use]
+    pub fn is_unresolved(&self) -> bool {
+        self.is_by_down_policy() && self.rights.are_none()
+    }
+
     /// Whether the token has not expired.
     #[must_use]
     pub fn is_live(&self, now_ms: UnixMs) -> bool {

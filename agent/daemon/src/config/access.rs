@@ -75,6 +75,9 @@ pub(super) fn config(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Acc
         first_secret: Secret(first.to_owned()),
         tokens,
     };
+    if !settings.enabled && default == ByDefault::Deny {
+        warnings.push("acl.default_policy = \"deny\" is NOT enforced: set acl.enabled = true".to_owned());
+    }
     if let Some(primary) = settings.resolved_at().filter(|_| document.bool("server") == Some(true)) {
         warnings.push(format!(
             "tokens of {primary} are resolved over the WAN connection, and acl.down_policy applies while it is down: \

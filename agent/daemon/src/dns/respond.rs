@@ -325,11 +325,16 @@ impl Responder {
         self.authorized(bytes, transport, None, out)
     }
 
+    /// Whether the DNS token cannot be resolved at the primary datacenter. NXDOMAIN would then be a wrong answer.
+    fn lacks_token(&self, store: &Store) -> bool {
+        self.access.settings.resolved_at().is_some() && self.rights(store).is_some_and(|token| token.is_unresolved())
+    }
+
     fn authorized(&self, bytes: &[u8], transport: Transport, cache: Option<&mut Cache>, out: &mut Vec<u8>) -> Next {
         let started = tokio::time::Instant::now();
         let seed = self.env.random.u64();
         let responded = match &self.catalog {
-            Catalog::Here(store) if store.is_behind() => {
+            Catalog::Here(store) if store.is_behind() || self.lacks_token(store) => {
                 self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
                     without_catalog(view, bytes, transport, out)
                 })

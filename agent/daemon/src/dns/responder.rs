@@ -121,6 +121,9 @@ impl DnsResponder {
         config.wan_addresses = wan_addresses;
         let state = self.store.snapshot();
         let rights = self.access.for_dns(&self.store, token);
+        if rights.as_ref().is_some_and(|token| token.is_unresolved()) {
+            return Err("the DNS token cannot be resolved while the primary datacenter is unreachable".to_owned());
+        }
         let rights = rights.as_ref().map(|resolved| &resolved.rights);
         let (seed, resolved) = match &head.resolved {
             None => (self.env.random.u64(), BTreeMap::new()),

@@ -43,9 +43,13 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
     if found.is_err() && (route.right != Right::Nothing || request.method == Method::PUT) {
         // The token may be newer than this server's state.
         Box::pin(barrier(api, Consistency::Default)).await?;
+        if request.authorizer.token() == api.access.settings.first_secret.0 {
+            // A request right after the first election must not race with the installation of its token.
+            Box::pin(super::acl::make_configured(api)).await?;
+        }
         found = api.access.cached(&api.store, request.authorizer.token());
     }
-    let is_unresolved = matches!(&found, Ok(Some(token)) if token.is_by_down_policy() && token.rights.are_none());
+    let is_unresolved = matches!(&found, Ok(Some(token)) if token.is_unresolved());
     if is_unresolved && route.right != Right::Nothing {
         // An error, because a filtered list would look as if every service were gone.
         let primary = &api.access.settings.primary;

@@ -16,7 +16,7 @@ use super::limits::ConnectionLimits;
 use super::question::Question;
 use super::{DRAIN, HANDSHAKE_TIME, Inbound, Proxied, carry};
 use crate::accept;
-use crate::api_call::{Answer, Call, Caller, text};
+use crate::api_call::{Call, Caller, text};
 use crate::dial::connect;
 use crate::env::{Env, Listener, Stream, boxed};
 
@@ -64,7 +64,8 @@ impl LetsIn {
     ) -> LetsIn {
         let (tell, changed) = watch::channel(0);
         let call = Call::new("GET", "/v1/connect/intentions/match");
-        let mut question = Question::new(call.with("by", "destination").with("name", what.service.as_str()));
+        let mut question =
+            Question::new(call.with("by", "destination").with("name", what.service.as_str())).reporting_denial();
         let asked = Arc::clone(&api);
         tasks.spawn(boxed(async move {
             let mut before = None;
@@ -105,7 +106,16 @@ impl LetsIn {
     async fn ask(&self, uri: &str, peer: &str) -> Result<bool, String> {
         let body = json!({"Target": &*self.service, "ClientCertURI": uri, "Peer": peer});
         let call = Call::new("POST", "/v1/agent/connect/authorize").body(body.to_string().into_bytes());
-        let verdict: Value = self.api.call(call).await.and_then(Answer::ok)?.json()?;
+        let answer = self.api.call(call).await?;
+        if answer.status == 403 {
+            // Not an outage: a cached decision would outlive every later deny intention.
+            tracing::warn!(
+                service = &*self.service,
+                "connection rejected: the proxy's token is deleted or lacks service:write"
+            );
+            return Ok(false);
+        }
+        let verdict: Value = answer.ok()?.json()?;
         if verdict["Authorized"] != true {
             tracing::info!(
                 service = &*self.service,

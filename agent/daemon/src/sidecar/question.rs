@@ -26,11 +26,17 @@ pub(super) struct Question {
     index: Option<u64>,
     /// Whether the query is for a config entry, which need not exist.
     is_entry: bool,
+    reports_denial: bool,
 }
 
 impl Question {
     pub(super) fn new(call: Call) -> Question {
-        Question { call, index: None, is_entry: false }
+        Question { call, index: None, is_entry: false, reports_denial: false }
+    }
+
+    /// The same query, which returns null once when its token stops being accepted.
+    pub(super) fn reporting_denial(self) -> Question {
+        Question { reports_denial: true, ..self }
     }
 
     /// A query for a config entry. The result is null while the entry does not exist.
@@ -62,7 +68,12 @@ impl Question {
                 Some(index) => self.call.clone().with("index", index.to_string()).with("wait", WAIT),
                 None => self.call.clone(),
             };
-            match api.call(call).await.and_then(|answer| self.decode(answer)) {
+            let answered = api.call(call).await;
+            let is_denied = answered.as_ref().is_ok_and(|answer| answer.status == 403);
+            if is_denied && self.reports_denial && self.index.take().is_some() {
+                return Value::Null;
+            }
+            match answered.and_then(|answer| self.decode(answer)) {
                 Ok((index, value)) => {
                     let is_news = self.index != Some(index) || index == 0;
                     self.index = Some(index);

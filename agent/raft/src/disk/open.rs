@@ -3,6 +3,7 @@
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::directory::{self, Dir, is_damage};
@@ -161,6 +162,10 @@ pub(super) fn create_directory(data_dir: &Path) -> Result<Dir, OpenError> {
     if !path.is_dir() {
         let created = fs::create_dir_all(&path).and_then(|()| File::open(data_dir)?.sync_all());
         created.map_err(|source| OpenError::Io { file: path.clone(), source })?;
+    }
+    // The log holds tokens and CA keys. Some file systems have no permissions, which must not stop the server.
+    if let Err(error) = fs::set_permissions(&path, fs::Permissions::from_mode(0o700)) {
+        tracing::warn!(directory = %path.display(), %error, "could not restrict the Raft directory to its owner");
     }
     directory::lock(&path)
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::MetadataExt;
 
 use real::address::own_address;
 use real::agent::Agent;
@@ -89,4 +90,13 @@ fn restoring_a_snapshot_without_tokens_does_not_open_the_datacenter() {
     assert_eq!(request(agent.address, "PUT", &format!("/v1/snapshot?token={ROOT}"), &snapshot).status, 200);
     assert_eq!(anonymous.status("GET kv/a"), 403);
     eventually("reinstalled token", || root.status("GET kv/a") == 200);
+}
+
+#[test]
+fn files_with_tokens_are_readable_only_by_their_owner() {
+    let stopped = Stopped::with_data();
+    stopped.start(&[]).1.ok(r#"PUT agent/service/register {"Name": "web"}"#);
+    let data = stopped.0.path().join("s1");
+    let service = fs::read_dir(data.join("services")).unwrap().next().unwrap().unwrap().path();
+    assert_eq!([data.join("raft"), service].map(|path| path.metadata().unwrap().mode() & 0o077), [0, 0]);
 }

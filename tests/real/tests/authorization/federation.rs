@@ -112,3 +112,13 @@ fn replication_catches_up_when_keys_become_readable() {
     there.set_agent_token("replication", &root);
     eventually("key of the new token", || has(3, false));
 }
+
+#[test]
+fn dns_fails_while_its_token_cannot_be_resolved() {
+    let flags = ["-dev", "-node=s2", "-datacenter=dc2", r#"-hcl=primary_datacenter = "dc1""#, &deny("")];
+    let mut agent = Agent::start(Binary::Lictor, &flags);
+    agent.wait_for_leadership();
+    let arguments = [&format!("@{}", agent.address), "-p", "8600", "s2.node.consul"];
+    let output = real::tools::succeeded(std::process::Command::new("dig").args(arguments).output().unwrap());
+    assert!(output.contains("SERVFAIL"), "{output}");
+}
