@@ -48,7 +48,13 @@ fuzz_target!(|packet: &[u8]| {
         };
         match responded.next {
             Next::Drop => {}
-            Next::Send | Next::Forward | Next::Resolve { .. } | Next::Ask { .. } | Next::Elsewhere { .. } | Next::Failover(_) | Next::Authorize => {
+            Next::Send
+            | Next::Forward
+            | Next::Resolve { .. }
+            | Next::Ask { .. }
+            | Next::Elsewhere { .. }
+            | Next::Failover(_)
+            | Next::Authorize => {
                 assert!(reply.len() >= 12 && reply.len() <= 65_535);
                 assert!(reply[..2] == packet[..2] && reply[2] & 0x80 != 0);
             }
