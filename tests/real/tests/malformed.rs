@@ -142,6 +142,14 @@ fn a_client_that_leaves_in_the_middle_costs_nothing_afterwards() {
         }
         panic!("waited in vain until {what}: {open} files are open");
     };
+    // The agent opens a netlink socket for address changes, possibly after its election. It belongs to the baseline.
+    real::pool::until(PATIENCE, "netlink socket", || {
+        let netlink = fs::read_to_string(format!("/proc/{}/net/netlink", agent.id())).ok()?;
+        let inodes = netlink.lines().filter_map(|line| line.split_whitespace().last());
+        let sockets: Vec<String> = inodes.map(|inode| format!("socket:[{inode}]")).collect();
+        let mut files = fs::read_dir(format!("/proc/{}/fd", agent.id())).ok()?.flatten();
+        files.find(|file| fs::read_link(file.path()).is_ok_and(|to| sockets.contains(&to.display().to_string())))
+    });
     let before = wait_until("it is known", &|_| true);
     let halves = ["GET /v1/kv/a?index=1&wait=10m HTTP/1.1\r\nHost: x\r\n\r\n", "PUT /v1/kv/a HTTP/1.1\r\nContent-Le"];
     let connect = |number: usize| {
