@@ -68,7 +68,7 @@ fn compare(step: &Value, response: &Response, kept: &mut Kept) -> Result<(), Str
         }
     }
     if let Some(expected) = step["says"].as_str()
-        && fill(expected, kept) != text.trim_end_matches('\n')
+        && canonical(&fill(expected, kept)) != canonical(text.trim_end_matches('\n'))
     {
         return Err(format!("body {text:?}"));
     }
@@ -86,6 +86,21 @@ fn compare(step: &Value, response: &Response, kept: &mut Kept) -> Result<(), Str
         kept.insert(name.clone(), value);
     }
     Ok(())
+}
+
+/// Rotates a trailing cycle such as `[b -> a -> b]` to start at its smallest member. Consul starts at a random member.
+fn canonical(message: &str) -> String {
+    let Some((prefix, cycle)) = message.strip_suffix(']').and_then(|rest| rest.rsplit_once('[')) else {
+        return message.to_owned();
+    };
+    let mut members: Vec<&str> = cycle.split(" -> ").collect();
+    if members.len() > 2 && members.first() == members.last() {
+        members.pop();
+        let smallest = (0..members.len()).min_by_key(|index| members[*index]).unwrap_or(0);
+        members.rotate_left(smallest);
+        members.push(members[0]);
+    }
+    format!("{prefix}[{}]", members.join(" -> "))
 }
 
 /// The headers a step asks for, those that its other fields imply included.
