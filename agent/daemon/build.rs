@@ -19,9 +19,6 @@ mod plugin_files;
 /// The files that browsers ask for.
 const SERVED: [&str; 4] = ["js", "css", "svg", "LICENSE"];
 
-/// What stands for the page of the service mesh where there is none.
-const NO_MESH: &[u8] = b"export const Mesh = () => null;";
-
 fn main() -> io::Result<()> {
     if env::var("CARGO_CFG_TARGET_ENV").as_deref() == Ok("gnu") {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
@@ -53,11 +50,7 @@ fn table(folder: &Path, out: &Path) -> io::Result<String> {
     names.sort();
     let (mut files, mut all) = (String::new(), DefaultHasher::new());
     for (place, name) in names.iter().enumerate() {
-        let has_page = name != "mesh.js" || env::var_os("CARGO_FEATURE_MESH").is_some();
-        let bytes = if has_page { fs::read(folder.join(name))? } else { NO_MESH.to_vec() };
-        // Browsers have no use for them.
-        let is_ours = !name.starts_with("vendor/") && (name.ends_with(".js") || name.ends_with(".css"));
-        let bytes = if is_ours { without_comments(&String::from_utf8_lossy(&bytes)).into_bytes() } else { bytes };
+        let bytes = fs::read(folder.join(name))?;
         all.write(name.as_bytes());
         all.write(&bytes);
         let packed = out.join(format!("{place}.gz"));
@@ -73,23 +66,6 @@ fn table(folder: &Path, out: &Path) -> io::Result<String> {
         page = page.replace(&format!("=\"{name}\""), &format!("=\"{mark}/{name}\""));
     }
     Ok(format!("const MARK: &str = {mark:?};\nconst INDEX: &str = {page:?};\nstatic FILES: &[File] = &[\n{files}];\n"))
-}
-
-/// A script or style without the comments that have lines of their own.
-fn without_comments(text: &str) -> String {
-    let mut is_comment = false;
-    let mut kept = String::new();
-    for line in text.lines() {
-        let trimmed = line.trim();
-        let begins = trimmed.starts_with("/*") && (trimmed.ends_with("*/") || !trimmed.contains("*/"));
-        if is_comment || begins {
-            is_comment = !trimmed.ends_with("*/");
-        } else if !trimmed.starts_with("//") {
-            kept.push_str(line);
-            kept.push('\n');
-        }
-    }
-    kept
 }
 
 fn find(folder: &Path, below: &str, names: &mut Vec<String>) -> io::Result<()> {

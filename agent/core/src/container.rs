@@ -9,8 +9,6 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::order::Gather;
-
 /// The metadata by which a service is known to be a container's: the first digits of its id.
 const MARK: &str = "docker-container";
 
@@ -138,7 +136,7 @@ impl Container {
         let own = own.into_iter().find(|address| !address.is_empty()).cloned().unwrap_or_default();
         let exposed = self.config.exposed_ports.iter().flatten().map(|(port, _)| (port.as_str(), None));
         let published = ports.iter().flatten().map(|(port, published)| (port.as_str(), published.as_ref()));
-        let all: BTreeMap<&str, Option<&Vec<Published>>> = exposed.chain(published).gather();
+        let all: BTreeMap<&str, Option<&Vec<Published>>> = exposed.chain(published).collect();
         let found = all.into_iter().filter_map(|(name, published)| {
             let (number, protocol) = name.split_once('/').unwrap_or((name, "tcp"));
             let host = published.and_then(|published| published.first());
@@ -341,7 +339,7 @@ mod tests {
         assert_eq!(host.services(&rules()), Vec::<Value>::new(), "it is not published");
         let internal = Rules { internal: true, ..rules() };
         assert_eq!((&host.services(&internal)[0]["Address"]), &json!("172.17.0.2"));
-        host.network_settings.networks = Some([("host".to_owned(), Joined::default())].into_iter().gather());
+        host.network_settings.networks = Some([("host".to_owned(), Joined::default())].into_iter().collect());
         assert_eq!(host.services(&rules())[0]["Port"], 22);
         let elsewhere = Rules { address: "10.0.0.1".to_owned(), tags: vec!["edge".to_owned()], ..rules() };
         let found = &host.services(&elsewhere)[0];

@@ -12,8 +12,6 @@ use std::time::Duration;
 use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 
-use crate::order::Order;
-
 /// Dimensions of the map, the height not counted.
 pub const DIMENSIONS: usize = 8;
 
@@ -172,7 +170,7 @@ impl Locator {
         latency.count = (latency.count + 1).min(LATENCY_SAMPLES as u8);
         let count = usize::from(latency.count);
         let mut sorted = latency.seconds;
-        sorted[..count].order_by(f64::total_cmp);
+        sorted[..count].sort_by(f64::total_cmp);
         sorted[count / 2]
     }
 

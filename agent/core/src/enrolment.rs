@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 pub use names::{AlternativeNames, check_node_name};
 
-use crate::order::Gather;
 use crate::peering::PEER_PREFIX;
 use crate::plugin::digest::Digest;
 use crate::state::State;
@@ -198,7 +197,7 @@ impl State {
             let site: Content<Site> = Content::parse(&document.text).ok()?;
             Some((datacenter, site.known.authority))
         };
-        self.document_list(Collection::Authority).value.iter().filter_map(of_site).gather()
+        self.document_list(Collection::Authority).value.iter().filter_map(of_site).collect()
     }
 
     /// Whether there are other data centres or peers, or such that were invited and may still come.

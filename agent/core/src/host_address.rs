@@ -5,8 +5,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::order::Order;
-
 /// An address that a host has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostAddress {
@@ -32,7 +30,7 @@ pub struct Choice {
 #[must_use]
 pub fn choose(host: &[HostAddress], ipv4: bool) -> Choice {
     let mut candidates: Vec<&HostAddress> = host.iter().filter(|found| found.address.is_ipv4() == ipv4).collect();
-    candidates.order_by_key(|found| !found.default_route);
+    candidates.sort_by_key(|found| !found.default_route);
     let first = |wanted: fn(IpAddr) -> bool, only_guests: bool| {
         let mut found = candidates.iter().filter(|found| found.only_guests == only_guests);
         found.find(|found| wanted(found.address)).map(|found| found.address)

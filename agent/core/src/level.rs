@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::order::Gather;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp};
 use crate::state::{Command, State};
@@ -88,7 +87,7 @@ impl View {
         let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
         let is_known = |id: &str| self.agents.iter().any(|agent| agent.id == id && agent.level >= level);
         let servers = self.servers.iter().filter(|(id, _)| !is_known(id));
-        heard.map(|agent| agent.name.as_str()).chain(servers.map(|(_, name)| name.as_str())).gather()
+        heard.map(|agent| agent.name.as_str()).chain(servers.map(|(_, name)| name.as_str())).collect()
     }
 
     /// The level to go to from `now`, if one is wanted that all understand.

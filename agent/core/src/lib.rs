@@ -33,7 +33,6 @@ pub mod last_seen;
 pub mod level;
 pub mod local;
 pub mod mesh;
-pub mod order;
 pub mod overview;
 pub mod peering;
 pub mod plugin;

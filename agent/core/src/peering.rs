@@ -18,7 +18,6 @@ pub use admission::{Admitted, DELETED};
 use crate::acl::rules::{Grant, Kind, Rule};
 use crate::acl::{Default as ByDefault, Resolved};
 use crate::mesh::Entry;
-use crate::order::Gather;
 use crate::plugin::digest::Digest;
 use crate::reconcile::SERVER_SERVICE;
 use crate::state::State;
@@ -248,7 +247,7 @@ impl State {
             let consumers = service["Consumers"].as_array().into_iter().flatten();
             consumers.into_iter().any(|one| one["Peer"].as_str().is_some_and(|named| named.eq_ignore_ascii_case(peer)))
         };
-        services.filter(is_for).filter_map(|service| service["Name"].as_str().map(str::to_owned)).gather()
+        services.filter(is_for).filter_map(|service| service["Name"].as_str().map(str::to_owned)).collect()
     }
 
     /// The services that are exported to a peer and that there are.
@@ -259,7 +258,7 @@ impl State {
             let is_it = |written: &String| written.eq_ignore_ascii_case(name);
             written.iter().any(is_it) || written.contains("*") && !name.eq_ignore_ascii_case(SERVER_SERVICE)
         };
-        all.keys().filter(is_exported).cloned().gather()
+        all.keys().filter(is_exported).cloned().collect()
     }
 
     /// Whether a service is exported to a peer.

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::gossip;
-use crate::order::Gather;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::command::{Command, Register};
 use crate::state::tables::{Check, Node, Service, State, Status, fold};
@@ -74,7 +73,7 @@ pub struct ServerTags {
 pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &State) -> Vec<Command> {
     let own = fold(own_name);
     let living = members.iter().filter(|member| member.presence == Presence::Alive);
-    let living: BTreeSet<&str> = living.map(|member| member.id.as_str()).gather();
+    let living: BTreeSet<&str> = living.map(|member| member.id.as_str()).collect();
     let one_by_one = |member: &Member| {
         // One that failed and is alive by another name has left this one.
         let is_renamed = member.presence == Presence::Failed && living.contains(member.id.as_str());
@@ -83,7 +82,7 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
     };
     let mut commands: Vec<Command> = members.iter().flat_map(one_by_one).collect();
     if forget_unknown {
-        let known: BTreeSet<String> = members.iter().map(|member| fold(&member.name)).chain([own]).gather();
+        let known: BTreeSet<String> = members.iter().map(|member| fold(&member.name)).chain([own]).collect();
         let agents = state.checks.keys().filter(|(_, check)| check == SERF_HEALTH).map(|(node, _)| node);
         let unknown = agents.filter(|node| !known.contains(*node)).filter_map(|node| state.nodes.get(node));
         commands.extend(unknown.map(|node| deregister(&node.name)));

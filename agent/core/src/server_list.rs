@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::autopilot::Candidate;
-use crate::order::Order;
 use crate::reconcile::Presence;
 use crate::split_mix::mixed;
 
@@ -153,7 +152,7 @@ impl ServerList {
     }
 
     fn sort(&mut self) {
-        self.order.order_by_key(Entry::rank);
+        self.order.sort_by_key(Entry::rank);
     }
 }
 

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::Instant;
-use crate::order::Gather;
 use crate::state::tables::{Session, SessionId};
 
 /// Time between two attempts to destroy an expired session.
@@ -112,7 +111,7 @@ impl SessionTimer {
     }
 
     fn see_all(&mut self, now: Instant, leases: Vec<Lease>) {
-        let living: BTreeSet<&SessionId> = leases.iter().map(|lease| &lease.id).gather();
+        let living: BTreeSet<&SessionId> = leases.iter().map(|lease| &lease.id).collect();
         let gone: Vec<SessionId> = self.sessions.keys().filter(|id| !living.contains(id)).cloned().collect();
         for id in gone {
             self.disarm(&id);

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use agent_core::identity::{Asks, Principal, may};
-#[cfg(feature = "mesh")]
 use agent_core::peering::{About, Introduction};
 use agent_core::state::Command;
 use agent_raft::{Consensus, Refused, Rpc};
@@ -14,20 +13,16 @@ use bytes::Bytes;
 use crate::dns::{DnsResponder, Elsewhere};
 use crate::enrolment;
 use crate::env::BoxFuture;
-#[cfg(feature = "mesh")]
 use crate::env::Stream;
 use crate::http::{ServerApi, respond_to_agent};
 use crate::load_shedding::rate::Budget;
 use crate::message::{Request, Response};
-#[cfg(feature = "mesh")]
 use crate::rpc::frame::ProxyAddress;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
-#[cfg(feature = "mesh")]
 use crate::rpc::tunnel::Place;
 use crate::rpc::{CatalogHead, DnsHead, HttpHead, Serve};
 use crate::sync::RaftCatalog;
 use crate::telemetry::Counter;
-#[cfg(feature = "mesh")]
 use crate::wan::Far;
 
 /// What a server answers other agents with.
@@ -137,7 +132,6 @@ impl Serve for AgentRequests {
         }))
     }
 
-    #[cfg(feature = "mesh")]
     fn proxy_of_site(
         &self,
         peer: Option<Arc<str>>,
@@ -147,7 +141,6 @@ impl Serve for AgentRequests {
         Box::pin(async move { crate::http::mesh::proxy::open(api, peer, &to).await })
     }
 
-    #[cfg(feature = "mesh")]
     fn tunnel(&self, place: Place, to: ProxyAddress<'_>) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
         let (api, to) = (Arc::clone(&self.api), to.into_owned());
         Box::pin(async move {
@@ -159,13 +152,11 @@ impl Serve for AgentRequests {
         })
     }
 
-    #[cfg(feature = "mesh")]
     fn peer(&self, who: Introduction) -> BoxFuture<'static, Result<String, String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move { crate::http::mesh::peering::admit(&api, &who).await })
     }
 
-    #[cfg(feature = "mesh")]
     fn peer_said(&self, name: String, about: About) -> BoxFuture<'static, Result<(), String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move { crate::http::mesh::peering::learn(&api, &name, about).await })

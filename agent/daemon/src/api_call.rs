@@ -8,9 +8,7 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use crate::env::BoxFuture;
-#[cfg(feature = "mesh")]
 use crate::env::Stream;
-#[cfg(feature = "mesh")]
 use crate::wan::Far;
 
 /// A request under construction.
@@ -114,7 +112,6 @@ pub trait Caller: Send + Sync {
 
     /// Opens a connection to the proxy of a service in another data centre or of a peer, by the links between both. `None` where there are
     /// none, or whoever calls has no part in them: then the proxy's address may lead there.
-    #[cfg(feature = "mesh")]
     fn proxy_elsewhere<'a>(
         &'a self,
         _to: Far<'a>,

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
-use crate::env::{Stream, boxed};
+use crate::env::Stream;
 
 /// Where Docker listens.
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
@@ -150,7 +150,7 @@ impl Engine {
         let connected = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = connected.map_err(|error| explain(&error))?;
         // Ends with the answer, or when nobody waits for that any more.
-        tokio::spawn(boxed(async move { drop(connection.await) }));
+        tokio::spawn(async move { drop(connection.await) });
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let request = hyper::Request::builder().method(method).uri(path).header(HOST, "localhost");
         let request = request.header(CONTENT_TYPE, "application/json").body(Full::new(Bytes::from(body)));

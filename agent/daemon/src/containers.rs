@@ -11,7 +11,6 @@ use std::time::Duration;
 use agent_core::container::{Rules, container_of, mark};
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_core::local::{self, Input, Refusal};
-use agent_core::order::Gather;
 use agent_core::state::tables::{Service, ServiceId, Status};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -74,7 +73,7 @@ impl Source {
 
     /// Removes the services of containers that ended while nobody looked.
     async fn forget_all_but(&self, running: &[String]) {
-        let running: BTreeSet<&str> = running.iter().map(|id| mark(id)).gather();
+        let running: BTreeSet<&str> = running.iter().map(|id| mark(id)).collect();
         for (id, of) in self.registered() {
             if !running.contains(of.as_str()) {
                 self.remove(id).await;

@@ -29,16 +29,6 @@ pub fn hostname() -> String {
 /// A boxed future, for traits that are used as objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A future in a box. A task of one is small in the binary: tokio compiles tasks for each type of future, and twice.
-pub fn boxed<T>(future: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
-    Box::pin(future)
-}
-
-/// The same for work that blocks.
-pub fn boxed_work<T>(work: impl FnOnce() -> T + Send + 'static) -> Box<dyn FnOnce() -> T + Send> {
-    Box::new(work)
-}
-
 /// Where a listener listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenAddress {

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use agent_core::go::{Fault, int_literal, parse_bool, quote, uint_literal};
-use agent_core::order::Order;
 
 /// Width of a help line without its indentation, in characters.
 const HELP_WIDTH: usize = 67;
@@ -319,7 +318,7 @@ pub fn usage_after_error(specs: &[FlagSpec]) -> String {
 
 fn sorted(specs: &[FlagSpec]) -> Vec<&FlagSpec> {
     let mut sorted: Vec<&FlagSpec> = specs.iter().collect();
-    sorted.order_by_key(|spec| spec.name);
+    sorted.sort_by_key(|spec| spec.name);
     sorted
 }
 

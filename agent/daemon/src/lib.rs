@@ -14,13 +14,10 @@ pub mod checks;
 pub mod cli;
 pub mod client;
 pub mod config;
-#[cfg(feature = "extras")]
 mod container_engine;
-#[cfg(feature = "extras")]
 mod containers;
 pub mod control;
 pub mod definition;
-#[cfg(feature = "mesh")]
 mod dial;
 pub mod dns;
 pub mod enrolment;
@@ -47,7 +44,6 @@ pub mod retry_join;
 pub mod roster;
 pub mod rpc;
 pub mod servers;
-#[cfg(feature = "mesh")]
 pub mod sidecar;
 pub mod sync;
 pub mod telemetry;

@@ -14,7 +14,6 @@ use hyper::header::{HeaderMap, HeaderName};
 use crate::access::TokenUse;
 use crate::api_call::{Answer, Call, Caller};
 use crate::env::BoxFuture;
-#[cfg(feature = "mesh")]
 use crate::env::Stream;
 use crate::http::agent::template::TemplateStates;
 use crate::http::{self, Api, respond_to_agent};
@@ -22,9 +21,7 @@ use crate::message::authorize::Authorizer;
 use crate::message::response::{Content, names};
 use crate::message::{ApiError, Request, Response};
 use crate::plugin::Plugins;
-#[cfg(feature = "mesh")]
 use crate::rpc::frame::ProxyAddress;
-#[cfg(feature = "mesh")]
 use crate::wan::Far;
 
 /// Asks the API of this agent. Cheap to clone.
@@ -141,7 +138,6 @@ impl Caller for OwnApi {
         })
     }
 
-    #[cfg(feature = "mesh")]
     fn proxy_elsewhere<'a>(
         &'a self,
         to: Far<'a>,

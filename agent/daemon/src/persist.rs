@@ -7,7 +7,6 @@
 //! and costs nothing but itself. Everything here blocks: call it on a thread
 //! that may.
 
-#[cfg(feature = "extras")]
 mod consul;
 pub(crate) mod mirrored;
 
@@ -19,7 +18,6 @@ use std::path::{Path, PathBuf};
 
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
 use agent_core::local::{Persisted, Record, TtlState};
-use agent_core::order::Order;
 use agent_core::state::tables::{CheckId, UnixMs};
 use agent_raft::disk::open::has_log;
 use serde::de::DeserializeOwned;
@@ -72,7 +70,6 @@ impl Persist {
     /// Everything that was kept. TTL states that have expired by `now_ms` are removed; of those that were kept before the
     /// clock was set nobody knows how old they are, and they get their time again.
     pub fn load(&self, now_ms: UnixMs) -> Persisted {
-        #[cfg(feature = "extras")]
         self.take_over_from_consul(now_ms);
         let services = read_all::<ServiceSpec>(&self.services()).into_iter().map(|(_, spec)| spec).collect();
         let checks = read_all::<CheckSpec>(&self.checks()).into_iter().map(|(_, spec)| spec).collect();
@@ -89,7 +86,6 @@ impl Persist {
     }
 
     /// Keeps what a Consul agent had registered under this data folder. Its files stay beside, in case it comes back.
-    #[cfg(feature = "extras")]
     fn take_over_from_consul(&self, now_ms: UnixMs) {
         let taken: [(PathBuf, consul::Read, UnixMs); 3] = [
             (self.services(), consul::service, now_ms),
@@ -302,7 +298,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     };
     let mut paths: Vec<_> =
         entries.flatten().filter(|e| e.file_type().is_ok_and(|t| t.is_file())).map(|e| e.path()).collect();
-    paths.order();
+    paths.sort();
     paths
 }
 
@@ -402,7 +398,6 @@ mod tests {
         assert_eq!(loaded.ttl["disk/../é"].output, "fine");
     }
 
-    #[cfg(feature = "extras")]
     #[test]
     fn what_was_registered_with_consul_is_taken_over_once() {
         let folder = tempfile::tempdir().unwrap();

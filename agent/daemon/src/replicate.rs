@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::access::{AccessControl, TokenUse};
-use crate::env::{Env, boxed};
+use crate::env::Env;
 use crate::levels::Levels;
 use crate::message::Request;
 use crate::message::authorize::Authorizer;
@@ -217,7 +217,7 @@ impl Replication {
             if leadership.is_self {
                 for place in 0..self.copies.len() {
                     let (all, deps) = (Arc::clone(&self), Arc::clone(&deps));
-                    copying.spawn(boxed(async move { all.copies[place].follow(&deps).await }));
+                    copying.spawn(async move { all.copies[place].follow(&deps).await });
                 }
             }
             deps.consensus.leadership_changed(&leadership).await;

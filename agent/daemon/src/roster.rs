@@ -12,7 +12,6 @@ use agent_core::autopilot::{CLUSTER_TAG, Candidate, Known};
 use agent_core::gossip::{Member, Status};
 use agent_core::invitation::{Entrance, SERVERS_MAX};
 use agent_core::level::{self, LEVEL_TAG, Level, WANTS_TAG};
-use agent_core::order::Gather;
 use agent_core::reconcile::{self, Presence, ServerTags};
 
 use crate::gossip::Roster;
@@ -41,7 +40,7 @@ pub fn agents(roster: &Roster, datacenter: &str) -> Vec<reconcile::Member> {
             presence: member.status.into(),
             server: rpc_port(member).map(|port| ServerTags {
                 port,
-                meta: SERVER_META.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).gather(),
+                meta: SERVER_META.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
             }),
         })
         .collect()

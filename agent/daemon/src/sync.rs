@@ -23,7 +23,7 @@ use tokio::task::{JoinHandle, JoinSet};
 pub use catalog::{Catalog, RaftCatalog};
 
 use crate::checks::Prober;
-use crate::env::{Env, boxed};
+use crate::env::Env;
 use crate::persist::Persist;
 use keeper::{Keeper, Kept};
 use mirrors::Mirrors;
@@ -121,7 +121,7 @@ pub async fn start(deps: Deps) -> Result<(LocalHandle, JoinHandle<()>), LocalErr
     let (published, version) = watch::channel(0);
     let handle = LocalHandle { requests, view: view.clone(), version };
     let (answer, loaded) = oneshot::channel();
-    let task = tokio::spawn(boxed(Loop::run(deps, incoming, view, published, answer)));
+    let task = tokio::spawn(Loop::run(deps, incoming, view, published, answer));
     match loaded.await.unwrap_or(Err(LocalError::Stopped)) {
         // What the disk did not take is in the log: an agent starts all the same.
         Ok(()) | Err(LocalError::NotPersisted(_)) => Ok((handle, task)),
@@ -175,9 +175,9 @@ impl Loop {
         let mirrors = Mirrors::new(catalog.clone(), reports.clone());
         let local = Local::new(settings);
         let mut followers = JoinSet::new();
-        followers.spawn(boxed(catalog::report_servers(catalog.clone(), reports.clone())));
+        followers.spawn(catalog::report_servers(catalog.clone(), reports.clone()));
         let (node, changed) = (local.node_name().to_owned(), |_, remote| Input::RemoteChanged(remote));
-        followers.spawn(boxed(mirrors::follow(catalog.clone(), node, reports.clone(), changed)));
+        followers.spawn(mirrors::follow(catalog.clone(), node, reports.clone(), changed));
         let mut this = Loop { env, local, catalog, runs, mirrors, keeper, reports, view, published };
         this.step(Input::Load { config, persisted }, Some(loaded)).await;
         loop {
@@ -227,7 +227,7 @@ impl Loop {
                 Output::ReadRemote => self.read_remote(),
                 Output::Sync { id, commands, tokens } => {
                     let writes = commands.into_iter().zip(tokens).collect();
-                    tokio::spawn(boxed(catalog::write_all(self.catalog.clone(), id, writes, self.reports.clone())));
+                    tokio::spawn(catalog::write_all(self.catalog.clone(), id, writes, self.reports.clone()));
                 }
                 Output::Introduce => self.catalog.introduce(),
                 Output::Persist(record) => kept.push(Kept::Store(record)),
@@ -252,13 +252,13 @@ impl Loop {
     fn read_remote(&self) {
         let (catalog, reports) = (self.catalog.clone(), self.reports.clone());
         let node = self.local.node_name().to_owned();
-        tokio::spawn(boxed(async move {
+        tokio::spawn(async move {
             let remote = catalog.read(&node, 0).await;
             let remote = remote.map(|(_, remote)| Box::new(remote)).map_err(|error| error.to_string());
             for input in [Input::ClusterSize(catalog.members()), Input::RemoteView(remote)] {
                 // The loop that asked may have ended.
                 let _ = reports.send(input).await;
             }
-        }));
+        });
     }
 }

@@ -10,7 +10,6 @@ use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_core::order::Gather;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use openraft::raft::Precondition;
@@ -183,7 +182,7 @@ impl Consensus {
 /// Writes the first entry of a new cluster's log.
 pub(crate) async fn initialize(raft: &Raft, servers: &[Server], cluster: u128) -> Result<(), ChangeError> {
     let nodes: BTreeMap<_, _> =
-        servers.iter().map(|server| (raft_id(&server.id), ServerNode::new(server, cluster))).gather();
+        servers.iter().map(|server| (raft_id(&server.id), ServerNode::new(server, cluster))).collect();
     match raft.initialize(nodes).await {
         // An earlier start got as far as the vote: the election goes on from there.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),

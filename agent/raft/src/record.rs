@@ -10,7 +10,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_core::order::Gather;
 use agent_core::state::Proposal;
 use openraft::impls::leader_id_std::LeaderId;
 use serde::de::DeserializeOwned;
@@ -140,7 +139,7 @@ fn membership(MembershipRecord { voters, servers }: MembershipRecord, rest: &[u8
     let nodes: BTreeMap<u64, ServerNode> = servers
         .into_iter()
         .map(|ServerRecord { raft_id, id, node, address }| (raft_id, ServerNode { id, node, address, cluster }))
-        .gather();
+        .collect();
     Membership::new(voters, nodes).map_err(|why| damaged("membership", why))
 }
 

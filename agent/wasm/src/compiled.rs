@@ -12,7 +12,6 @@
 #![allow(unsafe_code)]
 
 use crate::log::LogLevel;
-use agent_core::order::Order;
 use agent_core::plugin::digest::Digest;
 #[cfg(feature = "compiler")]
 use ring::digest;
@@ -183,7 +182,7 @@ impl Cache {
                 unused.push((None, name));
             }
         }
-        unused.order();
+        unused.sort();
         let dead = unused.iter().filter(|(_, name)| name.ends_with(".new")).count();
         let old = (unused.len() - dead).saturating_sub(UNUSED_MAX);
         for (_, name) in unused.iter().take(dead + old) {

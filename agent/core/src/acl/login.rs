@@ -8,7 +8,6 @@ use super::record::Record;
 use super::templated::Template;
 use crate::filter::{self, Family, Filter, Selectable};
 use crate::interpolation::{self, Fault};
-use crate::order::Gather;
 use crate::state::State;
 use crate::state::tables::Collection;
 
@@ -90,7 +89,7 @@ pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str
             grants.push(grant);
         }
     }
-    granted.into_iter().map(|(member, grants)| (member.to_owned(), grants.into())).gather()
+    granted.into_iter().map(|(member, grants)| (member.to_owned(), grants.into())).collect()
 }
 
 #[cfg(test)]

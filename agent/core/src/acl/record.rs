@@ -4,7 +4,6 @@
 //! secret), indexes and the end. Links to policies and roles are ids. One whose policy or role is gone means nothing, so nothing
 //! has to be changed when those are removed. What is built in has a document only once it was changed.
 
-use crate::order::Gather;
 use serde_json::{Map, Value};
 
 use crate::state::State;
@@ -180,7 +179,7 @@ impl Record {
             Collection::AclToken => (ANONYMOUS_ID, ANONYMOUS_SECRET, vec![("Description", "Anonymous Token")]),
             _ => return None,
         };
-        let members = members.into_iter().map(|(member, text)| (member.to_owned(), text.into())).gather();
+        let members = members.into_iter().map(|(member, text)| (member.to_owned(), text.into())).collect();
         Some(Record { members, ..Record::new(collection, id, name) })
     }
 

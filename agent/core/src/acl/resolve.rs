@@ -9,7 +9,6 @@ use super::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
 use super::rights::{Default, Rights};
 use super::rules::{Grant, Kind, Notation, Rule, parse};
 use super::templated::{NODE, SERVICE, rules_of};
-use crate::order::Gather;
 use crate::plugin::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{Collection, Index, UnixMs};
@@ -118,7 +117,7 @@ fn rules_of_token(state: &State, token: &Record, datacenter: &str, modify_index:
     let roles = token.texts("Roles").filter_map(|id| linked(Collection::AclRole, id));
     let holders: Vec<Record> = roles.chain([token.clone()]).collect();
     let mut rules = Vec::new();
-    let policies: BTreeSet<&str> = holders.iter().flat_map(|holder| holder.texts("Policies")).gather();
+    let policies: BTreeSet<&str> = holders.iter().flat_map(|holder| holder.texts("Policies")).collect();
     for id in policies {
         if id == MANAGEMENT_ID {
             rules.extend(rules_of_management());

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use super::rules::{Grant, Kind, Rule};
 use super::{Access, Default};
-use crate::order::Order;
 
 /// Sent to client agents: the layout must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +31,7 @@ impl RuleTable {
             table.push((kind, name.into_boxed_str(), grant));
         }
         for table in [&mut exact, &mut prefixes] {
-            table.order_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1)));
+            table.sort_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1)));
             table.dedup_by(|later, first| {
                 let is_repeat = (later.0, &later.1) == (first.0, &first.1);
                 if is_repeat {

@@ -7,7 +7,6 @@ use super::answer::{View, asked, chase, metadata, missing, node_name, soa, witho
 use super::record::{Answer, Code, Data, Kind, Owner, Record};
 use crate::acl::resolve::{Place, resolve};
 use crate::acl::{Resource, Rights};
-use crate::order::Order;
 use crate::query::{Failover, Query, Wanted};
 use crate::split_mix::shuffle;
 use crate::state::catalog::HealthInstance;
@@ -150,7 +149,7 @@ fn addresses(view: &View<'_>, instances: &[HealthInstance], kind: Kind, ttl_s: u
         let behind = chase(view, host, depth, &mut answer.unresolved);
         answer.answers.extend(behind.into_iter().map(|record| Record { ttl_s, ..record }));
         // Whoever follows the chain needs it in front, wherever a recursor put it.
-        answer.answers.order_by_key(|record| !matches!(record.data, Data::Cname(_)));
+        answer.answers.sort_by_key(|record| !matches!(record.data, Data::Cname(_)));
     }
 }
 

@@ -3,8 +3,6 @@
 //! In a path a plus sign is a plus sign, in a query it is a space. Clients compare what is written here, and users
 //! read it in error texts.
 
-use crate::order::Order;
-
 /// A path with everything escaped that Go escapes in one (`URL.EscapedPath`). Slashes stay.
 #[must_use]
 pub fn escape_path(path: &str) -> String {
@@ -23,7 +21,7 @@ pub fn unescape_path(path: &str) -> Option<String> {
 #[must_use]
 pub fn encode_query(parameters: &[(String, String)]) -> String {
     let mut sorted: Vec<&(String, String)> = parameters.iter().collect();
-    sorted.order_by(|a, b| a.0.cmp(&b.0));
+    sorted.sort_by(|a, b| a.0.cmp(&b.0));
     let mut text = String::new();
     for (name, value) in sorted {
         if !text.is_empty() {

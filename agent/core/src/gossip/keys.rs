@@ -18,7 +18,6 @@ use super::queue::Subject;
 use super::timers::Timer;
 use super::wire::{KeyAnswer, KeyQuery, Message};
 use crate::Instant;
-use crate::order::Gather;
 
 /// The most questions of ours that are under way.
 const ASKED_MAX: usize = 16;
@@ -72,7 +71,7 @@ impl Gossip {
         let (origin, answer_to) = (self.my_name(), self.config.address);
         let query = KeyQuery { time, id, origin, answer_to, again: false, operation };
         let living = self.table.iter().filter(|entry| entry.is_living());
-        let waiting = living.map(|entry| Arc::clone(&entry.profile.name)).gather();
+        let waiting = living.map(|entry| Arc::clone(&entry.profile.name)).collect();
         let time = self.key_query_time();
         let asked = Asked { ticket, query: query.clone(), waiting, answers: BTreeMap::new(), end: now + time };
         self.key_queries.asked.insert(id, asked);

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Instant;
-use crate::order::Gather;
 
 /// A suspicion of one member at one incarnation.
 #[derive(Clone, Debug)]
@@ -24,7 +23,7 @@ pub(super) struct Suspicion {
 impl Suspicion {
     /// Begins with one accuser; `wanted` more bring it from `max` down to `min`.
     pub(super) fn new(since: Instant, accuser: Arc<str>, min: Duration, max: Duration, wanted: u32) -> Suspicion {
-        Suspicion { since, min, max, wanted, accusers: [Arc::clone(&accuser)].into_iter().gather(), first: accuser }
+        Suspicion { since, min, max, wanted, accusers: [Arc::clone(&accuser)].into_iter().collect(), first: accuser }
     }
 
     /// Who began it.

@@ -16,7 +16,6 @@ use super::member::{Member, NodeId, Profile, Status};
 use super::suspicion::Suspicion;
 use crate::Instant;
 use crate::coordinate::Coordinate;
-use crate::order::Order;
 
 /// Where an entry is. Used again after the entry was removed.
 pub(super) type Slot = u32;
@@ -142,7 +141,7 @@ impl Table {
     /// Members of every state, us included, by name.
     pub(super) fn sorted(&self) -> Vec<&Entry> {
         let mut entries: Vec<&Entry> = self.iter().collect();
-        entries.order_by(|a, b| a.profile.name.cmp(&b.profile.name));
+        entries.sort_by(|a, b| a.profile.name.cmp(&b.profile.name));
         entries
     }
 

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::view::{LocalCheck, LocalService, LocalView};
-use crate::order::Gather;
 use crate::reconcile::SERVER_SERVICE;
 use crate::state::Command;
 use crate::state::catalog::SERF_HEALTH;
@@ -36,8 +35,8 @@ impl Remote {
         let checks = state.node_checks(&node.name).value;
         Remote {
             node: Some(node),
-            services: services.into_iter().map(|s| (s.id.clone(), s)).gather(),
-            checks: checks.into_iter().map(|c| (c.id.clone(), c)).gather(),
+            services: services.into_iter().map(|s| (s.id.clone(), s)).collect(),
+            checks: checks.into_iter().map(|c| (c.id.clone(), c)).collect(),
         }
     }
 }
@@ -121,7 +120,7 @@ pub fn compare(node: &Node, view: &LocalView, is_deferred: impl Fn(&str) -> bool
         }
     }
     let is_strange = |id: &&ServiceId| !view.services.contains_key(*id) && *id != SERVER_SERVICE;
-    pending.gone_services = remote.services.keys().filter(is_strange).cloned().gather();
+    pending.gone_services = remote.services.keys().filter(is_strange).cloned().collect();
     for (id, known) in &remote.checks {
         if !view.checks.contains_key(id) && id != SERF_HEALTH {
             pending.gone_checks.insert(id.clone(), known.service_id.clone());

@@ -9,7 +9,6 @@ use crate::Instant;
 use crate::health::alias;
 use crate::health::spec::{CheckKind, Outcome};
 use crate::health::text;
-use crate::order::Gather;
 use crate::state::tables::NodeName;
 
 impl Local {
@@ -63,7 +62,7 @@ impl Local {
 
     /// Says which nodes' records are needed.
     pub(super) fn watch_nodes(&mut self) {
-        let wanted: BTreeSet<NodeName> = self.aliases.iter().filter_map(|id| self.alias_target(id)).gather();
+        let wanted: BTreeSet<NodeName> = self.aliases.iter().filter_map(|id| self.alias_target(id)).collect();
         let is_same = wanted.iter().eq(self.watched.iter());
         if !is_same {
             self.mirrored.retain(|node, _| wanted.contains(node));

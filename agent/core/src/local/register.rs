@@ -16,7 +16,6 @@ use super::view::{LocalCheck, LocalService, Source};
 use super::{CHECKS_MAX, NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, SERVICES_MAX};
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use crate::order::Gather;
 use crate::state::tables::{Check, Service, Status};
 
 /// The shortest time between two runs, in milliseconds.
@@ -58,9 +57,9 @@ impl Local {
 
     /// Configuration files were read again.
     pub(super) fn reload(&mut self, now: Instant, definitions: Definitions) -> Result<(), Refusal> {
-        let services: BTreeSet<_> = definitions.services.iter().map(|s| s.service.id.clone()).gather();
+        let services: BTreeSet<_> = definitions.services.iter().map(|s| s.service.id.clone()).collect();
         let of_services = definitions.services.iter().flat_map(|s| &s.checks);
-        let checks: BTreeSet<_> = of_services.chain(&definitions.checks).map(|c| c.id.clone()).gather();
+        let checks: BTreeSet<_> = of_services.chain(&definitions.checks).map(|c| c.id.clone()).collect();
         let is_left_out = |source: Source, is_defined: bool| source == Source::Config && !is_defined;
         let gone_services: Vec<_> = self
             .view
@@ -124,7 +123,7 @@ impl Local {
         if !self.view.services.contains_key(&id) && self.view.services.len() >= SERVICES_MAX {
             return Err(Refusal::TooMany);
         }
-        let kept: BTreeSet<_> = spec.checks.iter().map(|c| c.id.clone()).gather();
+        let kept: BTreeSet<_> = spec.checks.iter().map(|c| c.id.clone()).collect();
         let ServiceSpec { service, checks, token } = spec;
         self.put_service(service, token, source);
         if replace {

@@ -8,7 +8,6 @@ use super::input::Refusal;
 use super::machine::Local;
 use super::view::LocalView;
 use crate::health::spec::{CheckKind, ServiceSpec};
-use crate::order::Gather;
 use crate::state::tables::Service;
 
 /// What a proxy's kind is called.
@@ -37,7 +36,7 @@ impl Local {
         let before = self.view.services.get(&service.id).map(|known| known.service.port).filter(|port| *port != 0);
         let mut kept = self.kept_ports.iter();
         let before = before.or_else(|| kept.find(|(id, _)| *id == service.id).map(|(_, port)| *port));
-        let mut taken: BTreeSet<u16> = self.view.services.values().map(|known| known.service.port).gather();
+        let mut taken: BTreeSet<u16> = self.view.services.values().map(|known| known.service.port).collect();
         taken.extend(self.kept_ports.iter().map(|(_, port)| *port));
         let (first, last) = self.settings.sidecar_ports;
         let port = before.or_else(|| (first..=last).find(|port| !taken.contains(port)));

@@ -10,7 +10,6 @@ use serde_json::{Map, Value, json};
 use super::changed::Changed;
 use super::entry::{Entry, items, text_in};
 use super::shape::short;
-use crate::order::Gather;
 
 /// How long a connection may take to begin where nobody says.
 const CONNECT_TIMEOUT: &str = "5s";
@@ -389,7 +388,7 @@ impl Chain {
     pub fn view(&self, question: &Question<'_>) -> Value {
         let Question { service, datacenter, .. } = question;
         let (nodes, targets): (Map<_, _>, Map<_, _>) =
-            (self.nodes.clone().into_iter().gather(), self.targets.clone().into_iter().gather());
+            (self.nodes.clone().into_iter().collect(), self.targets.clone().into_iter().collect());
         let mut view = json!({
             "ServiceName": service, "Namespace": "default", "Datacenter": datacenter, "Protocol": self.protocol,
             "StartNode": self.start, "Nodes": nodes, "Targets": targets,
@@ -407,7 +406,7 @@ impl Chain {
 /// What does not fit any more.
 pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter: &str) -> Result<(), String> {
     fn book(entries: &[Entry]) -> BTreeMap<(&str, String), &Entry> {
-        entries.iter().map(|entry| ((entry.kind, entry.name.to_lowercase()), entry)).gather()
+        entries.iter().map(|entry| ((entry.kind, entry.name.to_lowercase()), entry)).collect()
     }
     let (before, after) = (book(before), book(after));
     let holds = |book: &BTreeMap<(&str, String), &Entry>, service: &str| {
@@ -415,7 +414,7 @@ pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter
         compile(&find, &Question { service, datacenter, here: datacenter, ..Question::default() })
     };
     let services = after.iter().chain(&before).filter(|((kind, _), _)| *kind != "proxy-defaults");
-    let services: std::collections::BTreeSet<&str> = services.map(|(_, entry)| entry.name.as_str()).gather();
+    let services: std::collections::BTreeSet<&str> = services.map(|(_, entry)| entry.name.as_str()).collect();
     // What is wrong is said of the service that was changed, if it is wrong there.
     for service in [changed].into_iter().filter(|changed| services.contains(changed)).chain(services.iter().copied()) {
         if let Err(why) = holds(&after, service)

@@ -13,7 +13,6 @@ use super::shape::select;
 use super::unsupported;
 use crate::filter;
 use crate::go::error_list;
-use crate::order::Order;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, Index};
 
@@ -157,7 +156,9 @@ impl Intention {
     #[must_use]
     pub fn all(state: &State) -> Vec<Intention> {
         let mut all: Vec<Intention> = Entry::list(state, Some(KIND)).iter().flat_map(Intention::in_entry).collect();
-        all.order_by_key(|one| (std::cmp::Reverse(one.precedence()), one.source.clone(), one.destination.clone()));
+        all.sort_by_cached_key(|one| {
+            (std::cmp::Reverse(one.precedence()), one.source.clone(), one.destination.clone())
+        });
         all
     }
 
@@ -257,7 +258,7 @@ impl filter::Selectable for Intention {
 
 /// The most exact first.
 fn in_order(mut sources: Vec<Value>) -> Vec<Value> {
-    sources.order_by_key(|source| (text_in(source, "Name") == ALL, text_in(source, "Name").to_owned()));
+    sources.sort_by_cached_key(|source| (text_in(source, "Name") == ALL, text_in(source, "Name").to_owned()));
     sources
 }
 

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::condition::Condition;
-use crate::order::Order;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::{Check, UnixMs};
 
@@ -79,7 +78,7 @@ pub(super) fn of(troubles: &[Trouble<'_>]) -> Vec<Cause> {
         groups.entry((service_id.is_empty(), same)).or_default().push(trouble);
     }
     let mut causes: Vec<Cause> = groups.values().map(|group| cause(group)).collect();
-    causes.order_by(|one, other| {
+    causes.sort_by(|one, other| {
         let reach = |cause: &Cause| cause.node_count.max(cause.service_count);
         one.condition.cmp(&other.condition).then(reach(other).cmp(&reach(one)))
     });

@@ -2,7 +2,6 @@
 
 use super::condition::{Condition, Counts};
 use crate::history::History;
-use crate::order::Order;
 use crate::state::tables::{Check, UnixMs};
 
 /// What something was, each from a time on; the last is what it is now.
@@ -29,7 +28,7 @@ pub(super) fn combined<T: PartialEq>(
     for (place, part) in parts.iter().enumerate() {
         steps.extend(part.iter().map(|(at, condition)| (*at, place, *condition)));
     }
-    steps.order_by_key(|(at, ..)| *at);
+    steps.sort_by_key(|(at, ..)| *at);
     let mut now = vec![Condition::Unknown; parts.len()];
     let mut story: Story<T> = Vec::new();
     for at_once in steps.chunk_by(|(one, ..), (other, ..)| one == other) {

@@ -23,7 +23,6 @@ use super::command::{KvOp, KvWrite, Refusal};
 use super::invariants::{ensure, indexes_in_order};
 use super::tables::{Index, State};
 use super::write::Write;
-use crate::order::Gather;
 use crate::plugin::digest::Digest;
 use crate::plugin::signature::Signature;
 use crate::watch::Topic;
@@ -292,7 +291,7 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
             ensure(whole, || format!("plugin {name:?} names the file {}, which is not there", version.digest))?;
         }
     }
-    let named: BTreeSet<_> = state.plugins.values().flat_map(|plugin| &plugin.versions).map(|one| one.digest).gather();
+    let named: BTreeSet<_> = state.plugins.values().flat_map(|plugin| &plugin.versions).map(|one| one.digest).collect();
     ensure(state.plugin_files.len() - named.len() <= UPLOADS_MAX, || "too many uploads".to_string())?;
     let bytes: u64 = state.plugin_files.values().map(|file| file.size).sum();
     ensure(bytes <= STORE_BYTES_MAX, || format!("{bytes} bytes of plugins"))?;

@@ -11,7 +11,6 @@ use super::dependency::{Dependency, Instances};
 use super::language::{Key, Record, Shape, Value};
 use super::notation::json::value_of;
 use crate::go::{self, escape_path};
-use crate::order::{Gather, Order};
 
 /// A key with its value, as `ls` and `tree` give it.
 pub static PAIR: Shape = Shape {
@@ -184,20 +183,20 @@ pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, 
         Dependency::Nodes { near, .. } => {
             let mut nodes: Vec<Value> = items().iter().map(node_of).collect();
             if near.is_empty() {
-                nodes.order_by_key(|node| (field_text(node, "Node"), field_text(node, "Address")));
+                nodes.sort_by_cached_key(|node| (field_text(node, "Node"), field_text(node, "Address")));
             }
             Value::list(nodes)
         }
         Dependency::Node { .. } => {
             let mut services: Vec<Value> =
                 json["Services"].as_object().into_iter().flatten().map(|(_, service)| node_service(service)).collect();
-            services.order_by_key(|service| (field_text(service, "Service"), field_text(service, "ID")));
+            services.sort_by_cached_key(|service| (field_text(service, "Service"), field_text(service, "ID")));
             let node = if json["Node"].is_object() { node_of(&json["Node"]) } else { Value::Nil };
             Value::record(&NODE_WITH_SERVICES, vec![node, Value::list(services)])
         }
         Dependency::Datacenters { .. } => {
             let mut names: Vec<&str> = items().iter().filter_map(Json::as_str).collect();
-            names.order();
+            names.sort();
             Value::texts(names)
         }
         Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(root)),
@@ -262,7 +261,7 @@ fn instances(asked: &Instances, entries: &[Json]) -> Value {
         ));
     }
     if asked.near.is_empty() {
-        found.order_by_key(|instance| (field_text(instance, "Node"), field_text(instance, "ID")));
+        found.sort_by_cached_key(|instance| (field_text(instance, "Node"), field_text(instance, "ID")));
     }
     Value::list(found)
 }
@@ -356,20 +355,20 @@ fn int(json: &Json) -> Value {
 /// Tags in the order of the alphabet.
 fn sorted(tags: &Json) -> Value {
     let mut tags: Vec<&str> = tags.as_array().into_iter().flatten().filter_map(Json::as_str).collect();
-    tags.order();
+    tags.sort();
     Value::texts(tags)
 }
 
 fn texts_by_name(json: &Json) -> Value {
     let members = json.as_object().into_iter().flatten();
-    let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), text(item))).gather();
+    let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), text(item))).collect();
     Value::map_of(entries, Value::from(""))
 }
 
 fn addresses(json: &Json) -> Value {
     let address = |item: &Json| Value::record(&ADDRESS, vec![text(&item["Address"]), int(&item["Port"])]);
     let members = json.as_object().into_iter().flatten();
-    let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), address(item))).gather();
+    let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), address(item))).collect();
     Value::map_of(entries, Value::record(&ADDRESS, vec![Value::from(""), Value::Int(0)]))
 }
 

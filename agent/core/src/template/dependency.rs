@@ -6,7 +6,6 @@ use std::fmt;
 
 use super::language::Refusal;
 use crate::go;
-use crate::order::Order;
 
 /// Something that a template reads.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -134,7 +133,7 @@ impl Dependency {
         if statuses.is_empty() {
             statuses.push("passing".to_owned());
         }
-        statuses.order();
+        statuses.sort();
         Ok(Dependency::Service(Box::new(Instances {
             name: name.to_owned(),
             tag: tag.to_owned(),

@@ -11,7 +11,6 @@ use super::dependency::Dependency;
 use super::functions::{Facts, ForEach, Host, Options, Rendering, render};
 use super::language::{Template, TemplateError, Value};
 use crate::Instant;
-use crate::order::Gather;
 
 /// How long changes are collected before a template is rendered again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,7 +155,7 @@ impl Renderer {
             Some((known, _)) => Arc::clone(known),
             None => Arc::new(new),
         };
-        let used: BTreeSet<Arc<Dependency>> = used.into_iter().map(known).gather();
+        let used: BTreeSet<Arc<Dependency>> = used.into_iter().map(known).collect();
         let before = std::mem::take(&mut self.entries[place].used);
         for gone in before.difference(&used) {
             if let Some(readers) = self.readers.get_mut(gone) {

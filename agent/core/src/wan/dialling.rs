@@ -11,7 +11,6 @@ use std::time::Duration;
 use super::Server;
 use crate::Instant;
 use crate::invitation::{self, Invitation};
-use crate::order::Gather;
 
 /// The first pause after an attempt that failed; doubles up to what is configured.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -172,7 +171,7 @@ impl Dialling {
     /// Where no link could be opened the last time, and why.
     pub fn failures(&self) -> BTreeMap<String, String> {
         let failed = self.wanted.iter().filter(|wanted| !wanted.told.is_empty());
-        failed.map(|wanted| (wanted.target.address.clone(), wanted.told.clone())).gather()
+        failed.map(|wanted| (wanted.target.address.clone(), wanted.told.clone())).collect()
     }
 
     /// Those to dial now, given the servers that there are links with. Each is told about by [`Dialling::ended`].

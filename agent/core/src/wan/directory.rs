@@ -5,8 +5,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::order::Gather;
-
 /// Links that a way has at most: from a server to one of its siblings, on to a hub, to one of the hub's siblings, to the destination.
 pub const LINKS_MAX: usize = 4;
 
@@ -79,7 +77,7 @@ impl Directory {
         if version <= self.servers[place as usize].version {
             return false;
         }
-        let links = links.iter().filter_map(|(name, rtt_us)| Some((self.place(name)?, *rtt_us))).gather();
+        let links = links.iter().filter_map(|(name, rtt_us)| Some((self.place(name)?, *rtt_us))).collect();
         let known = &mut self.servers[place as usize];
         (known.version, known.links) = (version, links);
         self.changes += 1;
@@ -115,7 +113,7 @@ impl Directory {
         let told = self.servers.iter().filter(|server| server.version > 0);
         told.map(|Known { name, version, links }| {
             let links = links.iter().map(|(place, rtt_us)| (Arc::clone(&self.servers[*place as usize].name), *rtt_us));
-            Notice { of: Arc::clone(name), version: *version, links: links.gather() }
+            Notice { of: Arc::clone(name), version: *version, links: links.collect() }
         })
     }
 
@@ -126,7 +124,7 @@ impl Directory {
         let mut ways: Vec<Option<Found>> = vec![None; self.servers.len()];
         let Some(me) = self.places.get(me) else { return Ways(ways) };
         let broken: BTreeSet<(Place, Place)> =
-            broken.iter().filter_map(|(one, other)| Some((*self.places.get(one)?, *self.places.get(other)?))).gather();
+            broken.iter().filter_map(|(one, other)| Some((*self.places.get(one)?, *self.places.get(other)?))).collect();
         ways[*me as usize] = Some(Found { rtt_us: 0, links: 0, through: [0; LINKS_MAX] });
         let mut reached = vec![*me];
         for links in 0..LINKS_MAX {

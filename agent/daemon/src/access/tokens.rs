@@ -5,7 +5,6 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use agent_core::order::Gather;
 use serde_json::{Map, Value};
 
 use crate::persist::mirrored;
@@ -97,7 +96,7 @@ impl AgentTokens {
     /// The file can't be written.
     pub fn keep(&self, folder: &Path) -> io::Result<()> {
         let token = |(wanted, words): &(TokenUse, &[&str])| Some((words[0].to_owned(), self.get(*wanted)?.into()));
-        let kept: Map<String, Value> = WORDS.iter().filter_map(token).gather();
+        let kept: Map<String, Value> = WORDS.iter().filter_map(token).collect();
         mirrored::write(&file(folder), Value::Object(kept).to_string().as_bytes())
     }
 }

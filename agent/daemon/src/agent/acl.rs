@@ -12,7 +12,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::access::AccessControl;
-use crate::env::boxed_work;
 use crate::http::ServerApi;
 use crate::http::acl::{PrimaryOverWan, make_configured};
 use crate::http::read::{Consistency, barrier};
@@ -104,7 +103,7 @@ async fn report(api: &ServerApi) {
 }
 
 async fn write_marker(path: PathBuf) {
-    if let Ok(Err(error)) = spawn_blocking(boxed_work(move || replace_secret(&path, b""))).await {
+    if let Ok(Err(error)) = spawn_blocking(move || replace_secret(&path, b"")).await {
         tracing::warn!(%error, "could not write {MARKER_FILE} in the data directory");
     }
 }

@@ -11,7 +11,6 @@ use tokio::time::interval;
 
 use super::host_addresses::HostAddresses;
 use crate::config::{self, checked::NetworkConfig};
-use crate::env::boxed_work;
 use crate::goflag::Parsed;
 
 /// The time between two looks at the interfaces. Nobody looks once there is a network.
@@ -37,7 +36,7 @@ async fn next_after(given: &Parsed, current: IpAddr) -> IpAddr {
     let mut addresses = HostAddresses::listen();
     loop {
         // One more address is no reason to leave the one that others know.
-        let is_gone = tokio::task::spawn_blocking(boxed_work(move || is_gone(current))).await.unwrap_or(false);
+        let is_gone = tokio::task::spawn_blocking(move || is_gone(current)).await.unwrap_or(false);
         if is_gone && let Some(address) = by_now(given).await.filter(|address| *address != current) {
             return address;
         }
@@ -48,7 +47,7 @@ async fn next_after(given: &Parsed, current: IpAddr) -> IpAddr {
 /// What others would be told by an agent that starts now.
 async fn by_now(given: &Parsed) -> Option<IpAddr> {
     let given = given.clone();
-    tokio::task::spawn_blocking(boxed_work(move || config::address_by_now(&given))).await.ok().flatten()
+    tokio::task::spawn_blocking(move || config::address_by_now(&given)).await.ok().flatten()
 }
 
 /// Whether an address is none of this host's.

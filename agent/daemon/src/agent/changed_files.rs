@@ -3,12 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_core::order::Order;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::config::Config;
-use crate::env::boxed;
 use crate::file_watch::FileWatch;
 use crate::goflag::Parsed;
 
@@ -36,7 +34,7 @@ impl ChangedFiles {
             };
             match watch {
                 Ok(watch) => {
-                    watches.spawn(boxed(tell(watch, sender.clone())));
+                    watches.spawn(tell(watch, sender.clone()));
                 }
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "changes of this file are not noticed: reload by hand");
@@ -74,7 +72,7 @@ fn paths(given: &Parsed, config: &Config) -> Vec<PathBuf> {
     ]);
     let written = given.all("config-file").iter().chain(given.all("config-dir")).chain(certificates);
     let mut paths: Vec<PathBuf> = written.filter(|path| !path.is_empty()).map(|path| Path::new(path).into()).collect();
-    paths.order();
+    paths.sort();
     paths.dedup();
     paths
 }

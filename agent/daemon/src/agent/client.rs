@@ -6,7 +6,7 @@ use super::{Running, Settings, certificates};
 use crate::access::AccessControl;
 use crate::client::{self, Servers, ServersCatalog};
 use crate::enrolment::renewal;
-use crate::env::{Env, boxed};
+use crate::env::Env;
 use crate::http::{AgentApi, ClientApi};
 use crate::rpc;
 use crate::sync::Catalog;
@@ -68,7 +68,7 @@ impl ClientParts {
             };
             running.spawn_until_stopped(renewal::run(deps, settings.issued.clone()));
         }
-        running.tasks.spawn(boxed(client::run(Arc::clone(&servers), pool, datacenter, running.until_stopped())));
+        running.tasks.spawn(client::run(Arc::clone(&servers), pool, datacenter, running.until_stopped()));
         Arc::new(ClientApi { agent, servers })
     }
 }

@@ -24,7 +24,7 @@ use crate::config::{self, Config, Loaded, Reloadable};
 use crate::control::Control;
 use crate::enrolment::joining;
 use crate::enrolment::kept::KeptCertificate;
-use crate::env::{Env, ListenAddress, SystemClock, SystemDisks, boxed_work};
+use crate::env::{Env, ListenAddress, SystemClock, SystemDisks};
 use crate::goflag::Parsed;
 use crate::gossip::{self, GossipHandle, RetryJoin};
 use crate::notify::{ServiceManager, State};
@@ -316,7 +316,7 @@ impl Running {
 
     async fn read_again(&mut self, agent: &mut Agent) -> Result<(), String> {
         let given = self.given.clone();
-        let loaded = tokio::task::spawn_blocking(boxed_work(move || config::load(&given))).await;
+        let loaded = tokio::task::spawn_blocking(move || config::load(&given)).await;
         let Loaded { config, warnings, definitions, watches, templates } = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
             .map_err(|error| error.to_string())?;

@@ -39,7 +39,7 @@ use crate::checks::Prober;
 use crate::client::ServersDns;
 use crate::control::{self, Control};
 use crate::dns::{self, DnsOptions, DnsServer, EncryptedDns};
-use crate::env::{BoxFuture, Env, ListenAddress, Listener, boxed, boxed_work};
+use crate::env::{BoxFuture, Env, ListenAddress, Listener};
 use crate::gossip::{self, GossipHandle};
 use crate::http::{self, AgentApi, Api, NextEvents, ServerApi, Sessions};
 use crate::load_shedding::LoadShedding;
@@ -146,7 +146,7 @@ fn addresses(listeners: &[Box<dyn Listener>]) -> Vec<ListenAddress> {
 /// Access control, with the tokens that were set by the API in an earlier life.
 async fn access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
     let kept = match settings.access.tokens_folder() {
-        Some(folder) => spawn_blocking(boxed_work(move || AgentTokens::kept_in(&folder))).await.unwrap_or_default(),
+        Some(folder) => spawn_blocking(move || AgentTokens::kept_in(&folder)).await.unwrap_or_default(),
         None => AgentTokens::default(),
     };
     let place = (settings.identity.datacenter.as_str(), settings.identity.node_name.as_str());
@@ -197,7 +197,6 @@ impl Agent {
             sessions: Sessions::new(env.clone(), &settings.identity.node_id),
             next_events: NextEvents::default(),
             backup: arc_swap::ArcSwapOption::empty(),
-            #[cfg(feature = "mesh")]
             leaves: Default::default(),
             env,
             identity: settings.identity.clone(),
@@ -286,7 +285,7 @@ impl Agent {
     pub fn watch(&mut self, watches: Vec<Watch>) {
         self.watches = JoinSet::new();
         for watch in watches {
-            self.watches.spawn(boxed(follow(OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.prober), watch)));
+            self.watches.spawn(follow(OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.prober), watch));
         }
     }
 
@@ -324,7 +323,7 @@ impl Agent {
             fetcher: Arc::clone(&self.fetcher),
         };
         for slot in plugins.slots().values() {
-            self.plugin_loops.spawn(boxed(plugin_updates::follow(deps.clone(), Arc::clone(slot))));
+            self.plugin_loops.spawn(plugin_updates::follow(deps.clone(), Arc::clone(slot)));
         }
     }
 
@@ -515,6 +514,6 @@ async fn start_local(
     .await
     .map_err(AgentError::Definitions)?;
     // Nobody sees the API before: whoever asks it sees every definition.
-    running.tasks.spawn(boxed(EndsWithUs(sync).ended()));
+    running.tasks.spawn(EndsWithUs(sync).ended());
     Ok(local)
 }

@@ -2,28 +2,21 @@
 
 use std::sync::Arc;
 
-#[cfg(feature = "extras")]
 use agent_core::container::Rules;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::Settings;
 use crate::config::checked::Containers;
-#[cfg(feature = "extras")]
 use crate::container_engine::Engine;
-#[cfg(feature = "extras")]
 use crate::containers::Source;
 use crate::dns::DnsServer;
-#[cfg(feature = "extras")]
 use crate::env::BoxFuture;
-#[cfg(feature = "extras")]
+use crate::env::Listener;
 use crate::env::hostname;
-use crate::env::{Listener, boxed};
 use crate::http::{self, Api};
 use crate::memory;
-#[cfg(feature = "mesh")]
 use crate::own_api::OwnApi;
-#[cfg(feature = "mesh")]
 use crate::sidecar::supervisor::supervise;
 use crate::sync::LocalHandle;
 use crate::telemetry::collector::Collector;
@@ -47,7 +40,7 @@ impl Running {
     /// Answers the API's requests.
     pub fn serve(&mut self, listeners: impl Iterator<Item = Box<dyn Listener>>, api: &Arc<Api>) {
         for listener in listeners {
-            self.tasks.spawn(boxed(http::server::serve(listener, Arc::clone(api), self.until_stopped())));
+            self.tasks.spawn(http::server::serve(listener, Arc::clone(api), self.until_stopped()));
         }
     }
 
@@ -67,12 +60,11 @@ impl Running {
     /// Keeps memory below a limit, if there is one.
     fn keep_below(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
         if let Some(limit_bytes) = limit_bytes {
-            self.tasks.spawn(boxed(keep_below(limit_bytes, Arc::clone(api), dns.forgetting(), self.until_stopped())));
+            self.tasks.spawn(keep_below(limit_bytes, Arc::clone(api), dns.forgetting(), self.until_stopped()));
         }
     }
 
     /// Sends metrics to whoever gathers them.
-    #[cfg(feature = "extras")]
     fn send_metrics(&mut self, collectors: Vec<Collector>, api: &Arc<Api>) {
         if !collectors.is_empty() {
             let (metrics, api) = (Arc::clone(&api.metrics), Arc::clone(api));
@@ -84,16 +76,7 @@ impl Running {
         }
     }
 
-    /// Says that this build sends none.
-    #[cfg(not(feature = "extras"))]
-    fn send_metrics(&mut self, collectors: Vec<Collector>, _: &Arc<Api>) {
-        if !collectors.is_empty() {
-            tracing::warn!("metrics are sent nowhere by this build: install the full one, or read /v1/agent/metrics");
-        }
-    }
-
     /// Registers services as their containers come and go.
-    #[cfg(feature = "extras")]
     fn follow_containers(&mut self, containers: &Containers, local: &LocalHandle) {
         if let Some(socket) = containers.socket.clone() {
             let rules = Rules {
@@ -109,38 +92,22 @@ impl Running {
         }
     }
 
-    /// Says that this build registers none.
-    #[cfg(not(feature = "extras"))]
-    fn follow_containers(&mut self, containers: &Containers, _: &LocalHandle) {
-        let Containers { socket, address: _, internal: _, explicit: _, tags: _, token: _ } = containers;
-        if socket.is_some() {
-            tracing::warn!("containers has no effect in this build: install the full one");
-        }
-    }
-
     /// Runs the proxies of the agent's own services.
-    #[cfg(feature = "mesh")]
     fn run_sidecars(&mut self, api: &Arc<Api>) {
         let own = OwnApi::new(Arc::clone(api));
         self.spawn_until_stopped(supervise(api.local.clone(), own, api.env.clone()));
     }
 
-    /// Says that this build has none.
-    #[cfg(not(feature = "mesh"))]
-    fn run_sidecars(&mut self, _: &Arc<Api>) {
-        tracing::warn!("connect.sidecars has no effect in this build: install the full one");
-    }
-
     /// Runs something that never ends by itself.
     pub fn spawn_until_stopped(&mut self, work: impl Future<Output = ()> + Send + 'static) {
         let stopped = self.until_stopped();
-        self.tasks.spawn(boxed(async move {
+        self.tasks.spawn(async move {
             tokio::select! {
                 biased;
                 () = stopped => {}
                 () = work => {}
             }
-        }));
+        });
     }
 }
 

@@ -13,7 +13,7 @@ use super::{AgentError, Running, Settings};
 use crate::access::AccessControl;
 use crate::agent_requests::AgentRequests;
 use crate::dns::DnsResponder;
-use crate::env::{Env, ListenAddress, Listener, boxed};
+use crate::env::{Env, ListenAddress, Listener};
 use crate::http::{self, AgentApi, ServerApi};
 use crate::levels::Levels;
 use crate::replicate;
@@ -165,7 +165,7 @@ impl ServerParts {
             renewed: renewals,
             metrics: Arc::clone(&agent.metrics),
         };
-        running.tasks.spawn(boxed(leader::run(duties, running.until_stopped())));
+        running.tasks.spawn(leader::run(duties, running.until_stopped()));
         let server_health = Arc::new(servers::ServerHealth::new(settings.autopilot.clone(), settings.timing.heartbeat));
         let care = servers::Deps {
             env: agent.env.clone(),
@@ -180,7 +180,7 @@ impl ServerParts {
             cluster,
             wan_port: wan.opened(),
         };
-        running.tasks.spawn(boxed(servers::run(care, running.until_stopped())));
+        running.tasks.spawn(servers::run(care, running.until_stopped()));
         let api = Arc::new(ServerApi {
             agent,
             store,
@@ -197,7 +197,6 @@ impl ServerParts {
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
         running.spawn_until_stopped(enrolment::server::run(Arc::clone(&api), Arc::clone(&identity.tls), logged_ca));
         run_beside(&api, &identity.tls, &access, running);
-        #[cfg(feature = "mesh")]
         running.spawn_until_stopped(http::mesh::run(Arc::clone(&api), settings.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);
         let requests: Arc<dyn rpc::Serve> = Arc::new(AgentRequests { consensus, api: Arc::clone(&api), catalog, dns });
@@ -208,7 +207,7 @@ impl ServerParts {
             known_cluster,
         ));
         let serving = rpc::serve(listener, identity, requests, Arc::default(), running.until_stopped());
-        running.tasks.spawn(boxed(serving));
+        running.tasks.spawn(serving);
         api
     }
 }

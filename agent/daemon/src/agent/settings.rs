@@ -11,7 +11,6 @@ use agent_core::dns::DnsConfig;
 use agent_core::invitation::Invitation;
 use agent_core::level::LEVEL;
 use agent_core::local::{self, Definitions, ScriptPolicy};
-use agent_core::order::Gather;
 use agent_core::replicate::keys::Rule;
 use agent_core::state::tables::{AutopilotConfig, Node};
 use agent_raft::Timing;
@@ -162,7 +161,7 @@ impl Settings {
     /// The data centre that has the configuration entries of all, if this is another one with a service mesh. Where access control is on, that one
     /// has the tokens as well: others would not count there.
     fn entries_from(&self) -> Option<&str> {
-        let has_mesh = cfg!(feature = "mesh") && self.mesh_authority.is_some();
+        let has_mesh = self.mesh_authority.is_some();
         let counts_there = !self.access.enabled || self.access.copies;
         Some(self.access.primary.as_str()).filter(|primary| has_mesh && counts_there && !primary.is_empty())
     }
@@ -216,7 +215,7 @@ impl Settings {
                 discard_check_output: config.checks.discard_output,
                 output_bytes_max: config.checks.output_bytes_max,
                 sidecar_ports: config.network.ports.sidecars,
-                plugins: config.plugins.declared.keys().map(|name| (name.clone(), None)).gather(),
+                plugins: config.plugins.declared.keys().map(|name| (name.clone(), None)).collect(),
                 ..local::Settings::new(node(config, &identity), seed)
             },
             definitions,
@@ -413,7 +412,7 @@ fn ui(web_ui: &config::checked::WebUi) -> Option<Ui> {
 /// What every response says beside its own headers.
 fn response_headers(config: &Config) -> BTreeMap<String, String> {
     let translates = config.http.translate_wan_addrs.then(|| ("X-Consul-Translate-Addresses".into(), "true".into()));
-    translates.into_iter().chain(config.http.response_headers.clone()).gather()
+    translates.into_iter().chain(config.http.response_headers.clone()).collect()
 }
 
 /// The host is the machine's name even where the node has another, as in Consul.

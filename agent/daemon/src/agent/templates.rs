@@ -8,7 +8,6 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::host_addresses;
-use crate::env::{boxed, boxed_work};
 use crate::own_api::OwnApi;
 use crate::telemetry::Level;
 use crate::template::{Ended, Machine, Order, Renderers, Session, Settings};
@@ -34,7 +33,7 @@ impl Templates {
         let sources = sources(&settings).await;
         let settings = Arc::new(settings);
         let (orders, ordered) = mpsc::channel(1);
-        let task = tokio::spawn(boxed(render(Arc::clone(&settings), api, ordered)));
+        let task = tokio::spawn(render(Arc::clone(&settings), api, ordered));
         Templates { settings, sources, orders, task }
     }
 
@@ -59,7 +58,7 @@ async fn sources(settings: &Settings) -> Vec<Option<Digest>> {
     let paths: Vec<String> = settings.templates.iter().map(|template| template.source.clone()).collect();
     let digested = |path: String| Some(Digest::of(&std::fs::read(path).ok()?));
     // A task that has panicked says so itself.
-    spawn_blocking(boxed_work(move || paths.into_iter().map(digested).collect())).await.unwrap_or_default()
+    spawn_blocking(move || paths.into_iter().map(digested).collect()).await.unwrap_or_default()
 }
 
 async fn render(settings: Arc<Settings>, api: OwnApi, mut orders: mpsc::Receiver<Order>) {

@@ -10,7 +10,6 @@ use crate::checks::SystemProber;
 use crate::config::{Config, Reloadable};
 
 mod credentials;
-#[cfg(feature = "mesh")]
 mod ports;
 mod secured;
 

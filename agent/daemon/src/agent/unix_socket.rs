@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::accounts;
 use crate::config::UnixSockets;
-use crate::env::{ListenAddress, boxed_work};
+use crate::env::ListenAddress;
 
 /// Removes a socket that is in the way, as Consul does. Other files stay, and listening then fails.
 ///
@@ -54,7 +54,7 @@ async fn on_path(
         ListenAddress::Tcp(_) => Ok(()),
         ListenAddress::Unix(path) => {
             let path = path.clone();
-            tokio::task::spawn_blocking(boxed_work(move || act(&path))).await.map_err(io::Error::other)?
+            tokio::task::spawn_blocking(move || act(&path)).await.map_err(io::Error::other)?
         }
     }
 }

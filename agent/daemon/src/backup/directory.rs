@@ -7,7 +7,6 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use agent_core::order::Order;
 use agent_core::state::tables::{Index, UnixMs};
 use agent_core::state::{State, snapshot};
 use jiff::Timestamp;
@@ -95,7 +94,7 @@ impl Directory {
             Some(Backup { path, index: index.parse().ok()?, saved_ms, is_pending: false })
         };
         let mut backups: Vec<Backup> = self.files(".snap")?.into_iter().filter_map(parse).collect();
-        backups.order_by_key(|backup| (backup.index, backup.saved_ms));
+        backups.sort_by_key(|backup| (backup.index, backup.saved_ms));
         Ok(backups)
     }
 

@@ -13,7 +13,6 @@ use std::time::Duration;
 use agent_core::state::tables::Index;
 use tokio::time::{Instant, sleep};
 
-use crate::env::boxed_work;
 use crate::http::ServerApi;
 use crate::http::read::{Consistency, barrier};
 use crate::http::snapshot::status::BackupStatus;
@@ -116,5 +115,5 @@ async fn on_disk<T: Send + 'static>(
     work: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let directory = Arc::clone(directory);
-    tokio::task::spawn_blocking(boxed_work(move || work(&directory))).await?
+    tokio::task::spawn_blocking(move || work(&directory)).await?
 }

@@ -12,7 +12,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::dial::{dial, host_of};
 use super::{critical, passing};
-use crate::env::boxed;
 use crate::tls::TlsConnector;
 
 /// An HTTP/2 connection, driven until dropped.
@@ -53,10 +52,10 @@ async fn session<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(stream: S) 
     let (requests, mut connection): (_, Connection<S>) = handshake.map_err(|e| OpenError::Http2(e.to_string()))?;
     let ping_pong = connection.ping_pong();
     let mut driver = JoinSet::new();
-    driver.spawn(boxed(async move {
+    driver.spawn(async move {
         // Its end is seen by whoever waits for an answer.
         let _ = connection.await;
-    }));
+    });
     Ok(Session { requests, ping_pong, _driver: driver })
 }
 

@@ -6,7 +6,6 @@
 //! of schedules, thresholds or the catalog.
 
 mod dial;
-#[cfg(feature = "extras")]
 mod docker;
 mod grpc;
 mod h2ping;
@@ -51,7 +50,6 @@ pub struct SystemProber {
     agent_tls: Option<Arc<tls::AgentTls>>,
     plugins: Option<Arc<Plugins>>,
     /// Where the engine of containers listens, if that is configured.
-    #[cfg_attr(not(feature = "extras"), expect(dead_code, reason = "this build runs nothing in containers"))]
     engine: Option<PathBuf>,
 }
 
@@ -109,13 +107,8 @@ impl Prober for SystemProber {
                     h2ping::probe(address, use_tls.then_some((connector, tls)), timeout).await
                 }
                 CheckKind::Script { args } => script::probe(args, timeout, output_bytes_max).await,
-                #[cfg(feature = "extras")]
                 CheckKind::Docker { container, args } => {
                     docker::probe(self.engine.clone(), (container, args), timeout, output_bytes_max).await
-                }
-                #[cfg(not(feature = "extras"))]
-                CheckKind::Docker { .. } => {
-                    critical("this build runs nothing in containers: install the full one".to_owned())
                 }
                 CheckKind::Plugin { .. } => match (&self.plugins, Run::of(spec)) {
                     (Some(plugins), Some(run)) => plugins.probe(&run).await,

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_core::go::escape_path;
-use agent_core::order::Gather;
 use serde_json::Value;
 
 use super::client::Call;
@@ -126,7 +125,7 @@ fn node_row(node: &Value, detailed: bool) -> Vec<String> {
 fn pairs(map: Option<&Value>) -> String {
     let entries = map.and_then(Value::as_object).into_iter().flatten();
     let sorted: BTreeMap<&str, &str> =
-        entries.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or(""))).gather();
+        entries.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or(""))).collect();
     sorted.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ")
 }
 

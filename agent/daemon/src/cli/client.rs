@@ -27,7 +27,7 @@ use super::progress::Progress;
 use super::tls::TlsSettings;
 use crate::api_call::Caller;
 pub use crate::api_call::{Answer, Call};
-use crate::env::{BoxFuture, Stream, boxed};
+use crate::env::{BoxFuture, Stream};
 use crate::tls::{NOT_TLS, handshake};
 
 /// The largest answer a command reads, in bytes. A whole tree of keys has to fit.
@@ -265,7 +265,7 @@ impl Client {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
         // The connection ends with the answer; its errors surface there.
-        tokio::spawn(boxed(connection));
+        tokio::spawn(connection);
         sender.send_request(request).await.map_err(|error| error.to_string())
     }
 

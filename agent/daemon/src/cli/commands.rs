@@ -1,7 +1,5 @@
 //! Every command: the rows of all families, and which one a command line means.
 
-use agent_core::order::Order;
-
 use super::command::Command;
 use super::{
     acl, agent, catalog, certificate, confd, event, force_leave, info, invite, join, keygen, keyring, kv, leave, lock,
@@ -14,11 +12,9 @@ const FAMILIES: &[&[Command]] = &[
     catalog::COMMANDS,
     certificate::COMMANDS,
     confd::COMMANDS,
-    #[cfg(feature = "extras")]
     super::debug::COMMANDS,
     event::COMMANDS,
     force_leave::COMMANDS,
-    #[cfg(feature = "extras")]
     super::import_consul::COMMANDS,
     info::COMMANDS,
     invite::COMMANDS,
@@ -30,15 +26,10 @@ const FAMILIES: &[&[Command]] = &[
     lock::COMMANDS,
     maint::COMMANDS,
     members::COMMANDS,
-    #[cfg(feature = "mesh")]
     super::mesh::config_entry::COMMANDS,
-    #[cfg(feature = "mesh")]
     super::mesh::intention::COMMANDS,
-    #[cfg(feature = "mesh")]
     super::mesh::authority::COMMANDS,
-    #[cfg(feature = "mesh")]
     super::mesh::peering::COMMANDS,
-    #[cfg(feature = "mesh")]
     super::mesh::proxy::COMMANDS,
     monitor::COMMANDS,
     operator::COMMANDS,
@@ -46,7 +37,6 @@ const FAMILIES: &[&[Command]] = &[
     operator::raft::COMMANDS,
     operator::raft_recover::COMMANDS,
     operator::raft_verify::COMMANDS,
-    #[cfg(feature = "extras")]
     operator::usage::COMMANDS,
     plugin::COMMANDS,
     reload::COMMANDS,
@@ -66,7 +56,7 @@ fn each() -> impl Iterator<Item = &'static Command> {
 /// Every command, sorted by name.
 pub fn all() -> Vec<&'static Command> {
     let mut all: Vec<&Command> = each().collect();
-    all.order_by_key(|command| command.name);
+    all.sort_by_key(|command| command.name);
     all
 }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use agent_core::order::Gather;
 use serde_json::{Map, Value, json};
 
 use super::client::Client;
@@ -86,7 +85,7 @@ fn keys(flags: &Parsed) -> Map<String, Value> {
         (_, true) => json!(flags.all(spec.name)),
         _ => json!(flags.last(spec.name)),
     };
-    named.map(|spec| (spec.name.to_owned(), value(spec))).gather()
+    named.map(|spec| (spec.name.to_owned(), value(spec))).collect()
 }
 
 /// `confd`.

@@ -5,7 +5,6 @@ mod writer;
 use std::collections::BTreeSet;
 
 use agent_core::consul_snapshot::{Saved, read};
-use agent_core::order::Gather;
 
 use super::command::{BASE, Command, Failure, Invocation};
 use super::options::Http;
@@ -43,7 +42,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     };
     drop(line);
     for (reason, names) in &saved.skipped {
-        let names: BTreeSet<&String> = names.iter().filter(|name| !name.is_empty()).gather();
+        let names: BTreeSet<&String> = names.iter().filter(|name| !name.is_empty()).collect();
         names.iter().for_each(|name| run.remark(&format!("Skipped ({reason}): {name:?}")));
     }
     report.remarks.iter().chain(&report.rejected).for_each(|remark| run.remark(remark));
@@ -72,7 +71,7 @@ fn load(file: impl std::io::Read) -> Result<Saved, String> {
 
 fn summary(saved: &Saved) -> String {
     let count = |part: &str| saved.registrations.iter().filter(|registration| registration.get(part).is_some()).count();
-    let nodes: BTreeSet<&str> = saved.registrations.iter().filter_map(|found| found["Node"].as_str()).gather();
+    let nodes: BTreeSet<&str> = saved.registrations.iter().filter_map(|found| found["Node"].as_str()).collect();
     let found = [
         ("keys", saved.keys.len()),
         ("nodes", nodes.len()),

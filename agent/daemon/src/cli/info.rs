@@ -2,7 +2,6 @@
 //!
 //! Prints whatever families and keys the agent gives; knows none of them.
 
-use agent_core::order::Order;
 use serde_json::Value;
 
 use super::client::Call;
@@ -25,7 +24,7 @@ fn info(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Agent did not return stats"));
     };
     let mut families: Vec<_> = stats.iter().collect();
-    families.order_by_key(|(name, _)| name.as_str());
+    families.sort_by_key(|(name, _)| name.as_str());
     for (name, values) in families {
         run.line(&format!("{name}:"));
         let mut lines: Vec<String> = values
@@ -34,7 +33,7 @@ fn info(run: &mut Invocation) -> Result<(), Failure> {
             .flatten()
             .map(|(key, _)| format!("\t{key} = {}", text(values, key)))
             .collect();
-        lines.order();
+        lines.sort();
         lines.iter().for_each(|line| run.line(line));
     }
     Ok(())

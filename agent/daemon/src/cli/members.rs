@@ -1,7 +1,6 @@
 //! `members`: who is in the gossip pool.
 
 use agent_core::go;
-use agent_core::order::Order;
 use serde_json::Value;
 
 use super::client::Call;
@@ -43,7 +42,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     if members.is_empty() {
         return Err(Failure { message: String::new(), code: 2 });
     }
-    members.order_by_key(|member| text(member, "Name"));
+    members.sort_by_cached_key(|member| text(member, "Name"));
     let detailed = run.flags.bool("detailed");
     let titles: &[&str] = if detailed {
         &["Node", "Address", "Status", "Tags"]
@@ -106,6 +105,6 @@ fn detailed_row(member: &Value) -> Vec<String> {
     // Sorted here, because the order of a JSON object is not promised.
     let mut pairs: Vec<String> =
         tags.as_object().into_iter().flatten().map(|(name, _)| format!("{name}={}", text(&tags, name))).collect();
-    pairs.order();
+    pairs.sort();
     vec![text(member, "Name"), address(member), status(member).to_owned(), pairs.join(",")]
 }

@@ -15,13 +15,11 @@ pub mod command;
 pub mod commands;
 mod confd;
 mod container;
-#[cfg(feature = "extras")]
 mod debug;
 mod event;
 mod events;
 mod force_leave;
 pub mod help;
-#[cfg(feature = "extras")]
 mod import_consul;
 mod info;
 mod invite;
@@ -34,7 +32,6 @@ mod lock;
 mod lock_guard;
 mod maint;
 mod members;
-#[cfg(feature = "mesh")]
 mod mesh;
 mod monitor;
 mod operator;

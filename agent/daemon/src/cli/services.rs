@@ -5,7 +5,6 @@
 use std::path::PathBuf;
 
 use agent_core::go::{atoi, escape_path, quote};
-use agent_core::order::Gather;
 use serde_json::{Map, Value, json};
 
 use super::client::{Answer, Call};
@@ -88,7 +87,7 @@ fn register(run: &mut Invocation) -> Result<(), Failure> {
 
 fn from_flags(run: &Invocation, name: &str) -> Result<Value, Failure> {
     let flag = |name: &str| run.flags.last(name).unwrap_or_default();
-    let meta: Map<String, Value> = run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), json!(value))).gather();
+    let meta: Map<String, Value> = run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), json!(value))).collect();
     let mut tagged = Map::new();
     for (key, address) in run.flags.pairs("tagged-address") {
         let (host, port) =

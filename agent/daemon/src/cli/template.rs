@@ -15,7 +15,6 @@ use super::command::{BASE, Command, Failure, Invocation};
 use super::options::{self, Http};
 use super::version::version_text;
 use crate::config::host_addresses;
-use crate::env::boxed;
 use crate::goflag::{FlagSpec, Parsed, Takes};
 use crate::notify::ServiceManager;
 use crate::telemetry::CommandLog;
@@ -304,7 +303,7 @@ fn carry_out(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
             for known in HEEDED.into_iter().chain(others) {
                 let mut heard = signal(SignalKind::from_raw(known.as_raw())).map_err(|error| error.to_string())?;
                 let (orders, reload, settings) = (orders.clone(), reload.clone(), settings.clone());
-                tasks.spawn(boxed(async move {
+                tasks.spawn(async move {
                     while heard.recv().await.is_some() {
                         let order = match Some(known) {
                             signal if signal == settings.reload_signal => {
@@ -319,7 +318,7 @@ fn carry_out(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
                             return;
                         }
                     }
-                }));
+                });
             }
             let ended = session.run(&mut ordered).await;
             Ok::<_, String>((ended, reloads.try_recv().is_ok()))

@@ -27,13 +27,12 @@ use std::time::Duration;
 use agent_core::asking::may_ask_again;
 use agent_core::gossip::Status;
 use agent_core::level;
-use agent_core::order::Gather;
 use agent_core::reconcile::Presence;
 use agent_core::server_list::{Input, Output, ServerList};
 use tokio::time::Instant;
 
 use crate::access::AccessControl;
-use crate::env::{Env, boxed};
+use crate::env::Env;
 use crate::gossip::GossipHandle;
 use crate::load_shedding::rate::{Budget, RateLimiter};
 use crate::roster;
@@ -333,7 +332,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
         let roster = pool.roster();
         servers.members.store(roster.members.len(), Ordering::Relaxed);
         let candidates = roster::servers(&roster, &datacenter);
-        let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).gather());
+        let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).collect());
         let heard = || candidates.iter().filter(|found| found.server.presence == Presence::Alive);
         let all_have = |level| heard().next().is_some() && heard().all(|found| found.level >= level);
         servers.take_tokens.store(all_have(level::ACLS), Ordering::Relaxed);
@@ -366,7 +365,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
                 Event::Stop => return,
                 Event::Pool => break,
                 Event::Failed => {}
-                Event::Forgotten => drop(tokio::spawn(boxed(introduce(pool.clone(), datacenter.clone())))),
+                Event::Forgotten => drop(tokio::spawn(introduce(pool.clone(), datacenter.clone()))),
                 Event::Due => servers.step(Input::Tick),
             }
         }
@@ -384,7 +383,7 @@ async fn introduce(pool: GossipHandle, datacenter: String) {
     let roster = pool.roster();
     let heard = roster::servers(&roster, &datacenter).into_iter().map(|candidate| candidate.server);
     let heard: BTreeSet<String> =
-        heard.filter(|server| server.presence == Presence::Alive).map(|server| server.name).gather();
+        heard.filter(|server| server.presence == Presence::Alive).map(|server| server.name).collect();
     let members = roster.members.iter().filter(|member| heard.contains(&*member.profile.name));
     let hosts: Vec<String> = members.take(INTRODUCED_MAX).map(|member| member.profile.address.to_string()).collect();
     if let Err(error) = pool.join(&hosts).await {

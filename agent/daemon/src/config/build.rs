@@ -14,7 +14,6 @@ use agent_core::dns::DnsConfig;
 use agent_core::dns::config::{RecursorStrategy, SoaConfig};
 use agent_core::duration;
 use agent_core::go::{error_list, uuid_fault};
-use agent_core::order::Gather;
 use agent_core::state::tables::AutopilotConfig;
 use serde_json::Value;
 
@@ -440,7 +439,7 @@ fn service_ttls(reader: &mut Reader<'_>) -> BTreeMap<String, u32> {
         let seconds = reader.seconds(&format!("dns_config.service_ttl[{name:?}]"), &text);
         (name.to_ascii_lowercase(), seconds)
     });
-    read.gather()
+    read.collect()
 }
 
 /// The data centre: as written, as the invitation says, or `dc1`.

@@ -5,7 +5,6 @@
 
 use std::path::{Path, PathBuf};
 
-use agent_core::order::Order;
 use agent_core::{hcl, text};
 
 use super::raw::Document;
@@ -64,7 +63,7 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
             return Err(ConfigError::new(format!("config: {name} holds more than {FOLDER_FILES_MAX} files")));
         }
     }
-    files.order();
+    files.sort();
     Ok(files)
 }
 

@@ -4,7 +4,6 @@
 //! value; splitting a command line is [`crate::goflag`]'s business.
 
 use agent_core::go::{atoi, quote};
-use agent_core::order::Gather;
 use serde_json::{Map, Value};
 
 use super::ConfigError;
@@ -170,5 +169,5 @@ fn whole(name: &str, text: &str) -> Result<i64, ConfigError> {
 /// `key:value` texts as an object; without a colon the value is empty.
 fn pairs(texts: &[String]) -> Value {
     let pairs = texts.iter().map(|text| text.split_once(':').unwrap_or((text, "")));
-    Value::Object(pairs.map(|(name, value)| (name.to_owned(), Value::from(value))).gather::<Map<_, _>>())
+    Value::Object(pairs.map(|(name, value)| (name.to_owned(), Value::from(value))).collect::<Map<_, _>>())
 }

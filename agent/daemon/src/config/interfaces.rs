@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use agent_core::host_address::HostAddress;
-use agent_core::order::Order;
 use if_addrs::IfAddr;
 
 /// One address of an interface.
@@ -55,7 +54,7 @@ impl Interface {
 pub(super) fn all() -> Vec<Interface> {
     let mut found = if_addrs::get_if_addrs().unwrap_or_default();
     // The C library lists interfaces once for each family.
-    found.order_by_key(|found| found.index);
+    found.sort_by_key(|found| found.index);
     let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
     let default_route = default_route(&routes);
     found.iter().map(|found| Interface::of(found, default_route)).collect()

@@ -4,7 +4,6 @@
 
 use agent_core::acl::Default as DefaultPolicy;
 use agent_core::mesh::ca_config;
-#[cfg(feature = "mesh")]
 use agent_core::mesh::{Entry, check, unsupported};
 use serde_json::{Map, Value};
 
@@ -18,7 +17,6 @@ use crate::http::MeshSwitches;
 const ENTRIES: &str = "config_entries.bootstrap";
 
 /// Kinds of config entries that exist to restrict something. Skipping an invalid one would fail open.
-#[cfg(feature = "mesh")]
 const RESTRICTIVE_KINDS: [&str; 3] = ["service-intentions", "mesh", "control-plane-request-limit"];
 
 /// Reads the settings that restrict the mesh and peering. Errors go to the reader.
@@ -48,7 +46,7 @@ pub(super) fn authority(
 ) -> Result<Option<Secret>, ConfigError> {
     let runs_sidecars = document.bool("connect.sidecars").unwrap_or(false);
     let is_enabled = document.bool("connect.enabled").unwrap_or(dev || runs_sidecars);
-    let runs_ca = cfg!(feature = "mesh") && is_enabled && document.bool("server") == Some(true);
+    let runs_ca = is_enabled && document.bool("server") == Some(true);
     let settings = match settings(document, warnings) {
         Ok(settings) => settings,
         Err(why) if runs_ca => return Err(ConfigError::new(why)),
@@ -62,7 +60,6 @@ pub(super) fn authority(
 
 /// The entries that are written where there are none of their names (`config_entries.bootstrap`).
 /// An invalid entry is skipped with a warning, unless that would drop a restriction.
-#[cfg(feature = "mesh")]
 pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result<Vec<Value>, ConfigError> {
     let mut found = Vec::new();
     for (place, written) in document.definitions(ENTRIES).into_iter().enumerate() {
@@ -77,18 +74,9 @@ pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result
     Ok(found)
 }
 
-#[cfg(feature = "mesh")]
 fn restricts(entry: &Value) -> bool {
     RESTRICTIVE_KINDS.contains(&crate::message::decode::text_of(entry, "Kind"))
         || Entry::read(entry).is_ok_and(|entry| unsupported::check(&entry).is_err())
-}
-
-#[cfg(not(feature = "mesh"))]
-pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result<Vec<Value>, ConfigError> {
-    if !document.definitions(ENTRIES).is_empty() {
-        warnings.push(format!("{ENTRIES} has no effect in this build: install the full one"));
-    }
-    Ok(Vec::new())
 }
 
 /// Reads `connect.ca_config`: an object as JSON, by the names of the API.
@@ -139,7 +127,6 @@ mod tests {
         assert_eq!(read(json!({"ca_config": {"odd": 1, "leaf_cert_ttl": "1s"}})), (Secret::default(), 2));
     }
 
-    #[cfg(feature = "mesh")]
     #[test]
     fn entries_that_make_no_sense_are_warnings() {
         let text = r#"config_entries { bootstrap { kind = "proxy-defaults" name = "global" config { protocol = "http" } } bootstrap { kind = "odd" } }"#;

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use agent_core::go::error_list;
-use agent_core::order::{Gather, Order};
 use serde_json::{Map, Value};
 
 use super::ConfigError;
@@ -112,7 +111,7 @@ impl Document {
     pub(super) fn map(&self, path: &str) -> BTreeMap<String, String> {
         let members = self.get(path, Kind::Map).and_then(Value::as_object);
         let pairs = members.into_iter().flatten();
-        pairs.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).gather()
+        pairs.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
     }
 
     /// The definitions under `services` or `checks`.
@@ -158,7 +157,7 @@ impl Mistakes {
     fn into_result(self, source: &str) -> Result<(), ConfigError> {
         if !self.kinds.is_empty() {
             let mut kinds = self.kinds;
-            kinds.order();
+            kinds.sort();
             let lines: String = kinds.iter().map(|line| format!("\n* {line}")).collect();
             let count = kinds.len();
             return Err(ConfigError::new(format!("failed to parse {source}: {count} error(s) decoding:\n{lines}")));

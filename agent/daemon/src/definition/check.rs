@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 
 use agent_core::health::spec::{CheckKind, CheckSpec, TlsOptions};
-use agent_core::order::Gather;
 use agent_core::state::tables::Status;
 use serde_json::{Map, Value};
 
@@ -171,7 +170,7 @@ impl RawCheck {
             config: fields
                 .map("Config", "map[string]interface {}")?
                 .map(|(key, value)| (key.clone(), value.clone()))
-                .gather(),
+                .collect(),
             ttl: fields.duration("TTL")?,
             interval: fields.duration("Interval")?,
             timeout: fields.duration("Timeout")?,

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use agent_core::go::{json_field_error, json_kind, json_type_error};
-use agent_core::order::Gather;
 use serde_json::{Map, Value};
 
 use super::duration::nanoseconds;
@@ -61,7 +60,7 @@ impl<'a> Fields<'a> {
         let those = |null: bool| object.iter().filter(move |(_, value)| value.is_null() == null);
         // What is null never hides what another spelling of its name says.
         let found = those(true).chain(those(false)).map(|(name, value)| (fold(name), (name.as_str(), value)));
-        Ok(Fields { source, owner: "", found: found.gather() })
+        Ok(Fields { source, owner: "", found: found.collect() })
     }
 
     /// Names the Go type that errors speak of, where clients see one.
@@ -208,7 +207,9 @@ impl<'a> Fields<'a> {
             Value::String(text) => Ok(text.clone()),
             other => Err(self.mismatch(other, name, "string")),
         };
-        self.map(name, "map[string]string")?.map(|(key, value)| Ok((key.clone(), text(value)?))).try_gather()
+        self.map(name, "map[string]string")?
+            .map(|(key, value)| Ok((key.clone(), text(value)?)))
+            .collect::<Result<_, _>>()
     }
 
     /// Header lines by name, empty when absent.
@@ -220,7 +221,9 @@ impl<'a> Fields<'a> {
             Value::Array(items) => self.strings_of(items, name),
             other => Err(self.mismatch(other, name, "[]string")),
         };
-        self.map(name, "map[string][]string")?.map(|(key, value)| Ok((key.clone(), lines(value)?))).try_gather()
+        self.map(name, "map[string][]string")?
+            .map(|(key, value)| Ok((key.clone(), lines(value)?)))
+            .collect::<Result<_, _>>()
     }
 
     /// The entries of an object, none when absent.

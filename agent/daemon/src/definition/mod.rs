@@ -11,23 +11,16 @@ mod duration;
 mod fields;
 mod proxy;
 mod service;
-#[cfg(feature = "mesh")]
 mod sidecar;
 mod warnings;
 
 use std::fmt;
-
-#[cfg(not(feature = "mesh"))]
-use agent_core::health::spec::ServiceSpec;
-#[cfg(not(feature = "mesh"))]
-use serde_json::Value;
 
 pub use check::decode_check;
 pub use duration::{lacks_unit, milliseconds};
 pub use fields::Fields;
 pub use proxy::{MeshGateway, Proxy, Upstream};
 pub use service::{decode_meta, decode_service, tag_own_address, tagged_addresses, validate_proxy};
-#[cfg(feature = "mesh")]
 pub use sidecar::decode_services;
 pub use warnings::warnings_of;
 
@@ -93,15 +86,6 @@ impl fmt::Display for DecodeError {
 }
 
 impl std::error::Error for DecodeError {}
-
-/// Decodes a service. A proxy that it asks for is left out.
-///
-/// # Errors
-/// [`DecodeError`], in Consul's words.
-#[cfg(not(feature = "mesh"))]
-pub fn decode_services(value: &Value, defaults: &Defaults) -> Result<Vec<ServiceSpec>, DecodeError> {
-    decode_service(value, defaults).map(|service| vec![service])
-}
 
 /// Shorthand for the refusal of a well-formed definition.
 fn invalid(reason: impl Into<String>) -> DecodeError {

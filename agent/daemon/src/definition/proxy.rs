@@ -4,7 +4,6 @@
 //! how the client spelled them.
 
 use agent_core::mesh::unsupported::check_extensions;
-use agent_core::order::Gather;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -118,7 +117,7 @@ impl Proxy {
             config: config(&fields)?,
             upstreams: upstreams.iter().map(|one| Upstream::decode(one, source)).collect::<Result<_, _>>()?,
             mesh_gateway: mesh_gateway(&fields, source)?,
-            expose: fields.map("Expose", "structs.ExposeConfig")?.map(|(k, v)| (k.clone(), v.clone())).gather(),
+            expose: fields.map("Expose", "structs.ExposeConfig")?.map(|(k, v)| (k.clone(), v.clone())).collect(),
         })
     }
 
@@ -178,7 +177,7 @@ fn config(fields: &Fields<'_>) -> Result<Option<Map<String, Value>>, DecodeError
         return Ok(None);
     }
     let entries = fields.map("Config", "map[string]interface {}")?;
-    Ok(Some(entries.map(|(key, value)| (key.clone(), value.clone())).gather()))
+    Ok(Some(entries.map(|(key, value)| (key.clone(), value.clone())).collect()))
 }
 
 fn mesh_gateway(fields: &Fields<'_>, source: Source) -> Result<MeshGateway, DecodeError> {

@@ -68,7 +68,6 @@ pub(super) struct RawService {
 }
 
 impl RawService {
-    #[cfg(feature = "mesh")]
     pub(super) fn open(value: &Value, source: Source) -> Result<RawService, DecodeError> {
         RawService::read(&Fields::open(value, FIELDS, source, GO_TYPE)?, source)
     }

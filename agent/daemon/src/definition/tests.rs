@@ -5,7 +5,6 @@ use agent_core::state::tables::{ServiceAddress, Status, Weights};
 use serde_json::{Value, json};
 
 use super::{Defaults, Source, decode_check, decode_service, warnings_of};
-#[cfg(feature = "mesh")]
 use super::{Proxy, decode_services};
 
 fn service_refusal(body: Value) -> String {
@@ -181,7 +180,6 @@ fn a_check_of_a_file_that_nobody_can_run_is_critical_and_says_why() {
     assert!(said.len() == 1 && said[0].contains("os_service has no effect"), "{said:?}");
 }
 
-#[cfg(feature = "mesh")]
 #[test]
 fn a_proxy_has_what_its_definition_leaves_out_from_the_service() {
     let body = json!({"Name": "web", "ID": "w1", "Port": 80, "Address": "10.0.0.1", "Tags": ["t"], "Token": "secret",
@@ -199,7 +197,6 @@ fn a_proxy_has_what_its_definition_leaves_out_from_the_service() {
     assert_eq!(checks, [("service:w1-sidecar-proxy:1", "tcp"), ("service:w1-sidecar-proxy:2", "alias")]);
 }
 
-#[cfg(feature = "mesh")]
 #[test]
 fn a_proxy_of_a_file_that_makes_no_sense_is_left_out_and_named() {
     let wrong = json!({"name": "web", "port": 80, "connect": [{"sidecar_service": [{"id": "x"}]}]});

@@ -14,7 +14,6 @@ pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<
     proxies_left_out(services, source).into_iter().chain(durations).collect()
 }
 
-#[cfg(feature = "mesh")]
 fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
     let defaults = super::Defaults { source };
     let wrong = services.iter().filter_map(|service| {
@@ -23,14 +22,6 @@ fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
     });
     let wrong: Vec<String> = wrong.collect();
     (!wrong.is_empty()).then(|| format!("registered without the proxy of sidecar_service: {}", wrong.join("; ")))
-}
-
-#[cfg(not(feature = "mesh"))]
-fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
-    let ask = services.iter().filter(|service| asks_for_proxy(service, source));
-    let names: Vec<String> = ask.map(|service| name(service, source)).collect();
-    let what = "sidecar_service has no effect, since this binary has no service mesh: registered without a proxy";
-    (!names.is_empty()).then(|| format!("{what}: {}", names.join(", ")))
 }
 
 fn of_checks(definition: &Value, source: Source) -> Vec<String> {
@@ -56,13 +47,6 @@ fn of_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
         format!("{owner}: {} has no effect: the check stays critical, run its command with args", fields.written(name))
     });
     lacking.chain(critical).collect()
-}
-
-#[cfg(not(feature = "mesh"))]
-fn asks_for_proxy(service: &Value, source: Source) -> bool {
-    let connect = Fields::open_any(service, source, "").ok().and_then(|fields| fields.get("Connect"));
-    let connect = connect.and_then(|connect| Fields::open_any(connect, source, "").ok());
-    connect.is_some_and(|connect| connect.get("SidecarService").is_some())
 }
 
 /// What a definition is called; quoted, since anything may stand there.

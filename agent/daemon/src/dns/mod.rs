@@ -41,7 +41,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::access::AccessControl;
-use crate::env::{Env, boxed};
+use crate::env::Env;
 use crate::telemetry::Metrics;
 use recursor::Recursors;
 use respond::Responder;
@@ -160,9 +160,9 @@ pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
     let mut loops = JoinSet::new();
     for (_, listener, sockets) in bound {
         for socket in sockets {
-            loops.spawn(boxed(udp::serve(socket, Arc::clone(&responder), Arc::clone(&recursors))));
+            loops.spawn(udp::serve(socket, Arc::clone(&responder), Arc::clone(&recursors)));
         }
-        loops.spawn(boxed(tcp::serve(listener, answers.clone())));
+        loops.spawn(tcp::serve(listener, answers.clone()));
     }
     let encrypted = encrypted::start(&encrypted, &answers, &mut loops).await?;
     Ok(DnsServer { addresses: own, encrypted, config, recursors, loops })

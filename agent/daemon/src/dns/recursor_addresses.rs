@@ -15,7 +15,7 @@ use agent_core::dns::recursor::{KnownAddresses, leads_to};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::env::{Env, boxed};
+use crate::env::Env;
 
 /// What is known of each recursor. Cheap to clone.
 #[derive(Clone)]
@@ -93,7 +93,7 @@ impl RecursorAddresses {
         }
         let Ok(turn) = Arc::clone(&place.lookup).try_acquire_owned() else { return };
         let (directory, recursor, place) = (self.clone(), recursor.clone(), Arc::clone(place));
-        tokio::spawn(boxed(async move {
+        tokio::spawn(async move {
             let (found, problem) = match directory.look_up(&recursor).await {
                 Ok(all) => directory.without_own(&recursor, all).await,
                 Err(error) => (None, Some(format!("could not look up recursor {recursor}: {error}"))),
@@ -101,7 +101,7 @@ impl RecursorAddresses {
             lock(&place.known).found(directory.env.now(), found);
             tell(&place, &recursor, problem);
             drop(turn);
-        }));
+        });
     }
 
     async fn look_up(&self, recursor: &Recursor) -> io::Result<Vec<SocketAddr>> {

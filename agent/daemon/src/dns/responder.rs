@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use agent_core::dns::View;
 use agent_core::dns::name::{Question, parse};
-use agent_core::order::Gather;
 use agent_core::query::Query;
 use agent_core::store::Store;
 use bytes::Bytes;
@@ -129,7 +128,7 @@ impl DnsResponder {
             None => (self.env.random.u64(), BTreeMap::new()),
             Some(said) => {
                 let known = said.replies.iter().take(NAMES_MAX);
-                (said.seed, known.map(|(name, reply)| (name.clone(), records(reply))).gather())
+                (said.seed, known.map(|(name, reply)| (name.clone(), records(reply))).collect())
             }
         };
         let (unix_s, datacenter) = (self.unix_s(), &self.datacenter);

@@ -9,7 +9,6 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::stream::{Answers, IDLE, read, write};
-use crate::env::boxed;
 
 /// Connections open at a time on one address; more wait to be accepted.
 const CONNECTIONS_MAX: usize = 256;
@@ -28,11 +27,11 @@ pub(super) async fn serve(listener: TcpListener, answers: Answers) {
         match listener.accept().await {
             Ok((stream, _)) => {
                 let answers = answers.clone();
-                connections.spawn(boxed(async move {
+                connections.spawn(async move {
                     // However it ends, the client sees the connection close.
                     let _ = converse(stream, &answers).await;
                     drop(place);
-                }));
+                });
             }
             Err(_) => sleep(ACCEPT_RETRY).await,
         }

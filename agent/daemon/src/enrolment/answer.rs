@@ -182,7 +182,6 @@ async fn sign_for_https(
     names.addresses.push(std::net::Ipv6Addr::LOCALHOST.into());
     names.addresses.extend(&alternative.addresses);
     let (now_ms, lifetime) = (api.env.clock.wall_ms(), api.limits.certificate_lifetime);
-    #[cfg(feature = "mesh")]
     if api.mesh_authority.is_some() {
         let mesh = crate::http::mesh::authority::authority(api).await.map_err(|error| error.to_string())?.content.known;
         let root = mesh.active().ok_or("the mesh has no root")?;

@@ -5,7 +5,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::env::boxed_work;
 use crate::persist::mirrored;
 use crate::tls::{Holders, IssuedCertificate};
 
@@ -37,14 +36,14 @@ impl KeptCertificate {
     /// [`KeptCertificate::load`] on a blocking thread, for a file that can be replaced. Logs a failure.
     pub async fn recall(&self) -> Option<IssuedCertificate> {
         let file = self.clone();
-        let loaded = tokio::task::spawn_blocking(boxed_work(move || file.load())).await.ok()?;
+        let loaded = tokio::task::spawn_blocking(move || file.load()).await.ok()?;
         loaded.inspect_err(|error| tracing::warn!(%error, "ignoring a stored certificate")).ok()?
     }
 
     /// [`KeptCertificate::store`] on a blocking thread. Logs a failure.
     pub async fn save(&self, issued: IssuedCertificate) {
         let file = self.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(boxed_work(move || file.store(&issued))).await {
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.store(&issued)).await {
             tracing::error!(%error, "could not store a certificate: it will be missing after a restart");
         }
     }

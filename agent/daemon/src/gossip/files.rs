@@ -17,7 +17,6 @@ use tokio::sync::watch;
 
 use agent_core::go;
 
-use crate::env::boxed_work;
 use crate::persist::mirrored;
 
 /// How long changes of peers are gathered before they are written.
@@ -130,7 +129,7 @@ pub(super) async fn keep_peers(files: Files, mut changed: watch::Receiver<Arc<Pe
         };
         if is_news {
             let (files, to_store) = (files.clone(), text.clone());
-            let stored = tokio::task::spawn_blocking(boxed_work(move || files.store_peers(to_store.as_deref()))).await;
+            let stored = tokio::task::spawn_blocking(move || files.store_peers(to_store.as_deref())).await;
             if let Err(error) = stored.unwrap_or_else(|error| Err(io::Error::other(error))) {
                 tracing::warn!(%error, "could not save the list of known members");
             }

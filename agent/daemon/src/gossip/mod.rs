@@ -36,7 +36,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use self::published::Published;
-use crate::env::{Datagrams, Env, ListenAddress, Listener, boxed, boxed_work};
+use crate::env::{Datagrams, Env, ListenAddress, Listener};
 
 pub(crate) use addresses::resolve;
 pub use files::keep_keys;
@@ -146,9 +146,9 @@ pub async fn start(
     let limits = Arc::new(streams::Limits::default());
     let (arriving, arrivals) = streams::channel();
     let network = Arc::clone(&env.network);
-    tasks.spawn(boxed(streams::accept(bound.listener, arriving, Arc::clone(&limits), stop.clone())));
+    tasks.spawn(streams::accept(bound.listener, arriving, Arc::clone(&limits), stop.clone()));
     if let Some(files) = files.clone() {
-        tasks.spawn(boxed(files::keep_peers(files, changed, settings.rejoin_after_leave)));
+        tasks.spawn(files::keep_peers(files, changed, settings.rejoin_after_leave));
     }
     let keys = files.filter(|_| settings.keyring_file);
     let parts = task::Parts {
@@ -160,16 +160,16 @@ pub async fn start(
         limits: Arc::clone(&limits),
         keys,
     };
-    tasks.spawn(boxed(task::run(parts, task::Published { roster, heard, peers, interest }, stop.clone())));
+    tasks.spawn(task::run(parts, task::Published { roster, heard, peers, interest }, stop.clone()));
     let handle = GossipHandle::new(requests, rosters, events, limits, network, port);
-    tasks.spawn(boxed(rejoin::rejoin(handle.clone(), peers_before)));
+    tasks.spawn(rejoin::rejoin(handle.clone(), peers_before));
     Ok(handle)
 }
 
 /// Peers of the last run, to be looked for.
 async fn load_peers(files: Option<files::Files>) -> Vec<SocketAddr> {
     match files {
-        Some(files) => tokio::task::spawn_blocking(boxed_work(move || files.load_peers())).await.unwrap_or_default(),
+        Some(files) => tokio::task::spawn_blocking(move || files.load_peers()).await.unwrap_or_default(),
         None => Vec::new(),
     }
 }
@@ -180,7 +180,7 @@ async fn load_keys(settings: &PoolSettings, files: Option<files::Files>) -> Resu
     let Some(files) = files.filter(|_| settings.keyring_file) else {
         return Ok(KeyRing::new(configured));
     };
-    let read = tokio::task::spawn_blocking(boxed_work(move || files.load_keys(configured))).await;
+    let read = tokio::task::spawn_blocking(move || files.load_keys(configured)).await;
     read.map_err(|error| StartError::File(error.to_string()))?.map_err(StartError::File)
 }
 

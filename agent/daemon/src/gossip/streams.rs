@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use crate::env::{Env, Listener, Stream, boxed};
+use crate::env::{Env, Listener, Stream};
 
 /// Streams others may have open to us.
 const INCOMING_MAX: usize = 64;
@@ -118,10 +118,10 @@ pub(super) async fn accept(
                 }
                 *open.entry(address).or_default() += 1;
                 let (arrivals, limits) = (arrivals.clone(), Arc::clone(&limits));
-                streams.spawn(boxed(async move {
+                streams.spawn(async move {
                     serve(stream, from, arrivals, &limits).await;
                     address
-                }));
+                });
             }
             // A stream without an address is none of a pool.
             Event::Accepted(Ok((_, None))) => {}

@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use agent_core::gossip::{
     DATAGRAM_BYTES_MAX, Event, Gossip, Input, KeyReport, KeyRing, Output, RequestId, StreamId, Ticket,
 };
-use agent_core::order::Order;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -20,7 +19,7 @@ use super::heard::{Heard, Interest};
 use super::notes;
 use super::published::Published as Shown;
 use super::streams::{self, Arrival, Limits};
-use crate::env::{Datagrams, Env, boxed, boxed_work};
+use crate::env::{Datagrams, Env};
 
 /// Room for one datagram. Ours are shorter; one that fills it was none of ours and is refused for what is missing.
 const BUFFER_BYTES: usize = DATAGRAM_BYTES_MAX + 1;
@@ -181,7 +180,7 @@ impl Task {
                 Output::Datagram { to, bytes } => self.send(to, &bytes).await,
                 Output::OpenStream { stream, to, bytes, timeout } => {
                     let exchanged = streams::exchange(self.env.clone(), to, bytes, timeout, Arc::clone(&self.limits));
-                    self.dials.spawn(boxed(async move { (stream, exchanged.await) }));
+                    self.dials.spawn(async move { (stream, exchanged.await) });
                 }
                 Output::Reply { request, bytes } => {
                     if let Some(answer) = self.waiting.streams.remove(&request) {
@@ -249,7 +248,7 @@ impl Task {
     /// Keys are on disk before anybody is told that we have them.
     async fn keep_keys(&self, ring: KeyRing) {
         let Some(files) = self.keys.clone() else { return };
-        let kept = tokio::task::spawn_blocking(boxed_work(move || files.store_keys(&ring))).await;
+        let kept = tokio::task::spawn_blocking(move || files.store_keys(&ring)).await;
         if let Err(error) = kept.unwrap_or_else(|error| Err(error.to_string())) {
             tracing::error!("{error}: this agent will not know the new keys after a restart");
         }
@@ -261,7 +260,7 @@ impl Task {
         self.limits.request_bytes_max.store(self.machine.request_bytes_max(), Ordering::Relaxed);
         let left = self.published.peers.borrow().left;
         let mut living = self.machine.recent_peers();
-        living.order();
+        living.sort();
         let peers = Peers { left, living };
         self.published.peers.send_if_modified(|known| {
             let is_news = **known != peers;

@@ -26,7 +26,6 @@ pub(super) fn direct(api: &AgentApi, request: &Request, route: &Route) -> Result
 
 /// Admits a request that has passed `limits.rpc_rate` where it entered.
 pub(super) fn forwarded(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
-    #[cfg(feature = "mesh")]
     super::mesh::settings::check_peering(api, request)?;
     let budget = if request.method == Method::GET { Budget::Read } else { Budget::Write };
     if api.identity.server { charge(api, route, budget) } else { Ok(()) }

@@ -113,7 +113,6 @@ pub struct AgentApi {
     /// The outcome of scheduled backups, if they are configured.
     pub backup: ArcSwapOption<BackupStatus>,
     /// The certificates of services that were asked for here.
-    #[cfg(feature = "mesh")]
     pub leaves: super::mesh::leaf::Leaves,
 }
 

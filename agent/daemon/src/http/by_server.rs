@@ -19,12 +19,9 @@ use super::routes::elsewhere;
 use super::{ClientApi, ServerApi, question_of};
 use crate::access::{Lookup, Rights, UnknownToken};
 use crate::client::{Patience, Servers, Unanswered};
-#[cfg(feature = "mesh")]
 use crate::env::Stream;
 use crate::message::{ApiError, Request, Response};
-#[cfg(feature = "mesh")]
 use crate::rpc::frame::ProxyAddress;
-#[cfg(feature = "mesh")]
 use crate::rpc::tunnel::Place;
 use crate::rpc::{CallError, Head, HttpHead};
 use crate::wan::{Far, FarError};
@@ -93,7 +90,6 @@ impl ClientApi {
     }
 }
 
-#[cfg(feature = "mesh")]
 impl ClientApi {
     /// Has a server open a connection to a proxy that is not in this data centre.
     ///

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use agent_core::coordinate::Coordinate;
 use agent_core::gossip::Gossip;
-use agent_core::order::Gather;
 use hyper::StatusCode;
 use serde::Serialize;
 
@@ -57,7 +56,7 @@ pub(super) fn places(pool: &Gossip) -> BTreeMap<String, Coordinate> {
         true => Some(pool.coordinate().clone()),
         false => pool.coordinate_of(name).cloned(),
     };
-    pool.members().filter_map(|member| Some((member.profile.name.to_string(), place(&member.profile.name)?))).gather()
+    pool.members().filter_map(|member| Some((member.profile.name.to_string(), place(&member.profile.name)?))).collect()
 }
 
 fn view<'a>(places: impl IntoIterator<Item = (&'a String, &'a Coordinate)>) -> Vec<PlaceView<'a>> {

@@ -121,7 +121,6 @@ pub fn of_certificates(api: &Api) -> Vec<Gauge> {
     let gauge = |name, until_ms: UnixMs| plain(name, ((until_ms as f64 - now_ms as f64) / 1000.0).floor());
     let (agent, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
     let mesh_root_ms = match api {
-        #[cfg(feature = "mesh")]
         Api::Server(server) => {
             server.store.read(State::mesh_authority).and_then(|stored| Some(stored.content.known.active()?.until_ms))
         }
@@ -137,7 +136,6 @@ pub fn of_certificates(api: &Api) -> Vec<Gauge> {
         ("mesh.active-signing-ca.expiry", mesh_root_ms),
     ];
     let gauges = expiries.into_iter().filter_map(|(name, until_ms)| Some(gauge(name, until_ms?)));
-    #[cfg(feature = "mesh")]
     let gauges = gauges.chain(api.leaves.expiries().into_iter().map(|(service, until_ms)| Gauge {
         labels: vec![("service".into(), service)],
         ..gauge("leaf-certs.cert_expiry", until_ms)

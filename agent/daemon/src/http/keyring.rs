@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use agent_core::go;
 use agent_core::gossip::{Key, KeyOperation, KeyReport};
-use agent_core::order::Gather;
 use hyper::StatusCode;
 use serde::Serialize;
 
@@ -61,7 +60,7 @@ async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 fn encoded(keys: &BTreeMap<Key, usize>) -> BTreeMap<String, usize> {
-    keys.iter().map(|(key, count)| (encode_key(key), *count)).gather()
+    keys.iter().map(|(key, count)| (encode_key(key), *count)).collect()
 }
 
 async fn install(api: &Api, request: &Request) -> Result<Response, ApiError> {

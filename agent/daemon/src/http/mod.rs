@@ -22,7 +22,6 @@ pub mod invitation;
 mod keyring;
 mod kv;
 mod limits;
-#[cfg(feature = "mesh")]
 pub mod mesh;
 mod operator;
 pub mod plugin;
@@ -40,7 +39,6 @@ mod stream;
 mod stream_tests;
 pub mod txn;
 mod ui;
-#[cfg(feature = "extras")]
 mod usage;
 pub mod view;
 #[cfg(test)]
@@ -81,9 +79,7 @@ pub async fn respond(api: &Api, request: &mut Request) -> Response {
 }
 
 /// Adds the settings of a client agent that a server needs in order to answer on its behalf.
-#[cfg_attr(not(feature = "mesh"), expect(unused_variables, reason = "only the mesh has such settings"))]
 pub fn for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
-    #[cfg(feature = "mesh")]
     mesh::settings::forward_default_policy(api, request);
     request
 }

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use agent_core::duration;
 use agent_core::go::parse_uint;
-use agent_core::order::Gather;
 use agent_core::state::tables::Index;
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
@@ -84,7 +83,7 @@ impl ReadOptions {
         };
         let (index, wait) = parse_wait(api, request)?;
         let pairs = request.parameters("node-meta").map(|pair| pair.split_once(':').unwrap_or((pair, "")));
-        let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).gather();
+        let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let filter = request.parameter("filter").unwrap_or_default().to_owned();
         let index_min = request.authorizer.resolved().map_or(0, |token| token.modify_index);
         Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter })

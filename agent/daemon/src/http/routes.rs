@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use agent_core::order::{Gather, Order};
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 
@@ -176,7 +175,6 @@ const FAMILIES: &[&[Route]] = &[
     agent::plugin::ROUTES,
     agent::template::ROUTES,
     agent::process::ROUTES,
-    #[cfg(feature = "extras")]
     agent::host::ROUTES,
     agent::identity::ROUTES,
     agent::service::ROUTES,
@@ -198,15 +196,11 @@ const FAMILIES: &[&[Route]] = &[
     status::ROUTES,
     txn::ROUTES,
     ui::ROUTES,
-    #[cfg(feature = "extras")]
     super::usage::ROUTES,
 ];
 
 /// Those of the service mesh.
-#[cfg(feature = "mesh")]
 const MESH: &[&[Route]] = super::mesh::ROUTES;
-#[cfg(not(feature = "mesh"))]
-const MESH: &[&[Route]] = &[];
 
 /// The methods of one pattern.
 #[derive(Default)]
@@ -248,10 +242,10 @@ static TABLE: LazyLock<Table> = LazyLock::new(|| {
     let is_prefix = |pattern: &str| pattern.len() > 1 && pattern.ends_with('/');
     let (prefixes, exact): (Vec<_>, Vec<_>) = by_pattern.into_iter().partition(|(pattern, _)| is_prefix(pattern));
     let mut prefixes = prefixes;
-    prefixes.order_by_key(|(pattern, _)| {
+    prefixes.sort_by_key(|(pattern, _)| {
         (BUSIEST.iter().position(|busy| busy == pattern).unwrap_or(BUSIEST.len()), std::cmp::Reverse(pattern.len()))
     });
-    Table { names, exact: exact.into_iter().gather(), prefixes, busy: BUSIEST.len() }
+    Table { names, exact: exact.into_iter().collect(), prefixes, busy: BUSIEST.len() }
 });
 
 /// What routes are called in metrics, by the places that [`dispatch`] returns.
@@ -342,7 +336,6 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
     if let Err(error) = super::admission::forwarded(api, request, route) {
         return error.response();
     }
-    #[cfg(feature = "mesh")]
     if let Some(peer) = request.of_peer.clone() {
         let answered = Box::pin(answer_peer(api, request, route, &peer)).await;
         return shown(request, answered);
@@ -364,7 +357,6 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
 }
 
 /// Answers a peer about what is exported to it.
-#[cfg(feature = "mesh")]
 async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
     match (route.reach, route.handler) {
         (Reach::Peers, Handler::Server(handler)) => super::mesh::exported::answer(api, request, handler, peer).await,
@@ -450,7 +442,6 @@ async fn answer_at_server(
     if let Some(datacenter) = check(api, request, route)? {
         return Box::pin(api.by_site(datacenter, request)).await;
     }
-    #[cfg(feature = "mesh")]
     if let Some(peer) = named_peer(request).map(str::to_owned) {
         return Box::pin(super::mesh::exported::of_peer(api, request, route, &peer)).await;
     }
@@ -475,7 +466,6 @@ async fn answer_at_server(
 
 /// The data centre that a written record belongs to, if that is another one.
 fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
-    #[cfg(feature = "mesh")]
     if !request.path.starts_with("/v1/acl/") {
         return super::mesh::replication::belongs_to(api, request);
     }
@@ -484,7 +474,7 @@ fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
 
 /// The other data centre that a request is for, if it is for one. Fails where the token lacks the right.
 pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> Result<Option<&'a str>, ApiError> {
-    if named_peer(request).is_some() && (route.reach != Reach::Peers || cfg!(not(feature = "mesh"))) {
+    if named_peer(request).is_some() && route.reach != Reach::Peers {
         let why = format!("{} is never about a peer: leave ?peer= out", route.pattern);
         return Err(ApiError::bad_request(why));
     }

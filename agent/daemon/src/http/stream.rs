@@ -25,7 +25,6 @@ use tokio::time::Instant;
 use super::Api;
 use super::kv::NO_CHANGES;
 use super::server::respond_within_memory;
-use crate::env::boxed;
 use crate::message::authorize::Authorizer;
 use crate::message::json::push_number;
 use crate::message::response::{Pieces, names};
@@ -139,7 +138,7 @@ pub(super) async fn follow(api: Arc<Api>, request: &Request, last: &str) -> Resp
         1 => Pieces::new(first.chain(events_of_one(api, questions.remove(0), asker))),
         _ => {
             let (sender, mut events) = mpsc::channel(EVENTS);
-            tokio::spawn(boxed(tell_all(api, questions, asker, sender)));
+            tokio::spawn(tell_all(api, questions, asker, sender));
             Pieces::new(first.chain(stream::poll_fn(move |context| events.poll_recv(context))))
         }
     });
@@ -201,7 +200,7 @@ fn events_of_one(api: Arc<Api>, question: Question, asker: Asker) -> impl Stream
     stream::unfold(Some(question.index), move |place| {
         let next = |place| {
             let question = Question { index: place, ..question.clone() };
-            tokio::spawn(boxed(tell_next(Arc::clone(&api), question, asker.clone())))
+            tokio::spawn(tell_next(Arc::clone(&api), question, asker.clone()))
         };
         let event = place.map(|place| api.next_events.get_or_ask((place, Arc::clone(&asked)), || next(place)));
         async move {
@@ -224,10 +223,10 @@ async fn tell_all(api: Arc<Api>, questions: Vec<Question>, asker: Asker, sender:
     let mut asked = JoinSet::new();
     let ask = |asked: &mut JoinSet<_>, place: usize, mut question: Question| {
         let (api, asker) = (Arc::clone(&api), asker.clone());
-        asked.spawn(boxed(async move {
+        asked.spawn(async move {
             let answered = next(&api, &mut question, &asker).await;
             (place, question, answered)
-        }));
+        });
     };
     for (place, question) in questions.into_iter().enumerate() {
         ask(&mut asked, place, question);

@@ -285,7 +285,6 @@ async fn server(
         sessions: Sessions::new(Env::real(), NODE_ID),
         next_events: NextEvents::default(),
         backup: arc_swap::ArcSwapOption::empty(),
-        #[cfg(feature = "mesh")]
         leaves: Default::default(),
     };
     let server = Arc::new(ServerApi {

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent_core::order::Gather;
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
 use serde::Serialize;
@@ -54,14 +53,14 @@ async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 
 fn count(state: &State) -> Usage {
     let services = || state.services.values();
-    let names: BTreeSet<&str> = services().map(|service| service.name.as_str()).gather();
+    let names: BTreeSet<&str> = services().map(|service| service.name.as_str()).collect();
     let of_kind = |kind: &str| services().filter(|service| service.kind == kind).count();
     let native = services().filter(|service| service.connect_native).count();
     let mesh = MESH.into_iter().map(|kind| (kind, of_kind(kind))).chain([("connect-native", native)]);
     Usage {
         services: names.len(),
         service_instances: state.services.len(),
-        connect_service_instances: mesh.gather(),
+        connect_service_instances: mesh.collect(),
         billable_service_instances: services().filter(|one| one.kind.is_empty() && one.name != SERVERS).count(),
         nodes: state.nodes.len(),
     }

@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use agent_core::health::spec::{CheckKind, CheckSpec, Outcome};
 use agent_core::local;
-use agent_core::order::Gather;
 use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::Status;
 use agent_wasm::{Host, HostSettings, Plugin, SystemLookup};
@@ -96,7 +95,7 @@ impl<'a> Run<'a> {
 impl Plugins {
     /// The plugins that are declared; none of them has a version yet.
     pub fn new(options: HostOptions, declared: Declared) -> Arc<Plugins> {
-        let slots = declared.into_iter().map(|(name, settings)| (name.clone(), Slot::new(name, settings))).gather();
+        let slots = declared.into_iter().map(|(name, settings)| (name.clone(), Slot::new(name, settings))).collect();
         let slots = ArcSwap::from_pointee(slots);
         Arc::new(Plugins { options, host: OnceCell::new(), slots, measured: Measurements::default() })
     }
@@ -111,7 +110,7 @@ impl Plugins {
             };
             (name, slot)
         };
-        self.slots.store(Arc::new(declared.into_iter().map(slot).gather()));
+        self.slots.store(Arc::new(declared.into_iter().map(slot).collect()));
     }
 
     /// Every plugin, by name.
@@ -122,7 +121,7 @@ impl Plugins {
     /// What the rules of registration need to know: who is declared, and what configs the serving versions take.
     pub fn known(&self) -> local::Plugins {
         let slots = self.slots.load();
-        slots.iter().map(|(name, slot)| (name.clone(), slot.schema())).gather()
+        slots.iter().map(|(name, slot)| (name.clone(), slot.schema())).collect()
     }
 
     /// Runs a check once. Whatever goes wrong is the outcome.

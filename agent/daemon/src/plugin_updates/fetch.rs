@@ -19,7 +19,7 @@ use bytes::Bytes;
 use hyper::StatusCode;
 
 use super::files::Files;
-use crate::env::{Env, boxed_work};
+use crate::env::Env;
 use crate::http::Api;
 use crate::http::plugin::SIZE_HEADER;
 use crate::http::plugin::view::PluginView;
@@ -139,7 +139,7 @@ impl Fetcher {
         }
         let bytes = self.download(digest).await?;
         let hashed = bytes.clone();
-        let found = tokio::task::spawn_blocking(boxed_work(move || Digest::of(&hashed))).await;
+        let found = tokio::task::spawn_blocking(move || Digest::of(&hashed)).await;
         let found = found.map_err(|error| unavailable(&error.to_string()))?;
         if found != digest {
             return Err(unavailable(&format!("the file fetched as {digest} has digest {found}")));

@@ -11,13 +11,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use agent_core::order::Order;
 use agent_core::plugin::digest::Digest;
 use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_core::state::tables::UnixMs;
 use bytes::Bytes;
 
-use crate::env::boxed_work;
 use crate::persist::{mirrored, named};
 
 /// The copies that are kept, by number.
@@ -71,7 +69,7 @@ impl Files {
     /// What was last kept about a plugin.
     pub async fn record(&self, name: &str) -> Option<Vec<u8>> {
         let path = self.record_path(name);
-        tokio::task::spawn_blocking(boxed_work(move || mirrored::read(&path).ok())).await.ok().flatten()
+        tokio::task::spawn_blocking(move || mirrored::read(&path).ok()).await.ok().flatten()
     }
 
     /// Keeps what the servers say about a plugin. Writes nothing if that is there already.
@@ -143,7 +141,7 @@ fn prune(folder: &Path, newest: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)?.flatten() {
         copies.push((entry.path() == newest, entry.metadata()?.modified()?, entry.path()));
     }
-    copies.order();
+    copies.sort();
     let surplus = copies.len().saturating_sub(COPIES_MAX);
     for (_, _, path) in &copies[..surplus] {
         fs::remove_file(path)?;

@@ -12,7 +12,6 @@ use tokio::task::JoinSet;
 use super::fetch::Fetcher;
 use super::source::{FileSource, StoreSource};
 use super::trial;
-use crate::env::boxed;
 use crate::plugin::settings::Origin;
 use crate::plugin::{Plugins, Serving, Slot, VersionFile};
 use crate::sync::LocalHandle;
@@ -149,10 +148,10 @@ impl Loop {
         self.candidate = None;
         let found = self.offered.take().expect("a version is wanted when it was found");
         let plugins = Arc::clone(&self.deps.plugins);
-        self.work.spawn(boxed(async move {
+        self.work.spawn(async move {
             let loaded = plugins.load(found).await.map(|plugin| Serving::new(plugin, version));
             Done::Loaded(version, loaded)
-        }));
+        });
     }
 
     fn try_once(&mut self, version: Digest) {
@@ -160,8 +159,7 @@ impl Loop {
         let candidate = self.candidate.clone().expect("what is tried was loaded");
         let slot = Arc::clone(&self.slot);
         let checks = trial::checks(&self.deps.local.view(), &slot.name);
-        self.work
-            .spawn(boxed(async move { Done::Tried(version, trial::run(&slot, &serving, &candidate, &checks).await) }));
+        self.work.spawn(async move { Done::Tried(version, trial::run(&slot, &serving, &candidate, &checks).await) });
     }
 
     async fn serve(&mut self, version: Digest) {

@@ -13,7 +13,6 @@ use agent_core::state::tables::{Index, PluginVersion};
 use agent_wasm::COMPILED_BYTES_MAX;
 
 use super::fetch::{FetchError, Fetcher, Published};
-use crate::env::boxed_work;
 use crate::file_watch::FileWatch;
 use crate::plugin::VersionFile;
 
@@ -49,7 +48,7 @@ impl FileSource {
             },
         }
         let path = self.path.clone();
-        let read = tokio::task::spawn_blocking(boxed_work(move || read(&path))).await;
+        let read = tokio::task::spawn_blocking(move || read(&path)).await;
         read.unwrap_or_else(|error| Err(format!("could not read the file: {error}")))
     }
 }

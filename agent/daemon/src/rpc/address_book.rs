@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use agent_core::order::Gather;
 use agent_core::reconcile::Presence;
 use arc_swap::ArcSwap;
 
@@ -41,7 +40,7 @@ impl Page {
         let servers = roster::servers(roster, datacenter).into_iter().map(|candidate| candidate.server);
         // Who is not heard may have moved.
         let heard = servers.filter(|server| server.presence == Presence::Alive);
-        Page { version: roster.version, addresses: heard.map(|server| (server.id, server.address)).gather() }
+        Page { version: roster.version, addresses: heard.map(|server| (server.id, server.address)).collect() }
     }
 }
 

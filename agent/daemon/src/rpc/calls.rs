@@ -17,7 +17,7 @@ use super::link::{Link, Side, State, Withdrawn};
 use super::pool::CallError;
 use super::serving::{PIECES_MAX, REQUESTS_MAX};
 use super::wire::{BODY_BYTES_MAX, Frame, Kind, Partial};
-use crate::env::{Stream, boxed};
+use crate::env::Stream;
 
 /// The bytes that wait for a peer that takes nothing, before it is asked no more.
 const QUEUE_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
@@ -96,7 +96,7 @@ impl Calling {
     pub fn start(stream: Box<dyn Stream>) -> Arc<Calling> {
         let calls = Calls { last_id: 0, waiting: BTreeMap::new(), is_closing: false };
         let shared = Arc::new(Shared { link: Link::new(calls), is_closed: AtomicBool::new(false) });
-        tokio::spawn(boxed(keep(shared.clone(), stream)));
+        tokio::spawn(keep(shared.clone(), stream));
         Arc::new(Calling { shared, places: Semaphore::new(REQUESTS_MAX) })
     }
 

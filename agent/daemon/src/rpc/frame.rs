@@ -87,7 +87,6 @@ pub struct ProxyAddress<'a> {
     pub token: Cow<'a, str>,
 }
 
-#[cfg(feature = "mesh")]
 impl ProxyAddress<'_> {
     /// The same, for longer than what it was read from.
     pub fn into_owned(self) -> ProxyAddress<'static> {

@@ -26,7 +26,6 @@ mod serving;
 #[cfg(test)]
 mod tests;
 pub mod transport;
-#[cfg(feature = "mesh")]
 pub mod tunnel;
 pub mod wire;
 

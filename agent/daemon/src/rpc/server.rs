@@ -14,7 +14,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use agent_core::identity::{Asks, Principal, may};
-#[cfg(feature = "mesh")]
 use agent_core::peering::{About, Introduction};
 use agent_raft::{Refused, Rpc};
 use bytes::Bytes;
@@ -26,7 +25,7 @@ use super::frame::{CatalogHead, DnsAnswer, DnsHead, FrameError, Head, Hello, Htt
 use super::link::Link;
 use super::serving::{READ_TIMEOUT, Serving, Works};
 use crate::accept::{self, AddressCounts, Slot};
-use crate::env::{BoxFuture, Listener, Stream, boxed};
+use crate::env::{BoxFuture, Listener, Stream};
 use crate::message::Response;
 use crate::telemetry::Counter;
 use crate::tls::Proof;
@@ -127,19 +126,16 @@ pub trait Serve: Send + Sync + 'static {
     }
 
     /// Lets a peer in whose certificate has proven its servers. Returns its name.
-    #[cfg(feature = "mesh")]
     fn peer(&self, _who: Introduction) -> BoxFuture<'static, Result<String, String>> {
         Box::pin(std::future::ready(Err("this server has no peers".to_owned())))
     }
 
     /// Takes what a peer has said of itself.
-    #[cfg(feature = "mesh")]
     fn peer_said(&self, _name: String, _about: About) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
     /// Opens a connection to a proxy that is not in this data centre, for a client agent.
-    #[cfg(feature = "mesh")]
     fn tunnel(
         &self,
         _place: super::tunnel::Place,
@@ -286,7 +282,7 @@ pub async fn serve(
         }
         let address = peer.map_or(IpAddr::from([0; 4]), |peer| peer.ip());
         match by_address.admit(address, handler.identity.tls.limits().connections_per_client_max) {
-            Some(slot) => _ = open.spawn(boxed(connection(handler.clone(), (stream, slot), peer, told.clone()))),
+            Some(slot) => _ = open.spawn(connection(handler.clone(), (stream, slot), peer, told.clone())),
             None => {
                 handler.refuse(peer, "too many RPC connections from one address: see limits.rpc_max_conns_per_client")
             }
@@ -310,7 +306,6 @@ async fn connection(
     let mut certificates = tls.changes();
     let (stream, proof) = tls.accept(stream);
     let handshake = tokio::time::sleep(tls.limits().handshake_timeout);
-    #[cfg(feature = "mesh")]
     let Some((stream, slot)) = Box::pin(super::tunnel::or_frames(
         &handler,
         (stream, slot),

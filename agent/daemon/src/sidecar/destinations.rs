@@ -13,7 +13,6 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::Upstream;
 use super::question::Question;
 use crate::api_call::{Call, Caller, list, text};
-use crate::env::boxed;
 
 /// How long a connection waits to hear where it goes.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -54,7 +53,7 @@ impl Destinations {
             "" => call,
             datacenter => call.with("compile-dc", datacenter),
         };
-        tasks.spawn(boxed(async move {
+        tasks.spawn(async move {
             let (mut question, mut of_destinations) = (Question::new(call), JoinSet::new());
             loop {
                 let answer = question.next(&*api).await;
@@ -63,7 +62,7 @@ impl Destinations {
                 told.send_replace(Some(Arc::new(chain)));
                 while of_destinations.try_join_next().is_some() {}
             }
-        }));
+        });
         found
     }
 
@@ -112,7 +111,7 @@ fn take(
     for destination in wanted {
         followed.entry(destination).or_insert_with_key(|destination| {
             let (told, instances) = watch::channel(None);
-            let task = tasks.spawn(boxed(tell(Arc::clone(api), destination.clone(), told)));
+            let task = tasks.spawn(tell(Arc::clone(api), destination.clone(), told));
             Followed { instances, task }
         });
     }

@@ -12,7 +12,6 @@ use tokio::task::JoinSet;
 use super::elsewhere::FarRoots;
 use super::question::Question;
 use crate::api_call::{Call, Caller, list, text};
-use crate::env::boxed;
 use crate::tls::mesh::MeshTls;
 
 /// What a proxy proves. Cheap to clone.
@@ -29,7 +28,7 @@ impl Identity {
         let leaf = Question::new(Call::new("GET", format!("/v1/agent/connect/ca/leaf/{}", escape_path(service))));
         let roots = Question::new(Call::new("GET", "/v1/agent/connect/ca/roots"));
         let far = Arc::new(FarRoots::new(Arc::clone(&api)));
-        tasks.spawn(boxed(follow(api, leaf, roots, told)));
+        tasks.spawn(follow(api, leaf, roots, told));
         Identity { own: heard, far }
     }
 

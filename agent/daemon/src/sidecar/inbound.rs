@@ -18,7 +18,7 @@ use super::{DRAIN, HANDSHAKE_TIME, Inbound, Proxied, carry};
 use crate::accept;
 use crate::api_call::{Call, Caller, text};
 use crate::dial::connect;
-use crate::env::{Env, Listener, Stream, boxed};
+use crate::env::{Env, Listener, Stream};
 
 /// How long the service may take to accept a connection.
 const CONNECT_TIME: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ impl LetsIn {
         let mut question =
             Question::new(call.with("by", "destination").with("name", what.service.as_str())).reporting_denial();
         let asked = Arc::clone(&api);
-        tasks.spawn(boxed(async move {
+        tasks.spawn(async move {
             let mut before = None;
             loop {
                 question.next(&*asked).await;
@@ -76,7 +76,7 @@ impl LetsIn {
                     before = question.index();
                 }
             }
-        }));
+        });
         let (service, verdicts) = (what.service.as_str().into(), Arc::default());
         LetsIn { api, env, identity, service, changed, verdicts }
     }
@@ -165,11 +165,11 @@ pub(super) async fn serve(
             return;
         }
         let (lets_in, local) = (lets_in.clone(), inbound.local.clone());
-        open.spawn(boxed(async move {
+        open.spawn(async move {
             if let Err(error) = connection(&lets_in, stream, &local).await {
                 tracing::debug!(service = &*lets_in.service, error, "a connection to the proxy came to nothing");
             }
-        }));
+        });
     };
     accept::connections(listener, "a connection for a service", admit, std::future::pending(), DRAIN).await;
 }

@@ -10,7 +10,6 @@ use tokio::task::JoinSet;
 use super::question::Question;
 use super::{Inbound, Upstream};
 use crate::api_call::Caller;
-use crate::env::boxed;
 
 /// The most connections that one listener has open, whatever is configured.
 const CONNECTIONS_MAX: usize = 8192;
@@ -32,7 +31,7 @@ impl ConnectionLimits {
         let (tx, rx) = watch::channel(Defaults::default());
         let mut service_query = Question::entry("service-defaults", service);
         let mut proxy_query = Question::entry("proxy-defaults", "global");
-        tasks.spawn(boxed(async move {
+        tasks.spawn(async move {
             let (service, proxy) = tokio::join!(service_query.next(&*api), proxy_query.next(&*api));
             tx.send_replace(Defaults { is_loaded: true, service, proxy });
             loop {
@@ -42,7 +41,7 @@ impl ConnectionLimits {
                     entry = proxy_query.next(&*api) => tx.send_modify(|defaults| defaults.proxy = entry),
                 }
             }
-        }));
+        });
         ConnectionLimits(rx)
     }
 

@@ -26,7 +26,7 @@ use tokio::io::copy_bidirectional_with_sizes;
 use tokio::task::JoinSet;
 
 use crate::api_call::Caller;
-use crate::env::{Env, ListenAddress, Stream, boxed};
+use crate::env::{Env, ListenAddress, Stream};
 
 pub use definition::{Inbound, Proxied, Upstream};
 
@@ -56,13 +56,13 @@ pub async fn run(
         let listener = listen(env, &inbound.listen).await?;
         tracing::info!(service = what.service, address = %listener.local_address(), to = inbound.local, "Proxy takes connections");
         let lets_in = inbound::LetsIn::new(&mut tasks, Arc::clone(&api), env.clone(), identity.clone(), what);
-        tasks.spawn(boxed(inbound::serve(listener, lets_in, inbound.clone(), limits.clone())));
+        tasks.spawn(inbound::serve(listener, lets_in, inbound.clone(), limits.clone()));
     }
     for upstream in &what.upstreams {
         let listener = listen(env, &upstream.listen).await?;
         tracing::info!(service = what.service, address = %listener.local_address(), to = upstream.service, "Proxy leads to a service");
         let destinations = destinations::Destinations::follow(&mut tasks, Arc::clone(&api), upstream);
-        tasks.spawn(boxed(outbound::serve(
+        tasks.spawn(outbound::serve(
             listener,
             Arc::clone(&api),
             env.clone(),
@@ -70,7 +70,7 @@ pub async fn run(
             destinations,
             upstream.clone(),
             limits.clone(),
-        )));
+        ));
     }
     stop.await;
     // The tasks end with the set.

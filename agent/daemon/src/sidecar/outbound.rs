@@ -17,7 +17,7 @@ use super::{DRAIN, HANDSHAKE_TIME, Upstream, carry};
 use crate::accept;
 use crate::api_call::Caller;
 use crate::dial::connect;
-use crate::env::{Env, Listener, Stream, boxed};
+use crate::env::{Env, Listener, Stream};
 use crate::wan::Far;
 
 /// How long an instance may take to accept a connection.
@@ -47,12 +47,12 @@ pub(super) async fn serve(
         }
         let (api, env, identity, destinations) =
             (Arc::clone(&api), env.clone(), identity.clone(), destinations.clone());
-        open.spawn(boxed(async move {
+        open.spawn(async move {
             match reach(&*api, &env, &identity, &destinations).await {
                 Ok(other) => carry(stream, other).await,
                 Err(error) => tracing::warn!(error, "a connection to a service of the mesh came to nothing"),
             }
-        }));
+        });
     };
     accept::connections(listener, "a connection to a service", admit, std::future::pending(), DRAIN).await;
 }

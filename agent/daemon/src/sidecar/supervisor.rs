@@ -8,7 +8,7 @@ use agent_core::local::sidecar::PROXY;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::{Proxied, run};
-use crate::env::{Env, boxed};
+use crate::env::Env;
 use crate::own_api::OwnApi;
 use crate::sync::LocalHandle;
 
@@ -47,7 +47,7 @@ pub async fn supervise(local: LocalHandle, api: OwnApi, env: Env) {
         }
         for (id, begun) in wanted {
             running.entry(id.to_owned()).or_insert_with(|| {
-                let task = tasks.spawn(boxed(keep_running(api.clone(), env.clone(), begun.clone())));
+                let task = tasks.spawn(keep_running(api.clone(), env.clone(), begun.clone()));
                 (begun, task)
             });
         }

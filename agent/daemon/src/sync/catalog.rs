@@ -17,7 +17,7 @@ use tracing::Instrument;
 use tracing::field::Empty;
 
 use crate::access::{AccessControl, DENIED, UnknownToken};
-use crate::env::{BoxFuture, boxed};
+use crate::env::BoxFuture;
 use crate::levels::Levels;
 use crate::propose::propose;
 use crate::telemetry::{Counter, Metrics};
@@ -189,10 +189,10 @@ pub(super) async fn write_all(
             continue;
         }
         let (catalog, permits) = (catalog.clone(), permits.clone());
-        running.spawn(boxed(async move {
+        running.spawn(async move {
             let _permit = permits.acquire_owned().await;
             (place, write_one(&*catalog, command, &token).await)
-        }));
+        });
     }
     while let Some(written) = running.join_next().await {
         if let Ok((place, result)) = written {

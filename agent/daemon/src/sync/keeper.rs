@@ -7,7 +7,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::error;
 
 use super::{Answer, LocalError};
-use crate::env::{Env, boxed, boxed_work};
+use crate::env::Env;
 use crate::persist::Persist;
 
 /// How many steps may wait for the disk before the loop does.
@@ -39,12 +39,12 @@ impl Keeper {
         let Some(persist) = persist else { return (Keeper { worker: None }, Persisted::default()) };
         let now_ms = env.clock.wall_ms();
         let loading = persist.clone();
-        let persisted = spawn_blocking(boxed_work(move || loading.load(now_ms))).await.unwrap_or_else(|panic| {
+        let persisted = spawn_blocking(move || loading.load(now_ms)).await.unwrap_or_else(|panic| {
             error!("could not load registered services and checks: {panic}");
             Persisted::default()
         });
         let (jobs, incoming) = mpsc::channel(JOBS_MAX);
-        let worker = tokio::spawn(boxed(work(persist, env, incoming)));
+        let worker = tokio::spawn(work(persist, env, incoming));
         (Keeper { worker: Some((jobs, worker)) }, persisted)
     }
 
@@ -86,11 +86,11 @@ async fn work(persist: Persist, env: Env, mut incoming: mpsc::Receiver<Job>) {
     while let Some(mut job) = incoming.recv().await {
         let changes = std::mem::take(&mut job.changes);
         let (persist, now_ms) = (persist.clone(), env.clock.wall_ms());
-        let kept = spawn_blocking(boxed_work(move || {
+        let kept = spawn_blocking(move || {
             // One that fails must not keep the others from being tried.
             let results: Vec<_> = changes.iter().map(|change| apply(&persist, change, now_ms)).collect();
             results.into_iter().collect::<Result<(), String>>()
-        }));
+        });
         job.finish(kept.await.unwrap_or_else(|panic| Err(panic.to_string())));
     }
 }

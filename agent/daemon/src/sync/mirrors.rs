@@ -11,7 +11,6 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::catalog::Catalog;
-use crate::env::boxed;
 
 /// The longest wait before the catalog is read again after it could not be. The first is [`PAUSE`], and each one twice the
 /// last: servers that begin anew have a leader within seconds.
@@ -50,7 +49,7 @@ impl Mirrors {
             if !self.handles.contains_key(&node) {
                 let mirrored = |node, remote| Input::AliasNode { node, remote };
                 let following = follow(self.catalog.clone(), node.clone(), self.reports.clone(), mirrored);
-                self.handles.insert(node, self.tasks.spawn(boxed(following)));
+                self.handles.insert(node, self.tasks.spawn(following));
             }
         }
     }

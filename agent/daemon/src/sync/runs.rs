@@ -12,7 +12,6 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::checks::Prober;
-use crate::env::boxed;
 
 /// How many probes run at once. The others wait their turn; their timeouts begin with it.
 const PROBES_MAX: usize = 64;
@@ -41,14 +40,14 @@ impl Runs {
         while self.tasks.try_join_next().is_some() {}
         self.handles.retain(|_, handle| !handle.is_finished());
         let (prober, permits, reports) = (self.prober.clone(), self.permits.clone(), self.reports.clone());
-        let handle = self.tasks.spawn(boxed(async move {
+        let handle = self.tasks.spawn(async move {
             let _permit = permits.acquire_owned().await;
             tracing::trace!(check = %spec.id, "running a check");
             let outcome = contained(&*prober, &spec).await;
             tracing::trace!(check = %spec.id, status = outcome.status.as_str(), "a check ran");
             // The loop that asked may have ended.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
-        }));
+        });
         self.handles.insert(run, handle);
     }
 

@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use agent_core::order::{Gather, Order};
 use agent_core::state::tables::UnixMs;
 use serde::{Serialize, Serializer};
 
@@ -96,7 +95,7 @@ pub(super) fn interval(
     Interval {
         timestamp: timestamp(start_ms),
         gauges: gauges
-            .map(|(Shown { name, labels }, value)| GaugeView { name, value, labels: labels.into_iter().gather() })
+            .map(|(Shown { name, labels }, value)| GaugeView { name, value, labels: labels.into_iter().collect() })
             .collect(),
         points: [],
         counters: sorted(counters).into_iter().map(aggregate).collect(),
@@ -114,13 +113,13 @@ fn aggregate((Shown { name, labels }, values): (Shown, Aggregate)) -> AggregateV
         max: values.max,
         mean: values.mean(),
         stddev: values.stddev(),
-        labels: labels.into_iter().gather(),
+        labels: labels.into_iter().collect(),
     }
 }
 
 /// Series of one name belong together in both forms.
 fn sorted<T>(mut series: Vec<(Shown, T)>) -> Vec<(Shown, T)> {
-    series.order_by(|(a, _), (b, _)| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
+    series.sort_by(|(a, _), (b, _)| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
     series
 }
 

@@ -8,8 +8,6 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use agent_core::order::Order;
-
 use super::log::LogOptions;
 use crate::env::Clock;
 
@@ -93,7 +91,7 @@ impl LogFile {
         let names = fs::read_dir(&self.folder)?.filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.to_owned()));
         let current = self.path.file_name().and_then(|name| name.to_str());
         let mut old: Vec<String> = names.filter(|name| self.is_ours(name) && Some(name.as_str()) != current).collect();
-        old.order();
+        old.sort();
         let surplus = old.len().saturating_sub(keep);
         old.iter().take(surplus).try_for_each(|name| fs::remove_file(self.folder.join(name)))
     }

@@ -8,8 +8,6 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use agent_core::order::Order;
-
 /// Parts of a series. More threads than this share them.
 const PARTS: usize = 4;
 
@@ -155,7 +153,7 @@ impl Series {
                 recent.extend(&values.recent);
             }
         }
-        recent.order_by(f32::total_cmp);
+        recent.sort_by(f32::total_cmp);
         let quantile = |q: f64| match recent.len() {
             0 => f64::NAN,
             count => f64::from(recent[((count as f64 * q).ceil() as usize).clamp(1, count) - 1]),

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
 
-use agent_core::order::Gather;
 use agent_core::template::Dependency;
 use agent_core::template::dependency::Instances;
 use agent_wasm::catalog::Read;
@@ -50,7 +49,7 @@ pub async fn render(
             Ok((slot, serving)) => serving.render(&slot, &template.subject, template.request.clone(), catalog).await,
             Err(reason) => (Err(reason), Vec::new()),
         };
-        let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(dependency).map(Arc::new).gather();
+        let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(dependency).map(Arc::new).collect();
         tasks.retain(|followed, _| reads.contains(followed));
         known.retain(|followed| reads.contains(followed));
         for new in reads.iter().filter(|read| !tasks.contains_key(*read)).cloned().collect::<Vec<_>>() {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use agent_core::go::escape_path;
-use agent_core::order::Order;
 use agent_wasm::catalog::{Answer, Catalog, CatalogFailure, Entry, Health, Instance, Node};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -64,7 +63,7 @@ impl Catalog for AgentCatalog {
                 call = call.with("passing", "");
             }
             let mut instances = self.list(call, datacenter, instance).await?;
-            instances.order_by(|a, b| (&a.node.name, &a.id).cmp(&(&b.node.name, &b.id)));
+            instances.sort_by(|a, b| (&a.node.name, &a.id).cmp(&(&b.node.name, &b.id)));
             Ok(instances)
         })
     }
@@ -80,7 +79,7 @@ impl Catalog for AgentCatalog {
     fn nodes<'a>(&'a self, datacenter: &'a str) -> Answer<'a, Vec<Node>> {
         Box::pin(async move {
             let mut nodes = self.list(get("/v1/catalog/nodes"), datacenter, node).await?;
-            nodes.order_by(|a, b| a.name.cmp(&b.name));
+            nodes.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(nodes)
         })
     }

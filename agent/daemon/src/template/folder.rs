@@ -4,7 +4,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use agent_core::go::io_error;
-use agent_core::order::Order;
 
 /// The most files and folders that are looked at.
 const ENTRIES_MAX: usize = 10_000;
@@ -38,7 +37,7 @@ pub fn files_below(path: &Path, follows_links: bool) -> (Vec<PathBuf>, Vec<Strin
             }
         }
     }
-    found.order();
+    found.sort();
     (found, wrong)
 }
 

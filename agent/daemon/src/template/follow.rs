@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use super::consul::Retry;
 use super::files::within;
 use crate::api_call::{Answer, Caller};
-use crate::env::{BoxFuture, boxed_work};
+use crate::env::BoxFuture;
 use crate::file_watch::FileWatch;
 
 /// How often to ask where a question can't wait for a change.
@@ -253,7 +253,7 @@ impl Follower {
         }
         // Watched before it is read, so that no change falls in between.
         self.watch = FileWatch::new(Path::new(&path)).ok().map(Box::new);
-        let read = tokio::task::spawn_blocking(boxed_work(move || read_file(&path, &sandbox))).await;
+        let read = tokio::task::spawn_blocking(move || read_file(&path, &sandbox)).await;
         let text = read.map_err(|error| error.to_string())??;
         self.index = Some(0);
         Ok(Value::from(text))

@@ -20,7 +20,6 @@ use super::session::{Report, Session};
 use super::settings::{Group, TemplateSettings};
 use super::switch::{Replaced, Switch, recover};
 use crate::api_call::Call;
-use crate::env::{boxed, boxed_work};
 use crate::lock_keys::LockKeys;
 use crate::telemetry::Level;
 
@@ -80,7 +79,7 @@ impl Groups {
             let places: Vec<usize> = (0..session.settings.templates.len()).filter(of_group).collect();
             let Some(first) = places.first() else { continue };
             let journal = journal(&session.settings.templates[*first], name);
-            let recovered = spawn_blocking(boxed_work(move || recover(&journal))).await;
+            let recovered = spawn_blocking(move || recover(&journal)).await;
             let owes_reload = recovered.map_err(|error| error.to_string())??;
             if owes_reload {
                 let called = called(name);
@@ -126,10 +125,10 @@ impl Groups {
             report: Arc::clone(&session.report),
             stopping: self.stopping.subscribe(),
         };
-        self.tasks.spawn(boxed(async move {
+        self.tasks.spawn(async move {
             let outcome = work.run().await;
             (work.name, outcome)
-        }));
+        });
     }
 
     /// Waits until a group has replaced its files, or could not. [`Groups::go_on`] is to follow.
@@ -261,7 +260,7 @@ impl Work {
         for (place, template) in &self.members {
             let (template, product) = (template.clone(), products.get(place).cloned().unwrap_or_default());
             let check = template.check.clone();
-            let changes = spawn_blocking(boxed_work(move || stage_all(&template, &product))).await;
+            let changes = spawn_blocking(move || stage_all(&template, &product)).await;
             let changes = changes.map_err(|error| error.to_string())??;
             for file in changes.own.iter().filter(|_| check.is_some()) {
                 check_staged(check.as_deref().unwrap_or_default(), file).await?;
@@ -279,7 +278,7 @@ impl Work {
         let switch = Arc::new(Switch::new(self.journal.clone(), files));
         let on_disk = |act: fn(&Switch) -> Result<(), String>| {
             let switch = Arc::clone(&switch);
-            async move { spawn_blocking(boxed_work(move || act(&switch))).await.map_err(|error| error.to_string())? }
+            async move { spawn_blocking(move || act(&switch)).await.map_err(|error| error.to_string())? }
         };
         on_disk(Switch::carry_out).await?;
         let Err(reason) = self.reload().await else {

@@ -9,7 +9,6 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use agent_core::go::io_error;
-use agent_core::order::{Gather, Order};
 use agent_core::template::Host;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -92,13 +91,13 @@ impl Host for Machine {
 
     fn resolve(&self, name: &str) -> Vec<String> {
         let found: BTreeSet<String> =
-            (name, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip().to_string()).gather();
+            (name, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip().to_string()).collect();
         found.into_iter().collect()
     }
 
     fn resolve_service(&self, name: &str) -> Vec<(String, [u16; 3])> {
         let mut found = service_records(name).unwrap_or_default();
-        found.order();
+        found.sort();
         found
     }
 

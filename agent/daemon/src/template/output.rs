@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::order::Order;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::group::{Groups, Replacement, called};
@@ -10,7 +9,7 @@ use super::product::{Product, check_staged, shown, stage_own, write, write_other
 use super::program;
 use super::session::Session;
 use super::settings::TemplateSettings;
-use crate::env::{Clock, SystemClock, boxed, boxed_work};
+use crate::env::{Clock, SystemClock};
 use crate::telemetry::Level;
 
 /// How many files are written at a time. Each waits for the disk.
@@ -105,10 +104,10 @@ impl<'a> Output<'a> {
                 match self.session.is_dry {
                     true => product.print(),
                     false if template.check.is_some() => {
-                        writing.spawn(boxed(async move { (place, checked(template, product).await) }));
+                        writing.spawn(async move { (place, checked(template, product).await) });
                         continue;
                     }
-                    false => _ = writing.spawn_blocking(boxed_work(move || (place, write(&template, &product)))),
+                    false => _ = writing.spawn_blocking(move || (place, write(&template, &product))),
                 }
                 self.done[place] = true;
             }
@@ -128,7 +127,7 @@ impl<'a> Output<'a> {
             }
         }
         // In the order of the configuration, whichever was written first.
-        changed.order();
+        changed.sort();
         self.run_commands(&changed).await?;
         Ok(!changed.is_empty())
     }
@@ -192,13 +191,12 @@ fn now() -> String {
 /// Replaces the file of a template once its check agrees. Returns whether one has changed.
 async fn checked(template: TemplateSettings, product: Product) -> Result<bool, String> {
     let check = template.check.clone().unwrap_or_default();
-    let staged = spawn_blocking(boxed_work(move || {
-        Ok::<_, String>((write_others(&template, &product)?, stage_own(&template, &product)?))
-    }));
+    let staged =
+        spawn_blocking(move || Ok::<_, String>((write_others(&template, &product)?, stage_own(&template, &product)?)));
     let (mut changed, staged) = staged.await.map_err(|error| error.to_string())??;
     for file in staged {
         check_staged(&check, &file).await?;
-        spawn_blocking(boxed_work(move || file.put_in_place())).await.map_err(|error| error.to_string())??;
+        spawn_blocking(move || file.put_in_place()).await.map_err(|error| error.to_string())??;
         changed = true;
     }
     Ok(changed)

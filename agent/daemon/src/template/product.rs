@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_core::go::{io_error, quote};
-use agent_core::order::Gather;
 use agent_core::plugin::digest::Digest;
 use agent_core::template::{FileToWrite, Rendering};
 use agent_wasm::File;
@@ -207,7 +206,7 @@ fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<Staged
         Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
         Err(error) => return Err(said(io_error(&error))),
     };
-    let now: BTreeSet<String> = product.own().map(|(path, _)| path.clone()).gather();
+    let now: BTreeSet<String> = product.own().map(|(path, _)| path.clone()).collect();
     if before == now {
         return Ok((None, Vec::new()));
     }

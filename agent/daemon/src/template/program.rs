@@ -5,7 +5,6 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use agent_core::go::{io_error, matches};
-use agent_core::order::Gather;
 use agent_core::template::language::{Key, MissingKey};
 use agent_core::template::{Delimiters, Dialect, Template, Value};
 use rand::RngExt;
@@ -34,7 +33,7 @@ pub async fn run_line(line: &str, timeout: Duration, variables: &Variables) -> R
 pub fn filled(command: &str, src: &str, dest: &str) -> Result<String, String> {
     let template = Template::parse("command", command, &Delimiters::default(), &Dialect::Confd);
     let data = [("src", src), ("dest", dest)].map(|(name, value)| (Key::from(name), Value::from(value)));
-    let data = Value::map(data.into_iter().gather());
+    let data = Value::map(data.into_iter().collect());
     let printed = template.and_then(|template| template.run(&data, MissingKey::Absent, &mut { Dialect::Confd }));
     printed.map(|text| String::from_utf8_lossy(&text).into_owned()).map_err(|error| error.to_string())
 }

@@ -20,7 +20,6 @@ use super::output::Output;
 use super::product::Product;
 use super::program::{Supervised, Variables};
 use super::settings::{Settings, TemplateSettings};
-use crate::env::{boxed, boxed_work};
 use crate::http::agent::template::{TemplateState, TemplateStates};
 use crate::notify::{ServiceManager, State};
 use crate::plugin::Plugins;
@@ -112,7 +111,7 @@ impl Session {
     pub async fn run(&self, orders: &mut mpsc::Receiver<Order>) -> Ended {
         let settings = Arc::clone(&self.settings);
         let identity = self.renderers.as_ref().map(|renderers| (renderers.node.clone(), renderers.datacenter.clone()));
-        let prepared = spawn_blocking(boxed_work(move || prepare(&settings, identity))).await;
+        let prepared = spawn_blocking(move || prepare(&settings, identity)).await;
         let prepared = match prepared.map_err(|error| error.to_string()).and_then(|prepared| prepared) {
             Ok(prepared) => prepared,
             Err(reason) => return Ended::Failed(reason),
@@ -219,10 +218,10 @@ impl Session {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
         let (machine, now) = (self.machine.clone(), Instant::from_start(followed.begun.elapsed()));
         // Templates may run programs and take a while.
-        let stepped = spawn_blocking(boxed_work(move || {
+        let stepped = spawn_blocking(move || {
             let step = renderer.step(now, &machine);
             (renderer, step)
-        }));
+        });
         let step;
         (followed.renderer, step) = stepped.await.map_err(|error| error.to_string())?;
         for gone in &step.forget {
@@ -271,7 +270,7 @@ impl Session {
         let Some(renderers) = &self.renderers else { return Vec::new() };
         let start = |template| {
             let (plugins, ask) = (Arc::clone(&renderers.plugins), Arc::clone(&self.ask));
-            Task(tokio::spawn(boxed(render(template, plugins, ask, Arc::clone(terms), tell.clone()))).abort_handle())
+            Task(tokio::spawn(render(template, plugins, ask, Arc::clone(terms), tell.clone())).abort_handle())
         };
         templates.into_iter().map(start).collect()
     }

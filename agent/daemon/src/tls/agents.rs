@@ -20,7 +20,7 @@ use super::accepted::{Accepted, PlainText, Proof};
 use super::connector::handshake;
 use super::explain::NOT_TLS;
 use super::{Defect, Expiry, SiteTls, TlsConnector};
-use crate::env::{Network, Stream, boxed_work};
+use crate::env::{Network, Stream};
 pub use settings::{AgentTlsSettings, RpcLimits};
 use sources::{InUse, NO_SERVER_CA, Outgoing, Sources};
 
@@ -173,7 +173,7 @@ impl AgentTls {
     /// The file can't be used.
     pub async fn authority_from_file(&self) -> Result<Option<CertificateDer<'static>>, String> {
         let in_use = self.current();
-        let reading = tokio::task::spawn_blocking(boxed_work(move || in_use.sources.authority_from_file()));
+        let reading = tokio::task::spawn_blocking(move || in_use.sources.authority_from_file());
         reading.await.map_err(|error| error.to_string())?
     }
 
@@ -183,7 +183,7 @@ impl AgentTls {
     /// The files can't be used.
     pub async fn for_sites(&self) -> Result<Option<SiteTls>, String> {
         let in_use = self.current();
-        let reading = tokio::task::spawn_blocking(boxed_work(move || in_use.sources.for_sites()));
+        let reading = tokio::task::spawn_blocking(move || in_use.sources.for_sites());
         reading.await.map_err(|error| error.to_string())?
     }
 
@@ -243,7 +243,7 @@ async fn build(sources: Sources) -> Result<InUse, String> {
         // There is nothing to read, so no thread is started.
         return sources.build();
     }
-    tokio::task::spawn_blocking(boxed_work(move || sources.build())).await.map_err(|error| error.to_string())?
+    tokio::task::spawn_blocking(move || sources.build()).await.map_err(|error| error.to_string())?
 }
 
 async fn connect(

@@ -1,6 +1,5 @@
 //! Makes certificates: an authority, and those that it signs. Knows nothing of who may have which.
 
-#[cfg(feature = "mesh")]
 pub mod mesh;
 
 use std::net::IpAddr;

@@ -15,7 +15,6 @@ pub mod files;
 mod first_bytes;
 pub mod issue;
 mod keys;
-#[cfg(feature = "mesh")]
 pub mod mesh;
 mod pinned;
 mod port;

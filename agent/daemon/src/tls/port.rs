@@ -13,7 +13,7 @@ use super::accepted::{Accepted, PlainText};
 use super::files::unusable;
 use super::trusted_client::TrustedClient;
 use super::{Defect, Expiry, IssuedCertificate, OwnCertificate, Protocols, TrustedRoots};
-use crate::env::{self, BoxFuture, ListenAddress, Listener, Stream, boxed_work};
+use crate::env::{self, BoxFuture, ListenAddress, Listener, Stream};
 
 const NO_CERTIFICATE: &str = "there is no certificate: set cert_file and key_file";
 
@@ -102,7 +102,7 @@ impl PortTls {
     }
 
     async fn build(&self, sources: Sources) -> Result<Option<InUse>, String> {
-        let built = tokio::task::spawn_blocking(boxed_work(move || sources.build())).await;
+        let built = tokio::task::spawn_blocking(move || sources.build()).await;
         match (built.map_err(|error| error.to_string())??, self.in_use.load().is_some()) {
             (None, true) => Err(NO_CERTIFICATE.to_owned()),
             (Some(InUse { defect: Some(defect), .. }), true) => Err(defect.to_string()),

@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use std::io;
 use std::sync::Arc;
 
-#[cfg(feature = "mesh")]
 use agent_core::peering::Introduction;
 use agent_core::wan::Server;
 use bytes::Bytes;
@@ -53,7 +52,6 @@ pub(crate) enum Asks<'a> {
     #[serde(borrow)]
     Proxy(ProxyAddress<'a>),
     /// The first of a link with a peer: who opened it.
-    #[cfg(feature = "mesh")]
     Peer(Box<Introduction>),
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[cfg(feature = "mesh")]
 use agent_core::go::{encode_query, escape_path};
 use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
@@ -67,7 +66,6 @@ impl Wan {
     }
 
     /// The instances that a peer has for a question of DNS, or had last while none of its servers can be reached.
-    #[cfg(feature = "mesh")]
     pub(super) async fn at_peer(&self, query: &Query) -> Vec<HealthInstance> {
         let wanted = &query.service;
         let family = if wanted.connect { "connect" } else { "service" };

@@ -16,13 +16,12 @@ use super::Wan;
 use super::exchange::{Asks, read, taken};
 use super::links::{Links, Name, Path};
 use crate::client::Unanswered;
-use crate::env::{Stream, boxed};
+use crate::env::Stream;
 use crate::message::response::Content;
 use crate::message::{Request, Response};
 use crate::rpc::CallError;
 use crate::rpc::HttpHead;
 use crate::rpc::forward::header_map;
-#[cfg(feature = "mesh")]
 use crate::rpc::frame::ProxyAddress;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion, ReplyHead};
 
@@ -77,7 +76,6 @@ pub enum Far<'a> {
     /// Another data centre.
     Site(&'a str),
     /// A peer.
-    #[cfg(feature = "mesh")]
     Peer(&'a str),
 }
 
@@ -85,7 +83,6 @@ impl fmt::Display for Far<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Far::Site(name) => write!(f, "data centre {name}"),
-            #[cfg(feature = "mesh")]
             Far::Peer(name) => write!(f, "peer {name}"),
         }
     }
@@ -95,7 +92,6 @@ impl Far<'_> {
     fn is_known(self, links: &Links) -> bool {
         match self {
             Far::Site(name) => links.knows(name),
-            #[cfg(feature = "mesh")]
             Far::Peer(name) => links.deps.store.read(|state| state.peer(name).is_some()),
         }
     }
@@ -103,7 +99,6 @@ impl Far<'_> {
     fn paths(self, links: &Links) -> Vec<(Name, Path)> {
         match self {
             Far::Site(name) => links.paths(name),
-            #[cfg(feature = "mesh")]
             Far::Peer(name) => links.peers.paths(name),
         }
     }
@@ -112,7 +107,6 @@ impl Far<'_> {
     fn head<'r>(self, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
         match self {
             Far::Site(_) => HttpHead::of(request, agent),
-            #[cfg(feature = "mesh")]
             Far::Peer(_) => {
                 let (method, uri) = (request.method.as_str(), super::peers::target(request).into());
                 HttpHead { method, uri, ..HttpHead::default() }
@@ -155,7 +149,6 @@ impl Wan {
     ///
     /// # Errors
     /// [`FarError`].
-    #[cfg(feature = "mesh")]
     pub async fn proxy(&self, far: Far<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, FarError> {
         let links = self.links.get().ok_or(FarError::NoPath)?;
         let ask = |path: Path| async move {
@@ -321,7 +314,7 @@ async fn body_of(mut stream: Box<dyn Stream>) -> io::Result<Content> {
         return Ok(Content::Whole(whole.into()));
     }
     let (sender, receiver) = mpsc::channel(8);
-    tokio::spawn(boxed(async move {
+    tokio::spawn(async move {
         let mut piece = Bytes::from(whole);
         while sender.send(piece).await.is_ok() {
             let mut next = vec![0; 16 << 10];
@@ -333,6 +326,6 @@ async fn body_of(mut stream: Box<dyn Stream>) -> io::Result<Content> {
         }
         // It may have ended already.
         let _ = stream.shutdown().await;
-    }));
+    });
     Ok(Content::Stream(receiver.into()))
 }

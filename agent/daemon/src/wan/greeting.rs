@@ -116,7 +116,6 @@ pub(super) enum Come {
     /// A server of a data centre that this one is linked with.
     Server(Box<Server>),
     /// One of a peer: its name, and by what this cluster knows it.
-    #[cfg(feature = "mesh")]
     Peer(String, String),
 }
 
@@ -133,7 +132,6 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &SiteTls) 
         let (Envelope { asks, .. }, known) = taken(&message)?;
         let greeting = match asks {
             Asks::Greeting(greeting) => greeting,
-            #[cfg(feature = "mesh")]
             Asks::Peer(who) => {
                 let (name, id) = super::peers::welcome(links, uplink, stream, *who).await?;
                 return Ok(Come::Peer(name, id));

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::order::Gather;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{Dialling, Origin, Outcome, Server, Target};
 use tokio::sync::{mpsc, oneshot};
@@ -17,7 +16,6 @@ use super::quic::{Dialer, Newcomer, Quic, Uplink};
 use super::serving::serve;
 use super::{Deps, Wan, reset_key};
 use crate::accept::{AddressCounts, Slot};
-use crate::env::{boxed, boxed_work};
 use crate::gossip::JoinError;
 use crate::roster;
 use crate::tls::SiteTls;
@@ -107,7 +105,7 @@ impl Keeper {
         };
         let settings = &wan.settings;
         let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
-        let key = tokio::task::spawn_blocking(boxed_work(move || reset_key::load(data_dir.as_deref(), &env)));
+        let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
         let key = key.await.map_err(|error| error.to_string())??;
         let quic = Quic::listen(settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| format!("could not listen for other data centres on {}: {error}", settings.bind))?;
@@ -117,16 +115,14 @@ impl Keeper {
         for text in &settings.join {
             dialling.add(text, Origin::Configured)?;
         }
-        #[cfg(feature = "mesh")]
         links.peers.dial_with(quic.dialer(), Arc::clone(&tls));
         // Nobody else sets it.
         let _ = wan.links.set(Arc::clone(&links));
         wan.opened.send_replace(Some(settings.bind.port()));
         let mut tasks = JoinSet::new();
-        tasks.spawn(boxed(Arc::clone(&links).keep_time()));
-        #[cfg(feature = "mesh")]
+        tasks.spawn(Arc::clone(&links).keep_time());
         if settings.peering_enabled {
-            tasks.spawn(boxed(super::peers::keep(Arc::clone(&links))));
+            tasks.spawn(super::peers::keep(Arc::clone(&links)));
         }
         let (dials, greeted) = (JoinSet::new(), JoinSet::new());
         Ok(Keeper {
@@ -147,7 +143,7 @@ impl Keeper {
         self.dialling.follow(&siblings(&self.links), &others(&self.links));
         let linked = self.links.linked();
         for target in self.dialling.due(self.links.env.now(), &linked) {
-            self.dials.spawn(boxed(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target)));
+            self.dials.spawn(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target));
         }
         self.links.failures.store(Arc::new(self.dialling.failures()));
         self.dialling.deadline(&linked).map(|at| self.links.env.deadline(at))
@@ -188,14 +184,13 @@ impl Keeper {
     fn take_in(&mut self, come: Come, uplink: Uplink) {
         match come {
             Come::Server(server) => self.hold(&server, uplink, false),
-            #[cfg(feature = "mesh")]
             Come::Peer(name, id) => {
                 let links = Arc::clone(&self.links);
-                self.tasks.spawn(boxed(async move {
+                self.tasks.spawn(async move {
                     let server = uplink.address().to_string();
                     let why = super::peers::hold(&links, (&name, &id), &server, uplink, false).await;
                     super::peers::lost(&links, &name, why);
-                }));
+                });
             }
         }
     }
@@ -204,7 +199,7 @@ impl Keeper {
     fn hold(&mut self, server: &Server, uplink: Uplink, is_ours: bool) {
         self.links.add(server, uplink.clone(), is_ours);
         let (links, name) = (Arc::clone(&self.links), Arc::clone(&server.name));
-        self.tasks.spawn(boxed(async move {
+        self.tasks.spawn(async move {
             let serving = serve(Arc::clone(&links), uplink.clone(), None);
             let why = match is_ours {
                 // Whoever is dialled can be reached: it is our own address that may change unseen.
@@ -216,7 +211,7 @@ impl Keeper {
                 false => serving.await,
             };
             links.clean(&name, &why);
-        }));
+        });
     }
 
     /// Has somebody who has come say who it is.
@@ -224,7 +219,7 @@ impl Keeper {
         let has_capacity = self.greeted.len() < HANDSHAKES_MAX && self.tasks.len() + self.greeted.len() < LINKS_MAX;
         match self.handshakes.admit(newcomer.address().ip(), HANDSHAKES_PER_ADDRESS_MAX).filter(|_| has_capacity) {
             Some(slot) => {
-                _ = self.greeted.spawn(boxed(receive(Arc::clone(&self.links), Arc::clone(&self.tls), newcomer, slot)))
+                _ = self.greeted.spawn(receive(Arc::clone(&self.links), Arc::clone(&self.tls), newcomer, slot))
             }
             None => newcomer.postpone(),
         }
@@ -245,7 +240,6 @@ impl Keeper {
         let renewed = match self.links.deps.tls.for_sites().await {
             Ok(Some(tls)) => self.quic.renew(&tls).map(|()| {
                 self.tls = Arc::new(tls);
-                #[cfg(feature = "mesh")]
                 self.links.peers.dial_with(self.quic.dialer(), Arc::clone(&self.tls));
             }),
             Ok(None) => Ok(()),
@@ -261,7 +255,7 @@ impl Keeper {
         let linked: Vec<_> = self.links.linked().into_iter().collect();
         if !linked.is_empty() {
             let place = (self.links.env.random.u64() % linked.len() as u64) as usize;
-            self.tasks.spawn(boxed(Arc::clone(&self.links).exchange(Arc::clone(&linked[place]))));
+            self.tasks.spawn(Arc::clone(&self.links).exchange(Arc::clone(&linked[place])));
         }
     }
 }
@@ -293,7 +287,7 @@ async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<SiteTls>, target: Targ
 fn siblings(links: &Links) -> BTreeSet<String> {
     let linked = roster::linked_servers(&links.deps.gossip.roster(), &links.identity.datacenter);
     let later = linked.into_iter().filter(|(name, _)| *name > links.identity.node);
-    later.map(|(_, address)| address.to_string()).gather()
+    later.map(|(_, address)| address.to_string()).collect()
 }
 
 /// The servers of other data centres that are there, by address.
@@ -302,5 +296,5 @@ fn others(links: &Links) -> BTreeMap<String, Server> {
         .members()
         .into_iter()
         .filter(|(server, status)| *status == Status::Alive && *server.datacenter != *links.identity.datacenter);
-    members.map(|(server, _)| (server.address.to_string(), server)).gather()
+    members.map(|(server, _)| (server.address.to_string(), server)).collect()
 }

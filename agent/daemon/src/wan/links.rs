@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use agent_core::order::{Gather, Order};
 use agent_core::wan::pool::Status;
 use agent_core::wan::{Exchange, Input, Output, Pool, Server, Way};
 use arc_swap::ArcSwap;
@@ -14,11 +13,10 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
 use super::exchange::{Asks, Envelope, taken, write};
-#[cfg(feature = "mesh")]
 use super::peers::Peers;
 use super::quic::{Counts, Uplink};
 use super::{Deps, Identity};
-use crate::env::{Env, Stream, boxed};
+use crate::env::{Env, Stream};
 use crate::rpc::frame::ReplyHead;
 
 /// Messages of the pool on their way at a time. What is more is lost, as on any network.
@@ -119,7 +117,6 @@ pub(super) struct Links {
     pub changed: watch::Sender<u64>,
     messages: Arc<Semaphore>,
     /// Links with servers of peers, which are no members of the pool.
-    #[cfg(feature = "mesh")]
     pub peers: Peers,
 }
 
@@ -138,7 +135,6 @@ impl Links {
             failures,
             changed,
             messages,
-            #[cfg(feature = "mesh")]
             peers: Peers::default(),
         })
     }
@@ -183,7 +179,7 @@ impl Links {
         let names: Vec<Name> = pool.members().filter(is_there).map(|(server, _)| Arc::clone(&server.name)).collect();
         let mut ways: Vec<_> =
             names.into_iter().filter_map(|name| Some((Arc::clone(&name), pool.way(&name)?))).collect();
-        ways.order_by_key(|(_, way)| way.rtt_us);
+        ways.sort_by_key(|(_, way)| way.rtt_us);
         ways
     }
 
@@ -203,7 +199,7 @@ impl Links {
             *known = [*known, rtt_us].into_iter().flatten().min();
         }
         let mut found: Vec<_> = nearest.into_iter().collect();
-        found.order_by_key(|(_, rtt_us)| rtt_us.unwrap_or(u64::MAX));
+        found.sort_by_key(|(_, rtt_us)| rtt_us.unwrap_or(u64::MAX));
         found
     }
 
@@ -287,7 +283,7 @@ impl Links {
     /// Tells all others which links there are.
     fn tell_links(self: &Arc<Self>) {
         let rtt_us = |links: &Vec<Link>| links.last().map_or(0, |link| link.uplink.rtt_us());
-        let links = self.open().iter().map(|(name, links)| (Arc::clone(name), rtt_us(links))).gather();
+        let links = self.open().iter().map(|(name, links)| (Arc::clone(name), rtt_us(links))).collect();
         self.step(Input::Links(links));
     }
 
@@ -318,7 +314,7 @@ impl Links {
         if has_rejoined {
             self.tell_links();
             for name in self.linked() {
-                tokio::spawn(boxed(Arc::clone(self).exchange(name)));
+                tokio::spawn(Arc::clone(self).exchange(name));
             }
         }
     }
@@ -348,11 +344,11 @@ impl Links {
         let way = self.pool().way(to);
         let Some(path) = way.and_then(|way| self.path(&way).ok()) else { return };
         let Ok(permit) = Arc::clone(&self.messages).try_acquire_owned() else { return };
-        tokio::spawn(boxed(async move {
+        tokio::spawn(async move {
             // What does not arrive is noticed by the pool.
             let _ = timeout(MESSAGE_TIMEOUT, path.open(Asks::Pool, &bytes)).await;
             drop(permit);
-        }));
+        });
     }
 
     /// Everything that is known here, for another server.

@@ -20,7 +20,6 @@ mod greeting;
 mod keeper;
 mod links;
 mod names;
-#[cfg(feature = "mesh")]
 mod peers;
 mod quic;
 mod reset_key;
@@ -52,7 +51,6 @@ use keeper::Join;
 use links::Links;
 pub use links::{FailureView, LinkView};
 pub use names::SitesDns;
-#[cfg(feature = "mesh")]
 pub use peers::PEER_PARAMETERS;
 
 /// What is kept of other data centres' answers, in bytes.
@@ -122,7 +120,6 @@ pub struct Identity {
     pub tags: BTreeMap<String, String>,
 }
 
-#[cfg(feature = "mesh")]
 impl Identity {
     /// What the certificates of this data centre's servers are for.
     pub fn server_name(&self) -> String {
@@ -207,7 +204,6 @@ impl Wan {
     }
 
     /// What the certificates of this data centre's servers are for.
-    #[cfg(feature = "mesh")]
     pub fn server_name(&self) -> String {
         self.identity.server_name()
     }

@@ -47,7 +47,6 @@ impl AskServers for SiteDns {
 impl Wan {
     /// What another data centre has for a prepared query that found nothing here, or a peer for a question about that.
     pub async fn found_for(&self, query: &Query, token: &str) -> Option<Found> {
-        #[cfg(feature = "mesh")]
         if !query.service.failover.peer.is_empty() {
             let (instances, datacenter) = (self.at_peer(query).await, self.identity.datacenter.clone());
             return Some(Found { datacenter, instances, wan_addresses: false })

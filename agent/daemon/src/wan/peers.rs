@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::go::{encode_query, escape_path};
-use agent_core::order::{Gather, Order};
 use agent_core::peering::{About, DELETED, Introduction, Kept, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
@@ -26,7 +25,7 @@ use super::quic::{Dialer, Uplink};
 use super::serving::serve;
 use super::trust::prove;
 use super::{PORT_IS_OFF, Wan};
-use crate::env::{Stream, boxed};
+use crate::env::Stream;
 use crate::message::Request;
 use crate::rpc::frame::ReplyHead;
 use crate::tls::SiteTls;
@@ -111,7 +110,7 @@ impl Peers {
             (Arc::clone(&open.server), Path { uplink, behind: Vec::new(), rtt_us })
         };
         let mut paths: Vec<_> = alive.map(path).collect();
-        paths.order_by_key(|(_, path)| path.rtt_us);
+        paths.sort_by_key(|(_, path)| path.rtt_us);
         paths
     }
 
@@ -170,7 +169,7 @@ pub(super) async fn keep(links: Arc<Links>) {
         let changed = links.deps.store.watch(&[Topic::documents(Collection::Authority)]);
         let peers = links.deps.store.read(State::peers);
         links.peers.keep_only(&peers);
-        let wanted: BTreeSet<Target> = peers.iter().flat_map(Target::of).gather();
+        let wanted: BTreeSet<Target> = peers.iter().flat_map(Target::of).collect();
         reached.retain(|target, task| {
             let stays = wanted.contains(target);
             if !stays {
@@ -179,7 +178,7 @@ pub(super) async fn keep(links: Arc<Links>) {
             stays
         });
         for target in wanted {
-            let reach = |target: &Target| tasks.spawn(boxed(reach(Arc::clone(&links), target.clone())));
+            let reach = |target: &Target| tasks.spawn(reach(Arc::clone(&links), target.clone()));
             reached.entry(target).or_insert_with_key(reach);
         }
         while tasks.try_join_next().is_some() {}

@@ -117,7 +117,6 @@ async fn begin(
     if asks.is_of_users() {
         uplink.used();
     }
-    #[cfg(feature = "mesh")]
     if peer.is_some() && (!through.is_empty() || !matches!(asks, Asks::Http(_) | Asks::Proxy(_))) {
         let why = "a peer may ask about services that are exported to it, and nothing else".to_owned();
         return write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words);
@@ -137,7 +136,6 @@ async fn begin(
         };
     }
     match asks {
-        #[cfg(feature = "mesh")]
         Asks::Peer(_) => return Err("it has said already who it is".to_owned()),
         Asks::Greeting(_) => return Err("it has said already who it is".to_owned()),
         Asks::Pool => links.step(Input::Message(payload.to_vec())),

@@ -56,7 +56,6 @@ pub(super) fn identify(
 }
 
 /// Whether this certificate is a server's by this authority, which proves a peer's servers and nobody else. Those are called `server_name`.
-#[cfg(feature = "mesh")]
 pub(super) fn prove(authority: &[u8], chain: &[CertificateDer<'_>], server_name: &str) -> Result<(), String> {
     let names = names_by_authority(&CertificateDer::from(authority), chain)?;
     let below = format!(".{server_name}");

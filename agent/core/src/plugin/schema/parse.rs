@@ -2,7 +2,6 @@
 
 use super::{Bound, DEPTH_MAX, Rule, SchemaError, TEXT_BYTES_MAX, Type, WEIGHT_MAX, below};
 use crate::go;
-use crate::order::Gather;
 use regex::{Regex, RegexBuilder};
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +16,7 @@ pub(super) fn parse(text: &str) -> Result<Rule, SchemaError> {
         return Err(error("", format!("is longer than {} KiB", TEXT_BYTES_MAX >> 10)));
     }
     if text.trim().is_empty() {
-        return Ok(Rule { types: Some([Type::Object].into_iter().gather()), ..Rule::default() });
+        return Ok(Rule { types: Some([Type::Object].into_iter().collect()), ..Rule::default() });
     }
     let value: Value = serde_json::from_str(text).map_err(|e| error("", format!("is not JSON: {e}")))?;
     let root = Parser { weight: 0 }.rule("", &value, 0)?;
@@ -103,7 +102,7 @@ impl Parser {
         properties
             .iter()
             .map(|(name, value)| Ok((name.clone(), self.rule(&below(at, name), value, depth + 1)?)))
-            .try_gather()
+            .collect::<Result<_, _>>()
     }
 
     fn any_of(&mut self, at: &str, value: &Value, depth: usize) -> Result<Vec<Rule>, SchemaError> {
@@ -149,8 +148,8 @@ fn types(at: &str, value: &Value) -> Result<BTreeSet<Type>, SchemaError> {
         })
     };
     match value {
-        Value::Array(types) if !types.is_empty() => types.iter().map(one).try_gather(),
-        value => [one(value)].into_iter().try_gather(),
+        Value::Array(types) if !types.is_empty() => types.iter().map(one).collect::<Result<_, _>>(),
+        value => [one(value)].into_iter().collect::<Result<_, _>>(),
     }
 }
 

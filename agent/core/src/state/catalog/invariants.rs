@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::fold_name as fold;
-use crate::order::Gather;
 use crate::state::invariants::{ensure, indexes_in_order};
 use crate::state::tables::{Service, State};
 
@@ -48,9 +47,9 @@ fn services(state: &State) -> Result<(), String> {
     let speak = |(key, service): (&(String, String), &Arc<Service>)| {
         Some((service.spoken_for()?, key.0.clone(), key.1.clone()))
     };
-    let speakers: BTreeSet<_> = state.services.iter().filter_map(speak).gather();
+    let speakers: BTreeSet<_> = state.services.iter().filter_map(speak).collect();
     ensure(state.speakers.keys().eq(&speakers), || "speakers is not who speaks the mesh protocol".to_string())?;
-    let names: BTreeSet<&String> = state.services_by_name.keys().map(|(name, _, _)| name).gather();
+    let names: BTreeSet<&String> = state.services_by_name.keys().map(|(name, _, _)| name).collect();
     ensure(names.len() == state.service_indexes.len(), || "service_indexes knows services that are gone".to_string())
 }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 
 use super::{HealthInstance, fold_name};
-use crate::order::{Gather, Order};
 use crate::state::tables::{Index, Service, ServiceName, State};
 use crate::state::write::Write;
 use crate::watch::Topic;
@@ -76,7 +75,7 @@ impl State {
         let from = (service.clone(), String::new(), String::new());
         let speakers = self.speakers.range(from..).map(|(key, ())| key).take_while(|(of, ..)| *of == service);
         let instances = speakers.filter_map(|(_, node, id)| self.services.get(&(node.clone(), id.clone())));
-        instances.map(|instance| fold_name(&instance.name)).gather()
+        instances.map(|instance| fold_name(&instance.name)).collect()
     }
 
     /// The instances that speak the mesh protocol for a service, with their health, by node and id.
@@ -86,7 +85,7 @@ impl State {
         let found = names.iter().flat_map(|name| self.health_instances(name, &[]).value);
         let mut found: Vec<HealthInstance> =
             found.filter(|one| one.service.spoken_for().as_ref() == Some(&service)).collect();
-        found.order_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));
+        found.sort_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));
         found
     }
 }

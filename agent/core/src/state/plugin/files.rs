@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{CHUNK_BYTES, FILE_BYTES_MAX, Plugin, PluginIndexes, PluginVersion, STORE_BYTES_MAX, UPLOADS_MAX};
-use crate::order::{Gather, Order};
 use crate::plugin::digest::Digest;
 use crate::state::command::Refusal;
 use crate::state::tables::{Chunk, Index, Record, Restore, State};
@@ -36,7 +35,7 @@ impl PluginFile {
 impl State {
     /// The files that plugins name.
     fn plugin_files_named(&self) -> BTreeSet<Digest> {
-        self.plugins.values().flat_map(|plugin| &plugin.versions).map(|version| version.digest).gather()
+        self.plugins.values().flat_map(|plugin| &plugin.versions).map(|version| version.digest).collect()
     }
 
     /// The files that are to stay whatever comes: what is wanted, and what is newest.
@@ -46,7 +45,7 @@ impl State {
             let wanted = self.plugin_found(plugin).version().map(|version| version.digest);
             newest.into_iter().chain(wanted)
         };
-        self.plugins.values().flat_map(kept).gather()
+        self.plugins.values().flat_map(kept).collect()
     }
 
     fn plugin_bytes(&self, which: impl Fn(&Digest) -> bool) -> u64 {
@@ -141,7 +140,7 @@ impl Write<'_> {
         for (digest, file) in self.state.plugin_files.iter().filter(|(digest, _)| !named.contains(digest)) {
             uploads.push((file.create_index, *digest));
         }
-        uploads.order();
+        uploads.sort();
         for (place, (_, digest)) in uploads.iter().enumerate() {
             let too_many = uploads.len() - place >= UPLOADS_MAX;
             if too_many || self.plugin_lacks(size) {
@@ -154,7 +153,7 @@ impl Write<'_> {
                 old.push((version.publish_index, version.digest));
             }
         }
-        old.order();
+        old.sort();
         for (_, digest) in old {
             if self.plugin_lacks(size) {
                 self.plugin_forget(&digest);

@@ -8,7 +8,6 @@ use super::sprig::list::steps;
 use super::text::{joined, replaced};
 use super::{ANY, Function, Scope, function, variadic};
 use crate::go::{self, clean_path, matches, parse_bool};
-use crate::order::Order;
 use crate::template::answer::field_text;
 use crate::template::language::{Key, Refusal, Shape, Text, Value, record_matches};
 use crate::template::notation::json::value_of;
@@ -64,7 +63,7 @@ pub const FUNCTIONS: &[Function] = &[
         let pattern = given.text(0)?;
         let mut values: Vec<Text> =
             scope.keys.iter().filter(|(key, _)| matches(&pattern, key)).map(|(_, value)| value.clone()).collect();
-        values.order();
+        values.sort();
         Ok(Value::list(values.into_iter().map(Value::Text)))
     }),
     function("hostname", 0, |scope, _| Ok(Value::from(scope.host.name()))),
@@ -123,7 +122,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("sortByLength", 1, |_, given| {
         let length = |item: &Value| if let Value::Text(text) = item { text.bytes().len() } else { 0 };
         let mut items = given.list(0)?.to_vec();
-        items.order_by_key(length);
+        items.sort_by_key(length);
         Ok(Value::list(items))
     }),
     function("sortKVByLength", 1, |_, given| {
@@ -131,7 +130,7 @@ pub const FUNCTIONS: &[Function] = &[
         if items.iter().any(|item| !record_matches(item, &PAIR)) {
             return Err(wrong_type("[]memkv.KVPair", given.value(0)));
         }
-        items.order_by_key(|item| field_text(item, "Key").len());
+        items.sort_by_cached_key(|item| field_text(item, "Key").len());
         Ok(Value::list(items))
     }),
     function("split", 2, |_, given| {

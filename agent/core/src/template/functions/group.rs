@@ -6,7 +6,6 @@ use super::arguments::{Arguments, wrong_type};
 use super::text::split;
 use super::{Function, function};
 use crate::go::{self, atoi};
-use crate::order::Gather;
 use crate::template::answer::{field_text, worst_status};
 use crate::template::language::{Key, Map, Record, Refusal, Value, shown};
 
@@ -61,7 +60,7 @@ pub const FUNCTIONS: &[Function] = &[
             .iter()
             .filter_map(|part| part.split_once(&*pair))
             .map(|(key, value)| (Key::from(key), Value::from(value)))
-            .gather();
+            .collect();
         Ok(Value::map_of(entries, Value::from("")))
     }),
 ];
@@ -90,7 +89,7 @@ fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value,
             groups.entry(key).or_default().push(item.clone());
         }
     }
-    Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).gather(), Value::list([])))
+    Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
 }
 
 /// Pairs by the first part of their keys, each group by the rest.
@@ -106,7 +105,7 @@ fn by_key(pairs: &[Value]) -> Result<Value, Refusal> {
         groups.entry(Key::from(top)).or_default().insert(Key::from(rest), shortened);
     }
     let empty = Value::map(BTreeMap::new());
-    Ok(Value::map_of(groups.into_iter().map(|(key, group)| (key, Value::map(group))).gather(), empty))
+    Ok(Value::map_of(groups.into_iter().map(|(key, group)| (key, Value::map(group))).collect(), empty))
 }
 
 /// Instances by their metadata: the values of several names, joined by underscores.
@@ -141,7 +140,7 @@ fn by_meta(names: &str, instances: &[Value]) -> Result<Value, Refusal> {
         }
         groups.entry(Key::from(parts.join("_"))).or_default().push(instance.clone());
     }
-    Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).gather(), Value::list([])))
+    Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
 }
 
 /// Whether a list has a value, or a text a part. Whole numbers and those with a fraction are never the same.
@@ -220,6 +219,6 @@ impl Tree {
             Branch::Value(value) => value,
             Branch::Tree(tree) => tree.value(),
         };
-        Value::map(self.0.into_iter().map(|(name, branch)| (Key::from(name), value(branch))).gather())
+        Value::map(self.0.into_iter().map(|(name, branch)| (Key::from(name), value(branch))).collect())
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use crate::go::{self, Notation, format_float};
-use crate::order::Gather;
 use crate::template::language::{Key, Value};
 
 /// How JSON is written.
@@ -160,7 +159,7 @@ pub fn value_of(json: &serde_json::Value) -> Value {
         serde_json::Value::Array(items) => Value::list(items.iter().map(value_of)),
         serde_json::Value::Object(members) => {
             let entries: BTreeMap<Key, Value> =
-                members.iter().map(|(name, item)| (Key::from(name), value_of(item))).gather();
+                members.iter().map(|(name, item)| (Key::from(name), value_of(item))).collect();
             Value::map(entries)
         }
     }

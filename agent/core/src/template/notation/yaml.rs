@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
 use crate::go::{Notation, format_float, format_time, int_literal, uint_literal};
-use crate::order::Order;
 use crate::template::language::{Key, Value, shown};
 
 /// Lines are folded at the first space behind this column.
@@ -44,7 +43,7 @@ fn members(value: &Value) -> Option<Vec<(String, Value)>> {
                 Key::Text(text) => quoted_key(&text.chars()),
             };
             let mut entries: Vec<(&Key, &Value)> = map.entries.iter().collect();
-            entries.order_by(|(one, _), (other, _)| match (one, other) {
+            entries.sort_by(|(one, _), (other, _)| match (one, other) {
                 (Key::Text(one), Key::Text(other)) => natural(&one.chars(), &other.chars()),
                 (one, other) => one.cmp(other),
             });

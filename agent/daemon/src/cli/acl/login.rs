@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use agent_core::go::io_error;
-use agent_core::order::Gather;
 use serde_json::{Map, Value, json};
 
 use super::flag;
@@ -54,7 +53,7 @@ fn login(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("No bearer token found in {file}")));
     }
     let pairs = run.flags.all("meta").iter().filter_map(|pair| pair.split_once('='));
-    let meta: Map<String, Value> = pairs.map(|(key, value)| (key.to_owned(), value.into())).gather();
+    let meta: Map<String, Value> = pairs.map(|(key, value)| (key.to_owned(), value.into())).collect();
     let body = json!({"AuthMethod": flag(run, "method"), "BearerToken": proof.trim(), "Meta": meta});
     let token = run.client()?.json(Call::new("POST", "/v1/acl/login").body(body.to_string().into_bytes()));
     let token = token.map_err(|error| Failure::new(format!("Error logging in: {error}")))?;

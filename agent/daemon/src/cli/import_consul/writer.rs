@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use agent_core::acl::record::MANAGEMENT_ID;
 use agent_core::consul_snapshot::{Key, MeshCa, Saved};
 use agent_core::go::escape_path;
-use agent_core::order::{Gather, Order};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -129,12 +128,12 @@ impl Writer<'_> {
         let id = |record: &Value| text(record, kind.id);
         let existing = self.client.json(Call::new("GET", kind.list_path))?;
         let [existing_ids, imported_ids]: [BTreeSet<String>; 2] =
-            [list(&existing), records].map(|records| records.iter().map(id).gather());
+            [list(&existing), records].map(|records| records.iter().map(id).collect());
         let others = list(&existing).iter().filter(|record| !imported_ids.contains(&id(record)));
-        let others: BTreeMap<_, _> = others.filter_map(|record| Some((kind.unique_key(record)?, id(record)))).gather();
+        let others: BTreeMap<_, _> = others.filter_map(|record| Some((kind.unique_key(record)?, id(record)))).collect();
         // Updates come first, because a renamed record frees its name for a new one.
         let mut records: Vec<&Value> = records.iter().collect();
-        records.order_by_key(|record| !existing_ids.contains(&id(record)));
+        records.sort_by_key(|record| !existing_ids.contains(&id(record)));
         for record in records {
             let target = existing_ids.get(&id(record)).or_else(|| others.get(&kind.unique_key(record)?));
             let local_id = self.record(kind, record.clone(), target)?;
@@ -187,7 +186,7 @@ impl Writer<'_> {
         // Entries are validated against those that they depend on.
         let kinds = ["proxy-defaults", "service-defaults", "service-resolver"];
         let mut entries: Vec<&Value> = saved.entries.iter().collect();
-        entries.order_by_key(|entry| kinds.iter().position(|kind| entry["Kind"] == *kind).unwrap_or(kinds.len()));
+        entries.sort_by_cached_key(|entry| kinds.iter().position(|kind| entry["Kind"] == *kind).unwrap_or(kinds.len()));
         for entry in entries {
             self.write(put("/v1/config", entry), &format!("{} entry {}", text(entry, "Kind"), entry["Name"]))?;
         }

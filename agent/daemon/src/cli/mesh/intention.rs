@@ -1,7 +1,6 @@
 //! `intention`: who may talk to whom.
 
 use agent_core::go::{escape_path, format_time, parse_time};
-use agent_core::order::Gather;
 use serde_json::{Map, Value, json};
 
 use super::text_of_file;
@@ -101,7 +100,7 @@ fn wanted(run: &Invocation) -> Result<Vec<Value>, Failure> {
     let [source, destination] = run.args() else {
         return Err(Failure::new("Error: Must specify two arguments: source and destination"));
     };
-    let meta: Map<String, Value> = run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), value.into())).gather();
+    let meta: Map<String, Value> = run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), value.into())).collect();
     let action = if run.flags.bool("deny") { "deny" } else { "allow" };
     Ok(vec![json!({"SourceName": source, "DestinationName": destination, "Action": action, "Meta": meta})])
 }

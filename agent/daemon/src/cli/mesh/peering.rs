@@ -1,7 +1,6 @@
 //! `peering`: other clusters that see the services exported to them.
 
 use agent_core::go::escape_path;
-use agent_core::order::Gather;
 use serde_json::{Map, Value, json};
 
 use crate::cli::client::{Answer, Call};
@@ -106,7 +105,7 @@ fn print_json(run: &mut Invocation, value: &Value) {
 }
 
 fn metadata(run: &Invocation) -> Map<String, Value> {
-    run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), value.into())).gather()
+    run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), value.into())).collect()
 }
 
 fn ask(run: &Invocation, call: Call, doing: &str) -> Result<Answer, Failure> {

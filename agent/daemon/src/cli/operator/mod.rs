@@ -4,7 +4,6 @@ pub mod autopilot;
 pub mod raft;
 pub mod raft_recover;
 pub mod raft_verify;
-#[cfg(feature = "extras")]
 pub mod usage;
 
 use super::command::{Command, GROUP};

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use agent_core::go;
-use agent_core::order::Gather;
 use agent_core::state::tables::Status;
 use agent_wasm::{COMPILED_BYTES_MAX, MetricKind, Plugin, Ran, RenderRequest, Usage, World};
 use serde_json::{Map, Value};
@@ -174,9 +173,9 @@ fn settings(call: &Invocation) -> Result<PluginSettings, Failure> {
     ];
     let limits = ["memory", "cpu", "wall"].into_iter().filter_map(|flag| Some((flag, call.flags.last(flag)?.into())));
     let object = |fields: Vec<(&str, Value)>| {
-        Value::Object(fields.into_iter().map(|(name, value)| (name.to_owned(), value)).gather::<Map<_, _>>())
+        Value::Object(fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect::<Map<_, _>>())
     };
-    let block = object(vec![("allow", object(allow.into())), ("limits", object(limits.gather()))]);
+    let block = object(vec![("allow", object(allow.into())), ("limits", object(limits.collect()))]);
     settings::settings(&block).map_err(Failure::new)
 }
 

@@ -74,7 +74,6 @@ fn every_setting_without_effect_is_classified() {
     assert_eq!(keys.symmetric_difference(&classified).collect::<Vec<_>>(), Vec::<&&str>::new());
 }
 
-#[cfg(feature = "mesh")]
 #[test]
 fn an_unsupported_or_invalid_restriction_is_rejected_by_name() {
     let invalid = [

@@ -23,7 +23,6 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::stream::{Answers, IDLE};
-use crate::env::boxed;
 use crate::tls::{PortTls, Protocols};
 use handler::Handler;
 
@@ -85,7 +84,7 @@ pub(super) async fn start(
         let listener = TcpListener::bind(address).await.map_err(context)?;
         let behind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(context)?;
         bound.push((protocol, listener.local_addr().map_err(context)?));
-        loops.spawn(boxed(front::relay(listener, behind.local_addr().map_err(context)?)));
+        loops.spawn(front::relay(listener, behind.local_addr().map_err(context)?));
         let tls = certificate.beside(alpn, protocols).map_err(io::Error::other)?;
         match protocol {
             "tls" => server.register_tls_listener_with_tls_config(behind, IDLE, tls)?,
@@ -101,14 +100,14 @@ pub(super) async fn start(
             .map_err(io::Error::other)?;
         let endpoint = quic::listen(*address, tls).map_err(context)?;
         bound.push(("quic", endpoint.local_addr().map_err(context)?));
-        loops.spawn(boxed(quic::serve(endpoint, answers.clone())));
+        loops.spawn(quic::serve(endpoint, answers.clone()));
     }
     if !addresses.tls.is_empty() || !addresses.https.is_empty() {
-        loops.spawn(boxed(async move {
+        loops.spawn(async move {
             if let Err(error) = server.block_until_done().await {
                 tracing::error!(%error, "DNS over TLS and HTTPS has ended");
             }
-        }));
+        });
     }
     Ok(bound)
 }

@@ -5,8 +5,6 @@ use std::future::Future;
 
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::env::boxed;
-
 /// Connections open at a time on one address.
 pub(super) const CONNECTIONS_MAX: usize = 512;
 
@@ -38,7 +36,7 @@ impl Places {
         if self.by_age.len() >= 2 * CONNECTIONS_MAX {
             self.by_age.retain(|connection| !connection.is_finished());
         }
-        self.by_age.push_back(self.open.spawn(boxed(connection)));
+        self.by_age.push_back(self.open.spawn(connection));
     }
 }
 

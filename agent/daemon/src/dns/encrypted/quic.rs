@@ -12,7 +12,6 @@ use tokio::time::timeout;
 
 use super::places::{CONNECTIONS_MAX, Places};
 use crate::dns::stream::{Answers, IDLE, read, write};
-use crate::env::boxed;
 
 /// Questions of one connection that are answered at a time.
 const QUESTIONS_MAX: u32 = 16;
@@ -65,10 +64,10 @@ async fn converse(incoming: Incoming, answers: &Answers) -> Result<(), quinn::Co
         let (to, from) = connection.accept_bi().await?;
         while questions.try_join_next().is_some() {}
         let answers = answers.clone();
-        questions.spawn(boxed(async move {
+        questions.spawn(async move {
             // The client closes what it does not want, and a stream that is dropped tells it.
             let _ = answer(to, from, &answers).await;
-        }));
+        });
     }
 }
 

@@ -6,7 +6,6 @@ use tokio::task::spawn_blocking;
 
 use super::enabled;
 use crate::access::TokenUse;
-use crate::env::boxed_work;
 use crate::http::Api;
 use crate::message::decode::{request_body, text_of};
 use crate::message::{ApiError, Request, Response};
@@ -20,7 +19,7 @@ pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiErr
     // Registrations that ACLs blocked may now succeed.
     api.local.send(Input::ServersChanged).await?;
     if let Some(folder) = api.access.settings.tokens_folder() {
-        let kept = spawn_blocking(boxed_work(move || tokens.keep(&folder))).await;
+        let kept = spawn_blocking(move || tokens.keep(&folder)).await;
         let kept = kept.map_err(|panic| panic.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));
         kept.map_err(|why| ApiError::internal(format!("the token is in use, but was not kept for a restart: {why}")))?;
     }

@@ -3,7 +3,6 @@
 use agent_core::acl::login::{Identity, TEMPLATED, fill, is_name};
 use agent_core::acl::record::Record;
 use agent_core::filter::{Family, Filter, FilterError};
-use agent_core::order::Gather;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
@@ -66,7 +65,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     // Whoever comes by the method has these, with any text.
     let mappings = known.members["Config"]["ClaimMappings"].as_object().into_iter().flatten();
     let names = mappings.filter_map(|(_, name)| Some((name.as_str()?.to_owned(), "x".to_owned())));
-    let identity = Identity { values: names.gather(), ..Identity::default() };
+    let identity = Identity { values: names.collect(), ..Identity::default() };
     if let Err(error) = Filter::compile(Family::Login, rule.text("Selector")) {
         let (FilterError::Malformed(why) | FilterError::Unfit(why)) = error;
         return Err(ApiError::internal(format!("invalid Binding Rule: Selector is invalid: {why}")));

@@ -13,7 +13,6 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use super::{bad_request, enabled, token};
-use crate::env::boxed_work;
 use crate::http::ServerApi;
 use crate::http::read::{Consistency, barrier};
 use crate::http::view::time;
@@ -108,7 +107,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         Ok(id) => {
             if let Some(file) = file.filter(|_| reset > 0) {
                 // What is left there is worth nothing any more.
-                let _ = spawn_blocking(boxed_work(move || std::fs::remove_file(file))).await;
+                let _ = spawn_blocking(move || std::fs::remove_file(file)).await;
             }
             Ok(token::shown(api, request, &id))
         }
@@ -121,7 +120,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
 
 /// What an operator wrote who has lost all tokens: the index of the refusal. Zero for nothing.
 async fn reset_index(file: PathBuf) -> Index {
-    let read = spawn_blocking(boxed_work(move || read_reset(&file))).await;
+    let read = spawn_blocking(move || read_reset(&file)).await;
     read.unwrap_or_default()
 }
 

@@ -2,7 +2,6 @@
 
 use agent_core::acl::record::{MANAGEMENT_ID, Record};
 use agent_core::acl::rules::{Notation, translate as translated, validate};
-use agent_core::order::Order;
 use agent_core::state::tables::Collection;
 use hyper::StatusCode;
 use serde_json::{Value, json};
@@ -101,7 +100,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     show(api, request, Missing::NotFound, &|state| {
         let mut tokens = Record::all(state, Collection::AclToken);
         tokens.retain(|token| token.members.contains_key("Type") || is_management(token));
-        tokens.order_by(|one, other| one.name.cmp(&other.name));
+        tokens.sort_by(|one, other| one.name.cmp(&other.name));
         Some(tokens.iter().map(view).collect())
     })
     .await

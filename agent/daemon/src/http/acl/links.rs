@@ -2,7 +2,6 @@
 
 use agent_core::acl::login::{is_name, templated};
 use agent_core::acl::record::{Record, members};
-use agent_core::order::Order;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use serde_json::{Map, Value, json};
@@ -41,7 +40,7 @@ pub(super) fn take(api: &ServerApi, kind: &Kind, record: &mut Record, fields: &F
         }
     }
     let mut services = each(list("ServiceIdentities")?, |one| holder.service(one))?;
-    services.order_by(|one, other| text_of(one, "ServiceName").cmp(text_of(other, "ServiceName")));
+    services.sort_by(|one, other| text_of(one, "ServiceName").cmp(text_of(other, "ServiceName")));
     record.set("ServiceIdentities", services.into());
     record.set("NodeIdentities", each(list("NodeIdentities")?, |one| holder.node(one))?.into());
     record.set("TemplatedPolicies", each(list("TemplatedPolicies")?, |one| holder.templated_policy(one))?.into());

@@ -33,7 +33,6 @@ use serde_json::{Map, Value};
 
 pub use bootstrap::make_configured;
 pub(super) use replication::belongs_to;
-#[cfg(feature = "mesh")]
 pub(super) use replication::news_of;
 pub use secondary::PrimaryOverWan;
 pub(super) use secondary::delegated_to;

@@ -2,7 +2,6 @@
 
 use agent_core::acl::login::is_name;
 use agent_core::acl::templated::{TEMPLATES, Template};
-use agent_core::order::Gather;
 use serde_json::{Map, Value, json};
 
 use super::{bad_request, enabled};
@@ -46,7 +45,7 @@ fn wanted(request: &Request) -> Result<&'static Template, ApiError> {
 
 pub(super) async fn list(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
-    let all: Map<String, Value> = TEMPLATES.iter().map(|template| (template.name.to_owned(), view(template))).gather();
+    let all: Map<String, Value> = TEMPLATES.iter().map(|template| (template.name.to_owned(), view(template))).collect();
     Ok(Response::json(request, api.limits.pretty, &all))
 }
 

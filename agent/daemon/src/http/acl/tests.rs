@@ -265,7 +265,6 @@ async fn who_waits_is_answered_by_the_rights_of_that_moment() {
     assert_eq!(waited, (403, "ACL not found".to_owned()));
 }
 
-#[cfg(feature = "mesh")]
 #[tokio::test]
 async fn a_connection_to_a_peers_proxy_needs_the_right_to_see_the_service() {
     use crate::http::mesh::proxy::open_far;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use agent_core::order::Gather;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -57,7 +56,7 @@ fn memory(text: &str) -> Value {
         let kib: u64 = value.trim().trim_end_matches(" kB").parse().ok()?;
         Some((name, kib * 1024))
     });
-    let bytes: BTreeMap<&str, u64> = lines.gather();
+    let bytes: BTreeMap<&str, u64> = lines.collect();
     let of = |name: &str| bytes.get(name).copied().unwrap_or(0);
     let (total, available, free) = (of("MemTotal"), of("MemAvailable"), of("MemFree"));
     let used = total.saturating_sub(free + of("Buffers") + of("Cached") + of("SReclaimable"));

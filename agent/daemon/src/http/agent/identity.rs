@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use agent_core::API_VERSION;
 use agent_core::gossip::Stats as PoolStats;
 use agent_core::health::spec::CheckKind;
-use agent_core::order::map;
 use agent_raft::Consensus;
 use agent_raft::consensus::Server;
 use serde::Serialize;
@@ -94,7 +93,7 @@ fn debug_config(api: &Api, adjustable: &Adjustable) -> Value {
         "AdvertiseAddrLAN": identity.address,
         "AdvertiseAddrWAN": identity.address,
         "Bootstrap": identity.bootstrap,
-        "ConnectEnabled": cfg!(feature = "mesh"),
+        "ConnectEnabled": true,
         "Datacenter": identity.datacenter,
         "DNSDomain": format!("{}.", identity.domain),
         "DisableCoordinates": false,
@@ -124,9 +123,9 @@ fn debug_config(api: &Api, adjustable: &Adjustable) -> Value {
 /// Figures by group, all of them as text, which is how `info` prints them.
 fn stats(api: &Api, pool: &PoolStats) -> BTreeMap<&'static str, BTreeMap<&'static str, String>> {
     let build = [("prerelease", String::new()), ("revision", String::new()), ("version", API_VERSION.to_owned())];
-    let mut stats = map([
+    let mut stats = BTreeMap::from([
         ("agent", agent_stats(api)),
-        ("build", map(build)),
+        ("build", BTreeMap::from(build)),
         ("consul", consul_stats(api)),
         ("runtime", runtime_stats()),
         ("serf_lan", pool_stats(pool)),
@@ -140,7 +139,7 @@ fn stats(api: &Api, pool: &PoolStats) -> BTreeMap<&'static str, BTreeMap<&'stati
 fn agent_stats(api: &Api) -> BTreeMap<&'static str, String> {
     let view = api.local.view();
     let of = |wanted: fn(&CheckKind) -> bool| view.checks.values().filter(|local| wanted(&local.spec.kind)).count();
-    map([
+    BTreeMap::from([
         ("check_monitors", of(|kind| matches!(kind, CheckKind::Script { .. })).to_string()),
         ("check_ttls", of(|kind| matches!(kind, CheckKind::Ttl { .. })).to_string()),
         ("checks", view.checks.len().to_string()),
@@ -149,7 +148,7 @@ fn agent_stats(api: &Api) -> BTreeMap<&'static str, String> {
 }
 
 fn consul_stats(api: &Api) -> BTreeMap<&'static str, String> {
-    let mut stats = map([
+    let mut stats = BTreeMap::from([
         ("acl", if api.access.settings.enabled { "enabled" } else { "disabled" }.to_owned()),
         ("server", api.identity.server.to_string()),
     ]);
@@ -182,7 +181,7 @@ fn raft_stats(consensus: &Consensus) -> BTreeMap<&'static str, String> {
         .iter()
         .map(|server| format!("{{Suffrage:{} ID:{} Address:{}}}", suffrage(server), server.id, server.address))
         .collect();
-    map([
+    BTreeMap::from([
         ("applied_index", figures.applied_index.to_string()),
         ("commit_index", figures.commit_index.to_string()),
         ("fsm_pending", "0".to_owned()),
@@ -218,7 +217,7 @@ fn pool_stats(pool: &PoolStats) -> BTreeMap<&'static str, String> {
         encrypted,
         coordinate_resets,
     } = *pool;
-    map([
+    BTreeMap::from([
         ("coordinate_resets", coordinate_resets.to_string()),
         ("encrypted", encrypted.to_string()),
         ("event_queue", event_queue.to_string()),
@@ -242,7 +241,7 @@ fn runtime_stats() -> BTreeMap<&'static str, String> {
         other => other,
     };
     let cpus = std::thread::available_parallelism().map_or(1, usize::from).to_string();
-    map([
+    BTreeMap::from([
         ("arch", arch.to_owned()),
         ("cpu_count", cpus.clone()),
         ("max_procs", cpus),

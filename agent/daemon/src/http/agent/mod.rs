@@ -2,7 +2,6 @@
 
 pub(super) mod check;
 pub(super) mod health;
-#[cfg(feature = "extras")]
 pub(super) mod host;
 pub(super) mod identity;
 pub(super) mod plugin;

@@ -6,7 +6,6 @@ use hyper::StatusCode;
 use tokio::sync::mpsc;
 
 use super::service::maintenance_wish;
-use crate::env::boxed;
 use crate::http::read::check_namespace;
 use crate::http::routes::{Route, route};
 use crate::http::{Api, autopilot, gauges};
@@ -90,7 +89,7 @@ async fn monitor(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let log = api.log.as_ref().ok_or_else(|| ApiError::internal("this agent has no log to follow"))?;
     let lines = log.follow(level, request.has("logjson"));
     let (sender, chunks) = mpsc::channel(MONITOR_LINES);
-    tokio::spawn(boxed(forward(lines, sender)));
+    tokio::spawn(forward(lines, sender));
     let mut response = Response::stream(chunks);
     response.set_header("content-type", "text/plain; charset=utf-8");
     Ok(response)

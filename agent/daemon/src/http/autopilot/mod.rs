@@ -6,7 +6,6 @@ use agent_core::autopilot::{Report, ServerReport, of_cluster};
 use agent_core::duration;
 use agent_core::go::parse_uint;
 use agent_core::gossip::Member;
-use agent_core::order::Gather;
 use agent_core::state::tables::AutopilotConfig;
 use agent_core::state::{Command, Reply};
 use agent_core::{API_VERSION, Instant};
@@ -125,7 +124,7 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     barrier(api, Consistency::Default).await?;
     let HealthView { healthy, failure_tolerance, servers } = look(api);
     let ids = |wanted: fn(&ServerView) -> bool| -> Vec<&str> {
-        servers.iter().filter(|server| wanted(server)).map(|server| &*server.id).gather()
+        servers.iter().filter(|server| wanted(server)).map(|server| &*server.id).collect()
     };
     let server = |server: &ServerView| {
         let voter = if server.voter { "voter" } else { "non-voter" };
@@ -151,7 +150,7 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         "Healthy": healthy,
         "FailureTolerance": failure_tolerance,
         "OptimisticFailureTolerance": failure_tolerance,
-        "Servers": servers.iter().map(server).gather::<Map<_, _>>(),
+        "Servers": servers.iter().map(server).collect::<Map<_, _>>(),
         "Leader": ids(|server| server.leader).first(),
         "Voters": ids(|server| server.voter),
     });

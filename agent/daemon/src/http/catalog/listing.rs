@@ -14,7 +14,6 @@ use std::time::Duration;
 use agent_core::coordinate::Coordinate;
 use agent_core::filter::{Family, Filter, HealthRow, InstanceRow, NodeRow};
 use agent_core::go::parse_bool;
-use agent_core::order::{Gather, Order};
 use agent_core::state::Answer;
 use agent_core::state::catalog::{CheckState, HealthInstance, Instance, tagged};
 use agent_core::state::tables::{Check, Node, Service, State, Status};
@@ -221,7 +220,7 @@ impl Near {
     /// What is near to `node`, as far as this agent knows now.
     async fn node(api: &ServerApi, node: &str) -> Result<Near, ApiError> {
         let places = api.gossip.look(places).await?;
-        let places = places.into_iter().map(|(name, place)| (name.to_ascii_lowercase(), place)).gather();
+        let places = places.into_iter().map(|(name, place)| (name.to_ascii_lowercase(), place)).collect();
         Ok(Near { node: node.to_owned(), places })
     }
 
@@ -244,7 +243,7 @@ impl Near {
     /// Brings what is nearest to the front, if anything is to be near.
     pub fn nearest_first<T>(&self, found: &mut [T], node: impl Fn(&T) -> &str) {
         if !self.node.is_empty() {
-            found.order_by_key(|one| self.rank(node(one)));
+            found.sort_by_cached_key(|one| self.rank(node(one)));
         }
     }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use agent_core::level;
 use agent_core::mesh::entry::{Entry, kind};
 use agent_core::mesh::{chain, check, intention, unsupported};
-use agent_core::order::Order;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
@@ -85,7 +84,7 @@ pub(super) async fn bootstrap(api: Arc<ServerApi>, written: Vec<Value>) {
     let mut entries: Vec<Entry> = written.iter().filter_map(read).collect();
     api.levels.until(level::MESH).await;
     // What others build upon comes first.
-    entries.order_by_key(|entry| chain::KINDS.iter().position(|kind| *kind == entry.kind));
+    entries.sort_by_cached_key(|entry| chain::KINDS.iter().position(|kind| *kind == entry.kind));
     for entry in entries {
         let (kind, name) = (entry.kind, entry.name.clone());
         loop {

@@ -1,6 +1,5 @@
 //! Prepared queries as clients write them. Owns names and types of members; what makes sense is for [`Query::check`].
 
-use agent_core::order::Gather;
 use agent_core::query::{Dns, Failover, Query, Template, Wanted};
 use serde_json::Value;
 
@@ -125,8 +124,9 @@ fn datacenters(failover: &Fields<'_>) -> Result<Option<Vec<String>>, DecodeError
         Some(Value::Array(targets)) => targets,
         Some(other) => return Err(failover.mismatch(other, "Targets", "[]structs.QueryFailoverTarget")),
     };
-    let targets: Vec<String> = targets.iter().map(|target| TARGET.open(target)?.string("Datacenter")).try_gather()?;
-    Ok(if targets.is_empty() { named } else { Some(named.into_iter().flatten().chain(targets).gather()) })
+    let targets: Vec<String> =
+        targets.iter().map(|target| TARGET.open(target)?.string("Datacenter")).collect::<Result<_, _>>()?;
+    Ok(if targets.is_empty() { named } else { Some(named.into_iter().flatten().chain(targets).collect()) })
 }
 
 /// A list, if there is one: what was empty stays so, and what was not there, too.

@@ -28,7 +28,7 @@ use super::routes::{BodyLimit, OTHER_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route
 use super::snapshot::BUFFERED_BYTES_MAX;
 use super::{Api, respond, stream};
 use crate::accept;
-use crate::env::{Listener, Stream, boxed};
+use crate::env::{Listener, Stream};
 use crate::load_shedding::BODY_TIMEOUT;
 use crate::message::response::Content;
 use crate::message::{ApiError, Request, Response};
@@ -50,7 +50,7 @@ pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future
         let max = api.adjustable.load().connections_per_client_max;
         match peers.admit(peer, max) {
             Some(place) => drop(open.spawn(connection(stream, peer, Arc::clone(&api), place))),
-            None => drop(open.spawn(boxed(turn_away(stream, Arc::clone(&turned_away).try_acquire_owned().ok())))),
+            None => drop(open.spawn(turn_away(stream, Arc::clone(&turned_away).try_acquire_owned().ok()))),
         }
     };
     accept::connections(listener, "a connection", admit, stop, DRAIN).await;

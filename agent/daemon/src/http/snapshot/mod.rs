@@ -19,7 +19,6 @@ pub(super) use restore::{BUFFERED_BYTES_MAX, restore_upload};
 pub(super) use save::verify_relayed;
 
 use super::routes::{Route, route};
-use crate::env::boxed_work;
 use crate::message::ApiError;
 use crate::message::authorize::{Access, Resource};
 
@@ -36,6 +35,6 @@ pub(super) const ROUTES: &[Route] = &[
 
 /// Runs work on a blocking thread. Its error becomes a 500.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, ApiError> {
-    let done = tokio::task::spawn_blocking(boxed_work(work)).await;
+    let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| error.to_string()).and_then(|result| result).map_err(ApiError::internal)
 }

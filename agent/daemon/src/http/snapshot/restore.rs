@@ -20,7 +20,6 @@ use super::compress::compress;
 use super::file::Spool;
 use super::stage::{self, PART_BYTES, Position};
 use super::{PATH, blocking};
-use crate::env::boxed;
 use crate::http::routes::SNAPSHOT_BYTES_MAX;
 use crate::http::{AgentApi, Api, ServerApi, respond_to_agent};
 use crate::message::authorize::Authorizer;
@@ -132,6 +131,6 @@ impl Drop for CancelOnDrop<'_> {
             Api::Client(client) => Api::Client(Arc::clone(client)),
         };
         // If this fails, the staged chunks expire.
-        runtime.spawn(boxed(async move { drop(send(&api, request).await) }));
+        runtime.spawn(async move { drop(send(&api, request).await) });
     }
 }

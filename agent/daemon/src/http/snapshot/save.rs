@@ -17,7 +17,6 @@ use tokio::time::timeout;
 
 use super::file::{BATCH_BYTES, SEND_BYTES, Spool};
 use super::{archive, blocking};
-use crate::env::boxed_work;
 use crate::http::read::{ReadOptions, read};
 use crate::http::routes::elsewhere;
 use crate::http::{AgentApi, ServerApi};
@@ -87,11 +86,11 @@ async fn with_body(mut response: Response, spool: Spool) -> Result<Response, Api
 fn piped(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
     let (tx, rx) = mpsc::channel(16);
     let pipe = Pipe { tx, runtime: Handle::current() };
-    tokio::task::spawn_blocking(boxed_work(move || {
+    tokio::task::spawn_blocking(move || {
         if let Err(error) = write(&mut BufWriter::with_capacity(BATCH_BYTES, pipe)) {
             tracing::warn!(%error, "could not send the snapshot");
         }
-    }));
+    });
     Content::Stream(rx.into())
 }
 

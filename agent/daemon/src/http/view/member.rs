@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use agent_core::gossip::{self, Member};
-use agent_core::order::Gather;
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
 use serde::Serialize;
@@ -40,7 +39,7 @@ impl MemberView {
     /// A member.
     pub fn new(member: &Member) -> Self {
         let profile = &member.profile;
-        let tags = profile.tags.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).gather();
+        let tags = profile.tags.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         MemberView::with(&profile.name, profile.address, tags, member.status)
     }
 

@@ -9,7 +9,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use agent_core::go::{clean_path, io_error, quote};
-use agent_core::order::{Gather, Order};
 use agent_core::template::answer::{question, read as read_answer};
 use agent_core::template::language::{Record, Text};
 use agent_core::template::{Delimiters, Dependency, Dialect, Keys, Template, Value, render_keys};
@@ -19,7 +18,6 @@ use tokio::sync::mpsc;
 use super::keys::{from_environment, from_files};
 use super::resource::{Resource, read};
 use super::settings::{Backend, Settings};
-use crate::env::{boxed, boxed_work};
 use crate::file_watch::FileWatch;
 use crate::telemetry::Level;
 use crate::template::consul::Retry;
@@ -97,12 +95,12 @@ impl Confd {
         let mut tasks = tokio::task::JoinSet::new();
         let mut all: Vec<Arc<Dependency>> =
             resources.iter().flat_map(|resource| asked(&resource.full_keys())).collect();
-        all.order();
+        all.sort();
         all.dedup();
         let retry = Retry { attempts: 0, ..Retry::default() };
         let terms = Terms::new(WAIT, Duration::ZERO, retry);
         for dependency in all {
-            tasks.spawn(boxed(follow(self.ask.clone(), dependency, Arc::clone(&terms), tell.clone())));
+            tasks.spawn(follow(self.ask.clone(), dependency, Arc::clone(&terms), tell.clone()));
         }
         let mut known = Known::new();
         while let Some(first) = news.recv().await {
@@ -153,7 +151,7 @@ impl Confd {
     async fn render(&self, resource: &Resource, known: Option<&Known>) -> Result<(), String> {
         let keys = self.keys(resource, known).await?;
         let (machine, given) = (self.machine.clone(), resource.clone());
-        let staged = tokio::task::spawn_blocking(boxed_work(move || {
+        let staged = tokio::task::spawn_blocking(move || {
             let text = printed(&given, &keys, &machine)?;
             let target = Target {
                 path: given.dest,
@@ -164,7 +162,7 @@ impl Confd {
                 backup: false,
             };
             stage(&target, &text)
-        }));
+        });
         let dest = resource.dest.display();
         let Some(staged) = staged.await.map_err(|error| error.to_string())?? else {
             (self.report)(Level::Debug, &format!("Target config {dest} in sync"));
@@ -187,7 +185,7 @@ impl Confd {
                 .map_err(|error| format!("{}: {}", kept.display(), io_error(&error)))?;
             (self.report)(Level::Info, &format!("Keeping staged file: {}", kept.display()));
         }
-        let placed = tokio::task::spawn_blocking(boxed_work(move || staged.put_in_place()));
+        let placed = tokio::task::spawn_blocking(move || staged.put_in_place());
         placed.await.map_err(|error| error.to_string())??;
         (self.report)(Level::Info, &format!("Target config {dest} has been updated"));
         if let Some(reload) = resource.reload.as_ref().filter(|_| runs) {
@@ -205,7 +203,7 @@ impl Confd {
             Backend::Env => from_environment(&wanted),
             Backend::File { paths, filter } => {
                 let (paths, filter, wanted) = (paths.clone(), filter.clone(), wanted.clone());
-                let read = tokio::task::spawn_blocking(boxed_work(move || from_files(&paths, &filter, &wanted)));
+                let read = tokio::task::spawn_blocking(move || from_files(&paths, &filter, &wanted));
                 read.await.map_err(|error| error.to_string())??
             }
             Backend::Consul => {
@@ -224,7 +222,7 @@ impl Confd {
             let rest = key.strip_prefix(&resource.prefix).unwrap_or(&key);
             clean_path(&format!("/{rest}"))
         };
-        Ok(found.into_iter().map(|(key, value)| (without_prefix(key), value)).gather())
+        Ok(found.into_iter().map(|(key, value)| (without_prefix(key), value)).collect())
     }
 
     async fn fetch(&self, dependency: &Dependency) -> Result<Value, String> {

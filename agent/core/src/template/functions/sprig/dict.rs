@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use super::super::group::{map, merged};
 use super::super::{ANY, Function, function, variadic};
-use crate::order::Gather;
 use crate::template::language::{Key, Refusal, Value, shown};
 
 pub const FUNCTIONS: &[Function] = &[
@@ -16,7 +15,7 @@ pub const FUNCTIONS: &[Function] = &[
             .0
             .chunks(2)
             .map(|pair| (Key::from(shown(&pair[0])), pair.get(1).cloned().unwrap_or_else(|| Value::from(""))));
-        Ok(Value::map(pairs.gather()))
+        Ok(Value::map(pairs.collect()))
     }),
     variadic("dig", 3, ANY, |_, given| {
         let last = given.count() - 1;
@@ -76,5 +75,5 @@ fn unchanging() -> Result<Value, Refusal> {
 }
 
 fn filtered(entries: &BTreeMap<Key, Value>, keeps: impl Fn(&Key) -> bool) -> Value {
-    Value::map(entries.iter().filter(|(key, _)| keeps(key)).map(|(key, value)| (key.clone(), value.clone())).gather())
+    Value::map(entries.iter().filter(|(key, _)| keeps(key)).map(|(key, value)| (key.clone(), value.clone())).collect())
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::super::{ANY, Function, function, variadic};
-use crate::order::Order;
 use crate::template::language::{Key, Refusal, Value, shown};
 
 /// The longest list that a function makes.
@@ -59,7 +58,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("sortAlpha", 1, |_, given| {
         let mut items: Vec<String> = given.list(0)?.iter().map(shown).collect();
-        items.order();
+        items.sort();
         Ok(Value::texts(items))
     }),
     function("split", 2, |_, given| {

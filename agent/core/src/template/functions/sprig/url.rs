@@ -7,7 +7,6 @@ use super::super::arguments::wrong_type;
 use super::super::group::map;
 use super::super::{Function, function};
 use crate::go;
-use crate::order::Gather;
 use crate::template::language::{Key, Refusal, Value};
 
 pub const FUNCTIONS: &[Function] = &[
@@ -16,7 +15,7 @@ pub const FUNCTIONS: &[Function] = &[
         let url = given.text(0)?;
         let parts =
             parts(&url).map_err(|reason| format!("unable to parse url: parse {}: {reason}", go::quote(&url)))?;
-        Ok(Value::map(parts.into_iter().map(|(name, part)| (Key::from(name), Value::from(part))).gather()))
+        Ok(Value::map(parts.into_iter().map(|(name, part)| (Key::from(name), Value::from(part))).collect()))
     }),
 ];
 
