@@ -7,23 +7,21 @@ use std::sync::Arc;
 use agent_core::identity::{Asks, Principal, may};
 use agent_core::peering::{About, Introduction};
 use agent_core::state::Command;
+use agent_core::wan::target::Far;
+use agent_http::message::{Request, Response};
 use agent_raft::{Consensus, Refused, Rpc};
 use bytes::Bytes;
 
-use crate::dns::{DnsResponder, Elsewhere};
+use crate::dns::{DnsResponder, Elsewhere, cache_key};
 use crate::enrolment;
-use crate::env::BoxFuture;
-use crate::env::Stream;
+use crate::env::{BoxFuture, Stream};
 use crate::http::{ServerApi, respond_to_agent};
 use crate::load_shedding::rate::Budget;
-use crate::message::{Request, Response};
-use crate::rpc::frame::ProxyAddress;
-use crate::rpc::frame::{DnsAnswer, DnsQuestion};
+use crate::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
 use crate::rpc::tunnel::Place;
 use crate::rpc::{CatalogHead, DnsHead, HttpHead, Serve};
 use crate::sync::RaftCatalog;
 use crate::telemetry::Counter;
-use crate::wan::Far;
 
 /// What a server answers other agents with.
 pub struct AgentRequests {
@@ -121,7 +119,10 @@ impl Serve for AgentRequests {
             };
             match elsewhere {
                 Elsewhere::Site(datacenter) => {
-                    let answer = api.wan.dns_or_seen(&datacenter, &question, &token, &api.access.settings).await;
+                    let answer = api
+                        .wan
+                        .dns_or_seen(&datacenter, &question, &cache_key(&question), &token, &api.access.settings)
+                        .await;
                     answer.ok_or_else(|| format!("data centre {datacenter} does not answer"))
                 }
                 Elsewhere::Query(query) => match api.wan.found_for(&query, &token).await {

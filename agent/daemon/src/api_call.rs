@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use agent_core::go::encode_query;
-use agent_core::template::answer::Question;
+use agent_core::wan::target::Far;
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::env::BoxFuture;
-use crate::env::Stream;
-use crate::wan::Far;
+use crate::env::{BoxFuture, Stream};
 
 /// A request under construction.
 #[derive(Clone, Debug)]
@@ -46,12 +44,6 @@ impl Call {
     pub fn target(&self) -> String {
         let query = encode_query(&self.query);
         format!("{}{}{query}", self.path, if query.is_empty() { "" } else { "?" })
-    }
-}
-
-impl From<Question> for Call {
-    fn from(question: Question) -> Call {
-        Call { query: question.query, ..Call::new("GET", question.path) }
     }
 }
 

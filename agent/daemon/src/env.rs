@@ -8,17 +8,13 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use agent_core::Instant;
 use agent_core::state::tables::UnixMs;
 pub use agent_http::Stream;
-use agent_raft::disk::Disk;
-use agent_raft::disk::file::{FileDisk, Tuning};
-use agent_raft::disk::memory::MemoryDisk;
-use agent_raft::disk::open::{OnDamage, OpenError};
 use rand::Rng;
 
 /// The name of this machine.
@@ -110,15 +106,6 @@ pub trait Random: Send + Sync {
     fn u64(&self) -> u64;
 }
 
-/// Opens what the Raft log is kept on.
-pub trait Disks: Send + Sync {
-    /// The log under `data_dir`, or one that is forgotten with the process when there is none (`-dev`).
-    ///
-    /// # Errors
-    /// [`OpenError`].
-    fn open<'a>(&'a self, data_dir: Option<&'a Path>) -> BoxFuture<'a, Result<Arc<dyn Disk>, OpenError>>;
-}
-
 /// Everything outside the process that loops use. Cheap to clone.
 #[derive(Clone)]
 pub struct Env {
@@ -128,8 +115,6 @@ pub struct Env {
     pub random: Arc<dyn Random>,
     /// Listeners.
     pub network: Arc<dyn Network>,
-    /// Where the Raft log is kept.
-    pub disks: Arc<dyn Disks>,
     started: tokio::time::Instant,
     started_wall_ms: UnixMs,
 }
@@ -138,12 +123,7 @@ impl Env {
     /// An outside world made of these parts, starting now. Call inside a runtime.
     pub fn new(clock: Arc<dyn Clock>, random: Arc<dyn Random>, network: Arc<dyn Network>) -> Self {
         let (started, started_wall_ms) = (tokio::time::Instant::now(), clock.wall_ms());
-        Env { clock, random, network, disks: Arc::new(SystemDisks::default()), started, started_wall_ms }
-    }
-
-    /// The same world with other disks.
-    pub fn with_disks(self, disks: Arc<dyn Disks>) -> Self {
-        Env { disks, ..self }
+        Env { clock, random, network, started, started_wall_ms }
     }
 
     /// The operating system.
@@ -189,28 +169,6 @@ struct SystemRandom;
 impl Random for SystemRandom {
     fn u64(&self) -> u64 {
         rand::rng().next_u64()
-    }
-}
-
-/// Disks of the operating system.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemDisks {
-    /// What each log takes of the host.
-    pub tuning: Tuning,
-    /// What happens to a damaged log.
-    pub on_damage: OnDamage,
-}
-
-impl Disks for SystemDisks {
-    fn open<'a>(&'a self, data_dir: Option<&'a Path>) -> BoxFuture<'a, Result<Arc<dyn Disk>, OpenError>> {
-        Box::pin(async move {
-            match data_dir {
-                Some(data_dir) => {
-                    FileDisk::open_with(data_dir, self.tuning, self.on_damage).await.map(|disk| disk as Arc<dyn Disk>)
-                }
-                None => Ok(Arc::new(MemoryDisk::new()) as Arc<dyn Disk>),
-            }
-        })
     }
 }
 

@@ -10,10 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use agent_core::pressure::Level;
+use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
-
-use crate::message::{ApiError, Request, Response};
 
 /// Paths about the agent itself, which are answered as long as there is a process: who watches it needs them most.
 const OWN_PATHS: [&str; 2] = ["/v1/agent/", "/v1/status/"];

@@ -6,23 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::store::Watch;
+use agent_core::wan::target::Far;
 use agent_core::watch::Topic;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::response::{Content, names};
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{HeaderMap, HeaderName};
 
 use crate::access::TokenUse;
 use crate::api_call::{Answer, Call, Caller};
-use crate::env::BoxFuture;
-use crate::env::Stream;
-use crate::http::agent::template::TemplateStates;
+use crate::env::{BoxFuture, Stream};
 use crate::http::{self, Api, respond_to_agent};
-use crate::message::authorize::Authorizer;
-use crate::message::response::{Content, names};
-use crate::message::{ApiError, Request, Response};
 use crate::plugin::Plugins;
 use crate::rpc::frame::ProxyAddress;
-use crate::wan::Far;
+use crate::template_state::TemplateStates;
 
 /// Asks the API of this agent. Cheap to clone.
 #[derive(Clone)]

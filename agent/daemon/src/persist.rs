@@ -11,10 +11,8 @@ mod consul;
 pub(crate) mod mirrored;
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
 use agent_core::local::{Persisted, Record, TtlState};
@@ -24,14 +22,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use crate::durable_file::{Durability, checksum, named, read_bounded, replace};
+
 /// The format of the files. A file with a newer one is kept aside.
 const VERSION: u32 = 1;
 
 /// A clock that shows less was not set yet (1 January 2020): devices without a battery start with 1970 or the time of a build.
 const CLOCK_SET_FROM_MS: UnixMs = 1_577_836_800_000;
-
-/// The longest file that is read, in bytes.
-const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Starts the last field of a record: the CRC-32 of everything before it. Earlier versions ignore the field.
 const CHECKSUM_FIELD: &str = ",\"crc32\":";
@@ -205,25 +202,12 @@ impl Persist {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Durability {
-    /// On disk before the call returns.
-    Synced,
-    /// On disk when the system gets to it; never half.
-    Lazy,
-}
-
 /// 128 bits of FNV-1a in hex: an id may hold anything, a file name may not.
 fn file_name(id: &str) -> String {
     let basis = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
     let prime = 0x0000_0000_0100_0000_0000_0000_0000_013b_u128;
     let hash = id.bytes().fold(basis, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(prime));
     format!("{hash:032x}")
-}
-
-/// Adds the file's name to an error.
-pub(crate) fn named(path: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durability) -> io::Result<()> {
@@ -236,38 +220,6 @@ fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durabili
         return Ok(());
     }
     replace(&path, &bytes, durability).map_err(|error| named(&path, &error))
-}
-
-fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
-    let folder = path.parent().expect("a record lies in a folder");
-    fs::create_dir_all(folder)?;
-    let beside = path.with_extension("tmp");
-    // Services and checks are stored with their tokens.
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-    file.write_all(bytes)?;
-    if durability == Durability::Synced {
-        file.sync_all()?;
-    }
-    fs::rename(&beside, path)?;
-    if durability == Durability::Synced {
-        fs::File::open(folder)?.sync_all()?;
-    }
-    Ok(())
-}
-
-/// Replaces a file that only its owner may read, together with its folder if that is not there. A crash leaves the old one or
-/// the new one.
-pub(crate) fn replace_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // A name alone is in the working folder.
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::create_dir_all(folder)?;
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".tmp");
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&beside, path)?;
-    fs::File::open(folder)?.sync_all()
 }
 
 fn remove(path: &Path) -> io::Result<()> {
@@ -338,20 +290,6 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
 /// The end of a record's JSON.
 fn ending(checksum: u32) -> String {
     format!("{CHECKSUM_FIELD}{checksum}}}")
-}
-
-fn checksum(bytes: &[u8]) -> u32 {
-    let mut crc = flate2::Crc::new();
-    crc.update(bytes);
-    crc.sum()
-}
-
-fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    if fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
-    }
-    Ok(bytes)
 }
 
 fn keep_aside(path: &Path, error: &io::Error) {

@@ -20,7 +20,9 @@ use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-pub use catalog::{Catalog, RaftCatalog};
+use crate::catalog::Catalog;
+
+pub use catalog::RaftCatalog;
 
 use crate::checks::Prober;
 use crate::env::Env;

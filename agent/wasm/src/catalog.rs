@@ -6,6 +6,8 @@ use std::pin::Pin;
 
 pub use crate::bindings::catalog::{Entry, Failure as CatalogFailure, Health, Instance, Node};
 
+pub use agent_core::plugin::render::Read;
+
 /// An answer that is on its way.
 pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFailure>> + Send + 'a>>;
 
@@ -28,44 +30,4 @@ pub trait Catalog: Send + Sync {
     fn key<'a>(&'a self, path: &'a str, datacenter: &'a str) -> Answer<'a, Option<Entry>>;
     /// The keys that begin with `prefix`, sorted, with their values.
     fn tree<'a>(&'a self, prefix: &'a str, datacenter: &'a str) -> Answer<'a, Vec<Entry>>;
-}
-
-/// One thing a renderer read: what must change for it to render again.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Read {
-    /// The instances of a service.
-    Instances {
-        /// The service.
-        service: String,
-        /// With this tag, unless empty.
-        tag: String,
-        /// Those alone that pass.
-        passing: bool,
-        /// Empty: the agent's own.
-        datacenter: String,
-    },
-    /// The names and tags of all services.
-    Services {
-        /// Empty: the agent's own.
-        datacenter: String,
-    },
-    /// All nodes.
-    Nodes {
-        /// Empty: the agent's own.
-        datacenter: String,
-    },
-    /// One key.
-    Key {
-        /// The key, whole.
-        path: String,
-        /// Empty: the agent's own.
-        datacenter: String,
-    },
-    /// All keys with a prefix.
-    Tree {
-        /// How they begin.
-        prefix: String,
-        /// Empty: the agent's own.
-        datacenter: String,
-    },
 }

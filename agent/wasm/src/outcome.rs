@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use agent_core::plugin::render::{File, RenderRequest};
+
 /// The result of a run and what the run used.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Ran<T> {
@@ -61,26 +63,4 @@ pub enum MetricKind {
     Gauge,
     /// How much was added since the last run.
     Counter,
-}
-
-/// What is to be rendered.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RenderRequest {
-    /// The config as a JSON object; hold it against the plugin's schema first.
-    pub config: String,
-    /// The template's text; empty for renderers that need none.
-    pub template: String,
-    /// The node that renders.
-    pub node: String,
-    /// Its data centre.
-    pub datacenter: String,
-}
-
-/// A file that a renderer made.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
-    /// Relative to the destination, of plain segments (no `..`, no `.`, no empty one), at most 1,024 bytes; empty for the destination itself.
-    pub path: String,
-    /// What is in it.
-    pub content: Vec<u8>,
 }

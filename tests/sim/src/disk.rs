@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use agent_daemon::env::Disks;
+use agent_daemon::agent::disks::Disks;
 use agent_raft::disk::memory::Records;
 use agent_raft::disk::open::OpenError;
 use agent_raft::disk::{BoxFuture, Bytes, Disk, Done, Loaded, Op, StoredSnapshot, closed};

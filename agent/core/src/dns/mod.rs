@@ -29,3 +29,6 @@ pub use share::{Share, Shares, shares};
 
 /// The largest DNS message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 65_535;
+
+/// The bytes of a header.
+pub const HEADER_BYTES: usize = 12;

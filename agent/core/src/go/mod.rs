@@ -2,15 +2,15 @@
 
 pub mod base64;
 mod boolean;
-mod error_list;
+pub mod error_list;
 mod float;
 mod glob;
-mod io_error;
-mod json_error;
+pub mod io_error;
+pub mod json_error;
 mod number;
 mod path;
 mod pattern;
-mod quote;
+pub mod quote;
 mod time_layout;
 mod time_parse;
 mod url;

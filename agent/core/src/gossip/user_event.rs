@@ -12,6 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::lamport::{LamportClock, LamportTime};
 
+/// The index of a list that ends with this event: Consul folds the two halves of its id into one number.
+pub fn index_of(id: u128) -> u64 {
+    ((id >> 64) as u64) ^ (id as u64)
+}
+
 /// How many events are kept to be listed, as in Consul.
 pub const RECENT_MAX: usize = 256;
 

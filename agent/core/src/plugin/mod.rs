@@ -4,6 +4,7 @@
 //! Running a plugin is the business of `agent-wasm`, keeping its files that of [`crate::state::plugin`].
 
 pub mod digest;
+pub mod render;
 pub mod rollout;
 pub mod schema;
 pub mod signature;

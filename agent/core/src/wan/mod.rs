@@ -14,6 +14,7 @@ pub mod directory;
 pub mod pool;
 #[cfg(test)]
 mod simulated_tests;
+pub mod target;
 
 pub use dialling::{Dialling, Origin, Outcome, Target};
 pub use directory::{Directory, Notice, Way};

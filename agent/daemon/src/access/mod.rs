@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use agent_core::acl::enforcement::{is_bootstrapped, is_left_open};
-use agent_core::acl::resolve::{resolve, version};
+use agent_core::acl::resolve::{Place, resolve, version};
 use agent_core::acl::rules::{Grant, Kind, Rule};
 use agent_core::acl::token_cache::TokenCache;
-use agent_core::acl::{Default as ByDefault, Resolved, resolve::Place};
+use agent_core::acl::{Default as ByDefault, Resolved};
 use agent_core::state::Command;
 use agent_core::state::command::Register;
 use agent_core::store::Store;
@@ -26,8 +26,8 @@ use tokio::sync::watch;
 use crate::env::Env;
 use kept::Kept;
 
-pub use crate::message::authorize::{DENIED, Rights, UnknownToken};
 pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
+pub use agent_http::message::authorize::{DENIED, Rights, UnknownToken};
 pub use remote::Primary;
 pub use tokens::{AgentTokens, Secret, TokenUse};
 

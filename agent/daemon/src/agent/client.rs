@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use super::{Running, Settings, certificates};
 use crate::access::AccessControl;
+use crate::catalog::Catalog;
 use crate::client::{self, Servers, ServersCatalog};
 use crate::enrolment::renewal;
 use crate::env::Env;
 use crate::http::{AgentApi, ClientApi};
 use crate::rpc;
-use crate::sync::Catalog;
 use crate::telemetry::Metrics;
 use crate::tls::AgentTls;
 

@@ -3,12 +3,11 @@
 //! [`run`] is the life of the process. What an agent is made of stands in
 //! [`super::Agent`]; what the configuration means in [`super::settings`].
 
-use std::fs;
-use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use agent_raft::disk::open::OnDamage;
 use tokio::runtime::Runtime;
@@ -17,23 +16,22 @@ use tokio::time::Interval;
 
 use super::changed_files::ChangedFiles;
 use super::settings::{self, Settings};
-use super::{Agent, Parts};
-use super::{address, banner};
+use super::{Agent, Parts, address, banner};
+use crate::agent::disks::SystemDisks;
 use crate::checks::SystemProber;
 use crate::config::{self, Config, Loaded, Reloadable};
 use crate::control::Control;
 use crate::enrolment::joining;
 use crate::enrolment::kept::KeptCertificate;
-use crate::env::{Env, ListenAddress, SystemClock, SystemDisks};
+use crate::env::{Env, ListenAddress, SystemClock};
 use crate::goflag::Parsed;
 use crate::gossip::{self, GossipHandle, RetryJoin};
 use crate::notify::{ServiceManager, State};
 use crate::persist::Persist;
 use crate::plugin::Plugins;
-use crate::reexec;
-use crate::retry_join;
 use crate::telemetry::LogStream;
 use crate::tls::IssuedCertificate;
+use crate::{reexec, retry_join};
 
 /// Runs an agent until it leaves or is stopped, and returns the exit code: zero only after leaving. `program` is the name
 /// it was called by.
@@ -128,7 +126,8 @@ async fn lead_a_life(given: Parsed, loaded: Loaded, name: &str, log: &LogStream)
     let manager = ServiceManager::from_environment()?;
     let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
     let on_damage = OnDamage::Repair { expects_other_voters };
-    let env = Env::real().with_disks(Arc::new(SystemDisks { tuning: config.resources.log, on_damage }));
+    let env = Env::real();
+    let disks = Arc::new(SystemDisks { tuning: config.resources.log, on_damage });
     let persist = config.data_dir.clone().map(Persist::new);
     let node_id = settings::node_id(&config, persist.as_ref(), &env).map_err(|error| error.to_string())?;
     log.print(&banner::text(name, &config, &node_id));
@@ -142,7 +141,7 @@ async fn lead_a_life(given: Parsed, loaded: Loaded, name: &str, log: &LogStream)
     let plugins = Plugins::new(settings::plugin_host(&config), config.plugins.declared.clone());
     let prober = SystemProber::default().with_plugins(Arc::clone(&plugins));
     let prober = prober.with_engine(settings.containers.socket.clone());
-    let parts = Parts { prober: Arc::new(prober), plugins: Some(plugins), log: Some(log.clone()) };
+    let parts = Parts { disks, prober: Arc::new(prober), plugins: Some(plugins), log: Some(log.clone()) };
     let mut agent = Agent::start(settings, env, parts).await.map_err(|error| error.to_string())?;
     let pid_file = PidFile::write(config.pid_file.as_deref())?;
     announce(&agent);

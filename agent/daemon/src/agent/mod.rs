@@ -12,12 +12,14 @@ mod certificates;
 mod changed_files;
 mod client;
 pub mod command;
+pub mod disks;
 mod error;
 mod host_addresses;
 mod reload;
 mod running;
 mod server;
 pub mod settings;
+pub mod template_source;
 mod templates;
 #[cfg(test)]
 mod tests;
@@ -35,10 +37,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
 use crate::access::{AccessControl, AgentTokens, TokenUse};
+use crate::catalog::Catalog;
 use crate::checks::Prober;
-use crate::client::ServersDns;
 use crate::control::{self, Control};
-use crate::dns::{self, DnsOptions, DnsServer, EncryptedDns};
+use crate::dns::{self, DnsOptions, DnsServer, EncryptedDns, ServersDns, SitesDns};
 use crate::env::{BoxFuture, Env, ListenAddress, Listener};
 use crate::gossip::{self, GossipHandle};
 use crate::http::{self, AgentApi, Api, NextEvents, ServerApi, Sessions};
@@ -47,13 +49,13 @@ use crate::own_api::OwnApi;
 use crate::persist::Persist;
 use crate::plugin::{Declared, Plugins};
 use crate::plugin_updates::fetch::Fetcher;
-use crate::sync::{self, Catalog, LocalHandle};
+use crate::sync::{self, LocalHandle};
 use crate::telemetry::{LogStream, Metrics};
 use crate::tls::{AgentTls, PortTls};
-use crate::wan::SitesDns;
 use crate::watch::Watch;
 use crate::watch::follow::follow;
 use crate::{plugin_updates, template};
+use disks::Disks;
 
 pub use error::AgentError;
 pub use settings::Settings;
@@ -65,6 +67,8 @@ use templates::Templates;
 
 /// The parts of the outside world that are not in [`Env`], because only the agent as a whole uses them.
 pub struct Parts {
+    /// Stores the Raft log.
+    pub disks: Arc<dyn Disks>,
     /// What runs health checks.
     pub prober: Arc<dyn Prober>,
     /// The plugins it may run; `None` where there can't be any (the simulator).
@@ -122,9 +126,17 @@ impl Prepared {
         })
     }
 
-    async fn settle(self, settings: &Settings, env: &Env, metrics: &Arc<Metrics>) -> Result<RoleParts, AgentError> {
+    async fn settle(
+        self,
+        disks: &dyn Disks,
+        settings: &Settings,
+        env: &Env,
+        metrics: &Arc<Metrics>,
+    ) -> Result<RoleParts, AgentError> {
         Ok(match self {
-            Prepared::Server(prepared) => RoleParts::Server(Box::new(prepared.settle(settings, env, metrics).await?)),
+            Prepared::Server(prepared) => {
+                RoleParts::Server(Box::new(prepared.settle(disks, settings, env, metrics).await?))
+            }
             Prepared::Client(parts) => RoleParts::Client(parts),
         })
     }
@@ -181,7 +193,7 @@ impl Agent {
         give_token(&access, &mut settings.definitions);
         let prepared = Prepared::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
         let dns = start_dns(&settings, &env, &prepared, (&metrics, &access), &https_tls).await?;
-        let role = prepared.settle(&settings, &env, &metrics).await?;
+        let role = prepared.settle(&*parts.disks, &settings, &env, &metrics).await?;
         if let RoleParts::Server(server) = &role {
             settings.gossip.identity.cluster = server.cluster();
         }

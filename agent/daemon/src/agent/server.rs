@@ -9,19 +9,20 @@ use agent_raft::{Consensus, Server};
 use tokio::sync::mpsc;
 
 use super::acl::AclStartup;
+use super::disks::Disks;
 use super::{AgentError, Running, Settings};
 use crate::access::AccessControl;
 use crate::agent_requests::AgentRequests;
+use crate::catalog::Catalog;
 use crate::dns::DnsResponder;
 use crate::env::{Env, ListenAddress, Listener};
 use crate::http::{self, AgentApi, ServerApi};
 use crate::levels::Levels;
-use crate::replicate;
-use crate::sync::{Catalog, RaftCatalog};
+use crate::sync::RaftCatalog;
 use crate::telemetry::Metrics;
 use crate::tls::AgentTls;
 use crate::wan::{self, Wan};
-use crate::{enrolment, gossip, leader, propose, rpc, servers};
+use crate::{enrolment, gossip, leader, propose, replicate, rpc, servers};
 
 /// Session renewals on their way to the leader's timers; more wait at the sender.
 const RENEWALS: usize = 1024;
@@ -88,11 +89,12 @@ impl Prepared {
     /// Recovers what is on the disk and starts Raft.
     pub(super) async fn settle(
         self,
+        disks: &dyn Disks,
         settings: &Settings,
         env: &Env,
         metrics: &Arc<Metrics>,
     ) -> Result<ServerParts, AgentError> {
-        let disk = env.disks.open(settings.data_dir.as_deref()).await.map_err(AgentError::Disk)?;
+        let disk = disks.open(settings.data_dir.as_deref()).await.map_err(AgentError::Disk)?;
         let identity = &settings.identity;
         let config = agent_raft::Config {
             server: Server {

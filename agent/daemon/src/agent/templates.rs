@@ -7,7 +7,8 @@ use agent_core::plugin::digest::Digest;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::config::host_addresses;
+use super::template_source::{AgentRenderer, AgentSource};
+use crate::config::sockaddr::host_addresses;
 use crate::own_api::OwnApi;
 use crate::telemetry::Level;
 use crate::template::{Ended, Machine, Order, Renderers, Session, Settings};
@@ -65,14 +66,14 @@ async fn render(settings: Arc<Settings>, api: OwnApi, mut orders: mpsc::Receiver
     loop {
         let (datacenter, node) = api.identity();
         let renderers = api.plugins().map(|plugins| Renderers {
-            plugins: Arc::clone(plugins),
+            plugins: Arc::new(AgentRenderer { plugins: Arc::clone(plugins), api: api.clone() }),
             node: node.to_owned(),
             datacenter: datacenter.to_owned(),
         });
         let session = Session {
             settings: Arc::clone(&settings),
             is_dry: false,
-            ask: Arc::new(api.clone()),
+            ask: Arc::new(AgentSource(api.clone())),
             machine: Machine { addresses: host_addresses },
             variables: Vec::new(),
             report: Arc::new(|level, message: &str| match level {

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use agent_core::local::Definitions;
 
 use super::*;
+use crate::agent::disks::SystemDisks;
 use crate::checks::SystemProber;
 use crate::config::{Config, Reloadable};
 
@@ -17,7 +18,12 @@ const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
 
 async fn started() -> Agent {
     let settings = Settings::alone("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
-    let parts = Parts { prober: Arc::new(SystemProber::default()), plugins: None, log: None };
+    let parts = Parts {
+        disks: Arc::new(SystemDisks::default()),
+        prober: Arc::new(SystemProber::default()),
+        plugins: None,
+        log: None,
+    };
     Agent::start(settings, Env::real(), parts).await.expect("an agent in memory starts")
 }
 
@@ -62,7 +68,12 @@ async fn an_address_that_nobody_asked_for_may_be_taken() {
     for (besides, listeners) in [(taken, 1), (free, 2)] {
         let alone = Settings::alone("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
         let settings = Settings { http_besides: besides, dns_besides: besides, ..alone };
-        let parts = Parts { prober: Arc::new(SystemProber::default()), plugins: None, log: None };
+        let parts = Parts {
+            disks: Arc::new(SystemDisks::default()),
+            prober: Arc::new(SystemProber::default()),
+            plugins: None,
+            log: None,
+        };
         let agent = Agent::start(settings, Env::real(), parts).await.expect("it does without");
         assert_eq!((agent.http_addresses().len(), agent.dns().addresses().len()), (listeners, listeners - 1));
         agent.shutdown().await;
@@ -74,7 +85,12 @@ async fn a_port_in_use_is_said_by_name() {
     let first = started().await;
     let [ListenAddress::Tcp(address)] = *first.http_addresses() else { panic!("one TCP listener was asked for") };
     let settings = Settings::alone("two", NODE_ID, address, 1);
-    let parts = Parts { prober: Arc::new(SystemProber::default()), plugins: None, log: None };
+    let parts = Parts {
+        disks: Arc::new(SystemDisks::default()),
+        prober: Arc::new(SystemProber::default()),
+        plugins: None,
+        log: None,
+    };
     let error = Agent::start(settings, Env::real(), parts).await.map(|_| ()).expect_err("the port is in use");
     assert!(
         error.to_string().contains(&address.to_string()) && error.to_string().contains("already in use"),

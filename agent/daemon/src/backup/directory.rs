@@ -11,8 +11,8 @@ use agent_core::state::tables::{Index, UnixMs};
 use agent_core::state::{State, snapshot};
 use jiff::Timestamp;
 
+use crate::draft_file::{Draft, check_space};
 use crate::http::snapshot::archive;
-use crate::http::snapshot::file::{Draft, check_space};
 
 /// One archive.
 #[derive(Clone)]

@@ -10,7 +10,7 @@ use super::options::Http;
 use super::signals::Signals;
 use super::template::client_settings;
 use super::version::version_text;
-use crate::config::host_addresses;
+use crate::config::sockaddr::host_addresses;
 use crate::goflag::{FlagSpec, Parsed, Takes};
 use crate::telemetry::{CommandLog, Level, LogOptions};
 use crate::template::Machine;

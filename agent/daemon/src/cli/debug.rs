@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep_until};
 use super::client::{Answer, Call, Client};
 use super::command::{BASE, Command, Failure, Invocation};
 use super::signals::Signals;
+use crate::durable_file::replace_secret;
 use crate::env::{Clock, SystemClock};
 use crate::goflag::FlagSpec;
 use crate::http::snapshot::archive;
-use crate::persist::replace_secret;
 
 /// The row of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {

@@ -11,8 +11,8 @@ use super::command::{BASE, Command, Failure, GROUP, Invocation, text, too_many};
 use super::options::Http;
 use super::progress::Progress;
 use super::table;
+use crate::draft_file::Draft;
 use crate::http::snapshot::archive;
-use crate::http::snapshot::file::Draft;
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[

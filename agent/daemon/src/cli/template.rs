@@ -14,7 +14,7 @@ use super::client::{Client, Settings as ClientSettings};
 use super::command::{BASE, Command, Failure, Invocation};
 use super::options::{self, Http};
 use super::version::version_text;
-use crate::config::host_addresses;
+use crate::config::sockaddr::host_addresses;
 use crate::goflag::{FlagSpec, Parsed, Takes};
 use crate::notify::ServiceManager;
 use crate::telemetry::CommandLog;

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use super::{Patience, Servers, Unanswered};
 use crate::access::TokenUse;
+use crate::catalog::Catalog;
 use crate::env::BoxFuture;
 use crate::rpc::{CatalogHead, Head, Lane};
-use crate::sync::Catalog;
 
 /// How long a server may take for a write or a read that does not wait: it holds both while there is no leader.
 const LIMIT: Duration = Duration::from_secs(30);

@@ -42,7 +42,6 @@ use crate::telemetry::{Counter, Metrics};
 use count::Count;
 
 pub use catalog::ServersCatalog;
-pub use dns::ServersDns;
 pub use seen::{Seen, SeenAnswers, SeenDns};
 
 /// The first pause after no server answered; doubles up to [`PAUSE_MAX`].

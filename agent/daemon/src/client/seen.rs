@@ -4,15 +4,14 @@ use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use agent_core::last_seen::LastSeen;
+use agent_http::message::Response;
+use agent_http::message::response::{Content, names};
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{AGE, HeaderMap, HeaderValue};
 
-use crate::dns::packet::{HEADER_BYTES, decode};
 use crate::env::Env;
-use crate::message::Response;
-use crate::message::response::{Content, names};
-use crate::rpc::frame::{DnsAnswer, DnsQuestion};
+use crate::rpc::frame::DnsAnswer;
 
 /// An answer that was given by a server.
 #[derive(Clone, Debug)]
@@ -87,11 +86,11 @@ impl SeenDns {
     /// The answer to a question, or the last one to the same question where there is none now.
     pub(crate) fn or_seen<E: fmt::Display>(
         &self,
-        question: &DnsQuestion,
+        cache_key: &[u8],
         token: &str,
         answered: Result<DnsAnswer, E>,
     ) -> Option<DnsAnswer> {
-        let key = [&token.len().to_be_bytes()[..], token.as_bytes(), &key(question)].concat();
+        let key = [&token.len().to_be_bytes()[..], token.as_bytes(), cache_key].concat();
         match answered {
             Ok(answer) => {
                 let size = answer.packet.len() + size_of::<DnsAnswer>();
@@ -124,25 +123,4 @@ impl Seen {
         }
         response
     }
-}
-
-/// What an answer depends on beside the catalog. The policy does not belong to it: an answer by an older one is better
-/// than none.
-fn key(question: &DnsQuestion) -> Vec<u8> {
-    let DnsQuestion { head, packet } = question;
-    let mut key = vec![u8::from(head.tcp)];
-    match decode(packet) {
-        // Of the options that follow, only the size of an answer counts. `dig` sends a cookie that is always another one.
-        Ok(request) => {
-            key.extend_from_slice(packet.get(2..4).unwrap_or_default());
-            key.extend_from_slice(packet.get(HEADER_BYTES..request.question_end).unwrap_or_default());
-            key.extend(request.edns.iter().flat_map(|edns| edns.payload_bytes.to_be_bytes()));
-        }
-        Err(_) => key.extend_from_slice(packet.get(2..).unwrap_or_default()),
-    }
-    for (name, reply) in head.resolved.iter().flat_map(|resolved| &resolved.replies) {
-        key.extend_from_slice(name.as_bytes());
-        key.extend_from_slice(reply);
-    }
-    key
 }

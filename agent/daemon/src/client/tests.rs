@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent_core::autopilot::{Candidate, Known};
 use agent_core::reconcile::Presence;
+use agent_http::message::Response;
 use hyper::StatusCode;
 
 use super::*;
-use crate::message::Response;
 use crate::rpc::PeerIdentity;
 use crate::telemetry::Naming;
 

@@ -3,8 +3,7 @@
 //! Part of `build`; owns nothing but these rules.
 
 use agent_core::acl::Default as DefaultPolicy;
-use agent_core::mesh::ca_config;
-use agent_core::mesh::{Entry, check, unsupported};
+use agent_core::mesh::{Entry, ca_config, check, unsupported};
 use serde_json::{Map, Value};
 
 use super::ConfigError;
@@ -75,7 +74,7 @@ pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result
 }
 
 fn restricts(entry: &Value) -> bool {
-    RESTRICTIVE_KINDS.contains(&crate::message::decode::text_of(entry, "Kind"))
+    RESTRICTIVE_KINDS.contains(&agent_http::message::decode::text_of(entry, "Kind"))
         || Entry::read(entry).is_ok_and(|entry| unsupported::check(&entry).is_err())
 }
 

@@ -24,7 +24,7 @@ mod raw;
 mod reload;
 mod resources;
 mod schema;
-mod sockaddr;
+pub(crate) mod sockaddr;
 mod tls;
 mod unsupported;
 mod wan;
@@ -137,14 +137,6 @@ pub(crate) fn address_by_now(given: &Parsed) -> Option<IpAddr> {
     // Another interface may have come up than the one that is to be used.
     let is_there = !network.is_fallback && UdpSocket::bind((network.bind, 0)).is_ok();
     is_there.then_some(network.advertise)
-}
-
-/// The addresses of this host that an expression of go-sockaddr chooses.
-///
-/// # Errors
-/// It is no such expression, or chooses in a way that there is not.
-pub(crate) fn host_addresses(expression: &str) -> Result<String, String> {
-    sockaddr::expand(&format!("{{{{ {expression} }}}}"), &interfaces::all())
 }
 
 /// Checks the files as an agent that is started with nothing else would.

@@ -224,3 +224,11 @@ fn first(found: &[&Interface], print: Attribute) -> String {
 fn join(found: &[&Interface], print: Attribute, separator: &str) -> String {
     found.iter().map(|found| print(found)).collect::<Vec<_>>().join(separator)
 }
+
+/// The addresses of this host that an expression of go-sockaddr chooses.
+///
+/// # Errors
+/// It is no such expression, or chooses in a way that there is not.
+pub fn host_addresses(expression: &str) -> Result<String, String> {
+    expand(&format!("{{{{ {expression} }}}}"), &super::interfaces::all())
+}

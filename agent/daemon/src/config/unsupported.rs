@@ -4,11 +4,11 @@
 
 use agent_core::duration;
 use agent_core::go::error_list;
+use agent_http::message::decode::member_of;
 use serde_json::Value;
 
 use super::raw::Document;
 use super::{Config, ConfigError};
-use crate::message::decode::member_of;
 
 /// The age of a server's data above which Consul refuses to rejoin by default.
 const REJOIN_AGE_DEFAULT: i64 = 168 * duration::HOUR;

@@ -17,7 +17,6 @@ use std::time::Duration;
 use agent_core::dns::DnsConfig;
 use agent_core::query::Query;
 use agent_core::state::State;
-use agent_core::state::catalog::HealthInstance;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -29,6 +28,7 @@ use super::recursor::{NAMES_MAX, Recursors};
 use super::respond::Transport;
 use crate::env::BoxFuture;
 use crate::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, Resolved};
+use crate::wan::Found;
 
 /// Questions that wait for servers at a time.
 pub(super) const QUESTIONS_MAX: usize = 512;
@@ -53,17 +53,6 @@ pub trait AskSites: Send + Sync {
 
     /// What others have for a prepared query that found nothing here.
     fn carry_out(&self, query: Query, token: String) -> BoxFuture<'static, Option<Found>>;
-}
-
-/// What another data centre has for a prepared query.
-#[derive(Clone, Debug)]
-pub struct Found {
-    /// Its name.
-    pub datacenter: String,
-    /// The instances: at least one.
-    pub instances: Vec<HealthInstance>,
-    /// Whether the addresses that are tagged `wan` are wanted.
-    pub wan_addresses: bool,
 }
 
 /// What a client has instead of a catalog.

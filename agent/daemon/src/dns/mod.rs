@@ -23,6 +23,7 @@ mod recursor;
 mod recursor_addresses;
 #[cfg(test)]
 mod recursor_tests;
+mod remote;
 pub mod respond;
 mod responder;
 mod socket;
@@ -48,9 +49,9 @@ use respond::Responder;
 use socket::Socket;
 use stream::Answers;
 
-pub use ask::{AskServers, AskSites, Found};
+pub use ask::{AskServers, AskSites};
 pub use encrypted::{EncryptedAddresses, EncryptedDns};
-pub use recursor::ask_server;
+pub use remote::{ServersDns, SitesDns, cache_key};
 pub use responder::{DnsResponder, Elsewhere};
 
 /// How often a port that is free for TCP may turn out to be taken for UDP, when the system chooses it.

@@ -8,13 +8,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+pub use agent_core::dns::HEADER_BYTES;
 use agent_core::dns::{Answer, Code, Data, Kind, Owner, Record};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
-
-/// The bytes of a header.
-pub const HEADER_BYTES: usize = 12;
 
 /// A pointer reaches this far into a packet.
 const POINTER_MAX: usize = 0x3fff;

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,17 +15,15 @@ use agent_core::dns::config::RecursorStrategy;
 use agent_core::dns::{Data, DnsConfig, Kind, Owner, Record, Recursor};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::ask::Asking;
-use super::packet::{self, HEADER_BYTES};
+use super::packet::{self};
 use super::recursor_addresses::RecursorAddresses;
 use super::respond::{Asked, Next, Responder, Transport, fail};
+use crate::dns_exchange::{ask_tcp, ask_udp, is_truncated};
 use crate::env::Env;
-use agent_core::dns::MESSAGE_BYTES_MAX;
 
 /// Recursions that run at a time.
 const RECURSIONS_MAX: usize = 512;
@@ -218,53 +216,6 @@ pub(super) async fn finish(
             responder.again(request, transport, seed, &resolved, reply);
         }
     }
-}
-
-/// Asks one server for names, by stream if its reply does not fit a packet.
-///
-/// # Errors
-/// It can't be reached.
-pub async fn ask_server(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let reply = ask_udp(server, question).await?;
-    if is_truncated(&reply) { ask_tcp(server, question).await } else { Ok(reply) }
-}
-
-async fn ask_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let any: SocketAddr =
-        if recursor.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
-    let socket = UdpSocket::bind(any).await?;
-    // Connected, so only the recursor's datagrams arrive.
-    socket.connect(recursor).await?;
-    socket.send(question).await?;
-    let mut reply = vec![0; MESSAGE_BYTES_MAX];
-    loop {
-        let length = socket.recv(&mut reply).await?;
-        if belongs(question, &reply[..length]) {
-            reply.truncate(length);
-            return Ok(reply);
-        }
-    }
-}
-
-async fn ask_tcp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(recursor).await?;
-    let length = u16::try_from(question.len()).map_err(io::Error::other)?;
-    let framed = [&length.to_be_bytes()[..], question].concat();
-    stream.write_all(&framed).await?;
-    let length = stream.read_u16().await?;
-    let mut reply = vec![0; usize::from(length)];
-    stream.read_exact(&mut reply).await?;
-    if belongs(question, &reply) { Ok(reply) } else { Err(io::Error::other("the reply belongs to another query")) }
-}
-
-/// Whether `reply` is a response with the id of `question`.
-fn belongs(question: &[u8], reply: &[u8]) -> bool {
-    reply.len() >= HEADER_BYTES && reply[..2] == question[..2] && reply[2] & 0x80 != 0
-}
-
-/// Whether there is more than what the reply holds.
-fn is_truncated(reply: &[u8]) -> bool {
-    reply[2] & 0x02 != 0
 }
 
 /// Whether the recursor knows: that a name does not exist is knowledge, too.

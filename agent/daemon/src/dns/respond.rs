@@ -10,20 +10,20 @@ use std::sync::Arc;
 use agent_core::acl::Resolved;
 use agent_core::dns::name::{Question, parse};
 use agent_core::dns::trim::{self, Room, trim};
-use agent_core::dns::{self, Answer, Code, DnsConfig, Kind, Record, Verdict, View};
+use agent_core::dns::{self, Answer, Code, DnsConfig, Kind, MESSAGE_BYTES_MAX, Record, Verdict, View};
 use agent_core::query::Query;
 use agent_core::state::State;
 use agent_core::store::Store;
 use arc_swap::ArcSwap;
 
 use super::Source;
-use super::ask::{AskServers, AskSites, Asking, Found};
+use super::ask::{AskServers, AskSites, Asking};
 use super::cache::Cache;
 use super::packet::{self, Encoding, Request, Unreadable};
 use crate::access::{AccessControl, Rights, TokenUse};
 use crate::env::Env;
 use crate::telemetry::{Metrics, Timer};
-use agent_core::dns::MESSAGE_BYTES_MAX;
+use crate::wan::Found;
 
 /// How the client asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

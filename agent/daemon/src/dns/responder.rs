@@ -6,20 +6,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::dns::View;
 use agent_core::dns::name::{Question, parse};
+use agent_core::dns::{MESSAGE_BYTES_MAX, View};
 use agent_core::query::Query;
 use agent_core::store::Store;
 use bytes::Bytes;
 
-use super::ask::Found;
 use super::policy::{self, Policy};
 use super::recursor::{NAMES_MAX, records};
 use super::respond::{Next, Transport, respond_as, respond_found};
 use crate::access::AccessControl;
 use crate::env::Env;
 use crate::rpc::frame::{DnsAnswer, DnsHead, DnsReply};
-use agent_core::dns::MESSAGE_BYTES_MAX;
+use crate::wan::Found;
 
 /// Whom a question is for that the catalog here does not answer.
 pub enum Elsewhere {

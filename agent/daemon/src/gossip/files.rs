@@ -10,12 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::go;
 use agent_core::gossip::{Key, KeyRing};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::sync::watch;
-
-use agent_core::go;
 
 use crate::persist::mirrored;
 
@@ -201,7 +200,7 @@ mod tests {
         let written = "\u{feff}[\"MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1u\"]\r\n";
         let utf16: Vec<u8> = written.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [written.as_bytes(), &utf16] {
-            crate::persist::replace_secret(&files.keys, bytes).expect("written");
+            crate::durable_file::replace_secret(&files.keys, bytes).expect("written");
             let ring = files.load_keys(None).expect("a key of 24 bytes");
             assert_eq!(ring.primary().map(encode_key).as_deref(), Some("MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1u"));
         }
@@ -212,7 +211,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let files = Files::below(folder.path());
         for text in ["", "[]", "[\"x\"]", "[\"Zm9v\"]", "{}"] {
-            crate::persist::replace_secret(&files.keys, text.as_bytes()).expect("written");
+            crate::durable_file::replace_secret(&files.keys, text.as_bytes()).expect("written");
             let refused = files.load_keys(None).expect_err(text);
             assert!(
                 refused.starts_with("could not use the keyring ") && refused.contains("local.keyring"),

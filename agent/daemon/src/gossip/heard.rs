@@ -39,11 +39,6 @@ impl Heard {
     }
 }
 
-/// The index of a list that ends with this event: Consul folds the two halves of its id into one number.
-pub fn index_of(id: u128) -> u64 {
-    ((id >> 64) as u64) ^ (id as u64)
-}
-
 /// Decides which events concern this agent.
 pub struct Interest {
     node: String,
@@ -100,7 +95,7 @@ mod tests {
     #[test]
     fn the_index_is_the_one_consul_gives() {
         let id = uuid::Uuid::parse_str("20df50c3-4fcd-471d-5fe5-55ea84af4abb").expect("a UUID");
-        assert_eq!(index_of(id.as_u128()), 9_167_645_668_530_064_806);
+        assert_eq!(agent_core::gossip::user_event::index_of(id.as_u128()), 9_167_645_668_530_064_806);
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub(crate) use addresses::resolve;
 pub use files::keep_keys;
 pub(crate) use files::{decode_key, encode_key};
 pub use handle::{GossipError, GossipHandle, JoinError, Roster};
-pub use heard::{Heard, Interest, index_of};
+pub use heard::{Heard, Interest};
 pub use settings::{MemberIdentity, PoolSettings, RetryJoin};
 
 /// Requests of the rest of the agent that wait for the loop; more wait at the sender.

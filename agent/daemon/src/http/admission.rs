@@ -1,11 +1,11 @@
 //! Applies the agent's own restrictions to a request before its token is resolved: peering and rate limits.
 
+use agent_http::message::{ApiError, Request};
 use hyper::Method;
 
 use super::AgentApi;
 use super::routes::{Handler, Route};
 use crate::load_shedding::rate::Budget;
-use crate::message::{ApiError, Request};
 
 /// Routes without a rate limit. Operators need the first four during an overload. If the others failed, a flood of
 /// requests would keep cached authorization decisions in use after a revocation.

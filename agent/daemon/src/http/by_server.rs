@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::acl::Resolved;
+use agent_core::wan::target::Far;
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use tokio::time::Instant;
@@ -20,11 +22,10 @@ use super::{ClientApi, ServerApi, question_of};
 use crate::access::{Lookup, Rights, UnknownToken};
 use crate::client::{Patience, Servers, Unanswered};
 use crate::env::Stream;
-use crate::message::{ApiError, Request, Response};
 use crate::rpc::frame::ProxyAddress;
 use crate::rpc::tunnel::Place;
 use crate::rpc::{CallError, Head, HttpHead};
-use crate::wan::{Far, FarError};
+use crate::wan::FarError;
 
 /// What a server says that has no leader. Nothing was read or written.
 const NO_LEADER: &[u8] = b"No cluster leader";
@@ -273,9 +274,9 @@ mod tests {
     use super::*;
     use crate::access::AccessControl;
     use crate::env::Env;
-    use crate::message::response::names;
     use crate::rpc::{PeerIdentity, Pool};
     use crate::telemetry::{Metrics, Naming};
+    use agent_http::message::response::names;
 
     const HOLD: Duration = Duration::from_secs(7);
 

@@ -10,6 +10,10 @@ use std::time::Duration;
 
 use agent_core::coordinate::Coordinate;
 use agent_core::gossip::Gossip;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::response::names;
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
 
@@ -17,10 +21,6 @@ use super::ServerApi;
 use super::read::{FROM_BEFORE_PAUSE, ReadOptions, barrier};
 use super::routes::{Reach, Route, route};
 use super::view::CoordinateView;
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::{first_value, text_of};
-use crate::message::response::names;
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/coordinate/datacenters" => datacenters).reaching(Reach::Here).open(),

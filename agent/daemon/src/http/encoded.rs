@@ -10,10 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use agent_core::state::tables::Index;
+use agent_http::message::Request;
+use agent_http::message::authorize::Authorizer;
 use bytes::Bytes;
-
-use crate::message::Request;
-use crate::message::authorize::Authorizer;
 
 /// What all kept bodies and their keys may take, in bytes. When it is full, keeping starts anew.
 const BYTES_MAX: usize = 1024 * 1024;

@@ -4,7 +4,11 @@ use std::sync::Arc;
 
 use agent_core::go::{self, error_list};
 use agent_core::gossip::config::EVENT_BYTES_DEFAULT;
+use agent_core::gossip::user_event::index_of;
 use agent_core::gossip::{Fired, UserEvent};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::response::names;
+use agent_http::message::{ApiError, Request, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use regex::Regex;
@@ -13,10 +17,7 @@ use serde::Serialize;
 use super::read::parse_wait;
 use super::routes::{Route, route};
 use super::{AgentApi, Api};
-use crate::gossip::{Heard, index_of};
-use crate::message::authorize::{Access, Resource};
-use crate::message::response::names;
-use crate::message::{ApiError, Request, Response};
+use crate::gossip::Heard;
 
 pub(super) const ROUTES: &[Route] =
     &[route!(member PUT "/v1/event/fire/" => fire), route!(here GET "/v1/event/list" => list)];

@@ -7,6 +7,7 @@ use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Check, fold};
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
+use agent_http::message::{ApiError, Request, Response};
 
 use super::ServerApi;
 use super::catalog::listing::Listing;
@@ -14,7 +15,6 @@ use super::catalog::{answer, mark_cached, named};
 use super::read::{Found, ReadOptions, read, read_shared};
 use super::routes::{Reach, Route, route};
 use super::view::{CheckView, HealthView};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/health/node/" => node),

@@ -2,13 +2,13 @@
 
 use agent_core::acl::resolve::topics;
 use agent_core::plugin::digest::Digest;
+use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 
 use super::read::{Consistency, barrier};
 use super::routes::{Handler, LocalHandler, Reach, Right, Route, ServerHandler, check, elsewhere};
 use super::{Api, ServerApi};
 use crate::access::{DENIED, Rights, UnknownToken};
-use crate::message::{ApiError, Request, Response};
 
 /// The parameters that make a read wait for a change.
 const BLOCKING: [&str; 2] = ["index", "hash"];

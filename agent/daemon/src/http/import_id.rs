@@ -1,9 +1,8 @@
 //! `?import-id=`: lets `import-consul` create a record with the ID that it had in Consul.
 
 use agent_core::go::uuid_fault;
-
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request};
 
 /// The requested ID, if any. It needs `acl:write`, because the ID of a deleted record may still be referenced.
 pub(super) fn import_id(request: &Request) -> Result<Option<String>, ApiError> {

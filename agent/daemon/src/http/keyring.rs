@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 
 use agent_core::go;
 use agent_core::gossip::{Key, KeyOperation, KeyReport};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::first_value;
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
 
 use super::Api;
 use super::routes::{Route, route};
 use crate::gossip::{decode_key, encode_key};
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::first_value;
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/operator/keyring" => list),

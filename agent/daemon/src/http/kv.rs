@@ -15,6 +15,8 @@ use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::tables::KvEntry;
 use agent_core::state::{Answer, Command, Reply, State};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response, json, path};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
@@ -24,8 +26,6 @@ use super::ServerApi;
 use super::encoded::shared_key;
 use super::read::{ReadOptions, read};
 use super::routes::{Route, route};
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response, json, path};
 
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/kv/" => get), route!(PUT "/v1/kv/" => put, KvValue), route!(DELETE "/v1/kv/" => delete)];

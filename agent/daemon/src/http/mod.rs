@@ -50,12 +50,12 @@ mod write;
 use std::pin::pin;
 use std::sync::Arc;
 
+use agent_http::message::{Request, Response};
 use hyper::Method;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
 use crate::env::BoxFuture;
-use crate::message::{Request, Response};
 
 pub use agent::process::gauges_now;
 pub use api::{Adjustable, AgentApi, AgentIdentity, Api, ClientApi, ServerApi};

@@ -1,13 +1,13 @@
 //! `/v1/operator`: the servers as Raft sees them.
 
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use agent_raft::{Change, Consensus};
 use hyper::StatusCode;
 use serde::Serialize;
 
 use super::ServerApi;
 use super::routes::{Route, route};
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/operator/raft/configuration" => raft_configuration).needs(Access::Read, Resource::Operator),

@@ -17,6 +17,8 @@ use agent_core::go::parse_uint;
 use agent_core::state::tables::Index;
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
+use agent_http::message::response::names;
+use agent_http::message::{ApiError, Request, Response};
 use agent_raft::{ReadError, ReadMode};
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -25,8 +27,6 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::{AgentApi, ServerApi, encoded};
-use crate::message::response::names;
-use crate::message::{ApiError, Request, Response};
 use crate::telemetry::Timer;
 
 /// How long a query waits whose index is from before. Some clients keep to the greatest index they saw: they ask once a

@@ -8,6 +8,9 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::response::names;
+use agent_http::message::{ApiError, Request, Response, path};
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 
@@ -19,9 +22,6 @@ use super::{
 };
 use crate::access::TokenUse;
 use crate::env::BoxFuture;
-use crate::message::authorize::{Access, Resource};
-use crate::message::response::names;
-use crate::message::{ApiError, Request, Response, path};
 
 /// What a handler comes to.
 pub type Answering<'a> = BoxFuture<'a, Result<Response, ApiError>>;

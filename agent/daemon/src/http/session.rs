@@ -11,6 +11,9 @@ use agent_core::state::Command;
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::{Session, SessionBehavior};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::request_body;
+use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -18,9 +21,6 @@ use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
 use super::routes::{Reach, Route, route};
 use crate::definition::{Fields, Source, milliseconds};
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::request_body;
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/session/create" => create),

@@ -1,10 +1,10 @@
 //! `/v1/status`: who leads, who votes; and `/`, which says that there is an agent. Needs no leader and no token.
 
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
 use super::routes::{Route, route};
 use super::{Api, ServerApi, ui};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/" => alive).open(),

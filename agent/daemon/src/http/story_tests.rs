@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use agent_core::level::{LEVEL, raise};
+use agent_http::message::{Request, Response};
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{HeaderMap, HeaderValue};
@@ -13,7 +14,6 @@ use serde_json::Value;
 
 use super::tests::synced_api;
 use super::{Api, handle};
-use crate::message::{Request, Response};
 
 #[tokio::test]
 async fn recorded_stories_are_answered_as_by_consul() {

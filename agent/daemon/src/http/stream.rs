@@ -13,6 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::go::{encode_query, escape_path, parse_query};
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::json::push_number;
+use agent_http::message::response::{Pieces, names};
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use http_body_util::BodyExt;
@@ -25,10 +29,6 @@ use tokio::time::Instant;
 use super::Api;
 use super::kv::NO_CHANGES;
 use super::server::respond_within_memory;
-use crate::message::authorize::Authorizer;
-use crate::message::json::push_number;
-use crate::message::response::{Pieces, names};
-use crate::message::{ApiError, Request, Response};
 use shared::Told;
 
 /// How many questions one connection may follow.

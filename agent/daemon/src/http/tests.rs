@@ -26,6 +26,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::*;
 use crate::access::AccessControl;
+use crate::catalog::Catalog;
 use crate::checks::Prober;
 use crate::control;
 use crate::env::{BoxFuture, Env, ListenAddress};
@@ -33,7 +34,7 @@ use crate::gossip::{self, GossipHandle};
 use crate::levels::Levels;
 use crate::load_shedding::LoadShedding;
 use crate::servers::ServerHealth;
-use crate::sync::{self, Catalog, RaftCatalog};
+use crate::sync::{self, RaftCatalog};
 use crate::telemetry::{Metrics, Naming};
 use crate::wan::Wan;
 

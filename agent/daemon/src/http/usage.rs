@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
 
 use super::ServerApi;
 use super::read::{ReadOptions, read};
 use super::routes::{Route, route};
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/operator/usage" => usage).needs(Access::Read, Resource::Operator)];

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
 
 use super::ServerApi;
 use super::routes::{Reach, Route, route};
 use crate::dns::DnsResponder;
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 use crate::wan::{FailureView, LinkView};
 
 pub(super) const ROUTES: &[Route] = &[

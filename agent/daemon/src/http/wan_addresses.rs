@@ -1,11 +1,10 @@
 //! `translate_wan_addrs`: what other data centres answer, with the addresses at which their nodes and services are reached from here.
 
 use agent_core::state::catalog::WAN_TAGS;
+use agent_http::message::response::Content;
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::{Map, Value};
-
-use crate::message::response::Content;
-use crate::message::{ApiError, Request, Response};
 
 /// The endpoints whose answers hold addresses.
 const ENDPOINTS: [&str; 7] = [

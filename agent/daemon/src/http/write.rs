@@ -2,10 +2,10 @@
 
 use agent_core::acl::effect::Writer;
 use agent_core::state::{Applied, Command};
+use agent_http::message::{ApiError, Request};
 
 use super::ServerApi;
 use super::read::{Consistency, barrier};
-use crate::message::{ApiError, Request};
 
 impl ServerApi {
     /// Proposes a change of keys, sessions or the catalog, if the request's token may make it.

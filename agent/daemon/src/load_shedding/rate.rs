@@ -5,9 +5,9 @@ use std::sync::{Mutex, PoisonError};
 
 use agent_core::Instant;
 use agent_core::token_bucket::{Rate, TokenBucket};
+use agent_http::message::ApiError;
 use hyper::StatusCode;
 
-use crate::message::ApiError;
 use crate::telemetry::{Counter, Metrics};
 
 /// The burst of `limits.request_limits`, in seconds of its rate.

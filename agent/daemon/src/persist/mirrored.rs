@@ -8,13 +8,12 @@
 //! copy: CRC-32 of the rest (4 bytes), modification time in seconds (8), content
 //! ```
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
-use super::{Durability, checksum, read_bounded, replace, replace_secret};
+use crate::durable_file::{Durability, checksum, read_bounded, replace, replace_secret};
 
 /// Written files are dated back by this much, so that an immediate edit shows even with FAT's coarse timestamps.
 const BACKDATE: Duration = Duration::from_secs(2);

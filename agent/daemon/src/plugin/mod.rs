@@ -9,6 +9,7 @@
 //!
 //! New versions come from [`crate::plugin_updates`]; running a component is `agent-wasm`'s.
 
+pub mod catalog;
 mod measured;
 pub mod settings;
 mod slot;

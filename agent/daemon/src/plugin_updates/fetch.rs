@@ -15,6 +15,8 @@ use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::{self, Distrust, PublicKey};
 use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_core::state::tables::{Index, PluginVersion};
+use agent_http::message::Response;
+use agent_http::message::response::{Content, names};
 use bytes::Bytes;
 use hyper::StatusCode;
 
@@ -23,8 +25,6 @@ use crate::env::Env;
 use crate::http::Api;
 use crate::http::plugin::SIZE_HEADER;
 use crate::http::plugin::view::PluginView;
-use crate::message::Response;
-use crate::message::response::{Content, names};
 use crate::own_api::OwnApi;
 use crate::plugin::trust::distrust_text;
 

@@ -16,7 +16,8 @@ use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_core::state::tables::UnixMs;
 use bytes::Bytes;
 
-use crate::persist::{mirrored, named};
+use crate::durable_file::named;
+use crate::persist::mirrored;
 
 /// The copies that are kept, by number.
 const COPIES_MAX: usize = 32;

@@ -9,6 +9,7 @@ use agent_core::identity::Principal;
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, State};
 use agent_core::store::Store;
+use agent_http::message::Response;
 use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::{Change, Config, Consensus, ReadMode, Refused, Rpc, Server, Timing};
 use bytes::Bytes;
@@ -17,7 +18,6 @@ use tokio::sync::oneshot;
 use super::frame::DnsAnswer;
 use super::*;
 use crate::env::{BoxFuture, Env, ListenAddress};
-use crate::message::Response;
 
 /// Nobody stands for election because the machine stood still for a moment: the outcome of a write under way would be
 /// unknown.

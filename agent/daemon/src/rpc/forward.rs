@@ -7,6 +7,9 @@ use std::net::SocketAddr;
 
 use agent_core::dns::MESSAGE_BYTES_MAX;
 use agent_core::go::escape_path;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::response::{Content, names};
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode, Uri};
@@ -15,9 +18,6 @@ use tokio::sync::mpsc;
 use super::calls::Pieces;
 use super::frame::{DnsAnswer, DnsQuestion, Head, HttpHead, ReplyHead};
 use super::pool::{CallError, Lane, Pool};
-use crate::message::authorize::Authorizer;
-use crate::message::response::{Content, names};
-use crate::message::{ApiError, Request, Response};
 
 /// Pieces of a response that wait for the client to take them.
 const TAKEN_MAX: usize = 8;

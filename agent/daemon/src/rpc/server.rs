@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use agent_core::identity::{Asks, Principal, may};
 use agent_core::peering::{About, Introduction};
+use agent_http::message::Response;
 use agent_raft::{Refused, Rpc};
 use bytes::Bytes;
 use tokio::sync::{Semaphore, watch};
@@ -26,7 +27,6 @@ use super::link::Link;
 use super::serving::{READ_TIMEOUT, Serving, Works};
 use crate::accept::{self, AddressCounts, Slot};
 use crate::env::{BoxFuture, Listener, Stream};
-use crate::message::Response;
 use crate::telemetry::Counter;
 use crate::tls::Proof;
 

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use agent_http::message::Response;
+use agent_http::message::response::{Content, Pieces};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
@@ -21,8 +23,6 @@ use super::frame::{self, FrameError, HEAD_BYTES_MAX, Head, PAYLOAD_BYTES_MAX, Re
 use super::link::{Link, Out, Side, State};
 use super::server::{ANONYMOUS, Caller, Reply, RequestHandler, Work};
 use super::wire::{BODY_BYTES_MAX, Frame, Kind, Partial};
-use crate::message::Response;
-use crate::message::response::{Content, Pieces};
 
 /// Requests at the same time on one connection; most of them are blocking queries.
 pub(super) const REQUESTS_MAX: usize = 16_384;

@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_core::identity::Principal;
+use agent_http::message::Response;
+use agent_http::message::response::Content;
 use agent_raft::{Refused, Rpc, Server, Transport, TransportError};
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -17,8 +19,6 @@ use super::serving::PIECES_MAX;
 use super::wire::{Kind, PREAMBLE, header, parse};
 use super::*;
 use crate::env::{BoxFuture, Env, ListenAddress};
-use crate::message::Response;
-use crate::message::response::Content;
 
 mod certificates;
 mod peers;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use agent_core::mesh::authority::ServiceName;
 use agent_core::mesh::way::Destination;
+use agent_core::wan::target::Far;
 use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
@@ -18,7 +19,6 @@ use crate::accept;
 use crate::api_call::Caller;
 use crate::dial::connect;
 use crate::env::{Env, Listener, Stream};
-use crate::wan::Far;
 
 /// How long an instance may take to accept a connection.
 const CONNECT_TIME: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use agent_core::state::tables::NodeName;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::catalog::Catalog;
+use crate::catalog::Catalog;
 
 /// The longest wait before the catalog is read again after it could not be. The first is [`PAUSE`], and each one twice the
 /// last: servers that begin anew have a leader within seconds.

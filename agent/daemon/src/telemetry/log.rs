@@ -354,7 +354,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     }
 }
 
-/// The module name in a line, from the Rust path of the event: `agent_daemon::http::kv` is `agent.http`.
+/// The module name in a line, from the Rust path of the event: `crate::http::kv` is `agent.http`.
 fn module(target: &str) -> String {
     let mut parts = target.split("::");
     match parts.next() {

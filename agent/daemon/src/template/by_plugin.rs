@@ -5,15 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
 
+use agent_core::plugin::render::{File, Read, RenderRequest};
 use agent_core::template::Dependency;
 use agent_core::template::dependency::Instances;
-use agent_wasm::catalog::Read;
-use agent_wasm::{File, RenderRequest};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
-use super::catalog::AgentCatalog;
 use super::follow::{Ask, News, Task, Terms, follow};
-use crate::plugin::Plugins;
+use crate::env::BoxFuture;
 
 /// A template that a plugin renders.
 pub struct PluginTemplate {
@@ -30,10 +28,19 @@ pub struct PluginTemplate {
 /// What became of a run.
 pub type Made = Result<Vec<File>, String>;
 
+/// Runs renderer plugins.
+pub trait PluginRenderer: Send + Sync {
+    /// Signals each version change of `plugin`. `None` if the plugin is not declared.
+    fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>>;
+
+    /// Runs the plugin once. Returns its result and the data that it read.
+    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (Made, Vec<Read>)>;
+}
+
 /// Renders, and tells what came of it, until nobody listens.
 pub async fn render(
     template: PluginTemplate,
-    plugins: Arc<Plugins>,
+    plugins: Arc<dyn PluginRenderer>,
     ask: Arc<dyn Ask>,
     terms: Arc<Terms>,
     tell: mpsc::Sender<(usize, Made)>,
@@ -43,12 +50,8 @@ pub async fn render(
     // What is followed already: a change of it is heard of.
     let mut known: BTreeSet<Arc<Dependency>> = BTreeSet::new();
     loop {
-        let mut swaps = plugins.slots().get(&template.plugin).map(|slot| slot.swaps());
-        let catalog = Arc::new(AgentCatalog::new(ask.clone()));
-        let (made, reads) = match plugins.serving(&template.plugin) {
-            Ok((slot, serving)) => serving.render(&slot, &template.subject, template.request.clone(), catalog).await,
-            Err(reason) => (Err(reason), Vec::new()),
-        };
+        let mut swaps = plugins.version_changes(&template.plugin);
+        let (made, reads) = plugins.render(&template).await;
         let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(dependency).map(Arc::new).collect();
         tasks.retain(|followed, _| reads.contains(followed));
         known.retain(|followed| reads.contains(followed));

@@ -16,7 +16,7 @@ use tokio::task::AbortHandle;
 
 use super::consul::Retry;
 use super::files::within;
-use crate::api_call::{Answer, Caller};
+use crate::api_call::{Answer, Call, Caller};
 use crate::env::BoxFuture;
 use crate::file_watch::FileWatch;
 
@@ -40,6 +40,11 @@ pub trait Ask: Caller {
     fn token_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
+}
+
+/// The API call that reads a dependency.
+pub fn call_for(question: Question) -> Call {
+    Call { query: question.query, ..Call::new("GET", question.path) }
 }
 
 /// A task that ends when this is dropped.
@@ -211,17 +216,17 @@ impl Follower {
             asked.query.push(("wait".to_owned(), format!("{}ms", self.terms.wait.as_millis())));
         }
         if self.terms.max_stale.is_zero() {
-            return self.ask.call(asked.into()).await;
+            return self.ask.call(call_for(asked)).await;
         }
         let mut stale = asked.clone();
         stale.query.push(("stale".to_owned(), String::new()));
-        let reply = self.ask.call(stale.into()).await?;
-        if reply.last_contact <= self.terms.max_stale { Ok(reply) } else { self.ask.call(asked.into()).await }
+        let reply = self.ask.call(call_for(stale)).await?;
+        if reply.last_contact <= self.terms.max_stale { Ok(reply) } else { self.ask.call(call_for(asked)).await }
     }
 
     async fn node_name(&self) -> Result<String, String> {
         let asked = Question { path: "/v1/agent/self".to_owned(), query: Vec::new() };
-        let reply = self.ask.call(asked.into()).await?;
+        let reply = self.ask.call(call_for(asked)).await?;
         let about = reply.json()?;
         let name = about["Config"]["NodeName"].as_str();
         name.map(str::to_owned).ok_or_else(|| "the agent does not tell the name of its node".to_owned())
@@ -235,7 +240,7 @@ impl Follower {
             let Value::Text(text) = name else { continue };
             let query = vec![("dc".to_owned(), text.chars().into_owned()), ("consistent".to_owned(), String::new())];
             let asked = Question { path: "/v1/catalog/services".to_owned(), query };
-            if self.ask.call(asked.into()).await.is_ok_and(|reply| reply.status == 200) {
+            if self.ask.call(call_for(asked)).await.is_ok_and(|reply| reply.status == 200) {
                 found.push(name.clone());
             }
         }

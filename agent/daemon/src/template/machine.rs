@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::dns::ask_server;
+use crate::dns_exchange::ask_server;
 use crate::env::{Clock, SystemClock, hostname};
 
 /// How long a plugin may take.

@@ -22,7 +22,6 @@
 
 mod block;
 mod by_plugin;
-mod catalog;
 pub mod confd;
 mod consul;
 mod exec;
@@ -32,14 +31,13 @@ mod follow;
 mod group;
 mod machine;
 mod output;
-mod own_agent;
 mod product;
 mod program;
 mod session;
 pub mod settings;
 mod switch;
 
-pub use catalog::AgentCatalog;
+pub use by_plugin::{Made, PluginRenderer, PluginTemplate};
 pub use follow::Ask;
 pub use machine::Machine;
 pub use program::run_line;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use agent_core::go::{io_error, quote};
 use agent_core::plugin::digest::Digest;
+use agent_core::plugin::render::File;
 use agent_core::template::{FileToWrite, Rendering};
-use agent_wasm::File;
 
 use super::files::{Staged, Target, extra, stage, within};
 use super::program::{filled, run_line};

@@ -5,25 +5,24 @@ use std::fs;
 use std::sync::Arc;
 
 use agent_core::go::io_error;
+use agent_core::plugin::render::RenderRequest;
 use agent_core::template::{Dependency, Dialect, ForEach, Renderer, Rendering, Source, Template, TemplateError};
 use agent_core::{Instant, text};
-use agent_wasm::RenderRequest;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant as TokioInstant;
 
-use super::by_plugin::{Made, PluginTemplate, render};
+use super::by_plugin::{Made, PluginRenderer, PluginTemplate, render};
 use super::follow::{Ask, News, Task, Terms, follow};
 use super::machine::Machine;
 use super::output::Output;
 use super::product::Product;
 use super::program::{Supervised, Variables};
 use super::settings::{Settings, TemplateSettings};
-use crate::http::agent::template::{TemplateState, TemplateStates};
 use crate::notify::{ServiceManager, State};
-use crate::plugin::Plugins;
 use crate::telemetry::Level;
+use crate::template_state::{TemplateState, TemplateStates};
 
 /// How much may be learned before it is taken in.
 const NEWS_MAX: usize = 1_024;
@@ -56,7 +55,7 @@ pub type Report = Arc<dyn Fn(Level, &str) + Send + Sync>;
 /// The plugins that may render, and who they are told renders.
 pub struct Renderers {
     /// The plugins.
-    pub plugins: Arc<Plugins>,
+    pub plugins: Arc<dyn PluginRenderer>,
     /// The agent's node.
     pub node: String,
     /// Its data centre.

@@ -8,6 +8,9 @@ use agent_core::go::{encode_query, escape_path};
 use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Check, Node, Service, ServiceAddress, Status, Weights};
+use agent_core::wan::target::Far;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::header::HeaderMap;
@@ -15,9 +18,7 @@ use hyper::{Method, StatusCode, Uri};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{Far, Wan};
-use crate::message::authorize::Authorizer;
-use crate::message::{ApiError, Request, Response};
+use super::Wan;
 
 /// How long one data centre may take before the next is asked.
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,11 +1,13 @@
 //! Asks another data centre or a peer: one of its servers after the other, each by the best way that leads there.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::pin::pin;
 use std::time::Duration;
+use std::{fmt, io};
 
+use agent_core::wan::target::Far;
+use agent_http::message::response::Content;
+use agent_http::message::{Request, Response};
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,13 +19,9 @@ use super::exchange::{Asks, read, taken};
 use super::links::{Links, Name, Path};
 use crate::client::Unanswered;
 use crate::env::Stream;
-use crate::message::response::Content;
-use crate::message::{Request, Response};
-use crate::rpc::CallError;
-use crate::rpc::HttpHead;
 use crate::rpc::forward::header_map;
-use crate::rpc::frame::ProxyAddress;
-use crate::rpc::frame::{DnsAnswer, DnsQuestion, ReplyHead};
+use crate::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress, ReplyHead};
+use crate::rpc::{CallError, HttpHead};
 
 /// Servers that are asked at most, one after the other.
 const SERVERS_MAX: usize = 4;
@@ -70,47 +68,27 @@ impl fmt::Display for FarError {
 
 impl std::error::Error for FarError {}
 
-/// Whom a question is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Far<'a> {
-    /// Another data centre.
-    Site(&'a str),
-    /// A peer.
-    Peer(&'a str),
-}
-
-impl fmt::Display for Far<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Far::Site(name) => write!(f, "data centre {name}"),
-            Far::Peer(name) => write!(f, "peer {name}"),
-        }
+fn is_known(to: Far<'_>, links: &Links) -> bool {
+    match to {
+        Far::Site(name) => links.knows(name),
+        Far::Peer(name) => links.deps.store.read(|state| state.peer(name).is_some()),
     }
 }
 
-impl Far<'_> {
-    fn is_known(self, links: &Links) -> bool {
-        match self {
-            Far::Site(name) => links.knows(name),
-            Far::Peer(name) => links.deps.store.read(|state| state.peer(name).is_some()),
-        }
+fn open_paths(to: Far<'_>, links: &Links) -> Vec<(Name, Path)> {
+    match to {
+        Far::Site(name) => links.paths(name),
+        Far::Peer(name) => links.peers.paths(name),
     }
+}
 
-    fn paths(self, links: &Links) -> Vec<(Name, Path)> {
-        match self {
-            Far::Site(name) => links.paths(name),
-            Far::Peer(name) => links.peers.paths(name),
-        }
-    }
-
-    /// The head of a request for it. A peer is told nothing of whoever asks, tokens least of all.
-    fn head<'r>(self, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
-        match self {
-            Far::Site(_) => HttpHead::of(request, agent),
-            Far::Peer(_) => {
-                let (method, uri) = (request.method.as_str(), super::peers::target(request).into());
-                HttpHead { method, uri, ..HttpHead::default() }
-            }
+/// The head of a request for it. A peer is told nothing of whoever asks, tokens least of all.
+fn head<'r>(to: Far<'_>, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
+    match to {
+        Far::Site(_) => HttpHead::of(request, agent),
+        Far::Peer(_) => {
+            let (method, uri) = (request.method.as_str(), super::peers::target(request).into());
+            HttpHead { method, uri, ..HttpHead::default() }
         }
     }
 }
@@ -122,7 +100,7 @@ impl Wan {
     /// [`FarError`].
     pub async fn http(&self, to: Far<'_>, request: &Request, has_older: bool) -> Result<Response, FarError> {
         let links = self.links.get().ok_or(FarError::NoPath)?;
-        let head = to.head(request, &self.identity.node);
+        let head = head(to, request, &self.identity.node);
         let reads = matches!(request.method, Method::GET | Method::HEAD);
         let waits = request.parameter("index").is_some_and(|index| !matches!(index, "" | "0"));
         // A write has no limit: whoever gives it up does not know what became of it.
@@ -217,7 +195,7 @@ async fn ask_each<T, F>(
 where
     F: Future<Output = Result<T, CallError>>,
 {
-    if !to.is_known(links) {
+    if !is_known(to, links) {
         return Err(FarError::NoPath);
     }
     let mut failure = Unanswered::Unreachable(format!("no way leads to {to}"));
@@ -277,7 +255,7 @@ where
 async fn paths(links: &Links, to: Far<'_>) -> Vec<(Name, Path)> {
     let until = Instant::now() + MOMENT;
     loop {
-        let paths = to.paths(links);
+        let paths = open_paths(to, links);
         if !paths.is_empty() || Instant::now() >= until {
             return paths;
         }

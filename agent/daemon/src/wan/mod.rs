@@ -46,11 +46,11 @@ use crate::gossip::{GossipHandle, JoinError};
 use crate::rpc::Serve;
 use crate::tls::AgentTls;
 
-pub use far::{Far, FarError};
+pub use far::FarError;
 use keeper::Join;
 use links::Links;
 pub use links::{FailureView, LinkView};
-pub use names::SitesDns;
+pub use names::Found;
 pub use peers::PEER_PARAMETERS;
 
 /// What is kept of other data centres' answers, in bytes.

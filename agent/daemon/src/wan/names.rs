@@ -1,47 +1,22 @@
 //! DNS questions about other data centres.
 
-use std::sync::Arc;
-
 use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
 
 use super::Wan;
 use super::failover::instance;
-use crate::access::{AccessControl, AccessSettings, TokenUse};
-use crate::dns::{AskServers, AskSites, Found};
-use crate::env::BoxFuture;
+use crate::access::AccessSettings;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 
-/// What a server's DNS asks about other data centres.
-pub struct SitesDns(pub Arc<Wan>, pub Arc<AccessControl>);
-
-impl AskSites for SitesDns {
-    fn servers(&self, datacenter: &str) -> Option<Arc<dyn AskServers>> {
-        let site =
-            || SiteDns { wan: Arc::clone(&self.0), access: Arc::clone(&self.1), datacenter: datacenter.to_owned() };
-        self.0.knows(datacenter).then(|| Arc::new(site()) as Arc<dyn AskServers>)
-    }
-
-    fn carry_out(&self, query: Query, token: String) -> BoxFuture<'static, Option<Found>> {
-        let wan = Arc::clone(&self.0);
-        Box::pin(async move { wan.found_for(&query, &token).await })
-    }
-}
-
-struct SiteDns {
-    wan: Arc<Wan>,
-    access: Arc<AccessControl>,
-    datacenter: String,
-}
-
-impl AskServers for SiteDns {
-    fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
-        let (wan, datacenter) = (Arc::clone(&self.wan), self.datacenter.clone());
-        let access = Arc::clone(&self.access);
-        Box::pin(async move {
-            wan.dns_or_seen(&datacenter, &question, &access.token(TokenUse::Dns), &access.settings).await
-        })
-    }
+/// What another data centre has for a prepared query.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// Its name.
+    pub datacenter: String,
+    /// The instances: at least one.
+    pub instances: Vec<HealthInstance>,
+    /// Whether the addresses that are tagged `wan` are wanted.
+    pub wan_addresses: bool,
 }
 
 impl Wan {
@@ -63,10 +38,11 @@ impl Wan {
         &self,
         datacenter: &str,
         question: &DnsQuestion,
+        cache_key: &[u8],
         token: &str,
         acl: &AccessSettings,
     ) -> Option<DnsAnswer> {
         let answered = self.dns(datacenter, question, token).await;
-        if acl.serves_cached() { self.seen_dns.or_seen(question, token, answered) } else { answered.ok() }
+        if acl.serves_cached() { self.seen_dns.or_seen(cache_key, token, answered) } else { answered.ok() }
     }
 }

@@ -12,6 +12,7 @@ use agent_core::peering::{About, DELETED, Introduction, Kept, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
+use agent_http::message::Request;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::sync::watch;
@@ -26,7 +27,6 @@ use super::serving::serve;
 use super::trust::prove;
 use super::{PORT_IS_OFF, Wan};
 use crate::env::Stream;
-use crate::message::Request;
 use crate::rpc::frame::ReplyHead;
 use crate::tls::SiteTls;
 

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::wan::Input;
+use agent_http::message::Response;
+use agent_http::message::response::Content;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -13,8 +15,6 @@ use super::exchange::{Asks, Envelope, THROUGH_MAX, read_up_to, refusal, taken, w
 use super::links::Links;
 use super::quic::{STREAMS_FIRST, Uplink};
 use crate::env::{BoxFuture, Stream};
-use crate::message::Response;
-use crate::message::response::Content;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead};
 
 /// Questions of one server at a time; most of them are blocking queries.

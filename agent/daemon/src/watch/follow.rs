@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use agent_core::go::encode_query;
 use agent_core::state::tables::Status;
+use agent_http::message::response::names;
 use serde_json::Value;
 
 use super::{Handler, Plan, Progress, Watch};
 use crate::checks::Prober;
-use crate::message::response::names;
 use crate::own_api::OwnApi;
 
 /// Follows a watch for as long as it is polled.

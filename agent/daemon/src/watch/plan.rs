@@ -3,10 +3,10 @@
 //! Owns the kinds of watches and their fields, in Consul's words. Sends nothing.
 
 use agent_core::go::escape_path;
+use agent_core::gossip::user_event::index_of;
 use serde_json::Value;
 
 use super::Fields;
-use crate::gossip::index_of;
 
 /// What is watched.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -75,8 +75,8 @@ impl Life {
         let taken = seat.clone();
         runtime.spawn(async move {
             let Outside { wall, random, network, disks, prober } = outside;
-            let env = Env::new(Arc::new(wall), Arc::new(random), Arc::new(network)).with_disks(Arc::new(disks));
-            let parts = Parts { prober, plugins: None, log: None };
+            let env = Env::new(Arc::new(wall), Arc::new(random), Arc::new(network));
+            let parts = Parts { disks: Arc::new(disks), prober, plugins: None, log: None };
             let put = |started| *taken.lock().unwrap_or_else(PoisonError::into_inner) = started;
             let agent = match Agent::start(settings, env.clone(), parts).await {
                 Ok(agent) => agent,

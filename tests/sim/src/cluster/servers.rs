@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use agent_core::state::State;
 use agent_core::store::Store;
-use agent_daemon::env::{Disks, Random};
+use agent_daemon::agent::disks::Disks;
+use agent_daemon::env::Random;
 use agent_raft::{Config, Consensus, Server, Timing};
 
 use super::gone::Gone;

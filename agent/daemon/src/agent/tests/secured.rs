@@ -1,14 +1,15 @@
 //! A server that verifies every connection, and callers that speak its wire protocols.
 
 use agent_core::wan::{Exchange, Server};
+use agent_http::message::Request;
+use agent_http::message::authorize::Authorizer;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method};
 use quinn::crypto::rustls::QuicClientConfig;
 use serde_json::Value;
 
 use super::*;
-use crate::message::Request;
-use crate::message::authorize::Authorizer;
+use crate::agent::disks::SystemDisks;
 use crate::rpc::frame::ReplyHead;
 use crate::tls::AgentTlsSettings;
 use crate::tls::test_files::Files;
@@ -30,7 +31,12 @@ impl Secured {
         (settings.wan.bind, settings.wan.advertise, settings.wan.is_open) = (wan, wan, true);
         settings.agent_tls = AgentTlsSettings { is_server: true, verify_incoming: true, ..agent_tls };
         adjust(&mut settings);
-        let parts = Parts { prober: Arc::new(SystemProber::default()), plugins: None, log: None };
+        let parts = Parts {
+            disks: Arc::new(SystemDisks::default()),
+            prober: Arc::new(SystemProber::default()),
+            plugins: None,
+            log: None,
+        };
         let secured = Secured { agent: Agent::start(settings, Env::real(), parts).await.unwrap(), rpc, wan };
         secured.api().wan.opened().wait_for(Option::is_some).await.unwrap();
         secured

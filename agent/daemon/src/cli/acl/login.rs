@@ -9,8 +9,8 @@ use super::flag;
 use crate::cli::client::{Answer, Call};
 use crate::cli::command::{BASE, Command, Failure, Invocation, text};
 use crate::cli::options::Http;
+use crate::durable_file::replace_secret;
 use crate::goflag::FlagSpec;
-use crate::persist::replace_secret;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {

@@ -1,5 +1,6 @@
 //! How records of access control are printed: for people, and as JSON with Consul's order of members.
 
+use agent_http::message::json;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -7,7 +8,6 @@ use serde_json::Value;
 use super::flag;
 use crate::cli::command::{Failure, Invocation, list, text};
 use crate::cli::ordered::Ordered;
-use crate::message::json;
 
 /// A kind of record.
 pub(super) struct Kind {

@@ -1,5 +1,6 @@
 //! `acl templated-policy`: built-in rules for what is often needed.
 
+use agent_http::message::json::encode;
 use serde_json::Value;
 
 use super::show::as_json;
@@ -8,7 +9,6 @@ use crate::cli::client::Call;
 use crate::cli::command::{BASE, Command, Failure, Invocation, text};
 use crate::cli::options::Http;
 use crate::goflag::FlagSpec;
-use crate::message::json::encode;
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the templated policy.");
 const TEMPLATED: Command = Command { http: Http::Servers, ..BASE };

@@ -1,5 +1,6 @@
 //! `connect` and `connect ca`: the authority of the service mesh.
 
+use agent_http::message::json;
 use serde_json::Value;
 
 use super::text_of_file;
@@ -8,7 +9,6 @@ use crate::cli::command::{BASE, Command, Failure, GROUP, Invocation};
 use crate::cli::options::Http;
 use crate::cli::ordered::Ordered;
 use crate::goflag::FlagSpec;
-use crate::message::json;
 
 const PATH: &str = "/v1/connect/ca/configuration";
 

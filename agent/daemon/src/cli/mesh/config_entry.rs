@@ -4,6 +4,7 @@ use agent_core::go::escape_path;
 use agent_core::hcl;
 use agent_core::mesh::entry::{Entry, order};
 use agent_core::mesh::unsupported::warnings;
+use agent_http::message::json;
 use serde_json::Value;
 
 use super::text_of_file;
@@ -13,7 +14,6 @@ use crate::cli::kv::data_of;
 use crate::cli::options::Http;
 use crate::cli::ordered::Ordered;
 use crate::goflag::FlagSpec;
-use crate::message::json;
 
 const KIND: FlagSpec = FlagSpec::value("kind", "string", "The kind of entry, such as service-defaults.");
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the entry: that of its service, or global.");

@@ -17,8 +17,8 @@ use super::super::command::{Failure, Invocation};
 use super::only_word;
 use crate::api_call::Caller;
 use crate::goflag::FlagSpec;
+use crate::plugin::catalog::AgentCatalog;
 use crate::plugin::settings::{self, PluginSettings};
-use crate::template::AgentCatalog;
 
 /// Its flags.
 pub const FLAGS: &[FlagSpec] = &[

@@ -1,14 +1,14 @@
 //! `/v1/agent/token`: the tokens that this agent uses itself.
 
 use agent_core::local::Input;
+use agent_http::message::decode::{request_body, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use tokio::task::spawn_blocking;
 
 use super::enabled;
 use crate::access::TokenUse;
 use crate::http::Api;
-use crate::message::decode::{request_body, text_of};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;

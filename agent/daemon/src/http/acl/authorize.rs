@@ -2,14 +2,14 @@
 
 use agent_core::acl::Resolved;
 use agent_core::acl::rules::Kind;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::Value;
 
 use super::{bad_request, enabled};
 use crate::http::ServerApi;
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::{first_value, text_of};
-use crate::message::{ApiError, Request, Response};
 
 /// How many questions a request may have, as in Consul.
 const QUESTIONS_MAX: usize = 64;

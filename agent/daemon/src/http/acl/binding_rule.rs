@@ -5,13 +5,13 @@ use agent_core::acl::record::Record;
 use agent_core::filter::{Family, Filter, FilterError};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
+use agent_http::message::decode::text_of;
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
 use super::templated_policy::fault;
 use super::{Kind, Missing, enabled, put, write as write_documents};
 use crate::http::ServerApi;
-use crate::message::decode::text_of;
-use crate::message::{ApiError, Request, Response};
 
 const RULE: Kind =
     Kind { collection: Collection::BindingRule, name: "binding rule", title: "Binding Rule", besides: &["Namespace"] };

@@ -8,6 +8,8 @@ use agent_core::go::uuid_fault;
 use agent_core::level::ACLS;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
 use agent_core::state::{Command, Reply};
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -16,8 +18,6 @@ use super::{bad_request, enabled, token};
 use crate::http::ServerApi;
 use crate::http::read::{Consistency, barrier};
 use crate::http::view::time;
-use crate::message::decode::{first_value, text_of};
-use crate::message::{ApiError, Request, Response};
 
 /// What people read about the token that `acl bootstrap` makes.
 const BY_HAND: &str = "Bootstrap Token (Global Management)";

@@ -3,6 +3,8 @@
 use agent_core::acl::record::{MANAGEMENT_ID, Record};
 use agent_core::acl::rules::{Notation, translate as translated, validate};
 use agent_core::state::tables::Collection;
+use agent_http::message::decode::{request_body, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -10,8 +12,6 @@ use super::token::TOKEN;
 use super::{Missing, bad_request, deletion, enabled, show, write};
 use crate::access::UnknownToken;
 use crate::http::ServerApi;
-use crate::message::decode::{request_body, text_of};
-use crate::message::{ApiError, Request, Response};
 
 fn find(api: &ServerApi, secret: &str) -> Option<Record> {
     api.store.read(|state| Record::named(state, Collection::AclToken, secret))

@@ -4,14 +4,14 @@ use agent_core::acl::login::{is_name, templated};
 use agent_core::acl::record::{Record, members};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
+use agent_http::message::ApiError;
+use agent_http::message::decode::{member_of, text_of};
 use serde_json::{Map, Value, json};
 
 use super::templated_policy::fault;
 use super::{Kind, put};
 use crate::definition::Fields;
 use crate::http::ServerApi;
-use crate::message::ApiError;
-use crate::message::decode::{member_of, text_of};
 
 /// Adds what a record links to, as far as it is still there, with its name.
 pub(super) fn show(state: &State, record: &Record, view: &mut Map<String, Value>) {

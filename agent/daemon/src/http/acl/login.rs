@@ -5,14 +5,14 @@ use agent_core::acl::login::grants;
 use agent_core::acl::record::Record;
 use agent_core::duration;
 use agent_core::state::tables::Collection;
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
 use super::{bad_request, deletion, enabled, token, write};
 use crate::access::UnknownToken;
 use crate::http::ServerApi;
 use crate::http::view::time;
-use crate::message::decode::{first_value, text_of};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;

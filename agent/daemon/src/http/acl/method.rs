@@ -5,11 +5,11 @@ use agent_core::acl::record::Record;
 use agent_core::duration;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
 use super::{Kind, Missing, bad_request, deletion, enabled, put, write as write_documents};
 use crate::http::ServerApi;
-use crate::message::{ApiError, Request, Response};
 
 const METHOD: Kind = Kind {
     collection: Collection::AuthMethod,

@@ -43,9 +43,9 @@ use super::routes::{Reach, Route, route};
 use super::{AgentApi, ServerApi};
 use crate::access::UnknownToken;
 use crate::definition::{DecodeError, Fields, Source};
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::first_value;
-use crate::message::{ApiError, Request, Response};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::first_value;
+use agent_http::message::{ApiError, Request, Response};
 
 /// Routes whose requests need a right to see or to change access control.
 macro_rules! routes {

@@ -3,11 +3,11 @@
 use agent_core::acl::record::{MANAGEMENT_ID, Record};
 use agent_core::acl::rules::{Notation, validate};
 use agent_core::state::tables::Collection;
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
 use super::{Kind, Missing, enabled, hashed, put, write as write_documents};
 use crate::http::ServerApi;
-use crate::message::{ApiError, Request, Response};
 
 const POLICY: Kind =
     Kind { collection: Collection::AclPolicy, name: "policy", title: "Policy", besides: &["Namespace"] };

@@ -5,16 +5,15 @@ use agent_core::replicate::records::{ACCESS, news, source};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
+use agent_http::message::decode::{first_value, member_of};
+use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use super::enabled;
-use crate::http::ServerApi;
 use crate::http::kv::uint;
 use crate::http::read::{ReadOptions, read};
-use crate::http::view;
-use crate::message::decode::{first_value, member_of};
-use crate::message::{ApiError, Request, Response};
+use crate::http::{ServerApi, view};
 
 /// What has changed since an index, for other data centres: with the secrets.
 pub(super) async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {

@@ -3,11 +3,11 @@
 use agent_core::acl::record::Record;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
 use super::{Kind, Missing, enabled, hashed, links, put, write as write_documents};
 use crate::http::ServerApi;
-use crate::message::{ApiError, Request, Response};
 
 const ROLE: Kind = Kind { collection: Collection::AclRole, name: "role", title: "Role", besides: &["Namespace"] };
 

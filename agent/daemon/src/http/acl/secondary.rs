@@ -9,6 +9,9 @@ use agent_core::go::encode_query;
 use agent_core::replicate::records::is_local;
 use agent_core::state::Command;
 use agent_core::state::tables::{Collection, Index};
+use agent_core::wan::target::Far;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use hyper::header::HeaderMap;
 use hyper::{Method, StatusCode};
@@ -18,9 +21,6 @@ use super::{bad_request, enabled};
 use crate::access::{Lookup, Primary, UnknownToken};
 use crate::env::BoxFuture;
 use crate::http::ServerApi;
-use crate::message::authorize::Authorizer;
-use crate::message::{ApiError, Request, Response};
-use crate::wan::Far;
 
 /// The largest encoded set of rules that is accepted for one token, in bytes.
 const RULES_BYTES_MAX: usize = 8 << 20;

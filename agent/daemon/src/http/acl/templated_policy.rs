@@ -2,12 +2,12 @@
 
 use agent_core::acl::login::is_name;
 use agent_core::acl::templated::{TEMPLATES, Template};
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value, json};
 
 use super::{bad_request, enabled};
 use crate::http::AgentApi;
-use crate::message::decode::{first_value, text_of};
-use crate::message::{ApiError, Request, Response};
 
 /// What the variables of a template with a name have to be, as a JSON schema.
 const SCHEMA: &str =

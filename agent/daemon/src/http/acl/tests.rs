@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use agent_core::acl::Default as ByDefault;
 use agent_core::level::{LEVEL, raise};
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{Request, Response};
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::HeaderMap;
@@ -16,8 +18,6 @@ use crate::env::Env;
 use crate::http::routes::{self, Right};
 use crate::http::tests::api_with;
 use crate::http::{Api, handle};
-use crate::message::authorize::Authorizer;
-use crate::message::{Request, Response};
 
 /// An agent with access control, and the secret of its first token.
 struct World {
@@ -268,9 +268,9 @@ async fn who_waits_is_answered_by_the_rights_of_that_moment() {
 #[tokio::test]
 async fn a_connection_to_a_peers_proxy_needs_the_right_to_see_the_service() {
     use crate::http::mesh::proxy::open_far;
-    use crate::message::authorize::DENIED;
     use crate::rpc::frame::ProxyAddress;
-    use crate::wan::Far;
+    use agent_core::wan::target::Far;
+    use agent_http::message::authorize::DENIED;
 
     let world = World::new().await;
     let reader = world.token("db", r#"service "db" { policy = "read" }"#).await;

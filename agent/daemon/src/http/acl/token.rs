@@ -5,6 +5,8 @@ use agent_core::duration;
 use agent_core::go::{parse_time, uuid_fault};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, UnixMs};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
 use super::{Kind, Missing, bad_request, enabled, hashed, links, put, write};
@@ -12,8 +14,6 @@ use crate::access::UnknownToken;
 use crate::definition::Fields;
 use crate::http::ServerApi;
 use crate::http::view::time;
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const TOKEN: Kind = Kind {
     collection: Collection::AclToken,

@@ -3,6 +3,9 @@
 use agent_core::filter::{Family, Filter, FilterError};
 use agent_core::local::Input;
 use agent_core::state::tables::{Check, Status};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::request_body;
+use agent_http::message::{ApiError, Request, Response};
 
 use super::service::{restricted, token};
 use crate::definition::{Defaults, Fields, Source, decode_check, warnings_of};
@@ -10,9 +13,6 @@ use crate::http::Api;
 use crate::http::read::check_namespace;
 use crate::http::routes::{Route, route};
 use crate::http::view::{ById, CheckView};
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::request_body;
-use crate::message::{ApiError, Request, Response};
 
 pub(in crate::http) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/checks" => checks),

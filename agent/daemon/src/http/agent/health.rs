@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use agent_core::local::{LocalService, LocalView};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
 
@@ -11,8 +13,6 @@ use crate::http::Api;
 use crate::http::read::check_namespace;
 use crate::http::routes::{Route, route};
 use crate::http::view::{AgentCheckView, AgentServiceView};
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 
 pub(in crate::http) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/health/service/id/" => by_id),

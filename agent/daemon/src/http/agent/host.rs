@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::env::{Env, hostname};
 use crate::http::Api;
 use crate::http::routes::{Route, route};
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 
 pub(in crate::http) const ROUTES: &[Route] =
     &[route!(here GET "/v1/agent/host" => host).needs(Access::Read, Resource::Operator)];

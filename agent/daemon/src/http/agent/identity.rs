@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use agent_core::API_VERSION;
 use agent_core::gossip::Stats as PoolStats;
 use agent_core::health::spec::CheckKind;
+use agent_http::message::authorize::Access;
+use agent_http::message::{ApiError, Request, Response};
 use agent_raft::Consensus;
 use agent_raft::consensus::Server;
 use serde::Serialize;
@@ -13,8 +15,6 @@ use serde_json::{Value, json};
 use crate::http::routes::{Route, route};
 use crate::http::view::{CoordinateView, MemberView};
 use crate::http::{Adjustable, AgentIdentity, Api};
-use crate::message::authorize::Access;
-use crate::message::{ApiError, Request, Response};
 
 /// Lictor's own version; [`API_VERSION`] is the one clients decide by.
 const LICTOR_VERSION: &str = env!("CARGO_PKG_VERSION");

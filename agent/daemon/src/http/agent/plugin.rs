@@ -1,13 +1,13 @@
 //! `/v1/agent/plugins`: the plugins of this agent and how their replacement goes.
 
+use agent_http::message::authorize::Access;
+use agent_http::message::{ApiError, Request, Response};
 use agent_wasm::Wants;
 use serde::Serialize;
 
 use crate::http::Api;
 use crate::http::read::check_namespace;
 use crate::http::routes::{Route, route};
-use crate::message::authorize::Access;
-use crate::message::{ApiError, Request, Response};
 use crate::plugin::Slot;
 use crate::plugin::settings::Origin;
 

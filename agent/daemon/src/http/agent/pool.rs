@@ -1,13 +1,13 @@
 //! `/v1/agent/members`, `join` and `force-leave`: the pool as this agent sees it.
 
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
 use crate::http::Api;
 use crate::http::read::check_namespace;
 use crate::http::routes::{Route, route};
 use crate::http::view::MemberView;
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 
 pub(in crate::http) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/members" => members),

@@ -1,6 +1,8 @@
 //! `/v1/agent`: what concerns the process as a whole: reload, leave, maintenance, metrics, log.
 
 use agent_core::local::Input;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use hyper::StatusCode;
 use tokio::sync::mpsc;
@@ -9,8 +11,6 @@ use super::service::maintenance_wish;
 use crate::http::read::check_namespace;
 use crate::http::routes::{Route, route};
 use crate::http::{Api, autopilot, gauges};
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 use crate::telemetry::Level;
 use crate::telemetry::exposition::Gauge;
 

@@ -8,15 +8,15 @@ use agent_core::go::parse_bool;
 use agent_core::health::spec::ServiceSpec;
 use agent_core::local::{Input, LocalService, LocalView, Refusal, Source};
 use agent_core::state::tables::Service;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::request_body;
+use agent_http::message::{ApiError, Request, Response, json};
 
 use crate::definition::{Defaults, decode_services, warnings_of};
 use crate::http::Api;
 use crate::http::read::{ReadOptions, check_namespace};
 use crate::http::routes::{Reach, Route, route};
 use crate::http::view::{AgentServiceView, ById};
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::request_body;
-use crate::message::{ApiError, Request, Response, json};
 use crate::sync::LocalError;
 
 pub(in crate::http) const ROUTES: &[Route] = &[

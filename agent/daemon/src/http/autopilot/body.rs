@@ -7,9 +7,8 @@
 use agent_core::duration;
 use agent_core::go::{Fault, json_field_error, json_type_error, strconv_error};
 use agent_core::state::tables::AutopilotConfig;
+use agent_http::message::decode::first_value;
 use serde_json::Value;
-
-use crate::message::decode::first_value;
 
 /// Reads the settings. What is absent or null is zero.
 ///

@@ -3,12 +3,13 @@
 mod body;
 
 use agent_core::autopilot::{Report, ServerReport, of_cluster};
-use agent_core::duration;
 use agent_core::go::parse_uint;
 use agent_core::gossip::Member;
 use agent_core::state::tables::AutopilotConfig;
 use agent_core::state::{Command, Reply};
-use agent_core::{API_VERSION, Instant};
+use agent_core::{API_VERSION, Instant, duration};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use agent_raft::Follower;
 use hyper::StatusCode;
 use serde::Serialize;
@@ -17,8 +18,6 @@ use serde_json::{Map, json};
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier};
 use super::routes::{Reach, Route, route};
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 use crate::roster;
 
 pub(super) const ROUTES: &[Route] = &[

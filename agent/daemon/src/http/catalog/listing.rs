@@ -17,12 +17,12 @@ use agent_core::go::parse_bool;
 use agent_core::state::Answer;
 use agent_core::state::catalog::{CheckState, HealthInstance, Instance, tagged};
 use agent_core::state::tables::{Check, Node, Service, State, Status};
+use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_http::message::{ApiError, Request};
 
 use crate::http::ServerApi;
 use crate::http::coordinate::places;
 use crate::http::read::ReadOptions;
-use crate::message::authorize::{Access, Authorizer, Resource};
-use crate::message::{ApiError, Request};
 
 /// What a client wants listed, and may see.
 #[derive(Debug)]

@@ -8,15 +8,15 @@ use agent_core::filter::Family;
 use agent_core::state::tables::{Service, fold};
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::response::names;
+use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
 
 use super::ServerApi;
 use super::read::{Found, ReadOptions, check_namespace, read, read_shared};
 use super::routes::{Reach, Route, route};
 use super::view::{ById, CatalogServiceView, NodeView, ServiceView};
-use crate::message::authorize::{Access, Resource};
-use crate::message::response::names;
-use crate::message::{ApiError, Request, Response};
 use listing::Listing;
 
 pub(super) const ROUTES: &[Route] = &[

@@ -1,12 +1,13 @@
 //! `/v1/catalog/register` and `/v1/catalog/deregister`: changes by hand, without an agent.
 
+use agent_http::message::decode::request_body;
+use agent_http::message::{ApiError, Request, Response};
+
 use super::body::{BodyError, CatalogWrite, decode_deregister, decode_register};
 use crate::definition::DecodeError;
 use crate::http::ServerApi;
 use crate::http::read::check_namespace;
 use crate::http::routes::{Reach, Route, no_path_to_datacenter, route};
-use crate::message::decode::request_body;
-use crate::message::{ApiError, Request, Response};
 
 /// Their bodies name the data centre, which decides by its own tokens: so it is asked here what a token may do.
 pub(in crate::http) const ROUTES: &[Route] = &[

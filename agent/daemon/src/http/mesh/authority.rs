@@ -6,6 +6,9 @@ use agent_core::state::document::Content;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::{first_value, member_of, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 
@@ -16,9 +19,6 @@ use crate::http::import_id::import_id;
 use crate::http::read::{Found, ReadOptions, read};
 use crate::http::routes::{Reach, Route, route};
 use crate::http::view::time;
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::{first_value, member_of, text_of};
-use crate::message::{ApiError, Request, Response};
 use crate::tls::issue::mesh::marks;
 
 pub(super) const ROUTES: &[Route] = &[

@@ -6,15 +6,15 @@ use agent_core::mesh::chain::{Chain, Question, compile};
 use agent_core::state::tables::Collection;
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::{first_value, member_of, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
 use super::authority::trust_domain;
 use crate::http::ServerApi;
 use crate::http::read::{ReadOptions, check_namespace, read};
 use crate::http::routes::{Route, route};
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::{first_value, member_of, text_of};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/discovery-chain/" => show), route!(POST "/v1/discovery-chain/" => show)];

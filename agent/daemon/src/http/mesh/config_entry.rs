@@ -9,6 +9,8 @@ use agent_core::mesh::{chain, check, intention, unsupported};
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
+use agent_http::message::decode::first_value;
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -18,8 +20,6 @@ use crate::http::kv::uint;
 use crate::http::read::{Consistency, ReadOptions, barrier, check_namespace, read};
 use crate::http::routes::{Reach, Route, route};
 use crate::http::view::time;
-use crate::message::decode::first_value;
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/config" => put).reaching(Reach::Primary),

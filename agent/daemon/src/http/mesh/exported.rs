@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use agent_core::mesh::Entry;
 use agent_core::state::tables::{Collection, Index};
+use agent_core::wan::target::Far;
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::response::{Content, names};
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
 use crate::http::ServerApi;
 use crate::http::identify::identify;
 use crate::http::routes::{Route, ServerHandler};
-use crate::message::authorize::{Access, Resource};
-use crate::message::response::{Content, names};
-use crate::message::{ApiError, Request, Response};
-use crate::wan::{Far, PEER_PARAMETERS};
+use crate::wan::PEER_PARAMETERS;
 
 /// Has a peer answer. What it exports may be seen by whoever may see services of that name here.
 ///

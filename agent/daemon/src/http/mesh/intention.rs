@@ -8,6 +8,9 @@ use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::Collection;
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::first_value;
+use agent_http::message::{ApiError, Request, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
@@ -21,9 +24,6 @@ use crate::http::import_id::new_id;
 use crate::http::read::{Consistency, ReadOptions, barrier, check_namespace, read};
 use crate::http::routes::{Reach, Route, route};
 use crate::http::view::time;
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::first_value;
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/connect/intentions" => list),

@@ -18,12 +18,12 @@ use std::sync::Arc;
 use agent_core::mesh::{Entry, permission};
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, Reply};
+use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
 
 use super::ServerApi;
 use super::read::{Consistency, barrier};
 use super::routes::Route;
-use crate::message::{ApiError, Request};
 
 pub(super) const ROUTES: &[&[Route]] = &[
     config_entry::ROUTES,

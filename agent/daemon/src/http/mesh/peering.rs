@@ -10,7 +10,11 @@ use agent_core::plugin::digest::Digest;
 use agent_core::state::document::Content;
 use agent_core::state::tables::Collection;
 use agent_core::state::{Answer, State};
+use agent_core::wan::target::Far;
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::{first_value, member_of, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::{HeaderMap, Method, StatusCode};
@@ -26,10 +30,7 @@ use crate::http::ServerApi;
 use crate::http::invitation::{far_entrances, proving};
 use crate::http::read::{Consistency, ReadOptions, barrier, check_namespace, read};
 use crate::http::routes::{Reach, Route, route};
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::{first_value, member_of, text_of};
-use crate::message::{ApiError, Request, Response};
-use crate::wan::{Far, PORT_IS_OFF};
+use crate::wan::PORT_IS_OFF;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(POST "/v1/peering/token" => generate).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),

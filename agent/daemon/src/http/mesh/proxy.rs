@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::go::{encode_query, escape_path};
+use agent_core::wan::target::Far;
+use agent_http::message::Request;
+use agent_http::message::authorize::{Access, Authorizer, DENIED, Resource};
+use agent_http::message::response::Content;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, StatusCode};
 use serde_json::Value;
@@ -12,11 +16,7 @@ use serde_json::Value;
 use crate::dial::{connect, joined};
 use crate::env::Stream;
 use crate::http::{ServerApi, respond_to_agent};
-use crate::message::Request;
-use crate::message::authorize::{Access, Authorizer, DENIED, Resource};
-use crate::message::response::Content;
 use crate::rpc::frame::ProxyAddress;
-use crate::wan::Far;
 
 /// How long a proxy may take to accept one.
 const CONNECT_TIME: Duration = Duration::from_secs(3);

@@ -4,15 +4,15 @@ use agent_core::mesh::entry::{Entry, kind};
 use agent_core::mesh::intention::{self, Intention};
 use agent_core::mesh::namespaced::Namespaced;
 use agent_core::replicate::records::ENTRIES;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
 use super::may_read;
 use crate::http::ServerApi;
 use crate::http::acl::news_of;
 use crate::http::routes::{Route, route};
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::{first_value, text_of};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/internal/config/records" => records).needs(Access::Read, Resource::Operator)];

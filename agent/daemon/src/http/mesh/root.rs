@@ -10,12 +10,12 @@ use agent_core::mesh::ca_config::{ROOT_TTL_MS, root_ttl_ms};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::watch::Topic;
+use agent_http::message::ApiError;
 use serde_json::{Map, Value};
 
 use super::{overtaken, write};
 use crate::http::ServerApi;
 use crate::http::view::time;
-use crate::message::ApiError;
 use crate::tls::issue::mesh::{check_root, common_name, root, vouch};
 use crate::tls::issue::{Issued, Validity};
 use crate::tls::life_of;

@@ -1,10 +1,10 @@
 //! Applies `default_intention_policy` and `peering.enabled` to requests.
 
 use agent_core::acl::Default as DefaultPolicy;
+use agent_http::message::{ApiError, Request};
 
 use crate::http::AgentApi;
 use crate::http::routes::named_peer;
-use crate::message::{ApiError, Request};
 
 /// The error for anything that involves a peer while peering is disabled.
 pub(super) const PEERING_DISABLED: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";

@@ -5,10 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use agent_core::Instant;
 use agent_core::mesh::ca_config::number;
 use agent_core::token_bucket::{Rate, TokenBucket};
+use agent_http::message::ApiError;
 use hyper::StatusCode;
 use serde_json::{Map, Value};
-
-use crate::message::ApiError;
 
 /// The recent and current signing activity.
 #[derive(Default)]

@@ -13,15 +13,15 @@ use agent_core::plugin::signature;
 use agent_core::state::plugin::{self, CHUNK_BYTES};
 use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::first_value;
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use hyper::StatusCode;
 
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
 use super::routes::{Route, route};
-use crate::message::authorize::{Access, Resource};
-use crate::message::decode::first_value;
-use crate::message::{ApiError, Request, Response};
 use crate::plugin::trust::distrust_text;
 use crate::propose::propose;
 use view::{HaveView, PluginView, Publication};

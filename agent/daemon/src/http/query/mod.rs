@@ -8,6 +8,9 @@ use agent_core::split_mix::shuffle;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{Answer, Command, Reply, State};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_http::message::decode::request_body;
+use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -19,9 +22,6 @@ use super::read::{ReadOptions, read};
 use super::routes::{Route, route};
 use super::view::HealthView;
 use super::wan_addresses::translate;
-use crate::message::authorize::{Access, Authorizer, Resource};
-use crate::message::decode::request_body;
-use crate::message::{ApiError, Request, Response};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/query" => list),

@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use agent_core::go::unescape_path;
 use agent_http::Answer;
+use agent_http::message::response::Content;
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};
@@ -30,8 +32,6 @@ use super::{Api, respond, stream};
 use crate::accept;
 use crate::env::{Listener, Stream};
 use crate::load_shedding::BODY_TIMEOUT;
-use crate::message::response::Content;
-use crate::message::{ApiError, Request, Response};
 
 /// How long connections may go on after the agent was told to stop.
 const DRAIN: Duration = Duration::from_millis(500);

@@ -2,11 +2,11 @@
 //!
 //! A browser sends some requests for any page and only keeps the answer from it. It says which page that is in `Origin`.
 
+use agent_http::message::ApiError;
 use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, HeaderMap, HeaderName, ORIGIN};
 use hyper::{Method, StatusCode};
 
 use crate::http::Limits;
-use crate::message::ApiError;
 
 /// What a proxy says it was asked for. No page can send it without asking first.
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");

@@ -3,6 +3,8 @@
 //! This only rejects early. An admitted request is still authorized by its route and handler.
 
 use agent_core::go::encode_query;
+use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_http::message::{ApiError, Request};
 use bytes::Bytes;
 use hyper::header::HeaderMap;
 use hyper::{Method, StatusCode};
@@ -13,8 +15,6 @@ use crate::access::TokenUse;
 use crate::http::identify::identify_here;
 use crate::http::routes::{BodyLimit, Route, check, elsewhere};
 use crate::http::{Api, respond_to_agent};
-use crate::message::authorize::{Access, Authorizer, Resource};
-use crate::message::{ApiError, Request};
 
 /// A body up to this size costs no more than the buffers of its connection, in bytes.
 pub(super) const UNCHECKED_BYTES_MAX: u64 = 16 << 10;

@@ -18,9 +18,10 @@ pub mod status;
 pub(super) use restore::{BUFFERED_BYTES_MAX, restore_upload};
 pub(super) use save::verify_relayed;
 
+use agent_http::message::ApiError;
+use agent_http::message::authorize::{Access, Resource};
+
 use super::routes::{Route, route};
-use crate::message::ApiError;
-use crate::message::authorize::{Access, Resource};
 
 /// The public endpoint.
 pub(super) const PATH: &str = "/v1/snapshot";

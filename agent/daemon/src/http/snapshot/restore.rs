@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::state::restore::SIZE_BYTES_MAX;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -22,8 +24,6 @@ use super::stage::{self, PART_BYTES, Position};
 use super::{PATH, blocking};
 use crate::http::routes::SNAPSHOT_BYTES_MAX;
 use crate::http::{AgentApi, Api, ServerApi, respond_to_agent};
-use crate::message::authorize::Authorizer;
-use crate::message::{ApiError, Request, Response};
 
 /// An archive up to this size is read and forwarded like any other request body, in bytes.
 pub const BUFFERED_BYTES_MAX: u64 = 1 << 20;

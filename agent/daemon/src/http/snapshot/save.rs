@@ -7,6 +7,8 @@ use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 
 use agent_core::state::Answer;
+use agent_http::message::response::{Content, Pieces};
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use futures_util::stream::unfold;
 use hyper::header::CONTENT_LENGTH;
@@ -20,8 +22,6 @@ use super::{archive, blocking};
 use crate::http::read::{ReadOptions, read};
 use crate::http::routes::elsewhere;
 use crate::http::{AgentApi, ServerApi};
-use crate::message::response::{Content, Pieces};
-use crate::message::{ApiError, Request, Response};
 
 /// How long either end of a stream waits for the other.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);

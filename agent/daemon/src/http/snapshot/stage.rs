@@ -8,16 +8,16 @@ use std::time::Duration;
 use agent_core::level::{MESH, RECOVERY};
 use agent_core::state::restore::{CHUNK_LENGTH, ORIGINAL_SIZE_BYTES_MAX, PIECE_BYTES, RestorePiece};
 use agent_core::state::{Command, snapshot};
+use agent_http::message::{ApiError, Request, Response};
 use flate2::bufread::GzDecoder;
 use hyper::StatusCode;
 use tokio::time::timeout;
 
 use super::blocking;
-use super::file::check_space;
+use crate::draft_file::check_space;
 use crate::http::ServerApi;
 use crate::http::routes::OTHER_BYTES_MAX;
 use crate::levels::Older;
-use crate::message::{ApiError, Request, Response};
 
 /// The uncompressed size of a part, in bytes. Incompressible data stays below the limit for ordinary request bodies.
 pub(super) const PART_BYTES: u64 = 3 * PIECE_BYTES;

@@ -9,6 +9,8 @@ pub mod body;
 use agent_core::acl::effect::Writer;
 use agent_core::state::command::{KvOp, KvWrite, Proposal, TxnFailure, TxnOp, TxnResult};
 use agent_core::state::{Command, Reply, apply};
+use agent_http::message::authorize::{Access, DENIED, Resource};
+use agent_http::message::{ApiError, Request, Response, decode};
 use hyper::StatusCode;
 use serde::Serialize;
 
@@ -17,8 +19,6 @@ use super::kv::KvView;
 use super::read::{Consistency, ReadOptions, barrier};
 use super::routes::{Route, route};
 use super::view::{NodeView, ServiceView, TxnCheckView};
-use crate::message::authorize::{Access, DENIED, Resource};
-use crate::message::{ApiError, Request, Response, decode};
 use body::{Body, decode_ops};
 
 pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => txn, Txn)];

@@ -6,11 +6,11 @@
 use std::io;
 use std::path::{Component, Path};
 
+use agent_http::message::{Request, Response};
 use hyper::{Method, StatusCode};
 
 use super::{Ui, links};
 use crate::http::AgentApi;
-use crate::message::{Request, Response};
 
 /// A file: its name and its compressed bytes.
 type File = (&'static str, &'static [u8]);

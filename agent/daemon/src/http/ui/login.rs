@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::decode::{member_of, request_body, text_of};
+use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use hyper::header::HeaderMap;
 use hyper::{Method, StatusCode, Uri};
@@ -9,9 +12,6 @@ use serde_json::json;
 
 use super::sessions::ENDED;
 use crate::http::{Api, respond};
-use crate::message::authorize::Authorizer;
-use crate::message::decode::{member_of, request_body, text_of};
-use crate::message::{ApiError, Request, Response};
 
 /// What a wrong token costs, so that nobody tries many.
 const WRONG_TOKEN_PAUSE: Duration = Duration::from_secs(1);

@@ -13,6 +13,8 @@ use agent_core::overview::{Overview, ServiceDetail, TOPICS, index};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, fold};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
 use super::ServerApi;
@@ -20,8 +22,6 @@ use super::catalog::named;
 use super::read::{ReadOptions, read_shared};
 use super::routes::{Route, route};
 use crate::access::UnknownToken;
-use crate::message::authorize::{Access, Resource};
-use crate::message::{ApiError, Request, Response};
 
 pub(super) use files::{answer, moved};
 

@@ -3,11 +3,10 @@
 //! Many routes return or create secrets: snapshots, the keyring, invitations, leaf certificates, prepared queries.
 //! A session therefore reaches only the routes listed here, and a new route is closed to it by default.
 
+use agent_http::message::response::Content;
+use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use serde_json::{Map, Value};
-
-use crate::message::response::Content;
-use crate::message::{ApiError, Request, Response};
 
 /// Path prefixes that a session may read.
 const READ: [&str; 16] = [

@@ -9,13 +9,13 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use agent_http::message::{ApiError, Request};
 use hyper::header::{COOKIE, HeaderMap, HeaderName};
 use tokio::time::Instant;
 
 use super::scope;
 use crate::access::Secret;
 use crate::env::Env;
-use crate::message::{ApiError, Request};
 
 /// How long one stays signed in.
 const LIFETIME: Duration = Duration::from_secs(12 * 3600);

@@ -22,7 +22,7 @@ use crate::file_watch::FileWatch;
 use crate::telemetry::Level;
 use crate::template::consul::Retry;
 use crate::template::files::{Target, stage};
-use crate::template::follow::{Ask, News, Terms, follow};
+use crate::template::follow::{Ask, News, Terms, call_for, follow};
 use crate::template::machine::Machine;
 use crate::template::program::{filled, run_line};
 use crate::template::session::Report;
@@ -227,7 +227,7 @@ impl Confd {
 
     async fn fetch(&self, dependency: &Dependency) -> Result<Value, String> {
         let Some(question) = question(dependency, "") else { return Err("it is no question".to_owned()) };
-        let reply = self.ask.call(question.into()).await.map_err(|reason| format!("{dependency}: {reason}"))?;
+        let reply = self.ask.call(call_for(question)).await.map_err(|reason| format!("{dependency}: {reason}"))?;
         read_answer(dependency, reply.status, &reply.body).map_err(|reason| format!("{dependency}: {reason}"))
     }
 }

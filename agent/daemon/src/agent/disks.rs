@@ -1,0 +1,42 @@
+//! Opens the storage of the Raft log. The simulator substitutes its own.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use agent_raft::disk::Disk;
+use agent_raft::disk::file::{FileDisk, Tuning};
+use agent_raft::disk::memory::MemoryDisk;
+use agent_raft::disk::open::{OnDamage, OpenError};
+
+use crate::env::BoxFuture;
+
+/// Opens what the Raft log is kept on.
+pub trait Disks: Send + Sync {
+    /// The log under `data_dir`, or one that is forgotten with the process when there is none (`-dev`).
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    fn open<'a>(&'a self, data_dir: Option<&'a Path>) -> BoxFuture<'a, Result<Arc<dyn Disk>, OpenError>>;
+}
+
+/// Disks of the operating system.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SystemDisks {
+    /// What each log takes of the host.
+    pub tuning: Tuning,
+    /// What happens to a damaged log.
+    pub on_damage: OnDamage,
+}
+
+impl Disks for SystemDisks {
+    fn open<'a>(&'a self, data_dir: Option<&'a Path>) -> BoxFuture<'a, Result<Arc<dyn Disk>, OpenError>> {
+        Box::pin(async move {
+            match data_dir {
+                Some(data_dir) => {
+                    FileDisk::open_with(data_dir, self.tuning, self.on_damage).await.map(|disk| disk as Arc<dyn Disk>)
+                }
+                None => Ok(Arc::new(MemoryDisk::new()) as Arc<dyn Disk>),
+            }
+        })
+    }
+}

@@ -1,0 +1,76 @@
+//! The agent's own API as templates of its configuration ask it.
+//!
+//! A server tells changes of its state by itself; a client has its servers told.
+
+use std::sync::Arc;
+
+use agent_core::plugin::render::Read;
+use agent_core::store::Watch;
+use agent_core::template::Dependency;
+use agent_core::watch::Topic;
+use tokio::sync::watch;
+
+use crate::api_call::{Answer, Call, Caller};
+use crate::env::BoxFuture;
+use crate::own_api::OwnApi;
+use crate::plugin::Plugins;
+use crate::plugin::catalog::AgentCatalog;
+use crate::template::{Ask, Made, PluginRenderer, PluginTemplate};
+
+/// The agent's own API as a data source for templates.
+pub struct AgentSource(pub OwnApi);
+
+impl Caller for AgentSource {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, String>> {
+        self.0.call(call)
+    }
+}
+
+impl Ask for AgentSource {
+    fn token_changed(&self) -> BoxFuture<'_, ()> {
+        self.0.default_token_changed()
+    }
+
+    fn changes(&self, dependency: &Dependency) -> Option<Watch> {
+        let (own, _) = self.0.identity();
+        let is_ours = |datacenter: &str| datacenter.is_empty() || datacenter == own;
+        let topic = match dependency {
+            Dependency::Key { path, datacenter } if is_ours(datacenter) => Topic::KvKey(path.clone()),
+            Dependency::Keys { prefix, datacenter } if is_ours(datacenter) => Topic::KvPrefix(prefix.clone()),
+            Dependency::Service(asked) if is_ours(&asked.datacenter) && asked.near.is_empty() && !asked.is_mesh => {
+                Topic::service(&asked.name)
+            }
+            Dependency::Services { datacenter } if is_ours(datacenter) => Topic::Services,
+            Dependency::Nodes { datacenter, near } if is_ours(datacenter) && near.is_empty() => Topic::Nodes,
+            Dependency::Node { name, datacenter } if is_ours(datacenter) && !name.is_empty() => Topic::node(name),
+            _ => return None,
+        };
+        self.0.watch(&[topic])
+    }
+}
+
+/// The agent's plugins as template renderers.
+pub struct AgentRenderer {
+    /// The declared plugins.
+    pub plugins: Arc<Plugins>,
+    /// Serves the plugins' reads.
+    pub api: OwnApi,
+}
+
+impl PluginRenderer for AgentRenderer {
+    fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>> {
+        self.plugins.slots().get(plugin).map(|slot| slot.swaps())
+    }
+
+    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (Made, Vec<Read>)> {
+        Box::pin(async move {
+            let catalog = Arc::new(AgentCatalog::new(Arc::new(self.api.clone())));
+            match self.plugins.serving(&template.plugin) {
+                Ok((slot, serving)) => {
+                    serving.render(&slot, &template.subject, template.request.clone(), catalog).await
+                }
+                Err(reason) => (Err(reason), Vec::new()),
+            }
+        })
+    }
+}

@@ -1,0 +1,57 @@
+//! Sends one DNS query to a name server. Callers set the timeout.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use agent_core::dns::{HEADER_BYTES, MESSAGE_BYTES_MAX};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+
+/// Asks one server for names, by stream if its reply does not fit a packet.
+///
+/// # Errors
+/// It can't be reached.
+pub async fn ask_server(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+    let reply = ask_udp(server, question).await?;
+    if is_truncated(&reply) { ask_tcp(server, question).await } else { Ok(reply) }
+}
+
+/// Sends the query over UDP.
+pub async fn ask_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+    let any: SocketAddr =
+        if recursor.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
+    let socket = UdpSocket::bind(any).await?;
+    // Connected, so only the recursor's datagrams arrive.
+    socket.connect(recursor).await?;
+    socket.send(question).await?;
+    let mut reply = vec![0; MESSAGE_BYTES_MAX];
+    loop {
+        let length = socket.recv(&mut reply).await?;
+        if belongs(question, &reply[..length]) {
+            reply.truncate(length);
+            return Ok(reply);
+        }
+    }
+}
+
+/// Sends the query over TCP.
+pub async fn ask_tcp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+    let mut stream = TcpStream::connect(recursor).await?;
+    let length = u16::try_from(question.len()).map_err(io::Error::other)?;
+    let framed = [&length.to_be_bytes()[..], question].concat();
+    stream.write_all(&framed).await?;
+    let length = stream.read_u16().await?;
+    let mut reply = vec![0; usize::from(length)];
+    stream.read_exact(&mut reply).await?;
+    if belongs(question, &reply) { Ok(reply) } else { Err(io::Error::other("the reply belongs to another query")) }
+}
+
+/// Whether `reply` is a response with the id of `question`.
+fn belongs(question: &[u8], reply: &[u8]) -> bool {
+    reply.len() >= HEADER_BYTES && reply[..2] == question[..2] && reply[2] & 0x80 != 0
+}
+
+/// Whether there is more than what the reply holds.
+pub fn is_truncated(reply: &[u8]) -> bool {
+    reply[2] & 0x02 != 0
+}
