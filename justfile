@@ -15,7 +15,7 @@ default:
 
 # Start a development agent from the tree: a server in memory, on Consul's usual ports.
 dev *ARGS:
-    cargo run --profile trial --no-default-features -- agent -dev {{ARGS}}
+    cargo run --profile trial -- agent -dev {{ARGS}}
 
 # Everything CI checks, in the order that fails fastest.
 ci: fmt lint deny test ui
@@ -25,7 +25,7 @@ quick:
     @trap 'echo "just quick took $SECONDS s"' EXIT; \
         cargo fmt --all --check; \
         cargo clippy --workspace --all-targets --quiet -- -D warnings; \
-        cargo nextest run --workspace -E 'package(agent-core) or package(agent-raft) or package(agent-daemon)'
+        cargo nextest run --workspace -E 'package(agent-*) or package(lictor)'
 
 # The code is formatted: the agent's, the plugins' with their SDK, the fuzz targets, what a plugin author begins with.
 fmt:
@@ -38,7 +38,7 @@ fmt:
 # The code has no warnings, also without a compiler for plugins.
 lint:
     cargo clippy --workspace --all-targets --quiet -- -D warnings
-    cargo clippy -p agent-wasm -p agent-daemon --no-default-features --quiet -- -D warnings
+    cargo clippy -p agent-wasm -p lictor --no-default-features --quiet -- -D warnings
     cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" --workspace --all-targets --quiet -- -D warnings
     cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" -p lictor-plugin --all-targets --quiet -- -D warnings
     cargo clippy --manifest-path tests/guests/Cargo.toml --target-dir "$guests" --target wasm32-wasip2 --quiet -- -D warnings
@@ -72,7 +72,7 @@ properties CASES="40000" SEED=`od -An -N4 -tu4 /dev/urandom | tr -d ' '`:
 # Generated ACL cases, checked against a model and against Consul 1.8.7: CASES of them, starting at SEED.
 acl-cases CASES="10000" SEED="0":
     cargo build --workspace --all-targets --quiet
-    CASES={{CASES}} SEED={{SEED}} cargo test --workspace --test authorization -- --nocapture property differential
+    CASES={{CASES}} SEED={{SEED}} cargo test --workspace --test suite -- --nocapture authorization::property authorization::differential
 
 # The simulator alone; SEED=n runs one seed.
 sim *ARGS:

@@ -83,8 +83,8 @@ def toolchain(target):
 def vendored(workspace, roots):
     """The libraries of the web UI, which are in the tree and no crates: by the package that has them in its binary."""
     for package in roots:
-        if package[0] == "agent-daemon":
-            with open(f"{workspace}/agent/daemon/ui/vendor/libraries.json") as file:
+        if package[0] == "agent-endpoints":
+            with open(f"{workspace}/agent/endpoints/ui/vendor/libraries.json") as file:
                 for library in json.load(file):
                     yield package, part("npm", library["name"], library["version"], licenses=[{"expression": library["licence"]}])
 

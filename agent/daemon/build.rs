@@ -1,32 +1,22 @@
-//! Has GNU's linkers pack the addresses that the loader corrects at the start: a megabyte less to read, and as much less resident.
-//! `cross/build` links in another way and asks for the same.
-//!
-//! Compresses the files of the web UI and writes the table that the agent serves them from, and those of a new plugin.
+//! Embeds the files that `plugin new` writes, and has the GNU linker pack relocations, which saves 1 MB of memory.
 
-use std::fmt::Write as _;
-use std::hash::{DefaultHasher, Hasher};
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::{env, fs, io};
 
+use flate2::Compression;
 use flate2::write::DeflateEncoder;
-use flate2::{Compression, GzBuilder};
 
 #[path = "src/cli/plugin/files.rs"]
 #[allow(dead_code)] // the lists are here for `ALL`
 mod plugin_files;
-
-/// The files that browsers ask for.
-const SERVED: [&str; 4] = ["js", "css", "svg", "LICENSE"];
 
 fn main() -> io::Result<()> {
     if env::var("CARGO_CFG_TARGET_ENV").as_deref() == Ok("gnu") {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rerun-if-changed=ui");
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets it"));
-    fs::write(out.join("ui.rs"), table(Path::new("ui"), &out)?)?;
     fs::write(out.join("plugin.deflate"), plugin_texts()?)
 }
 
@@ -41,42 +31,4 @@ fn plugin_texts() -> io::Result<Vec<u8>> {
     let mut writer = DeflateEncoder::new(Vec::new(), Compression::best());
     writer.write_all(texts.join("\0").as_bytes())?;
     writer.finish()
-}
-
-/// Rust code with the files below a folder, whose compressed forms go to `out`.
-fn table(folder: &Path, out: &Path) -> io::Result<String> {
-    let mut names = Vec::new();
-    find(folder, "", &mut names)?;
-    names.sort();
-    let (mut files, mut all) = (String::new(), DefaultHasher::new());
-    for (place, name) in names.iter().enumerate() {
-        let bytes = fs::read(folder.join(name))?;
-        all.write(name.as_bytes());
-        all.write(&bytes);
-        let packed = out.join(format!("{place}.gz"));
-        let mut writer = GzBuilder::new().write(fs::File::create(&packed)?, Compression::best());
-        writer.write_all(&bytes)?;
-        writer.finish()?;
-        writeln!(files, "    ({name:?}, include_bytes!({packed:?})),").expect("a text takes everything");
-    }
-    let mark = format!("{:016x}", all.finish());
-    // What the page names is below the mark; where it is itself may be anywhere.
-    let mut page = fs::read_to_string(folder.join("index.html"))?;
-    for name in &names {
-        page = page.replace(&format!("=\"{name}\""), &format!("=\"{mark}/{name}\""));
-    }
-    Ok(format!("const MARK: &str = {mark:?};\nconst INDEX: &str = {page:?};\nstatic FILES: &[File] = &[\n{files}];\n"))
-}
-
-fn find(folder: &Path, below: &str, names: &mut Vec<String>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let path = entry?.path();
-        let name = format!("{below}{}", path.file_name().expect("entries have names").to_string_lossy());
-        if path.is_dir() {
-            find(&path, &format!("{name}/"), names)?;
-        } else if SERVED.iter().any(|kind| path.extension().is_some_and(|extension| extension == *kind)) {
-            names.push(name);
-        }
-    }
-    Ok(())
 }

@@ -3,7 +3,7 @@
 
     tests/ui/demo.py path/to/lictor          starts the agents, then plays until it is interrupted
 
-The pages are those of the tree: edit a file in agent/daemon/ui, and load the page again.
+The pages are those of the tree: edit a file in agent/endpoints/ui, and load the page again.
 """
 import json
 import pathlib
@@ -40,7 +40,7 @@ KEYS = {
     "gate/opening-hours": "mon-fri 05:30-22:00\nsat 06:00-20:00\n",
     "service/orders/leader": "till-1", "lictor/plugins/modbus": "sha256:5a1c0f",
 }
-PAGES = pathlib.Path(__file__).parents[2] / "agent/daemon/ui"
+PAGES = pathlib.Path(__file__).parents[2] / "agent/endpoints/ui"
 STORY = [  # minute, node, service, status, output
     (2, "till-3", "label-printer", "warning", "ribbon at 4 %"),
     (4, "office", "postgres", "critical", "dial tcp 127.0.0.1:5432: connect: connection refused"),

@@ -1,8 +1,8 @@
 // The rules of the pages that need no page: `node --test tests/ui/`
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { duration, spanOf, storyBetween } from '../../agent/daemon/ui/time.js';
-import { changedLines, kindOf, readValue, writeValue } from '../../agent/daemon/ui/value.js';
+import { duration, spanOf, storyBetween } from '../../agent/endpoints/ui/time.js';
+import { changedLines, kindOf, readValue, writeValue } from '../../agent/endpoints/ui/value.js';
 
 test('a picture begins where the record does', () => {
   const story = [[10, { passing: 1 }], [20, { failing: 1 }], [30, { passing: 1 }]];

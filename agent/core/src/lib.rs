@@ -8,28 +8,20 @@
 //! it) and [`watch`] (how they wait for it to change).
 
 pub mod acl;
-pub mod asking;
-pub mod autopilot;
-pub mod cidr;
+pub mod ca;
+pub mod client;
 pub mod consul_snapshot;
 pub mod container;
 pub mod coordinate;
 pub mod der;
 pub mod dns;
-pub mod document_timer;
-pub mod duration;
-pub mod enrolment;
 pub mod filter;
-pub mod go;
 pub mod gossip;
-pub mod hcl;
 pub mod health;
 pub mod history;
 pub mod host_address;
-pub mod identity;
 pub mod interpolation;
-pub mod invitation;
-pub mod last_seen;
+pub mod leader;
 pub mod level;
 pub mod local;
 pub mod mesh;
@@ -38,22 +30,15 @@ pub mod peering;
 pub mod plugin;
 pub mod pressure;
 pub mod query;
-pub mod reconcile;
-pub mod replicate;
-pub mod server_list;
-pub mod session_timer;
+pub mod replication;
 pub mod split_mix;
 pub mod state;
 pub mod store;
-pub mod template;
-pub mod text;
-pub mod time;
 pub mod token_bucket;
-pub mod tombstone_timer;
 pub mod wan;
 pub mod watch;
 
-pub use time::Instant;
+pub use agent_compat::time::Instant;
 
 /// The Consul version whose interface the agent has: clients and other members decide by it what they may use.
 pub const API_VERSION: &str = "1.8.7";

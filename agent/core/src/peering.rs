@@ -17,9 +17,9 @@ pub use admission::{Admitted, DELETED};
 
 use crate::acl::rules::{Grant, Kind, Rule};
 use crate::acl::{Default as ByDefault, Resolved};
+use crate::leader::reconcile::SERVER_SERVICE;
 use crate::mesh::Entry;
 use crate::plugin::digest::Digest;
-use crate::reconcile::SERVER_SERVICE;
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};

@@ -1,7 +1,7 @@
 //! This process's memory under `limits.memory`: what is given up before the kernel ends the process.
 //!
 //! Looks once a second and whenever much came in, only where there is a limit. When to give up what is
-//! [`agent_core::pressure`]'s rule; this file measures, forgets what is kept, and tells [`crate::load_shedding`], which
+//! [`agent_core::pressure`]'s rule; this file measures, forgets what is kept, and tells [`agent_cluster::load_shedding`], which
 //! requests are judged by.
 
 use std::fs::File;
@@ -10,9 +10,8 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use agent_core::pressure::{Level, Pressure};
+use agent_endpoints::Api;
 use tokio::time::{MissedTickBehavior, interval};
-
-use crate::http::Api;
 
 /// How often memory is measured.
 const PERIOD: Duration = Duration::from_secs(1);

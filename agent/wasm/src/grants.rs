@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
-use agent_core::cidr::Cidr;
+use agent_compat::cidr::Cidr;
 
 /// What a plugin is granted. Nothing unless said.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

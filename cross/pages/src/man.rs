@@ -1,8 +1,8 @@
 //! Manual pages in roff, by the conventions of `man-pages(7)`.
 
-use agent_daemon::cli::command::Command;
+use agent_cli::command::Command;
+use agent_compat::goflag::{FlagSpec, Takes};
 use agent_daemon::cli::help;
-use agent_daemon::goflag::{FlagSpec, Takes};
 
 /// The page of one command.
 pub fn page(command: &Command, date: &str) -> String {

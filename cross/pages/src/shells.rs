@@ -1,6 +1,6 @@
 //! Completions for bash, zsh and fish: the words of commands, and the flags of each.
 
-use agent_daemon::cli::command::Command;
+use agent_cli::command::Command;
 use agent_daemon::cli::help;
 
 /// The words that may follow a group, or the program itself for an empty one.

@@ -3,8 +3,8 @@
 
 use std::sync::LazyLock;
 
+use agent_compat::goflag::{FlagSpec, parse};
 use agent_daemon::config::{agent_flags, load};
-use agent_daemon::goflag::{FlagSpec, parse};
 use libfuzzer_sys::fuzz_target;
 
 static FLAGS: LazyLock<Vec<FlagSpec>> = LazyLock::new(agent_flags);

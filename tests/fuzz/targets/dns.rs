@@ -8,7 +8,7 @@ use agent_core::dns::{DnsConfig, View};
 use agent_core::state::command::Register;
 use agent_core::state::tables::{Node, Service};
 use agent_core::state::{Command, Proposal, State, apply};
-use agent_daemon::dns::respond::{Next, Transport, relay, respond};
+use agent_dns::respond::{Next, Transport, relay, respond};
 use libfuzzer_sys::fuzz_target;
 
 static STATE: LazyLock<State> = LazyLock::new(|| {

@@ -4,7 +4,7 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
-    if let Err(refused) = agent_core::hcl::parse(text) {
+    if let Err(refused) = agent_compat::hcl::parse(text) {
         assert!(!refused.to_string().is_empty());
     }
 });

@@ -1,11 +1,11 @@
 //! Any body of a registration or a transaction: decoded or refused with a reason.
 #![no_main]
 
-use agent_daemon::definition::{Defaults, decode_check, decode_service};
-use agent_daemon::http::ApiError;
-use agent_daemon::http::catalog_body::{decode_deregister, decode_register};
-use agent_daemon::http::decode::request_body;
-use agent_daemon::http::txn_body::decode_ops;
+use agent_api::definition::{Defaults, decode_check, decode_service};
+use agent_endpoints::ApiError;
+use agent_endpoints::catalog_body::{decode_deregister, decode_register};
+use agent_endpoints::decode::request_body;
+use agent_endpoints::txn_body::decode_ops;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|body: &[u8]| {

@@ -1,8 +1,8 @@
 //! Any path to the key/value store: a key or nothing, and a clean path that stays as it is.
 #![no_main]
 
-use agent_daemon::http::path::cleaned;
-use agent_daemon::http::server::kv_key;
+use agent_endpoints::path::cleaned;
+use agent_endpoints::server::kv_key;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|path: &str| {

@@ -2,8 +2,8 @@
 //! reason, and never more than arrived.
 #![no_main]
 
-use agent_daemon::rpc::frame::{self, FrameError, Head, ReplyHead};
-use agent_daemon::rpc::wire::{self, Kind, Partial};
+use agent_cluster::rpc::frame::{self, FrameError, Head, ReplyHead};
+use agent_cluster::rpc::wire::{self, Kind, Partial};
 use agent_raft::{Rpc, wire as raft};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;

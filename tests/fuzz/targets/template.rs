@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use agent_core::template::notation::yaml;
-use agent_core::template::{
+use agent_render::notation::yaml;
+use agent_render::{
     Delimiters, Dependency, Dialect, Facts, Keys, Options, SilentHost, Template, Value, render, render_keys,
 };
 use libfuzzer_sys::fuzz_target;

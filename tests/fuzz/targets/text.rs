@@ -2,7 +2,7 @@
 //! and the ends of its lines.
 #![no_main]
 
-use agent_core::text::decode;
+use agent_compat::text::decode;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_daemon::env::Network;
+use agent_runtime::env::Network;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::Request;

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use agent_daemon::env::{Accepted, BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
+use agent_runtime::env::{Accepted, BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use agent_core::state::tables::UnixMs;
-use agent_daemon::env::{Clock, Env, Random};
+use agent_runtime::env::{Clock, Env, Random};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

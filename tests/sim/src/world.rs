@@ -11,13 +11,13 @@ use std::time::Duration;
 use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::state::tables::Status;
 use agent_daemon::agent::{Agent, Parts, Settings};
-use agent_daemon::checks::Prober;
-use agent_daemon::env::{BoxFuture, Env};
+use agent_local::checks::Prober;
+use agent_runtime::env::{BoxFuture, Env};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::clients::watcher::{KEY, PREFIX, QUIET, SERVICE};
-use crate::clients::{Scene, catalog, kv, lock, session, watcher};
+use crate::clients::watcher::{self, KEY, PREFIX, QUIET, SERVICE};
+use crate::clients::{Scene, catalog, kv, lock, session};
 use crate::disk::{SimDisks, Speed};
 use crate::invariants::Oracle;
 use crate::network::{SimNetwork, Weather};

@@ -7,8 +7,8 @@
 use serde_json::json;
 
 use super::record::Record;
+use crate::leader::reconcile::SERVER_SERVICE;
 use crate::level::ACLS;
-use crate::reconcile::SERVER_SERVICE;
 use crate::state::tables::{Collection, Document, DocumentOp};
 use crate::state::{Command, State};
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_compat::duration;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
@@ -9,7 +10,6 @@ use serde_json::{Map, Value};
 
 use super::login::Identity;
 use crate::der::{BITS, NAME, SEQUENCE, element};
-use crate::duration;
 use crate::state::tables::UnixMs;
 
 /// The longest that is read, in bytes.

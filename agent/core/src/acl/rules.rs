@@ -3,10 +3,9 @@
 //! Keywords and policy values are case-insensitive, as in Consul. An unknown resource grants nothing; [`validate`]
 //! rejects one that denies something, because that restriction would not be enforced.
 
+use agent_compat::hcl;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-
-use crate::hcl;
 
 /// What a rule is about. Sent between agents: variants are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -312,7 +311,9 @@ pub fn write(rules: &[Rule]) -> String {
             let suffix = if *is_prefix { "_prefix" } else { "" };
             match kind.has_names() {
                 false => format!("{} = {grant:?}", kind.word()),
-                true => format!("{}{suffix} {} {{\n  policy = {grant:?}\n}}", kind.word(), crate::go::quote(name)),
+                true => {
+                    format!("{}{suffix} {} {{\n  policy = {grant:?}\n}}", kind.word(), agent_compat::go::quote(name))
+                }
             }
         });
     written.collect::<Vec<_>>().join("\n")

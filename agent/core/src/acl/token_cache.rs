@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Default as DefaultPolicy, Resolved};
 use crate::Instant;
-use crate::last_seen::LastSeen;
+use crate::client::last_seen::LastSeen;
 use crate::state::tables::UnixMs;
 
 /// How long the down policy applies after a failed lookup before the next attempt.

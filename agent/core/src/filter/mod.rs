@@ -16,9 +16,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use agent_compat::go::{self, Fault, int_literal, parse_bool, quote, strconv_error};
 use regex::{Regex, RegexBuilder};
 
-use crate::go::{self, Fault, int_literal, parse_bool, quote, strconv_error};
 use crate::state::tables::ServiceAddress;
 
 pub use record::{HealthRow, InstanceRow, NodeRow};

@@ -17,8 +17,9 @@
 
 use std::collections::BTreeSet;
 
+use agent_compat::go::unquote;
+
 use super::DEPTH_MAX;
-use crate::go::unquote;
 
 /// What a text says.
 #[derive(Debug, PartialEq)]

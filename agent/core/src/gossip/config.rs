@@ -8,9 +8,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::cidr::Cidr;
+
 use super::keyring::KeyRing;
 use super::member::{NodeId, Tags};
-use crate::cidr::Cidr;
 
 /// The size of the largest datagram sent, in bytes, everything included.
 pub const DATAGRAM_BYTES_MAX: usize = 1400;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::duration;
+use agent_compat::duration;
 
 /// The longest output kept when nothing else is configured, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 4096;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::view::{LocalCheck, LocalService, LocalView};
-use crate::reconcile::SERVER_SERVICE;
+use crate::leader::reconcile::SERVER_SERVICE;
 use crate::state::Command;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::command::Register;

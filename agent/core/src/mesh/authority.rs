@@ -2,12 +2,12 @@
 //!
 //! It is not the authority of the agents: that one makes them demand certificates of each other.
 
+use agent_compat::duration;
+use agent_compat::go::unescape_path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::ca_config::{ROOT_TTL_MS, root_ttl_ms};
-use crate::duration;
-use crate::go::unescape_path;
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
@@ -177,7 +177,7 @@ impl ServiceName {
         let ServiceName { trust_domain, datacenter, service } = self;
         format!(
             "spiffe://{trust_domain}/ns/default/dc/{datacenter}/svc/{}",
-            crate::go::escape_path(service).replace('/', "%2F")
+            agent_compat::go::escape_path(service).replace('/', "%2F")
         )
     }
 

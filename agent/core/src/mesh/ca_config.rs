@@ -1,9 +1,9 @@
 //! The settings of the mesh CA, from `connect.ca_config` or the API.
 
+use agent_compat::duration;
 use serde_json::{Map, Value};
 
 use super::authority::leaf_ttl_ms;
-use crate::duration;
 
 /// The lifetime of a generated root, unless `RootCertTTL` is set.
 pub const ROOT_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;

@@ -1,6 +1,6 @@
 //! What whoever asks for a discovery chain wants otherwise than entries say, and the hash by which Consul's clients tell such chains apart.
 
-use crate::duration;
+use agent_compat::duration;
 
 /// What has made a difference; empty where nothing has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::kinds::KINDS;
 use super::namespaced::{DEFAULT, Namespaced};
 use super::shape;
-use crate::replicate::records::SOURCE;
+use crate::replication::records::SOURCE;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_compat::go::error_list;
 use serde_json::{Value, json};
 
 use super::entry::{Entry, text_in};
@@ -12,7 +13,6 @@ use super::namespaced::{DEFAULT, Namespaced};
 use super::shape::select;
 use super::unsupported;
 use crate::filter;
-use crate::go::error_list;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, Index};
 

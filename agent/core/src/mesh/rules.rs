@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use agent_compat::duration;
 use serde_json::Value;
 
 use super::entry::{Entry, items, text_in};
 use super::{intention, unsupported};
-use crate::duration;
 use crate::filter::{Family, Filter};
 
 /// The sum of the weights of a splitter.

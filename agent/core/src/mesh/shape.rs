@@ -3,10 +3,9 @@
 //!
 //! What comes out has Consul's names and nothing that says nothing.
 
+use agent_compat::duration;
+use agent_compat::go::{error_list, json_kind};
 use serde_json::{Map, Number, Value};
-
-use crate::duration;
-use crate::go::{error_list, json_kind};
 
 /// What a value may be.
 pub(super) enum Shape {
@@ -226,7 +225,7 @@ fn flag(value: &Value) -> Result<Value, String> {
         Value::Number(number) => Ok((number.as_f64() != Some(0.0)).into()),
         Value::String(text) if text.is_empty() => Ok(false.into()),
         Value::String(text) => {
-            let flag = crate::go::parse_bool(text);
+            let flag = agent_compat::go::parse_bool(text);
             flag.map(Value::from)
                 .ok_or_else(|| format!("cannot parse 'PATH' as bool: {text:?} is neither true nor false"))
         }

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use crate::acl::Resource;
 use crate::history::History;
-use crate::reconcile::SERVER_SERVICE;
+use crate::leader::reconcile::SERVER_SERVICE;
 use crate::state::State;
 use crate::state::tables::{Check, Index, Node, UnixMs};
 use crate::watch::Topic;

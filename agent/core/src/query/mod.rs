@@ -6,9 +6,9 @@ mod template;
 
 use std::collections::BTreeMap;
 
+use agent_compat::duration;
 use serde::{Deserialize, Serialize};
 
-use crate::duration;
 use crate::state::State;
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Collection, Document, Index, Status};

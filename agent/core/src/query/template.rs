@@ -1,9 +1,9 @@
 //! Templates of prepared queries: one answers for all names that begin like its own, and looks for what it makes of the name.
 
+use agent_compat::go;
 use regex::{Captures, Regex, RegexBuilder};
 
 use super::{Query, Wanted};
-use crate::go;
 use crate::interpolation::{Fault, fill};
 
 /// The largest compiled pattern, in bytes.

@@ -1,6 +1,6 @@
 //! How the leader cares for the servers, as a replicated record.
 //!
-//! Owns when it may be written. What it means is in [`crate::autopilot`]; who
+//! Owns when it may be written. What it means is in [`crate::leader::autopilot`]; who
 //! writes the first one is the leader's affair.
 
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! new format, and [`Content`] keeps those that this version does not know. What a text means is the affair of those
 //! who read it, who also check it before they propose it; here it is bytes. A write is a list of operations that are all
 //! done or none, so that [`DocumentOp::Expect`] can hold it to what its proposer looked at. Readers compare
-//! [`Document::expires_ms`] with their clock; the leader's [`crate::document_timer`] only clears away.
+//! [`Document::expires_ms`] with their clock; the leader's [`crate::leader::document_timer`] only clears away.
 
 mod content;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::Server;
 use crate::Instant;
-use crate::invitation::{self, Invitation};
+use crate::ca::invitation::{self, Invitation};
 
 /// The first pause after an attempt that failed; doubles up to what is configured.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::Instant;
-use crate::asking::may_ask_again;
+use crate::client::retry::may_ask_again;
 use crate::split_mix::SplitMix64;
 use crate::wan::pool::Status;
 

@@ -5,18 +5,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_cluster::acl::AccessControl;
 use agent_core::acl::enforcement::{is_bootstrapped, record_upgrade};
 use agent_core::level::ACLS;
 use agent_core::watch::Topic;
+use agent_endpoints::ServerApi;
+use agent_endpoints::acl::{PrimaryOverWan, make_configured};
+use agent_endpoints::read::{Consistency, barrier};
 use agent_http::message::ApiError;
+use agent_runtime::durable_file::replace_secret;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-
-use crate::access::AccessControl;
-use crate::durable_file::replace_secret;
-use crate::http::ServerApi;
-use crate::http::acl::{PrimaryOverWan, make_configured};
-use crate::http::read::{Consistency, barrier};
 
 /// An empty file in the data directory. Its absence identifies the first start after an upgrade from 0.6 or earlier.
 const MARKER_FILE: &str = "acl-upgrade-done";

@@ -7,11 +7,12 @@ use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
+use agent_compat::goflag::Parsed;
 use tokio::time::interval;
 
 use super::host_addresses::HostAddresses;
-use crate::config::{self, checked::NetworkConfig};
-use crate::goflag::Parsed;
+use crate::config;
+use crate::config::checked::NetworkConfig;
 
 /// The time between two looks at the interfaces. Nobody looks once there is a network.
 const LOOK_EVERY: Duration = Duration::from_secs(2);

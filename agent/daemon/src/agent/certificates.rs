@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use agent_tls::{AgentTls, AgentTlsSettings, PortTls, PortTlsSettings};
+
 use super::{Agent, AgentError, Settings};
-use crate::enrolment;
-use crate::tls::{AgentTls, AgentTlsSettings, PortTls, PortTlsSettings};
 
 /// The certificates for other agents.
 pub(super) async fn for_agents(settings: &Settings) -> Result<Arc<AgentTls>, AgentError> {
@@ -77,7 +77,7 @@ impl Agent {
             && agents.relies_on_built_in_ca()
             && !tls.settings().relies_on_built_in_ca()
         {
-            enrolment::server::prepare(server, tls).await?;
+            agent_endpoints::ca::server::prepare(server, tls).await?;
         }
         if self.has_tls_port() {
             self.api.https_tls.load(https).await?;

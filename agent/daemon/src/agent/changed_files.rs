@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use agent_compat::goflag::Parsed;
+use agent_runtime::file_watch::FileWatch;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::config::Config;
-use crate::file_watch::FileWatch;
-use crate::goflag::Parsed;
 
 /// How long to wait for more: a certificate and its key are two files.
 const SETTLE: Duration = Duration::from_millis(500);

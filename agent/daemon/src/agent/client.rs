@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use agent_cluster::acl::AccessControl;
+use agent_cluster::ca::renewal;
+use agent_cluster::catalog::Catalog;
+use agent_cluster::client::{self, Servers, ServersCatalog};
+use agent_cluster::rpc;
+use agent_endpoints::{AgentApi, ClientApi};
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::Metrics;
+use agent_tls::AgentTls;
+
 use super::{Running, Settings, certificates};
-use crate::access::AccessControl;
-use crate::catalog::Catalog;
-use crate::client::{self, Servers, ServersCatalog};
-use crate::enrolment::renewal;
-use crate::env::Env;
-use crate::http::{AgentApi, ClientApi};
-use crate::rpc;
-use crate::telemetry::Metrics;
-use crate::tls::AgentTls;
 
 /// The parts of a client.
 pub(super) struct ClientParts {

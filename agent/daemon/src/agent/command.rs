@@ -9,7 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use agent_cluster::ca::joining;
+use agent_cluster::ca::kept::KeptCertificate;
+use agent_cluster::gossip::{self, GossipHandle, RetryJoin, retry_join};
+use agent_compat::goflag::Parsed;
+use agent_local::checks::SystemProber;
+use agent_local::persist::Persist;
+use agent_local::plugin::Plugins;
 use agent_raft::disk::open::OnDamage;
+use agent_runtime::control::Control;
+use agent_runtime::env::{Env, ListenAddress, SystemClock};
+use agent_runtime::notify::{ServiceManager, State};
+use agent_runtime::reexec;
+use agent_runtime::telemetry::LogStream;
+use agent_tls::IssuedCertificate;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Interval;
@@ -18,20 +31,7 @@ use super::changed_files::ChangedFiles;
 use super::settings::{self, Settings};
 use super::{Agent, Parts, address, banner};
 use crate::agent::disks::SystemDisks;
-use crate::checks::SystemProber;
 use crate::config::{self, Config, Loaded, Reloadable};
-use crate::control::Control;
-use crate::enrolment::joining;
-use crate::enrolment::kept::KeptCertificate;
-use crate::env::{Env, ListenAddress, SystemClock};
-use crate::goflag::Parsed;
-use crate::gossip::{self, GossipHandle, RetryJoin};
-use crate::notify::{ServiceManager, State};
-use crate::persist::Persist;
-use crate::plugin::Plugins;
-use crate::telemetry::LogStream;
-use crate::tls::IssuedCertificate;
-use crate::{reexec, retry_join};
 
 /// Runs an agent until it leaves or is stopped, and returns the exit code: zero only after leaving. `program` is the name
 /// it was called by.

@@ -7,8 +7,7 @@ use agent_raft::disk::Disk;
 use agent_raft::disk::file::{FileDisk, Tuning};
 use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::disk::open::{OnDamage, OpenError};
-
-use crate::env::BoxFuture;
+use agent_runtime::env::BoxFuture;
 
 /// Opens what the Raft log is kept on.
 pub trait Disks: Send + Sync {

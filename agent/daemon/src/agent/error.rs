@@ -1,14 +1,12 @@
 //! Why an agent does not start, in words that name what to change.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
+use agent_cluster::gossip;
+use agent_local::sync::LocalError;
 use agent_raft::StartError;
 use agent_raft::disk::open::OpenError;
-
-use crate::env::ListenAddress;
-use crate::gossip;
-use crate::sync::LocalError;
+use agent_runtime::env::ListenAddress;
 
 /// Why an agent did not start. Nothing is left running.
 #[derive(Debug)]

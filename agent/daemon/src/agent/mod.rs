@@ -19,42 +19,44 @@ mod reload;
 mod running;
 mod server;
 pub mod settings;
+pub mod sidecars;
 pub mod template_source;
 mod templates;
 #[cfg(test)]
 mod tests;
 mod unix_socket;
+pub mod watches;
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_api::watch::Watch;
+use agent_cluster::acl::{AccessControl, AgentTokens, TokenUse};
+use agent_cluster::catalog::Catalog;
+use agent_cluster::gossip::{self, GossipHandle};
+use agent_cluster::load_shedding::LoadShedding;
 use agent_core::local::{Definitions, Input};
+use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns, SitesDns};
+use agent_endpoints::own_api::OwnApi;
+use agent_endpoints::plugin::fetch::Fetcher;
+use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions};
+use agent_local::checks::Prober;
+use agent_local::persist::Persist;
+use agent_local::plugin::{Declared, Plugins};
+use agent_local::sync::{self, LocalHandle};
+use agent_runtime::control::{self, Control};
+use agent_runtime::env::{BoxFuture, Env, ListenAddress, Listener};
+use agent_runtime::telemetry::{LogStream, Metrics};
+use agent_tls::{AgentTls, PortTls};
 use arc_swap::ArcSwap;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
-use crate::access::{AccessControl, AgentTokens, TokenUse};
-use crate::catalog::Catalog;
-use crate::checks::Prober;
-use crate::control::{self, Control};
-use crate::dns::{self, DnsOptions, DnsServer, EncryptedDns, ServersDns, SitesDns};
-use crate::env::{BoxFuture, Env, ListenAddress, Listener};
-use crate::gossip::{self, GossipHandle};
-use crate::http::{self, AgentApi, Api, NextEvents, ServerApi, Sessions};
-use crate::load_shedding::LoadShedding;
-use crate::own_api::OwnApi;
-use crate::persist::Persist;
-use crate::plugin::{Declared, Plugins};
-use crate::plugin_updates::fetch::Fetcher;
-use crate::sync::{self, LocalHandle};
-use crate::telemetry::{LogStream, Metrics};
-use crate::tls::{AgentTls, PortTls};
-use crate::watch::Watch;
-use crate::watch::follow::follow;
-use crate::{plugin_updates, template};
+use crate::agent::watches::follow;
+use crate::plugin_updates;
 use disks::Disks;
 
 pub use error::AgentError;
@@ -187,7 +189,7 @@ impl Agent {
         let https_listeners = listen_with_tls(&settings, &env, &https_tls).await?;
         let bound = gossip::bind(&env, settings.gossip.bind).await.map_err(AgentError::Gossip)?;
         let naming = settings.metrics.clone();
-        let metrics = Arc::new(Metrics::new(Arc::clone(&env.clock), naming, http::routes::names()));
+        let metrics = Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::names()));
         let agent_tls = certificates::for_agents(&settings).await?;
         let access = access_control(&settings, &env).await;
         give_token(&access, &mut settings.definitions);
@@ -302,7 +304,7 @@ impl Agent {
     }
 
     /// Renders these templates and no others from now on. Those that stay as they are go on.
-    pub async fn render(&mut self, settings: Option<template::Settings>) {
+    pub async fn render(&mut self, settings: Option<agent_template::Settings>) {
         if let (Some(running), Some(settings)) = (&self.templates, &settings)
             && running.are(settings).await
         {
@@ -457,11 +459,11 @@ async fn start_dns(
     certificate: &Arc<PortTls>,
 ) -> Result<DnsServer, AgentError> {
     let source = match prepared {
-        Prepared::Server(prepared) => dns::Source::Here(
+        Prepared::Server(prepared) => agent_dns::Source::Here(
             Arc::clone(&prepared.store),
             Some(Arc::new(SitesDns(Arc::clone(&prepared.wan), Arc::clone(access)))),
         ),
-        Prepared::Client(parts) => dns::Source::Servers(Arc::new(ServersDns(Arc::clone(&parts.servers)))),
+        Prepared::Client(parts) => agent_dns::Source::Servers(Arc::new(ServersDns(Arc::clone(&parts.servers)))),
     };
     let mut addresses = settings.dns_addresses.clone();
     if let Some(address) = settings.dns_besides {
@@ -485,7 +487,7 @@ async fn start_dns(
             protocols: settings.https_tls.protocols.clone(),
         },
     };
-    dns::start(options).await.map_err(AgentError::Dns)
+    agent_dns::start(options).await.map_err(AgentError::Dns)
 }
 
 /// Joins the pool of this data centre with what this agent registered.

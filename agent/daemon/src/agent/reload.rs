@@ -7,10 +7,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use agent_core::local::{Definitions, Input};
+use agent_local::sync::LocalError;
 
 use super::{Agent, give_token, settings};
 use crate::config::Reloadable;
-use crate::sync::LocalError;
 
 /// Why a reload failed.
 #[derive(Debug)]

@@ -3,23 +3,21 @@
 use std::sync::Arc;
 
 use agent_core::container::Rules;
+use agent_dns::DnsServer;
+use agent_endpoints::Api;
+use agent_endpoints::own_api::OwnApi;
+use agent_local::container_engine::Engine;
+use agent_local::containers::Source;
+use agent_local::sync::LocalHandle;
+use agent_runtime::env::{BoxFuture, Listener, hostname};
+use agent_runtime::telemetry::collector::Collector;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::Settings;
+use crate::agent::sidecars::supervise;
 use crate::config::checked::Containers;
-use crate::container_engine::Engine;
-use crate::containers::Source;
-use crate::dns::DnsServer;
-use crate::env::BoxFuture;
-use crate::env::Listener;
-use crate::env::hostname;
-use crate::http::{self, Api};
 use crate::memory;
-use crate::own_api::OwnApi;
-use crate::sidecar::supervisor::supervise;
-use crate::sync::LocalHandle;
-use crate::telemetry::collector::Collector;
 
 /// The loops of an agent and what ends them.
 pub(super) struct Running {
@@ -40,7 +38,7 @@ impl Running {
     /// Answers the API's requests.
     pub fn serve(&mut self, listeners: impl Iterator<Item = Box<dyn Listener>>, api: &Arc<Api>) {
         for listener in listeners {
-            self.tasks.spawn(http::server::serve(listener, Arc::clone(api), self.until_stopped()));
+            self.tasks.spawn(agent_endpoints::server::serve(listener, Arc::clone(api), self.until_stopped()));
         }
     }
 
@@ -70,9 +68,9 @@ impl Running {
             let (metrics, api) = (Arc::clone(&api.metrics), Arc::clone(api));
             let look = move || -> BoxFuture<'static, _> {
                 let api = Arc::clone(&api);
-                Box::pin(async move { http::gauges_now(&api).await })
+                Box::pin(async move { agent_endpoints::gauges_now(&api).await })
             };
-            self.spawn_until_stopped(crate::telemetry::collector::send(metrics, collectors, look));
+            self.spawn_until_stopped(agent_runtime::telemetry::collector::send(metrics, collectors, look));
         }
     }
 

@@ -2,27 +2,28 @@
 
 use std::sync::{Arc, OnceLock};
 
-use agent_core::enrolment::Authority;
+use agent_cluster::acl::AccessControl;
+use agent_cluster::catalog::Catalog;
+use agent_cluster::leader::levels::Levels;
+use agent_cluster::leader::{self, propose, servers};
+use agent_cluster::wan::{self, Wan};
+use agent_cluster::{gossip, replication, rpc};
+use agent_core::ca::enrollment::Authority;
 use agent_core::state::State;
 use agent_core::store::Store;
+use agent_dns::DnsResponder;
+use agent_endpoints::agent_requests::AgentRequests;
+use agent_endpoints::{AgentApi, ServerApi};
+use agent_local::sync::RaftCatalog;
 use agent_raft::{Consensus, Server};
+use agent_runtime::env::{Env, ListenAddress, Listener};
+use agent_runtime::telemetry::Metrics;
+use agent_tls::AgentTls;
 use tokio::sync::mpsc;
 
 use super::acl::AclStartup;
 use super::disks::Disks;
 use super::{AgentError, Running, Settings};
-use crate::access::AccessControl;
-use crate::agent_requests::AgentRequests;
-use crate::catalog::Catalog;
-use crate::dns::DnsResponder;
-use crate::env::{Env, ListenAddress, Listener};
-use crate::http::{self, AgentApi, ServerApi};
-use crate::levels::Levels;
-use crate::sync::RaftCatalog;
-use crate::telemetry::Metrics;
-use crate::tls::AgentTls;
-use crate::wan::{self, Wan};
-use crate::{enrolment, gossip, leader, propose, replicate, rpc, servers};
 
 /// Session renewals on their way to the leader's timers; more wait at the sender.
 const RENEWALS: usize = 1024;
@@ -117,7 +118,7 @@ impl Prepared {
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
         let logged_ca = match settings.agent_tls.relies_on_built_in_ca() && self.store.read(State::authority).is_none()
         {
-            true => enrolment::server::logged_ca(disk, &identity.node_id).await,
+            true => agent_endpoints::ca::server::logged_ca(disk, &identity.node_id).await,
             false => None,
         };
         if let Some(known) = consensus.cluster() {
@@ -188,7 +189,7 @@ impl ServerParts {
             store,
             consensus: consensus.clone(),
             servers: pool,
-            encoded: http::Encoded::default(),
+            encoded: agent_endpoints::Encoded::default(),
             renewed,
             server_health,
             levels,
@@ -197,9 +198,13 @@ impl ServerParts {
             mesh_authority: settings.mesh_authority.clone(),
         });
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
-        running.spawn_until_stopped(enrolment::server::run(Arc::clone(&api), Arc::clone(&identity.tls), logged_ca));
+        running.spawn_until_stopped(agent_endpoints::ca::server::run(
+            Arc::clone(&api),
+            Arc::clone(&identity.tls),
+            logged_ca,
+        ));
         run_beside(&api, &identity.tls, &access, running);
-        running.spawn_until_stopped(http::mesh::run(Arc::clone(&api), settings.mesh_entries.clone()));
+        running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);
         let requests: Arc<dyn rpc::Serve> = Arc::new(AgentRequests { consensus, api: Arc::clone(&api), catalog, dns });
         running.spawn_until_stopped(link_sites(
@@ -216,7 +221,7 @@ impl ServerParts {
 
 /// Starts what a server does by itself, beside its duties as a leader: copying from other data centres, and what is written or signed once there is a leader.
 fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessControl>, running: &mut Running) {
-    let copying = replicate::Deps {
+    let copying = replication::Deps {
         env: api.env.clone(),
         store: Arc::clone(&api.store),
         consensus: api.consensus.clone(),
@@ -226,7 +231,7 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
         wan: Arc::clone(&api.wan),
     };
     running.spawn_until_stopped(Arc::clone(&api.replication).run(copying));
-    running.spawn_until_stopped(enrolment::site::prepare(Arc::clone(api), Arc::clone(tls)));
+    running.spawn_until_stopped(agent_endpoints::ca::site::prepare(Arc::clone(api), Arc::clone(tls)));
 }
 
 /// Keeps this server linked with other data centres, once there are any.

@@ -7,32 +7,32 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_cluster::acl::{AccessSettings, Secret};
+use agent_cluster::ca::joining::Applicant;
+use agent_cluster::gossip;
+use agent_cluster::load_shedding::rate::RateLimiter;
+use agent_cluster::replication::Replication;
+use agent_cluster::wan::WanSettings;
+use agent_core::ca::invitation::Invitation;
 use agent_core::dns::DnsConfig;
-use agent_core::invitation::Invitation;
 use agent_core::level::LEVEL;
 use agent_core::local::{self, Definitions, ScriptPolicy};
-use agent_core::replicate::keys::Rule;
+use agent_core::replication::keys::Rule;
 use agent_core::state::tables::{AutopilotConfig, Node};
+use agent_dns::EncryptedAddresses;
+use agent_endpoints::{Adjustable, AgentIdentity, Limits, Ui};
+use agent_local::persist::Persist;
+use agent_local::plugin::HostOptions;
 use agent_raft::Timing;
+use agent_runtime::env::{Env, ListenAddress, hostname};
+use agent_runtime::telemetry::collector::{Collector, Kind};
+use agent_runtime::telemetry::{LogOptions, Naming};
+use agent_tls::{AgentTlsSettings, IssuedCertificate, PortTlsSettings};
 use serde_json::{Map, Value, json};
 
-use crate::access::{AccessSettings, Secret};
 use crate::backup::BackupSettings;
 use crate::config::checked::Containers;
 use crate::config::{self, Config, Resources, UnixSockets};
-use crate::dns::EncryptedAddresses;
-use crate::enrolment::joining::Applicant;
-use crate::env::{Env, ListenAddress, hostname};
-use crate::gossip;
-use crate::http::{Adjustable, AgentIdentity, Limits, Ui};
-use crate::load_shedding::rate::RateLimiter;
-use crate::persist::Persist;
-use crate::plugin::HostOptions;
-use crate::replicate::Replication;
-use crate::telemetry::collector::{Collector, Kind};
-use crate::telemetry::{LogOptions, Naming};
-use crate::tls::{AgentTlsSettings, IssuedCertificate, PortTlsSettings};
-use crate::wan::WanSettings;
 
 /// The settings of one agent.
 #[derive(Clone, Debug)]

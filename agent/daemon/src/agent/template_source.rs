@@ -4,18 +4,17 @@
 
 use std::sync::Arc;
 
+use agent_api::call::{Answer, Call, Caller};
 use agent_core::plugin::render::Read;
 use agent_core::store::Watch;
-use agent_core::template::Dependency;
 use agent_core::watch::Topic;
+use agent_endpoints::own_api::OwnApi;
+use agent_local::plugin::Plugins;
+use agent_local::plugin::catalog::AgentCatalog;
+use agent_render::Dependency;
+use agent_runtime::env::BoxFuture;
+use agent_template::{Ask, Made, PluginRenderer, PluginTemplate};
 use tokio::sync::watch;
-
-use crate::api_call::{Answer, Call, Caller};
-use crate::env::BoxFuture;
-use crate::own_api::OwnApi;
-use crate::plugin::Plugins;
-use crate::plugin::catalog::AgentCatalog;
-use crate::template::{Ask, Made, PluginRenderer, PluginTemplate};
 
 /// The agent's own API as a data source for templates.
 pub struct AgentSource(pub OwnApi);

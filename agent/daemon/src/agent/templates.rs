@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::plugin::digest::Digest;
+use agent_endpoints::own_api::OwnApi;
+use agent_runtime::sockaddr::host_addresses;
+use agent_runtime::telemetry::Level;
+use agent_template::{Ended, Machine, Order, Renderers, Session, Settings};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::template_source::{AgentRenderer, AgentSource};
-use crate::config::sockaddr::host_addresses;
-use crate::own_api::OwnApi;
-use crate::telemetry::Level;
-use crate::template::{Ended, Machine, Order, Renderers, Session, Settings};
 
 /// How long to wait before templates are begun again that could not go on.
 const PAUSE: Duration = Duration::from_secs(5);

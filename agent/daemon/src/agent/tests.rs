@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use agent_core::local::Definitions;
+use agent_local::checks::SystemProber;
 
 use super::*;
 use crate::agent::disks::SystemDisks;
-use crate::checks::SystemProber;
 use crate::config::{Config, Reloadable};
 
 mod credentials;

@@ -5,9 +5,10 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
 use std::path::Path;
 
-use crate::accounts;
+use agent_runtime::accounts;
+use agent_runtime::env::ListenAddress;
+
 use crate::config::UnixSockets;
-use crate::env::ListenAddress;
 
 /// Removes a socket that is in the way, as Consul does. Other files stay, and listening then fails.
 ///

@@ -7,12 +7,11 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use agent_api::snapshot::archive;
 use agent_core::state::tables::{Index, UnixMs};
 use agent_core::state::{State, snapshot};
+use agent_runtime::draft_file::{Draft, check_space};
 use jiff::Timestamp;
-
-use crate::draft_file::{Draft, check_space};
-use crate::http::snapshot::archive;
 
 /// One archive.
 #[derive(Clone)]

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::state::tables::Index;
+use agent_endpoints::ServerApi;
+use agent_endpoints::read::{Consistency, barrier};
+use agent_endpoints::snapshot::status::BackupStatus;
+use agent_template::run_line;
 use tokio::time::{Instant, sleep};
 
-use crate::http::ServerApi;
-use crate::http::read::{Consistency, barrier};
-use crate::http::snapshot::status::BackupStatus;
-use crate::template::run_line;
 use directory::{Backup, Directory};
 
 /// The delay after the first failed run. It doubles up to the interval.

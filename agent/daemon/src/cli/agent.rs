@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use super::command::{BASE, Command, Failure, Invocation};
-use super::options::Http;
+use agent_cli::command::{BASE, Command, Failure, Invocation};
+use agent_cli::options::Http;
+use agent_compat::goflag::FlagSpec;
+
 use crate::agent;
 use crate::config::{self, Format};
-use crate::goflag::FlagSpec;
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -57,7 +58,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         config::validate(&paths, format).map_err(|error| invalid(error.to_string()))?;
     let has_tls_port = !config.network.https.is_empty() || !config.network.encrypted_dns.is_empty();
     warnings
-        .extend(crate::tls::validate(&config.agent_tls, has_tls_port.then_some(&config.https_tls)).map_err(invalid)?);
+        .extend(agent_tls::validate(&config.agent_tls, has_tls_port.then_some(&config.https_tls)).map_err(invalid)?);
     for warning in warnings {
         invocation.remark(&warning);
     }

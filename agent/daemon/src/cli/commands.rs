@@ -1,10 +1,12 @@
 //! Every command: the rows of all families, and which one a command line means.
 
-use super::command::Command;
-use super::{
-    acl, agent, catalog, certificate, confd, event, force_leave, info, invite, join, keygen, keyring, kv, leave, lock,
-    maint, members, monitor, operator, plugin, reload, rtt, services, snapshot, template, version, watch,
+use agent_cli::command::Command;
+use agent_cli::{
+    acl, catalog, certificate, confd, event, force_leave, info, invite, join, keygen, keyring, kv, leave, lock, maint,
+    members, monitor, operator, reload, rtt, snapshot, template, version, watch,
 };
+
+use super::{agent, plugin, services};
 
 /// The families. Each has its rows beside its code.
 const FAMILIES: &[&[Command]] = &[
@@ -12,10 +14,10 @@ const FAMILIES: &[&[Command]] = &[
     catalog::COMMANDS,
     certificate::COMMANDS,
     confd::COMMANDS,
-    super::debug::COMMANDS,
+    agent_cli::debug::COMMANDS,
     event::COMMANDS,
     force_leave::COMMANDS,
-    super::import_consul::COMMANDS,
+    agent_cli::import_consul::COMMANDS,
     info::COMMANDS,
     invite::COMMANDS,
     join::COMMANDS,
@@ -26,17 +28,17 @@ const FAMILIES: &[&[Command]] = &[
     lock::COMMANDS,
     maint::COMMANDS,
     members::COMMANDS,
-    super::mesh::config_entry::COMMANDS,
-    super::mesh::intention::COMMANDS,
-    super::mesh::authority::COMMANDS,
-    super::mesh::peering::COMMANDS,
-    super::mesh::proxy::COMMANDS,
+    agent_cli::mesh::config_entry::COMMANDS,
+    agent_cli::mesh::intention::COMMANDS,
+    agent_cli::mesh::authority::COMMANDS,
+    agent_cli::mesh::peering::COMMANDS,
+    agent_cli::mesh::proxy::COMMANDS,
     monitor::COMMANDS,
     operator::COMMANDS,
     operator::autopilot::COMMANDS,
     operator::raft::COMMANDS,
-    operator::raft_recover::COMMANDS,
-    operator::raft_verify::COMMANDS,
+    crate::cli::raft_recover::COMMANDS,
+    crate::cli::raft_verify::COMMANDS,
     operator::usage::COMMANDS,
     plugin::COMMANDS,
     reload::COMMANDS,

@@ -6,13 +6,12 @@
 //! file among the configuration. A container that starts as `root` has its folders handed over to the image's user, and
 //! goes on as that. `CONSUL_ALLOW_PRIVILEGED_PORTS` needs nothing: containers may bind low ports.
 
-use std::fs;
-use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use crate::reexec;
+use agent_runtime::reexec;
 
 /// The name that asks for all this.
 pub const NAME: &str = "docker-entrypoint.sh";

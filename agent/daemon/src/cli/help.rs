@@ -2,10 +2,12 @@
 //!
 //! Owns the texts around the table of commands. Prints nothing itself.
 
-use super::command::Command;
-use super::{commands, options};
+use agent_cli::command::Command;
+use agent_cli::options;
+use agent_compat::goflag::{self, FlagSpec};
+
+use super::commands;
 use crate::config;
-use crate::goflag::{self, FlagSpec};
 
 /// Every flag of a command: the shared ones, then its own.
 pub fn flags(command: &Command) -> Vec<FlagSpec> {

@@ -5,59 +5,24 @@
 //! [`commands`]; each prints through its [`command::Invocation`], so tests see
 //! everything. Help is in [`help`]; streams and codes are Consul's.
 
-mod acl;
-pub mod address;
 mod agent;
-mod catalog;
-mod certificate;
-pub mod client;
-pub mod command;
 pub mod commands;
-mod confd;
 mod container;
-mod debug;
-mod event;
-mod events;
-mod force_leave;
 pub mod help;
-mod import_consul;
-mod info;
-mod invite;
-mod join;
-mod keygen;
-mod keyring;
-mod kv;
-mod leave;
-mod lock;
-mod lock_guard;
-mod maint;
-mod members;
-mod mesh;
-mod monitor;
-mod operator;
-mod options;
-mod ordered;
 mod plugin;
-mod process_tree;
-mod progress;
-mod reload;
-mod rtt;
+pub mod raft_recover;
+pub mod raft_verify;
 mod services;
-mod signals;
-mod snapshot;
-mod table;
-mod template;
-mod tls;
-mod version;
-mod watch;
 
 use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::config::interfaces::ipv4_of;
-use crate::goflag;
+use agent_cli::{command, confd, template, version};
+use agent_compat::goflag;
+use agent_runtime::interfaces::ipv4_of;
 use command::{Command, Failure, Invocation};
+
 use container::{Container, Start};
 
 /// Runs the command that the process arguments name and returns its exit code.
@@ -198,3 +163,5 @@ fn hint(message: &str, program: &str) -> String {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tls_tests;

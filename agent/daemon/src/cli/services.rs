@@ -4,15 +4,15 @@
 
 use std::path::PathBuf;
 
-use agent_core::go::{atoi, escape_path, quote};
+use agent_api::definition::{self, Source};
+use agent_cli::client::{Answer, Call};
+use agent_cli::command::{Command, Failure, GROUP, Invocation, text};
+use agent_cli::options::Http;
+use agent_compat::go::{atoi, escape_path, quote};
+use agent_compat::goflag::FlagSpec;
 use serde_json::{Map, Value, json};
 
-use super::client::{Answer, Call};
-use super::command::{Command, Failure, GROUP, Invocation, text};
-use super::options::Http;
 use crate::config;
-use crate::definition::{self, Source};
-use crate::goflag::FlagSpec;
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[

@@ -1,10 +1,10 @@
 //! Access control as configuration has it, with the names of Consul before 1.4.
 
+use agent_cluster::acl::{AccessSettings, AgentTokens, DownPolicy, Secret, TokenUse};
+use agent_compat::duration;
 use agent_core::acl::Default as ByDefault;
-use agent_core::duration;
 
 use super::build::Reader;
-use crate::access::{AccessSettings, AgentTokens, DownPolicy, Secret, TokenUse};
 
 /// The agent's own tokens by their keys: the newest name comes last, and counts.
 const TOKENS: [(TokenUse, &[&str]); 6] = [

@@ -7,11 +7,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use agent_core::dns::Recursor;
+use agent_runtime::env::ListenAddress;
+use agent_runtime::interfaces::Interface;
+use agent_runtime::sockaddr;
 
 use super::ConfigError;
-use super::interfaces::Interface;
-use super::sockaddr;
-use crate::env::ListenAddress;
 
 /// One address without its port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -144,7 +144,7 @@ mod tests {
     fn one_text_may_hold_several_recursors_and_expressions() {
         let expression = r#"{{ GetAllInterfaces | include "address" "^127.0.0.1/" | attr "address" }}:5353"#;
         let texts = ["1.1.1.1 dns.example", "", expression].map(str::to_owned);
-        let found = recursors(&texts, &super::super::interfaces::all()).expect("all are known");
+        let found = recursors(&texts, &agent_runtime::interfaces::all()).expect("all are known");
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
         assert_eq!(found, ["1.1.1.1:53", "dns.example:53", "127.0.0.1:5353"]);
     }

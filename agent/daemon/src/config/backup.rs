@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_core::duration::HOUR;
+use agent_compat::duration::HOUR;
 
 use super::build::Reader;
 use crate::backup::BackupSettings;

@@ -9,35 +9,25 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use agent_core::cidr::Cidr;
+use agent_api::definition;
+use agent_compat::cidr::Cidr;
+use agent_compat::duration;
+use agent_compat::go::{error_list, uuid_fault};
 use agent_core::dns::DnsConfig;
 use agent_core::dns::config::{RecursorStrategy, SoaConfig};
-use agent_core::duration;
-use agent_core::go::{error_list, uuid_fault};
 use agent_core::state::tables::AutopilotConfig;
+use agent_local::plugin::{Declared, settings, trust};
+use agent_runtime::env::hostname;
+use agent_runtime::interfaces::Interface;
+use agent_runtime::telemetry::{Level, SyslogOptions};
 use serde_json::Value;
 
-use super::ConfigError;
-use super::access;
-use super::address;
-use super::backup;
 use super::checked::{
     Checks, Config, Http, Leave, Limits, Log, NodeIdentity, Plugins, Server, Telemetry, UnixSockets, WebUi,
 };
-use super::containers;
-use super::gossip;
-use super::interfaces::Interface;
-use super::mesh;
-use super::network;
-use super::rates;
 use super::raw::Document;
 use super::resources::Resources;
-use super::tls;
-use super::wan;
-use crate::definition;
-use crate::env::hostname;
-use crate::plugin::{Declared, settings, trust};
-use crate::telemetry::{Level, SyslogOptions};
+use super::{ConfigError, access, address, backup, containers, gossip, mesh, network, rates, tls, wan};
 
 /// What `-dev` sets before any file is read.
 pub(super) fn dev_document() -> Document {

@@ -8,26 +8,26 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use agent_core::cidr::Cidr;
+use agent_cluster::acl::{AccessSettings, Secret};
+use agent_compat::cidr::Cidr;
+use agent_core::ca::invitation::Invitation;
 use agent_core::dns::DnsConfig;
 use agent_core::gossip::{Key, Timing};
-use agent_core::invitation::Invitation;
 use agent_core::plugin::signature::PublicKey;
-use agent_core::replicate::keys::Rule;
+use agent_core::replication::keys::Rule;
 use agent_core::state::tables::AutopilotConfig;
+use agent_dns::EncryptedAddresses;
+use agent_runtime::env::ListenAddress;
 use serde_json::Value;
 
 use super::resources::Resources;
-use crate::access::{AccessSettings, Secret};
 use crate::backup::BackupSettings;
-use crate::dns::EncryptedAddresses;
-use crate::env::ListenAddress;
-pub use crate::gossip::RetryJoin;
-use crate::http::MeshSwitches;
-use crate::load_shedding::rate::RateLimits;
-use crate::plugin::Declared;
-use crate::telemetry::{Level, SyslogOptions};
-use crate::tls::{AgentTlsSettings, PortTlsSettings};
+pub use agent_cluster::gossip::RetryJoin;
+use agent_cluster::load_shedding::rate::RateLimits;
+use agent_endpoints::MeshSwitches;
+use agent_local::plugin::Declared;
+use agent_runtime::telemetry::{Level, SyslogOptions};
+use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
 /// Everything an operator decides, checked.
 #[derive(Clone, Debug, PartialEq)]

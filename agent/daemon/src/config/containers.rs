@@ -4,9 +4,10 @@
 
 use std::path::PathBuf;
 
+use agent_cluster::acl::Secret;
+
 use super::build::Reader;
 use super::checked::Containers;
-use crate::access::Secret;
 
 /// Reads them. Mistakes go to the reader.
 pub(super) fn config(reader: &mut Reader<'_>) -> Containers {

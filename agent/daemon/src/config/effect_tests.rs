@@ -9,7 +9,7 @@ use super::schema::{self, Kind, Tier};
 use super::*;
 
 /// What a configuration with this key leads to, warnings aside; `None` when the value is refused.
-fn with(key: Option<(&str, &Value)>) -> Option<(Config, Definitions, Vec<Watch>, Option<template::Settings>)> {
+fn with(key: Option<(&str, &Value)>) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
     let base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
         "enable_syslog": true, "connect": {"enabled": true}});
     let mut document = Document::decode("base", base).expect("the keys are known");

@@ -6,9 +6,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use agent_core::host_address;
+use agent_runtime::interfaces::{self, Interface};
 
 use super::address::{self, Address};
-use super::interfaces::{self, Interface};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use agent_core::{hcl, text};
+use agent_compat::{hcl, text};
 
 use super::raw::Document;
 use super::{ConfigError, Format, decode};

@@ -1,15 +1,15 @@
 //! Every flag of the agent command: one table of names, keys and help.
 //!
 //! Owns which flag sets which configuration key and how its text becomes a
-//! value; splitting a command line is [`crate::goflag`]'s business.
+//! value; splitting a command line is [`agent_compat::goflag`]'s business.
 
-use agent_core::go::{atoi, quote};
+use agent_compat::go::{atoi, quote};
+use agent_compat::goflag::{FlagSpec, Parsed};
 use serde_json::{Map, Value};
 
 use super::ConfigError;
 use super::raw::Document;
 use super::schema::{self, Kind};
-use crate::goflag::{FlagSpec, Parsed};
 
 /// A flag, the key it sets (empty when [`super::load`] reads it itself), and its help.
 struct AgentFlag(&'static str, &'static str, &'static str);
@@ -114,7 +114,7 @@ static FLAGS: &[AgentFlag] = &[
     AgentFlag("ui-dir", "ui_dir", "Folder with the files of another web UI."),
 ];
 
-/// The flag table of `agent`, for [`crate::goflag::parse`].
+/// The flag table of `agent`, for [`agent_compat::goflag::parse`].
 #[must_use]
 pub fn agent_flags() -> Vec<FlagSpec> {
     FLAGS.iter().map(|AgentFlag(name, key, help)| spec(name, key, help)).collect()

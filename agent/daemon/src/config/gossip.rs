@@ -5,20 +5,20 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use agent_core::cidr::Cidr;
-use agent_core::duration;
-use agent_core::go::error_list;
+use agent_cluster::gossip::decode_key;
+use agent_compat::cidr::Cidr;
+use agent_compat::duration;
+use agent_compat::go::error_list;
+use agent_core::ca::invitation::{self, Invitation};
 use agent_core::gossip::Timing;
 use agent_core::gossip::config::RECONNECT_TIMEOUT;
-use agent_core::invitation::{self, Invitation};
+use agent_runtime::interfaces::Interface;
 
 use super::build::Reader;
 use super::checked::{Gossip, RetryJoin};
 use super::fallback::Fallbacks;
-use super::interfaces::Interface;
 use super::raw::Document;
 use super::{ConfigError, address};
-use crate::gossip::decode_key;
 
 /// The shortest time between two acts of a pool; less would only burn the processor.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);

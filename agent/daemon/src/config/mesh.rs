@@ -2,15 +2,15 @@
 //!
 //! Part of `build`; owns nothing but these rules.
 
+use agent_cluster::acl::Secret;
 use agent_core::acl::Default as DefaultPolicy;
 use agent_core::mesh::{Entry, ca_config, check, unsupported};
+use agent_endpoints::MeshSwitches;
 use serde_json::{Map, Value};
 
 use super::ConfigError;
 use super::build::Reader;
 use super::raw::Document;
-use crate::access::Secret;
-use crate::http::MeshSwitches;
 
 /// Where files have entries.
 const ENTRIES: &str = "config_entries.bootstrap";
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn entries_that_make_no_sense_are_warnings() {
         let text = r#"config_entries { bootstrap { kind = "proxy-defaults" name = "global" config { protocol = "http" } } bootstrap { kind = "odd" } }"#;
-        let written = agent_core::hcl::parse(text).expect("it is HCL");
+        let written = agent_compat::hcl::parse(text).expect("it is HCL");
         let document = Document::decode("test", written).expect("the keys are known");
         let mut warnings = Vec::new();
         let found = entries(&document, &mut warnings).unwrap();

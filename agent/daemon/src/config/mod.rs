@@ -16,7 +16,6 @@ mod fallback;
 mod files;
 mod flags;
 mod gossip;
-pub(crate) mod interfaces;
 mod mesh;
 mod network;
 mod rates;
@@ -24,7 +23,6 @@ mod raw;
 mod reload;
 mod resources;
 mod schema;
-pub(crate) mod sockaddr;
 mod tls;
 mod unsupported;
 mod wan;
@@ -33,9 +31,10 @@ use std::fmt;
 use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;
 
-use agent_core::go::{error_list, json_error};
-use agent_core::hcl;
+use agent_compat::go::{error_list, json_error};
+use agent_compat::hcl;
 use agent_core::local::Definitions;
+use agent_runtime::interfaces;
 use serde_json::Value;
 
 pub use checked::{Config, UnixSockets};
@@ -43,10 +42,9 @@ pub use flags::{agent_flags, flag_help};
 pub use reload::{ReloadDiff, Reloadable, reloadable_diff};
 pub use resources::Resources;
 
-use crate::definition::{self, DecodeError, Defaults, Source};
-use crate::goflag::Parsed;
-use crate::template;
-use crate::watch::Watch;
+use agent_api::definition::{self, DecodeError, Defaults, Source};
+use agent_api::watch::Watch;
+use agent_compat::goflag::Parsed;
 use interfaces::Interface;
 use raw::Document;
 
@@ -80,7 +78,7 @@ pub struct Loaded {
     /// What is watched, in the order of the files.
     pub watches: Vec<Watch>,
     /// Files that are rendered; nothing when there is no template.
-    pub templates: Option<template::Settings>,
+    pub templates: Option<agent_template::Settings>,
 }
 
 /// How configuration files are written, whatever their names.
@@ -223,7 +221,7 @@ fn finish(
 }
 
 /// The blocks of consul-template, which mean the same in the agent's own files.
-fn templates(document: &Document, warnings: &mut Vec<String>) -> Result<Option<template::Settings>, ConfigError> {
+fn templates(document: &Document, warnings: &mut Vec<String>) -> Result<Option<agent_template::Settings>, ConfigError> {
     let written = document.definitions("templates");
     if written.is_empty() {
         return Ok(None);
@@ -238,7 +236,7 @@ fn templates(document: &Document, warnings: &mut Vec<String>) -> Result<Option<t
             _ => _ = keys.insert(key.to_owned(), Value::Array(blocks)),
         }
     }
-    let settings = template::settings::of_agent(keys).map_err(ConfigError::new)?;
+    let settings = agent_template::settings::of_agent(keys).map_err(ConfigError::new)?;
     warnings.extend(settings.warnings.iter().cloned());
     Ok(Some(settings))
 }

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use agent_core::host_address::{self, Choice};
+use agent_dns::EncryptedAddresses;
+use agent_runtime::interfaces::{self, Interface};
 
 use super::ConfigError;
 use super::address::{self, Address};
 use super::build::Reader;
 use super::checked::{NetworkConfig, Ports};
 use super::fallback::Fallbacks;
-use super::interfaces::{self, Interface};
-use crate::dns::EncryptedAddresses;
 
 /// Reads addresses and ports. Mistakes of one value go to the reader.
 ///

@@ -1,7 +1,8 @@
 //! Reads `limits.request_limits`, `limits.rpc_rate` and `limits.rpc_max_burst`.
 
+use agent_cluster::load_shedding::rate::{Mode, RateLimits};
+
 use super::build::Reader;
-use crate::load_shedding::rate::{Mode, RateLimits};
 
 /// Reads the limits. A negative rate means no limit. Errors go to the reader.
 pub(super) fn config(reader: &mut Reader<'_>) -> RateLimits {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::go::error_list;
+use agent_compat::go::error_list;
 use serde_json::{Map, Value};
 
 use super::ConfigError;

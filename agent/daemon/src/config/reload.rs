@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use agent_cluster::acl::AgentTokens;
 use agent_core::dns::DnsConfig;
+use agent_local::plugin::Declared;
+use agent_runtime::telemetry::Level;
+use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
 use super::checked::{Config, Http};
-use crate::access::AgentTokens;
-use crate::plugin::Declared;
-use crate::telemetry::Level;
-use crate::tls::{AgentTlsSettings, PortTlsSettings};
 
 /// Everything that changes while the agent runs; a value that is not here waits for a restart. Whoever applies it takes
 /// it apart without `..`, so that nothing is called reloadable and forgotten.

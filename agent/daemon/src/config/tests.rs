@@ -4,12 +4,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use agent_compat::goflag;
 use agent_core::state::tables::AutopilotConfig;
+use agent_runtime::env::ListenAddress;
+use agent_runtime::telemetry::Level;
 
 use super::*;
-use crate::env::ListenAddress;
-use crate::goflag;
-use crate::telemetry::Level;
 
 fn testdata(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/config/testdata").join(name)

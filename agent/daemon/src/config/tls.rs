@@ -2,12 +2,12 @@
 //!
 //! Part of `build`; owns which key wins, and nothing of what the files hold.
 
-use agent_core::duration;
-use agent_core::enrolment::AlternativeNames;
+use agent_compat::duration;
+use agent_core::ca::enrollment::AlternativeNames;
+use agent_tls::{AgentTlsSettings, PortTlsSettings, Protocols, RpcLimits};
 
 use super::build::Reader;
 use super::raw::Document;
-use crate::tls::{AgentTlsSettings, PortTlsSettings, Protocols, RpcLimits};
 
 /// The settings of one kind of connection: `https` or `internal_rpc`.
 struct Written<'a> {

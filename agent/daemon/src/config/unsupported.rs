@@ -2,8 +2,8 @@
 //!
 //! Other settings without effect only cause a warning. The tests classify all of them.
 
-use agent_core::duration;
-use agent_core::go::error_list;
+use agent_compat::duration;
+use agent_compat::go::error_list;
 use agent_http::message::decode::member_of;
 use serde_json::Value;
 

@@ -4,16 +4,16 @@
 
 use std::net::IpAddr;
 
-use agent_core::duration;
-use agent_core::invitation::{self, Invitation};
-use agent_core::replicate::keys::{Rule, check};
+use agent_compat::duration;
+use agent_core::ca::invitation::{self, Invitation};
+use agent_core::replication::keys::{Rule, check};
+use agent_runtime::interfaces::Interface;
 
 use super::address;
 use super::build::Reader;
 use super::checked::Wan;
 use super::fallback::Fallbacks;
 use super::gossip::{allowed, own_address};
-use super::interfaces::Interface;
 
 /// Reads them. Mistakes go to the reader.
 pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use agent_core::local;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::rollout::{Input, Output, Rollout};
+use agent_endpoints::plugin::fetch::Fetcher;
+use agent_local::plugin::settings::Origin;
+use agent_local::plugin::{Plugins, Serving, Slot, VersionFile};
+use agent_local::sync::LocalHandle;
 use tokio::task::JoinSet;
 
-use super::fetch::Fetcher;
 use super::source::{FileSource, StoreSource};
 use super::trial;
-use crate::plugin::settings::Origin;
-use crate::plugin::{Plugins, Serving, Slot, VersionFile};
-use crate::sync::LocalHandle;
 
 /// What a loop works with.
 #[derive(Clone)]

@@ -7,8 +7,6 @@
 //!  trial.rs   runs a new version beside the old one, without effect
 //! ```
 
-pub mod fetch;
-mod files;
 mod follow;
 mod source;
 mod trial;

@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::{Index, PluginVersion};
+use agent_endpoints::plugin::fetch::{FetchError, Fetcher, Published};
+use agent_local::plugin::VersionFile;
+use agent_runtime::file_watch::FileWatch;
 use agent_wasm::COMPILED_BYTES_MAX;
-
-use super::fetch::{FetchError, Fetcher, Published};
-use crate::file_watch::FileWatch;
-use crate::plugin::VersionFile;
 
 /// A file of this host.
 pub(super) struct FileSource {

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::LocalView;
 use agent_core::plugin::rollout;
-
-use crate::plugin::{Run, Serving, Slot};
+use agent_local::plugin::{Run, Serving, Slot};
 
 /// Checks that take part in a trial. An agent with more of one plugin tries those whose ids come first.
 const CHECKS_MAX: usize = 32;

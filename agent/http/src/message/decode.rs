@@ -7,8 +7,8 @@
 
 use std::borrow::Cow;
 
-use agent_core::go::json_error;
-use agent_core::text::{self, DecodeError};
+use agent_compat::go::json_error;
+use agent_compat::text::{self, DecodeError};
 use serde::Deserialize;
 use serde_json::Value;
 

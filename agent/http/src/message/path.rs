@@ -6,7 +6,7 @@
 //! write is answered as if its path were clean, since clients that follow leave
 //! its body behind, and keys are taken as they come.
 
-use agent_core::go::escape_path;
+use agent_compat::go::escape_path;
 use hyper::{Method, StatusCode};
 
 use super::{Request, Response};

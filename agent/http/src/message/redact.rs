@@ -1,7 +1,7 @@
 //! Keeps the secrets in a request's URL out of the log.
 
-use agent_core::go::uuid_fault;
-use agent_core::invitation;
+use agent_compat::go::uuid_fault;
+use agent_core::ca::invitation;
 
 use super::Request;
 

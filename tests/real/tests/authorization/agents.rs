@@ -6,7 +6,7 @@ use real::address::own_address;
 use real::agent::{Agent, Binary};
 use serde_json::json;
 
-use crate::api::{Api, deny, dig, eventually, server};
+use super::api::{Api, deny, dig, eventually, server};
 
 /// The client agent `c1`, whose agent token has only its node identity.
 fn client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {

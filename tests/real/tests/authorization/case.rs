@@ -10,8 +10,8 @@ use rand::{RngExt, SeedableRng};
 use real::agent::{Agent, Binary};
 use serde_json::{Value, json};
 
-use crate::api::{Api, server, text};
-use crate::policy::{KEY_PREFIXES, KEYS, NODES, Policy, SERVICES, pick};
+use super::api::{Api, server, text};
+use super::policy::{KEY_PREFIXES, KEYS, NODES, Policy, SERVICES, pick};
 
 const SERVICE_IDS: &[&str] = &["s1", "s2", "s3", "web"];
 const CHECK_IDS: &[&str] = &["c1", "c2", "c3", "c4"];

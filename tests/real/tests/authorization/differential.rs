@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use real::agent::Binary;
 use real::http::Response;
 
-use crate::case::{Case, Subject, seeds};
+use super::case::{Case, Subject, seeds};
 
 /// Transactions report a denial with 409, and some endpoints of Consul with 500.
 fn is_denied(response: &Response) -> bool {

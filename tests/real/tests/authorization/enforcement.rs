@@ -9,7 +9,7 @@ use real::agent::Agent;
 use real::http::request;
 use tempfile::TempDir;
 
-use crate::api::{Api, ROOT, deny, eventually, root_token, text};
+use super::api::{Api, ROOT, deny, eventually, root_token, text};
 
 /// The data directory and address of a stopped server that has the key `a`.
 struct Stopped(TempDir, Ipv4Addr);

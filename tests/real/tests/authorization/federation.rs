@@ -4,7 +4,7 @@ use real::address::own_address;
 use real::agent::{Agent, Binary};
 use serde_json::json;
 
-use crate::api::{Api, ROOT, deny, dig, eventually, server};
+use super::api::{Api, ROOT, deny, dig, eventually, server};
 
 const READ_KEYS: &str = r#"key_prefix "" { policy = "read" }"#;
 

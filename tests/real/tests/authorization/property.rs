@@ -8,8 +8,8 @@ use real::agent::Binary;
 use real::http::Response;
 use serde_json::Value;
 
-use crate::api::{Api, text};
-use crate::case::{Case, Subject, seeds};
+use super::api::{Api, text};
+use super::case::{Case, Subject, seeds};
 
 #[derive(Debug, PartialEq)]
 struct Record {

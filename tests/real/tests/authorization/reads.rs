@@ -6,7 +6,7 @@ use real::agent::Binary;
 use real::http::Connection;
 use serde_json::json;
 
-use crate::api::{eventually, server};
+use super::api::{eventually, server};
 
 const READ_ALL: &str = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 

@@ -4,7 +4,7 @@ use real::agent::Binary;
 use real::http::Connection;
 use serde_json::json;
 
-use crate::api::{Api, server};
+use super::api::{Api, server};
 
 const WEB: &str = r#"service "web" { policy = "write" }"#;
 const NODE_ID: &str = "11111111-2222-3333-4444-555555555555";

@@ -9,8 +9,8 @@ use real::guests::{digest, write};
 use real::pool::until;
 use serde_json::json;
 
-use crate::api::{Api, deny, eventually, root_token, text};
-use crate::lab::Lab;
+use super::lab::Lab;
+use crate::authorization::api::{Api, deny, eventually, root_token, text};
 
 const GOSSIP: &str = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 const TLS: &str = "-hcl=verify_incoming = true verify_outgoing = true";

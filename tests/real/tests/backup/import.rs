@@ -3,8 +3,8 @@
 use real::agent::Binary;
 use serde_json::json;
 
-use crate::api::{Api, eventually, server, text};
-use crate::lab::Lab;
+use super::lab::Lab;
+use crate::authorization::api::{Api, eventually, server, text};
 
 const READ: &str = r#"key_prefix "" { policy = "read" }"#;
 const WRITE: &str = r#"key_prefix "" { policy = "write" }"#;

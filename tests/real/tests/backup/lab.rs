@@ -8,7 +8,7 @@ use real::address::own_address;
 use real::agent::{Agent, Binary};
 use tempfile::TempDir;
 
-use crate::api::{Api, ROOT, eventually};
+use crate::authorization::api::{Api, ROOT, eventually};
 
 pub struct Lab {
     agents: BTreeMap<&'static str, Agent>,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use real::pool::throughout;
 
-use crate::api::{Api, eventually, text};
-use crate::lab::Lab;
+use super::lab::Lab;
+use crate::authorization::api::{Api, eventually, text};
 
 #[test]
 fn changes_are_backed_up_and_only_this_clusters_files_are_rotated() {

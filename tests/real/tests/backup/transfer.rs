@@ -5,8 +5,8 @@ use std::fs;
 use real::http::{Connection, request};
 use serde_json::Value;
 
-use crate::api::{Api, ROOT, deny, eventually, root_token};
-use crate::lab::Lab;
+use super::lab::Lab;
+use crate::authorization::api::{Api, ROOT, deny, eventually, root_token};
 
 const VALUE_BYTES: usize = 500_000;
 

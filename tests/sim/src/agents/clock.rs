@@ -62,7 +62,7 @@ impl WallClock {
     }
 }
 
-impl agent_daemon::env::Clock for WallClock {
+impl agent_runtime::env::Clock for WallClock {
     fn wall_ms(&self) -> UnixMs {
         let right = EPOCH_MS + self.world.us() / 1_000;
         right.saturating_add_signed(self.wrong_by_ms.load(Ordering::Relaxed))

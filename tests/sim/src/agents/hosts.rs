@@ -8,14 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_cluster::gossip::{self, RetryJoin};
 use agent_core::acl::Default as ByDefault;
 use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::level::Level;
 use agent_core::state::tables::Status;
 use agent_daemon::agent::Settings;
-use agent_daemon::checks::Prober;
-use agent_daemon::env::{BoxFuture, ListenAddress};
-use agent_daemon::gossip::{self, RetryJoin};
+use agent_local::checks::Prober;
+use agent_runtime::env::{BoxFuture, ListenAddress};
 
 use super::clock::{Clock, STEP_US, WallClock};
 use super::life::{Life, Outside};

@@ -7,16 +7,16 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use agent_cluster::gossip::RetryJoin;
+use agent_cluster::gossip::retry_join::keep_joining;
+use agent_cluster::rpc::DnsHead;
 use agent_core::dns::DnsConfig;
 use agent_core::store::Store;
 use agent_daemon::agent::{Agent, Parts, Settings};
-use agent_daemon::checks::Prober;
-use agent_daemon::dns::{DnsResponder, policy};
-use agent_daemon::env::Env;
-use agent_daemon::gossip::RetryJoin;
-use agent_daemon::retry_join::keep_joining;
-use agent_daemon::rpc::DnsHead;
+use agent_dns::{DnsResponder, policy};
+use agent_local::checks::Prober;
 use agent_raft::Consensus;
+use agent_runtime::env::Env;
 use tokio::runtime::{Builder, Runtime};
 
 use super::clock::WallClock;

@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use agent_daemon::env::{Accepted, BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
+use agent_runtime::env::{Accepted, BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
 use tokio::sync::{Mutex, mpsc};
 
 use super::net::{Arriving, Letter, Net};

@@ -10,8 +10,8 @@ use std::time::Duration;
 use agent_core::state::State;
 use agent_core::store::Store;
 use agent_daemon::agent::disks::Disks;
-use agent_daemon::env::Random;
 use agent_raft::{Config, Consensus, Server, Timing};
+use agent_runtime::env::Random;
 
 use super::gone::Gone;
 use super::wires::{Wire, Wires};

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use agent_core::state::tables::Status;
-use agent_daemon::env::Clock;
+use agent_runtime::env::Clock;
 
 use super::Week;
 use super::event::{Event, PowerCut, Wrong};

@@ -7,11 +7,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_cluster::gossip::{self, RetryJoin};
 use agent_core::state::tables::Node;
 use agent_daemon::agent::Settings;
-use agent_daemon::env::{ListenAddress, Random};
-use agent_daemon::gossip::{self, RetryJoin};
 use agent_raft::{Server, Timing};
+use agent_runtime::env::{ListenAddress, Random};
 
 use super::services::{Services, definitions};
 use crate::agents::clock::WallClock;

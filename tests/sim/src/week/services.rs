@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use agent_core::health::spec::{CheckKind, CheckSpec, Outcome, ServiceSpec};
 use agent_core::local::Definitions;
 use agent_core::state::tables::{Service, Status, Weights};
-use agent_daemon::checks::Prober;
-use agent_daemon::env::BoxFuture;
+use agent_local::checks::Prober;
+use agent_runtime::env::BoxFuture;
 
 /// How often a service is checked, in milliseconds.
 const INTERVAL_MS: u64 = 10_000;

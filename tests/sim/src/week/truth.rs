@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_core::reconcile::SERVER_SERVICE;
+use agent_core::leader::reconcile::SERVER_SERVICE;
 use agent_core::state::State;
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::{Node, Status};

@@ -1,11 +1,11 @@
 //! What is refused: strangers, other pools, taken names and ids, other networks.
 
+use agent_compat::cidr::Cidr;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::super::*;
 use super::pool::{Pool, address, config};
-use crate::cidr::Cidr;
 
 fn join_failure(pool: &Pool, number: usize) -> String {
     let failure = pool.events.iter().find_map(|(at, event)| match event {

@@ -1,10 +1,12 @@
 //! From a schema's text to rules, or the first thing that is wrong with it.
 
-use super::{Bound, DEPTH_MAX, Rule, SchemaError, TEXT_BYTES_MAX, Type, WEIGHT_MAX, below};
-use crate::go;
+use std::collections::{BTreeMap, BTreeSet};
+
+use agent_compat::go;
 use regex::{Regex, RegexBuilder};
 use serde_json::{Map, Value};
-use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Bound, DEPTH_MAX, Rule, SchemaError, TEXT_BYTES_MAX, Type, WEIGHT_MAX, below};
 
 /// Bytes of a compiled pattern.
 const PATTERN_BYTES_MAX: usize = 256 << 10;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::acl::enforcement::{UPGRADE_ID, is_bootstrapped};
 use crate::acl::record::ANONYMOUS_ID;
-use crate::enrolment::{AUTHORITY_ID, Authority};
+use crate::ca::enrollment::{AUTHORITY_ID, Authority};
 use crate::plugin::digest::Digest;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State};

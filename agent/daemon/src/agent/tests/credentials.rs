@@ -1,7 +1,11 @@
 //! Every path to a certificate or into the federation, with requests that a well-behaved agent never sends.
 
-use agent_core::enrolment::AlternativeNames;
-use agent_core::invitation::{Invitation, PREFIX};
+use agent_cluster::ca::{EnrolAnswer, EnrolRequest, Invited, Renewed};
+use agent_cluster::wan::exchange;
+use agent_core::ca::enrollment::AlternativeNames;
+use agent_core::ca::invitation::{Invitation, PREFIX};
+use agent_tls::issue::NewKey;
+use agent_tls::test_files::Files;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
@@ -9,10 +13,6 @@ use serde_json::{Value, json};
 
 use super::secured::{Secured, WanCaller, built_in, certified};
 use super::*;
-use crate::enrolment::{EnrolAnswer, EnrolRequest, Invited, Renewed};
-use crate::tls::issue::NewKey;
-use crate::tls::test_files::Files;
-use crate::wan::exchange;
 
 #[tokio::test]
 async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() {
@@ -139,7 +139,7 @@ fn renewal(node: &str, key: &NewKey, certificate: &str) -> EnrolRequest {
 
 async fn enrol(server: &Secured, request: EnrolRequest) -> Result<String, String> {
     let stream = Env::real().network.connect(server.rpc).await.unwrap();
-    let answer = crate::rpc::enrol(stream, serde_json::to_vec(&request).unwrap().into())
+    let answer = agent_cluster::rpc::enrol(stream, serde_json::to_vec(&request).unwrap().into())
         .await
         .map_err(|error| error.to_string())?;
     Ok(serde_json::from_slice::<EnrolAnswer>(&answer).unwrap().certificate)

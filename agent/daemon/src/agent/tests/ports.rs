@@ -3,10 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use agent_core::cidr::Cidr;
+use agent_cluster::rpc::frame::{ProxyAddress, ReplyHead};
+use agent_cluster::rpc::tunnel::Place;
+use agent_cluster::rpc::wire::{Kind, PREAMBLE, header};
+use agent_cluster::rpc::{CallError, CatalogHead, DnsHead, Head, HttpHead, Lane, PeerIdentity, Pool, enrol};
+use agent_cluster::wan::exchange::Asks;
+use agent_compat::cidr::Cidr;
 use agent_core::peering::{About, Introduction, Token};
 use agent_core::state::Command;
 use agent_raft::Rpc;
+use agent_tls::AgentTlsSettings;
+use agent_tls::test_files::Files;
 use hyper::Method;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,13 +22,6 @@ use tokio::time::timeout;
 
 use super::secured::{Secured, WanCaller, built_in, certified};
 use super::*;
-use crate::rpc::frame::{ProxyAddress, ReplyHead};
-use crate::rpc::tunnel::Place;
-use crate::rpc::wire::{Kind, PREAMBLE, header};
-use crate::rpc::{CallError, CatalogHead, DnsHead, Head, HttpHead, Lane, PeerIdentity, Pool, enrol};
-use crate::tls::AgentTlsSettings;
-use crate::tls::test_files::Files;
-use crate::wan::exchange::Asks;
 
 const TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
 
@@ -268,7 +268,7 @@ fn http_head() -> HttpHead<'static> {
 }
 
 fn dns_head() -> DnsHead {
-    DnsHead { tcp: false, policy: dns::policy::encode(&Default::default()), resolved: None }
+    DnsHead { tcp: false, policy: agent_dns::policy::encode(&Default::default()), resolved: None }
 }
 
 fn proxy() -> ProxyAddress<'static> {

@@ -1,8 +1,12 @@
 //! A server that verifies every connection, and callers that speak its wire protocols.
 
+use agent_cluster::rpc::frame::ReplyHead;
+use agent_cluster::wan::exchange::{Asks, Envelope, Greeting, Invited, read, taken, write};
 use agent_core::wan::{Exchange, Server};
 use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
+use agent_tls::AgentTlsSettings;
+use agent_tls::test_files::Files;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method};
 use quinn::crypto::rustls::QuicClientConfig;
@@ -10,10 +14,6 @@ use serde_json::Value;
 
 use super::*;
 use crate::agent::disks::SystemDisks;
-use crate::rpc::frame::ReplyHead;
-use crate::tls::AgentTlsSettings;
-use crate::tls::test_files::Files;
-use crate::wan::exchange::{Asks, Envelope, Greeting, Invited, read, taken, write};
 
 /// A running server on a loopback address of its own.
 pub struct Secured {
@@ -51,7 +51,7 @@ impl Secured {
         let request =
             Request::new(method, &path.parse().unwrap(), &HeaderMap::new(), body.to_string().into(), None).unwrap();
         let request = Request { authorizer: Authorizer::new(token.to_owned()), ..request };
-        let response = http::respond_to_agent(Arc::clone(self.api()), request).await;
+        let response = agent_endpoints::respond_to_agent(Arc::clone(self.api()), request).await;
         match response.status.as_u16() {
             200 => Ok(serde_json::from_slice(response.whole()).unwrap()),
             status => Err(status),

@@ -1,11 +1,11 @@
 //! `plugin compile`: a component made into native code ahead of time, for agents without a compiler.
 
-use agent_core::go;
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::go;
+use agent_compat::goflag::FlagSpec;
 use agent_wasm::{COMPONENT_BYTES_MAX, Host, Target};
 
-use super::super::command::{Failure, Invocation};
 use super::only_word;
-use crate::goflag::FlagSpec;
 
 /// Its flags.
 pub const FLAGS: &[FlagSpec] = &[

@@ -18,14 +18,13 @@ use std::fs::File;
 use std::io::Read;
 use std::sync::Arc;
 
-use agent_core::go;
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::go;
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::FILE_BYTES_MAX;
+use agent_local::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
+use agent_tls::TlsConnector;
 use agent_wasm::{Host, HostSettings, LogLine, Plugin, PluginLog, SystemLookup};
-
-use super::command::{Failure, Invocation};
-use crate::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
-use crate::tls::TlsConnector;
 pub use rows::COMMANDS;
 
 /// The only word of a command, which stands for `what`.
@@ -33,7 +32,7 @@ fn only_word(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [] => Err(Failure::new(format!("Missing {what} argument"))),
         [word] => Ok(word.clone()),
-        words => Err(super::command::too_many(1, words.len())),
+        words => Err(agent_cli::command::too_many(1, words.len())),
     }
 }
 

@@ -8,14 +8,14 @@ use std::fs;
 use std::io::Read;
 use std::path::Path;
 
-use agent_core::go;
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::go;
+use agent_compat::goflag::FlagSpec;
 use agent_core::state::plugin::check_name;
 use flate2::read::DeflateDecoder;
 
-use super::super::command::{Failure, Invocation};
 use super::files::{ALL, File, JS, PYTHON, RUST, RUST_SDK, WIT};
 use super::only_word;
-use crate::goflag::FlagSpec;
 
 /// Its flags.
 pub const FLAGS: &[FlagSpec] = &[FlagSpec::value("lang", "language", "rust, python or js. (default \"rust\")")];

@@ -6,18 +6,17 @@
 
 use std::time::Duration;
 
+use agent_cli::client::{Answer, Call, Client};
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::goflag::FlagSpec;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{CHUNK_BYTES, check_name};
-
+use agent_endpoints::plugin::view::{HaveView, Publication};
+use agent_local::plugin::trust::{key_text, signature_text};
 use agent_wasm::{Description, Host};
 
-use super::super::client::{Answer, Call, Client};
-use super::super::command::{Failure, Invocation};
 use super::{only_word, read_plugin, read_signature};
-use crate::goflag::FlagSpec;
-use crate::http::plugin::view::{HaveView, Publication};
-use crate::plugin::trust::{key_text, signature_text};
 
 /// Its flags.
 pub const FLAGS: &[FlagSpec] = &[

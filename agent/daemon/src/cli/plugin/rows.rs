@@ -1,9 +1,10 @@
 //! The rows that `plugin` and what is below it have in the table of commands.
 
-use super::super::command::{BASE, Command, GROUP};
-use super::super::options::Http;
+use agent_cli::command::{BASE, Command, GROUP};
+use agent_cli::options::Http;
+use agent_compat::goflag::FlagSpec;
+
 use super::{compile, new, push, run, show, sign};
-use crate::goflag::FlagSpec;
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUSH, REMOVE, RUN, SHOW, SIGN, VERIFY];

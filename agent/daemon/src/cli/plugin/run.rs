@@ -7,18 +7,18 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use agent_core::go;
+use agent_api::call::Caller;
+use agent_cli::client::Client;
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::go;
+use agent_compat::goflag::FlagSpec;
 use agent_core::state::tables::Status;
+use agent_local::plugin::catalog::AgentCatalog;
+use agent_local::plugin::settings::{self, PluginSettings};
 use agent_wasm::{COMPILED_BYTES_MAX, MetricKind, Plugin, Ran, RenderRequest, Usage, World};
 use serde_json::{Map, Value};
 
-use super::super::client::Client;
-use super::super::command::{Failure, Invocation};
 use super::only_word;
-use crate::api_call::Caller;
-use crate::goflag::FlagSpec;
-use crate::plugin::catalog::AgentCatalog;
-use crate::plugin::settings::{self, PluginSettings};
 
 /// Its flags.
 pub const FLAGS: &[FlagSpec] = &[

@@ -1,13 +1,13 @@
 //! `plugin list`, `plugin show`, `plugin remove`: what the servers keep.
 
+use agent_cli::client::{Call, Client};
+use agent_cli::command::{Failure, Invocation};
+use agent_cli::table;
 use agent_core::state::plugin::check_name;
+use agent_endpoints::plugin::view::{PluginView, VersionView};
 use serde::de::DeserializeOwned;
 
-use super::super::client::{Call, Client};
-use super::super::command::{Failure, Invocation};
-use super::super::table;
 use super::only_word;
-use crate::http::plugin::view::{PluginView, VersionView};
 
 /// The digits of a digest that are shown in tables.
 const SHORT_DIGITS: usize = 12;

@@ -4,18 +4,18 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 
-use agent_core::go;
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::go;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::{self, SigningKey};
+use agent_local::plugin::trust::{distrust_text, key_text, parse_key, sig_file};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rand::Rng;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::super::command::{Failure, Invocation};
 use super::{only_word, read, read_plugin, read_signature};
-use crate::plugin::trust::{distrust_text, key_text, parse_key, sig_file};
 
 /// Where `keygen` writes unless it is told.
 const KEY_FILE: &str = "plugin.key";

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_ID, is_left_open};
-use crate::enrolment::{found, readmit, revoke, trust_site};
+use crate::ca::enrollment::{found, readmit, revoke, trust_site};
 use crate::level::{RECOVERY, raise};
 use crate::state::tables::{DocumentOp, RestorePiece};
 use crate::state::trial::Trial;

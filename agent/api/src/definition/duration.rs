@@ -1,0 +1,38 @@
+//! Durations in definitions: Go's notation in a string, or a number.
+//!
+//! Signs and zero are kept: whether they make sense is for the caller to say.
+
+use agent_compat::duration;
+use serde_json::{Number, Value};
+
+use super::DecodeError;
+
+/// The durations of a check.
+pub(super) const OF_CHECKS: [&str; 4] = ["TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"];
+
+/// The nanoseconds a JSON value stands for. What is neither string nor number counts as zero, as in Consul.
+pub(super) fn nanoseconds(value: &Value) -> Result<i64, DecodeError> {
+    match value {
+        Value::String(text) => duration::parse(text).map_err(|error| DecodeError::Shape(error.to_string())),
+        Value::Number(number) => {
+            let unit = unit_of(number);
+            let of_fraction = || number.as_f64().map_or(0, |number| (number * unit as f64) as i64);
+            Ok(number.as_i64().map_or_else(of_fraction, |whole| whole.saturating_mul(unit)))
+        }
+        Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => Ok(0),
+    }
+}
+
+/// Whether a value is a number that is too small to be nanoseconds, so that it was read with another unit.
+pub fn lacks_unit(value: &Value) -> bool {
+    value.as_number().is_some_and(|number| unit_of(number) != 1 && number.as_f64() != Some(0.0))
+}
+
+fn unit_of(number: &Number) -> i64 {
+    duration::unit_of_number(number.as_f64().unwrap_or_default())
+}
+
+/// Milliseconds of a positive duration, rounded up; zero for the rest.
+pub fn milliseconds(nanoseconds: i64) -> u64 {
+    u64::try_from(nanoseconds).unwrap_or(0).div_ceil(1_000_000)
+}

@@ -1,0 +1,104 @@
+//! The proxy that a service asks for with `sidecar_service`: what its definition leaves out comes from the service.
+
+use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use agent_core::local::sidecar::{PROXY, SUFFIX};
+use serde_json::Value;
+
+use super::service::{RawService, name_checks};
+use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_service, invalid};
+
+/// Where a proxy reaches the service that it stands for.
+const LOCAL: &str = "127.0.0.1";
+
+/// How often it is looked whether the proxy listens, in milliseconds.
+const INTERVAL_MS: u64 = 10_000;
+
+/// Decodes a service, and its proxy if it asks for one. A file whose proxy makes no sense is served without it: see
+/// [`super::warnings_of`].
+///
+/// # Errors
+/// [`DecodeError`], in Consul's words.
+pub fn decode_services(value: &Value, defaults: &Defaults) -> Result<Vec<ServiceSpec>, DecodeError> {
+    let service = decode_service(value, defaults)?;
+    let sidecar = match sidecar(value, &service, defaults) {
+        Err(_) if defaults.source == Source::File => None,
+        sidecar => sidecar?,
+    };
+    Ok([service].into_iter().chain(sidecar).collect())
+}
+
+/// What is wrong with the proxy that a service asks for.
+pub(super) fn mistake(value: &Value, defaults: &Defaults) -> Option<DecodeError> {
+    sidecar(value, &decode_service(value, defaults).ok()?, defaults).err()
+}
+
+fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<Option<ServiceSpec>, DecodeError> {
+    let source = defaults.source;
+    let connect = |value| {
+        let fields = Fields::open_any(value, source, "")?;
+        fields.get("Connect").map(|connect| Fields::open_any(connect, source, "structs.ServiceConnect")).transpose()
+    };
+    let Some(written) = connect(value)?.and_then(|connect| connect.get("SidecarService")) else { return Ok(None) };
+    let raw = RawService::open(written, source)?;
+    let one_mistake = |why: &str| invalid(agent_compat::go::error_list(&[why]));
+    if Fields::open_any(written, source, "")?.get("ID").is_some_and(|id| *id != "") {
+        return Err(one_mistake("A SidecarService cannot specify an ID as this is managed by the agent"));
+    }
+    if connect(written)?.is_some_and(|connect| connect.get("SidecarService").is_some()) {
+        return Err(one_mistake("A SidecarService cannot have a nested SidecarService"));
+    }
+    let mut raw = raw;
+    let parent = &service.service;
+    let own = &mut raw.service;
+    own.id = format!("{}{SUFFIX}", parent.id);
+    if own.name.is_empty() {
+        own.name = format!("{}{SUFFIX}", parent.name);
+    }
+    PROXY.clone_into(&mut own.kind);
+    own.connect_native = false;
+    if own.tags.is_empty() {
+        own.tags.clone_from(&parent.tags);
+    }
+    if own.address.is_empty() {
+        own.address.clone_from(&parent.address);
+    }
+    if raw.meta.is_empty() {
+        raw.meta.clone_from(&parent.meta);
+    }
+    let proxy = &mut raw.proxy;
+    let or = |text: &mut String, otherwise: &str| {
+        if text.is_empty() {
+            otherwise.clone_into(text);
+        }
+    };
+    or(&mut proxy.destination_service_name, &parent.name);
+    or(&mut proxy.destination_service_id, &parent.id);
+    or(&mut proxy.local_service_address, LOCAL);
+    if proxy.local_service_port == 0 {
+        proxy.local_service_port = parent.port.into();
+    }
+    raw.service.proxy_json = Proxy::to_json(&raw.proxy);
+    // Without a port it gets one where the others are known.
+    let is_free = raw.port == 0;
+    raw.port += i64::from(is_free);
+    raw.validate()?;
+    let (mut own, mut checks) = raw.into_records()?;
+    if is_free {
+        own.port = 0;
+        own.tagged_addresses.values_mut().filter(|address| address.port == 1).for_each(|address| address.port = 0);
+    }
+    if checks.is_empty() {
+        let host = if own.address.is_empty() { LOCAL } else { &own.address };
+        let address = format!("{host}:{}", own.port);
+        let listens = CheckKind::Tcp { address, use_tls: false, tls: agent_core::health::spec::TlsOptions::default() };
+        let alias = CheckKind::Alias { node: String::new(), service: parent.id.clone() };
+        checks = vec![CheckSpec { interval_ms: INTERVAL_MS, ..CheckSpec::new("", listens) }, CheckSpec::new("", alias)];
+        checks[0].name = "Connect Sidecar Listening".to_owned();
+        checks[1].name = format!("Connect Sidecar Aliasing {}", parent.id);
+    }
+    let token = match Fields::open_any(written, source, "")?.string("Token")? {
+        empty if empty.is_empty() => service.token.clone(),
+        own => own,
+    };
+    Ok(Some(ServiceSpec { checks: name_checks(checks, &own), service: own, token }))
+}

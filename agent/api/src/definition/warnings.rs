@@ -1,0 +1,57 @@
+//! Warnings about definitions that are taken all the same: parts that are left out or can't be run, and numbers that were read
+//! with a unit that they lack.
+//!
+//! Speaks of what is written, and decides nothing: that is done where a definition is decoded.
+
+use serde_json::Value;
+
+use super::duration::{OF_CHECKS, lacks_unit, nanoseconds};
+use super::{Fields, Source};
+
+/// One text for all services that ask for a proxy of the mesh, and one for whatever else is worth knowing.
+pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<String> {
+    let durations = services.iter().chain(checks).flat_map(|written| of_checks(written, source));
+    proxies_left_out(services, source).into_iter().chain(durations).collect()
+}
+
+fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
+    let defaults = super::Defaults { source };
+    let wrong = services.iter().filter_map(|service| {
+        let mistake = super::sidecar::mistake(service, &defaults)?;
+        Some(format!("{}: {}", name(service, source), mistake.to_string().trim_end()))
+    });
+    let wrong: Vec<String> = wrong.collect();
+    (!wrong.is_empty()).then(|| format!("registered without the proxy of sidecar_service: {}", wrong.join("; ")))
+}
+
+fn of_checks(definition: &Value, source: Source) -> Vec<String> {
+    let Ok(fields) = Fields::open_any(definition, source, "") else { return Vec::new() };
+    let nested = ["Check", "Checks"].into_iter().filter_map(|name| fields.get(name)).flat_map(|found| match found {
+        Value::Array(items) => items.as_slice(),
+        one => std::slice::from_ref(one),
+    });
+    let owner = name(definition, source);
+    std::iter::once(definition).chain(nested).flat_map(|check| of_check(&owner, check, source)).collect()
+}
+
+fn of_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
+    let Ok(fields) = Fields::open_any(check, source, "") else { return Vec::new() };
+    let lacking = OF_CHECKS.iter().filter_map(|name| {
+        let value = fields.get(name).filter(|value| lacks_unit(value))?;
+        let read = agent_compat::duration::format(nanoseconds(value).ok()?);
+        let key = fields.written(name);
+        Some(format!("{owner}: {key} = {value} has no unit and is read as {read}: write \"{read}\""))
+    });
+    let is_set = |name: &&str| fields.get(name).is_some_and(|value| value != "");
+    let critical = ["OSService"].into_iter().filter(is_set).map(|name| {
+        format!("{owner}: {} has no effect: the check stays critical, run its command with args", fields.written(name))
+    });
+    lacking.chain(critical).collect()
+}
+
+/// What a definition is called; quoted, since anything may stand there.
+fn name(definition: &Value, source: Source) -> String {
+    let fields = Fields::open_any(definition, source, "").ok();
+    let text = |name| fields.as_ref().and_then(|fields| fields.get(name)).and_then(Value::as_str);
+    format!("{:?}", text("ID").or_else(|| text("Name")).unwrap_or_default())
+}

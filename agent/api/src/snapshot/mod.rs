@@ -1,0 +1,4 @@
+//! The snapshot archive format.
+
+pub mod archive;
+pub mod compress;

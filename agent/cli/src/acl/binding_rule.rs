@@ -1,0 +1,160 @@
+//! `acl binding-rule`: what those get who log in.
+
+use agent_compat::goflag::FlagSpec;
+use agent_core::acl::record::members;
+use agent_core::state::tables::Collection;
+use serde_json::{Value, json};
+
+use super::show::{Kind, Lines, Shown};
+use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, flag, missing, take};
+use crate::client::Call;
+use crate::command::{BASE, Command, Failure, Invocation, text};
+use crate::options::Http;
+
+const RULE: Kind = Kind {
+    name: "binding rule",
+    short: "rule",
+    one: "/v1/acl/binding-rule",
+    all: "/v1/acl/binding-rules",
+    id: "ID",
+    order: members(Collection::BindingRule),
+    lines,
+    complete: |_, _| {},
+    has_space: true,
+};
+
+const BIND_NAME: FlagSpec =
+    FlagSpec::value("bind-name", "string", "What they get, by name. ${value.NAME} stands for a claim of theirs.");
+const BIND_TYPE: FlagSpec =
+    FlagSpec::value("bind-type", "string", "What that is: service, the default, node, role or templated-policy.");
+const SELECTOR: FlagSpec = FlagSpec::value("selector", "string", "Who gets it. The default is everybody.");
+const RULE_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command {
+        name: "acl binding-rule create",
+        synopsis: "Create a binding rule",
+        about: "Creates a binding rule.",
+        examples: &[
+            "acl binding-rule create -method=ci -bind-type=service -bind-name='${value.app}' -selector='value.branch == main'",
+        ],
+        flags: &[
+            BIND_NAME,
+            BIND_TYPE,
+            DESCRIPTION,
+            FORMAT,
+            META,
+            FlagSpec::value("method", "string", "The name of the auth method."),
+            SELECTOR,
+        ],
+        run: Some(create),
+        ..RULE_COMMAND
+    },
+    Command {
+        name: "acl binding-rule update",
+        synopsis: "Change a binding rule",
+        about: "Changes what is given of a binding rule, and keeps the rest.",
+        flags: &[BIND_NAME, BIND_TYPE, DESCRIPTION, FORMAT, ID, META, NO_MERGE, SELECTOR],
+        run: Some(update),
+        ..RULE_COMMAND
+    },
+    Command {
+        name: "acl binding-rule read",
+        synopsis: "Show a binding rule",
+        about: "Shows a binding rule.",
+        flags: &[FORMAT, ID, META],
+        run: Some(read),
+        ..RULE_COMMAND
+    },
+    Command {
+        name: "acl binding-rule list",
+        synopsis: "List the binding rules",
+        about: "Lists all binding rules, or those of one auth method.",
+        flags: &[FORMAT, META, FlagSpec::value("method", "string", "The name of an auth method.")],
+        run: Some(list_all),
+        ..RULE_COMMAND
+    },
+    Command {
+        name: "acl binding-rule delete",
+        synopsis: "Delete a binding rule",
+        about: "Deletes a binding rule. Tokens that it gave stay.",
+        flags: &[ID],
+        run: Some(delete),
+        ..RULE_COMMAND
+    },
+];
+
+const FLAGS: [(&str, &str); 5] = [
+    ("method", "AuthMethod"),
+    ("description", "Description"),
+    ("bind-type", "BindType"),
+    ("bind-name", "BindName"),
+    ("selector", "Selector"),
+];
+
+fn lines(rule: &Value, shown: Shown) -> String {
+    let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
+    match shown.listed {
+        true => lines.text = format!("{}:\n", text(rule, "ID")),
+        false => lines.row("ID", &text(rule, "ID")),
+    }
+    for member in ["AuthMethod", "Description", "BindType", "BindName", "Selector"] {
+        lines.row(member, &text(rule, member));
+    }
+    if shown.meta {
+        lines.meta(rule);
+    }
+    lines.text
+}
+
+fn create(run: &mut Invocation) -> Result<(), Failure> {
+    if let Some(name) = ["method", "bind-name"].into_iter().find(|name| flag(run, name).is_empty()) {
+        return Err(missing(run, name));
+    }
+    let client = run.client()?;
+    let mut body = json!({"BindType": "service"});
+    take(run, &mut body, &FLAGS);
+    RULE.write(run, &client, "", &body)
+}
+
+fn update(run: &mut Invocation) -> Result<(), Failure> {
+    if flag(run, "id").is_empty() {
+        return Err(Failure::new("Cannot update a binding rule without specifying the -id parameter"));
+    }
+    let client = run.client()?;
+    let id = RULE.chosen(run, &client)?;
+    let known = RULE.read(&client, &id)?;
+    let mut body = match run.flags.bool("no-merge") {
+        true => json!({"AuthMethod": known["AuthMethod"]}),
+        false => known,
+    };
+    take(run, &mut body, &FLAGS);
+    RULE.write(run, &client, &id, &body)
+}
+
+fn read(run: &mut Invocation) -> Result<(), Failure> {
+    if flag(run, "id").is_empty() {
+        return Err(Failure::new("Must specify the -id parameter."));
+    }
+    let client = run.client()?;
+    let id = RULE.chosen(run, &client)?;
+    let rule = RULE.read(&client, &id)?;
+    RULE.print(run, &rule)
+}
+
+fn list_all(run: &mut Invocation) -> Result<(), Failure> {
+    let call = match flag(run, "method") {
+        "" => Call::new("GET", RULE.all),
+        method => Call::new("GET", RULE.all).with("authmethod", method),
+    };
+    RULE.list(run, call)
+}
+
+fn delete(run: &mut Invocation) -> Result<(), Failure> {
+    if flag(run, "id").is_empty() {
+        return Err(Failure::new("Must specify the -id parameter"));
+    }
+    let client = run.client()?;
+    let id = RULE.chosen(run, &client)?;
+    RULE.delete(run, &client, &id)
+}

@@ -1,0 +1,177 @@
+//! `acl auth-method`: who vouches for those that log in.
+
+use agent_compat::go::escape_path;
+use agent_compat::goflag::FlagSpec;
+use agent_core::acl::record::members;
+use agent_core::state::tables::Collection;
+use serde_json::{Value, json};
+
+use super::show::{Kind, Lines, Shown};
+use super::{DESCRIPTION, FORMAT, META, NO_MERGE, flag, loaded, missing, take};
+use crate::client::{Call, Client};
+use crate::command::{BASE, Command, Failure, Invocation, text};
+use crate::options::Http;
+
+const METHOD: Kind = Kind {
+    name: "auth method",
+    short: "auth method",
+    one: "/v1/acl/auth-method",
+    all: "/v1/acl/auth-methods",
+    id: "Name",
+    order: members(Collection::AuthMethod),
+    lines,
+    complete: |_, _| {},
+    has_space: false,
+};
+
+const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the auth method.");
+const CONFIG: FlagSpec =
+    FlagSpec::value("config", "string", "Its settings in JSON: as they are, as @FILE, or as - for standard input.");
+const DISPLAY_NAME: FlagSpec = FlagSpec::value("display-name", "string", "A name to show in its place.");
+const MAX_TOKEN_TTL: FlagSpec =
+    FlagSpec::value("max-token-ttl", "duration", "How long its tokens are good for: one minute to 24 hours.");
+const METHOD_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command {
+        name: "acl auth-method create",
+        synopsis: "Create an auth method",
+        about: "Creates an auth method. There is one type, jwt: who logs in shows a JSON web token.",
+        examples: &["acl auth-method create -name=ci -type=jwt -config=@ci.json"],
+        flags: &[
+            CONFIG,
+            DESCRIPTION,
+            DISPLAY_NAME,
+            FORMAT,
+            MAX_TOKEN_TTL,
+            META,
+            NAME,
+            FlagSpec::value("token-locality", "string", "Which tokens it gives: local, the default, or global."),
+            FlagSpec::value("type", "string", "The type: jwt."),
+        ],
+        run: Some(create),
+        ..METHOD_COMMAND
+    },
+    Command {
+        name: "acl auth-method update",
+        synopsis: "Change an auth method",
+        about: "Changes what is given of an auth method, and keeps the rest.",
+        flags: &[CONFIG, DESCRIPTION, DISPLAY_NAME, FORMAT, MAX_TOKEN_TTL, META, NAME, NO_MERGE],
+        run: Some(update),
+        ..METHOD_COMMAND
+    },
+    Command {
+        name: "acl auth-method read",
+        synopsis: "Show an auth method",
+        about: "Shows an auth method with its settings.",
+        flags: &[FORMAT, META, NAME],
+        run: Some(read),
+        ..METHOD_COMMAND
+    },
+    Command {
+        name: "acl auth-method list",
+        synopsis: "List the auth methods",
+        about: "Lists all auth methods, without their settings.",
+        flags: &[FORMAT, META],
+        run: Some(|run| METHOD.list(run, Call::new("GET", METHOD.all))),
+        ..METHOD_COMMAND
+    },
+    Command {
+        name: "acl auth-method delete",
+        synopsis: "Delete an auth method",
+        about: "Deletes an auth method, with its binding rules and the tokens of those who logged in by it.",
+        flags: &[NAME],
+        run: Some(delete),
+        ..METHOD_COMMAND
+    },
+];
+
+fn lines(method: &Value, shown: Shown) -> String {
+    let mut lines = if shown.listed { Lines::new("   ", 14) } else { Lines::new("", 15) };
+    match shown.listed {
+        true => lines.text = format!("{}:\n", text(method, "Name")),
+        false => lines.row("Name", &text(method, "Name")),
+    }
+    lines.row("Type", &text(method, "Type"));
+    lines.optional("DisplayName", &text(method, "DisplayName"));
+    lines.row("Description", &text(method, "Description"));
+    lines.optional("MaxTokenTTL", &text(method, "MaxTokenTTL"));
+    lines.optional("TokenLocality", &text(method, "TokenLocality"));
+    if shown.meta {
+        lines.meta(method);
+    }
+    if !shown.listed {
+        let config = serde_json::to_string_pretty(&method["Config"]).unwrap_or_default();
+        lines.text.push_str(&format!("Config:\n{config}\n"));
+    }
+    lines.text
+}
+
+fn take_settings(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
+    let flags = [
+        ("name", "Name"),
+        ("type", "Type"),
+        ("description", "Description"),
+        ("display-name", "DisplayName"),
+        ("max-token-ttl", "MaxTokenTTL"),
+        ("token-locality", "TokenLocality"),
+    ];
+    take(run, body, &flags);
+    if run.flags.is_set("config") {
+        let read = serde_json::from_str(&loaded(run, "config")?);
+        body["Config"] =
+            read.map_err(|error| Failure::new(format!("Error parsing JSON for auth method config: {error}")))?;
+    }
+    Ok(())
+}
+
+fn create(run: &mut Invocation) -> Result<(), Failure> {
+    if let Some(name) = ["name", "type"].into_iter().find(|name| flag(run, name).is_empty()) {
+        return Err(missing(run, name));
+    }
+    let client = run.client()?;
+    let mut body = json!({});
+    take_settings(run, &mut body)?;
+    METHOD.write(run, &client, "", &body)
+}
+
+/// The method that `-name` says.
+fn find(run: &Invocation, client: &Client) -> Result<(String, Value), Failure> {
+    let name = flag(run, "name");
+    if name.is_empty() {
+        return Err(Failure::new("Must specify the -name parameter"));
+    }
+    let failed = |error| Failure::new(format!("Error reading auth method {name:?}: {error}"));
+    let path = escape_path(name);
+    let answer = client.send(Call::new("GET", format!("{}/{path}", METHOD.one))).map_err(failed)?;
+    if answer.status == 404 {
+        return Err(Failure::new(format!("Auth method not found with name {name:?}")));
+    }
+    Ok((path, answer.ok().and_then(|answer| answer.json()).map_err(failed)?))
+}
+
+fn update(run: &mut Invocation) -> Result<(), Failure> {
+    let client = run.client()?;
+    let (path, known) = find(run, &client)?;
+    let mut body = match run.flags.bool("no-merge") {
+        true => json!({"Type": known["Type"]}),
+        false => known,
+    };
+    take_settings(run, &mut body)?;
+    METHOD.write(run, &client, &path, &body)
+}
+
+fn read(run: &mut Invocation) -> Result<(), Failure> {
+    let client = run.client()?;
+    let (_, method) = find(run, &client)?;
+    METHOD.print(run, &method)
+}
+
+fn delete(run: &mut Invocation) -> Result<(), Failure> {
+    let name = flag(run, "name").to_owned();
+    if name.is_empty() {
+        return Err(Failure::new("Must specify the -name parameter"));
+    }
+    let client = run.client()?;
+    METHOD.delete(run, &client, &name)
+}

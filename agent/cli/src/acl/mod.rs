@@ -1,0 +1,262 @@
+//! `acl`, `login` and `logout`: tokens, policies, roles, auth methods and binding rules, as people manage them.
+//!
+//! A [`Kind`] says how its records are called, found and shown; each has a file with its commands. Options, texts and exit codes
+//! are Consul's.
+
+mod binding_rule;
+mod login;
+mod method;
+mod policy;
+mod role;
+mod show;
+mod templated_policy;
+mod token;
+mod tools;
+
+use agent_compat::goflag::FlagSpec;
+use serde_json::{Map, Value, json};
+
+use super::client::{Answer, Call, Client};
+use super::command::{Command, Failure, GROUP, Invocation, list, text};
+use super::kv::data_of;
+use show::Kind;
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[&[Command]] = &[
+    GROUPS,
+    tools::COMMANDS,
+    token::COMMANDS,
+    policy::COMMANDS,
+    role::COMMANDS,
+    method::COMMANDS,
+    binding_rule::COMMANDS,
+    templated_policy::COMMANDS,
+    login::COMMANDS,
+];
+
+const GROUPS: &[Command] = &[
+    Command {
+        name: "acl",
+        synopsis: "Manage access control",
+        about: "Manages who may do what: tokens, the policies and roles they have, and ways to log in.",
+        examples: &[
+            "acl bootstrap",
+            "acl policy create -name=web -rules=@web.hcl",
+            "acl token create -policy-name=web",
+        ],
+        ..GROUP
+    },
+    Command {
+        name: "acl token",
+        synopsis: "Manage tokens",
+        about: "Manages tokens: whoever knows the secret of one may do what its policies, roles and identities allow.",
+        ..GROUP
+    },
+    Command { name: "acl policy", synopsis: "Manage policies", about: "Manages policies: rules with a name.", ..GROUP },
+    Command {
+        name: "acl role",
+        synopsis: "Manage roles",
+        about: "Manages roles: policies and identities that several tokens have.",
+        ..GROUP
+    },
+    Command {
+        name: "acl auth-method",
+        synopsis: "Manage auth methods",
+        about: "Manages auth methods: who vouches for those that log in.",
+        ..GROUP
+    },
+    Command {
+        name: "acl binding-rule",
+        synopsis: "Manage binding rules",
+        about: "Manages binding rules: what those get who log in by an auth method.",
+        ..GROUP
+    },
+    Command {
+        name: "acl templated-policy",
+        synopsis: "Show templated policies",
+        about: "Shows templated policies: built-in rules for what is often needed.",
+        ..GROUP
+    },
+];
+
+const FORMAT: FlagSpec = FlagSpec::value("format", "string", "How to print it: pretty or json.");
+const META: FlagSpec = FlagSpec::bool("meta", "Show the hash and the indexes too.");
+const ID: FlagSpec = FlagSpec::value("id", "string", "The id, or its beginning if no other begins so.");
+const DESCRIPTION: FlagSpec = FlagSpec::value("description", "string", "A description, for people.");
+const NO_MERGE: FlagSpec = FlagSpec::bool("no-merge", "Remove what is not given instead of keeping it.");
+const POLICY_ID: FlagSpec = FlagSpec::value("policy-id", "value", "The id of a policy, or its beginning.").repeated();
+const POLICY_NAME: FlagSpec = FlagSpec::value("policy-name", "value", "The name of a policy.").repeated();
+const SERVICE_IDENTITY: FlagSpec = FlagSpec::value(
+    "service-identity",
+    "value",
+    "A service it stands for: NAME, or NAME:DATACENTER,DATACENTER for some data centres.",
+)
+.repeated();
+const NODE_IDENTITY: FlagSpec =
+    FlagSpec::value("node-identity", "value", "A node it stands for: NAME:DATACENTER.").repeated();
+
+const TEMPLATED_POLICY: FlagSpec =
+    FlagSpec::value("templated-policy", "string", "A built-in policy, as acl templated-policy list shows them.");
+const VAR: FlagSpec =
+    FlagSpec::value("var", "value", "A variable of -templated-policy: NAME:VALUE, as name:web.").repeated();
+
+/// The variables that `-var` gives.
+fn variables(run: &Invocation) -> Result<Value, Failure> {
+    let mut variables = Map::new();
+    for given in run.flags.all("var") {
+        let pair = given.split_once([':', '=']).filter(|(name, _)| name.eq_ignore_ascii_case("name"));
+        let (_, value) = pair.ok_or_else(|| Failure::new(format!("Malformed -var {given:?}: write name:VALUE")))?;
+        variables.insert("Name".to_owned(), value.into());
+    }
+    Ok(variables.into())
+}
+
+/// The value of a flag; empty when it is not given.
+fn flag<'a>(run: &'a Invocation, name: &str) -> &'a str {
+    run.flags.last(name).unwrap_or_default()
+}
+
+/// What a flag says, points to with `@`, or has on standard input with `-`.
+fn loaded(run: &Invocation, name: &str) -> Result<String, Failure> {
+    text_of(flag(run, name), &format!("-{name}"))
+}
+
+/// The same of an argument; `what` names it.
+fn text_of(argument: &str, what: &str) -> Result<String, Failure> {
+    let data = data_of(argument)?;
+    let text = agent_compat::text::decode(&data).map_err(|error| Failure::new(format!("{what}: {error}")))?;
+    Ok(text.into_owned())
+}
+
+fn missing(run: &Invocation, name: &str) -> Failure {
+    Failure::new(format!("Missing required '-{name}' flag\n{}", run.help))
+}
+
+/// Puts what flags say into the members of a body.
+fn take(run: &Invocation, body: &mut Value, flags: &[(&str, &str)]) {
+    for (name, member) in flags {
+        if run.flags.is_set(name) {
+            body[*member] = flag(run, name).into();
+        }
+    }
+}
+
+impl Kind {
+    /// The id that begins like this.
+    fn id(&self, client: &Client, prefix: &str) -> Result<String, String> {
+        if prefix.len() == 36 {
+            return Ok(prefix.to_owned());
+        }
+        let all = client.json(Call::new("GET", self.all))?;
+        let mut found = list(&all).iter().map(|one| text(one, self.id)).filter(|id| id.starts_with(prefix));
+        match (found.next(), found.next()) {
+            (Some(id), None) => Ok(id),
+            (Some(_), Some(_)) => Err(format!("Partial {} ID is not unique: write more of it", self.name)),
+            (None, _) => Err(format!("No such {} ID with prefix: {prefix}", self.short)),
+        }
+    }
+
+    /// The id of what `-id` or `-name` says.
+    fn chosen(&self, run: &Invocation, client: &Client) -> Result<String, Failure> {
+        let found = match (flag(run, "id"), flag(run, "name")) {
+            ("", name) => {
+                let all = client.json(Call::new("GET", self.all));
+                all.and_then(|all| {
+                    let one = list(&all).iter().find(|one| text(one, "Name") == name);
+                    one.map(|one| text(one, "ID")).ok_or_else(|| format!("No such {} with name {name}", self.name))
+                })
+            }
+            (id, _) => self.id(client, id),
+        };
+        found.map_err(|error| Failure::new(format!("Error determining {} ID: {error}", self.name)))
+    }
+
+    /// The record with an id.
+    fn read(&self, client: &Client, id: &str) -> Result<Value, Failure> {
+        let read = client.json(Call::new("GET", format!("{}/{id}", self.one)));
+        read.map_err(|error| Failure::new(format!("Error reading {} {id:?}: {error}", self.name)))
+    }
+
+    /// Writes a record, and shows what came of it.
+    fn write(&self, run: &mut Invocation, client: &Client, id: &str, body: &Value) -> Result<(), Failure> {
+        let (path, failed) = match id {
+            "" => (self.one.to_owned(), format!("Failed to create new {}", self.name)),
+            id => (format!("{}/{id}", self.one), format!("Error updating {} {id:?}", self.name)),
+        };
+        let written = client.json(Call::new("PUT", path).body(body.to_string().into_bytes()));
+        let written = written.map_err(|error| Failure::new(format!("{failed}: {error}")))?;
+        self.print(run, &written)
+    }
+
+    fn delete(&self, run: &mut Invocation, client: &Client, id: &str) -> Result<(), Failure> {
+        let deleted = client.send(Call::new("DELETE", format!("{}/{id}", self.one))).and_then(Answer::ok);
+        deleted.map_err(|error| Failure::new(format!("Error deleting {} {id:?}: {error}", self.name)))?;
+        let mut title = self.name.to_owned();
+        title[..1].make_ascii_uppercase();
+        run.line(&format!("{title} {id:?} deleted successfully"));
+        Ok(())
+    }
+
+    /// Lists all, or those that the parameters choose.
+    fn list(&self, run: &mut Invocation, call: Call) -> Result<(), Failure> {
+        let all = run.client()?.json(call);
+        let all = all.map_err(|error| Failure::new(format!("Failed to retrieve the {} list: {error}", self.name)))?;
+        self.print_all(run, &all)
+    }
+}
+
+/// The policies, roles and identities that flags name, as members of a body; none where none is named.
+fn links(run: &Invocation, client: &Client) -> Result<Map<String, Value>, Failure> {
+    let mut found = Map::new();
+    let mut add = |member: &str, link: Value| match found.entry(member).or_insert_with(|| json!([])) {
+        Value::Array(links) if !links.contains(&link) => links.push(link),
+        _ => {}
+    };
+    for (kind, member) in [(&policy::POLICY, "Policies"), (&role::ROLE, "Roles")] {
+        for name in run.flags.all(&format!("{}-name", kind.name)) {
+            add(member, json!({"Name": name}));
+        }
+        for prefix in run.flags.all(&format!("{}-id", kind.name)) {
+            let id = kind
+                .id(client, prefix)
+                .map_err(|error| Failure::new(format!("Error resolving {} ID {prefix}: {error}", kind.name)))?;
+            add(member, json!({"ID": id}));
+        }
+    }
+    for given in run.flags.all("service-identity") {
+        add(
+            "ServiceIdentities",
+            match given.split_once(':') {
+                None => json!({"ServiceName": given}),
+                Some((name, datacenters)) => {
+                    json!({"ServiceName": name, "Datacenters": datacenters.split(',').collect::<Vec<_>>()})
+                }
+            },
+        );
+    }
+    if let Some(template) = run.flags.last("templated-policy") {
+        add("TemplatedPolicies", json!({"TemplateName": template, "TemplateVariables": variables(run)?}));
+    }
+    for given in run.flags.all("node-identity") {
+        let malformed = || Failure::new(format!("Malformed -node-identity argument: {given:?}"));
+        let (name, datacenter) = given.split_once(':').ok_or_else(malformed)?;
+        add("NodeIdentities", json!({"NodeName": name, "Datacenter": datacenter}));
+    }
+    Ok(found)
+}
+
+/// Adds links to those that a body has already.
+fn add_links(body: &mut Value, member: &str, links: Option<&Value>) {
+    let mut all = list(&body[member]).to_vec();
+    for link in links.into_iter().flat_map(list) {
+        let is_known =
+            |known: &&Value| ["ID", "Name"].iter().any(|by| !text(link, by).is_empty() && known[by] == link[by]);
+        if !all.iter().any(|known| known == link || is_known(&known)) {
+            all.push(link.clone());
+        }
+    }
+    body[member] = all.into();
+}
+
+/// The members that link to something.
+const LINKS: [&str; 5] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];

@@ -1,0 +1,180 @@
+//! `acl policy`: rules with a name.
+
+use agent_compat::goflag::FlagSpec;
+use agent_core::acl::record::members;
+use agent_core::state::tables::Collection;
+use serde_json::{Value, json};
+
+use super::show::{Kind, Lines, Shown, joined};
+use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, flag, loaded, missing, take};
+use crate::client::{Answer, Call};
+use crate::command::{BASE, Command, Failure, Invocation, list, text};
+use crate::options::Http;
+
+pub(super) const POLICY: Kind = Kind {
+    name: "policy",
+    short: "policy",
+    one: "/v1/acl/policy",
+    all: "/v1/acl/policies",
+    id: "ID",
+    order: members(Collection::AclPolicy),
+    lines,
+    complete: |policy, _| {
+        if policy["Datacenters"].is_null() {
+            policy["Datacenters"] = Value::Null;
+        }
+    },
+    has_space: false,
+};
+
+const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the policy.");
+const RULES: FlagSpec =
+    FlagSpec::value("rules", "string", "The rules: as they are, as @FILE, or as - for standard input.");
+const DATACENTER: FlagSpec =
+    FlagSpec::value("valid-datacenter", "value", "A data centre where it holds. The default is everywhere.").repeated();
+
+const POLICY_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command {
+        name: "acl policy create",
+        synopsis: "Create a policy",
+        about: "Creates a policy.",
+        examples: &["acl policy create -name=web -rules='service \"web\" { policy = \"write\" }'"],
+        flags: &[
+            DESCRIPTION,
+            FORMAT,
+            FlagSpec::value("from-token", "string", "Take the rules of this token of the first ACL system."),
+            META,
+            NAME,
+            RULES,
+            FlagSpec::bool("token-secret", "The token of -from-token is given by its secret."),
+            DATACENTER,
+        ],
+        run: Some(create),
+        ..POLICY_COMMAND
+    },
+    Command {
+        name: "acl policy update",
+        synopsis: "Change a policy",
+        about: "Changes what is given of a policy, and keeps the rest.",
+        examples: &["acl policy update -name=web -rules=@web.hcl"],
+        flags: &[DESCRIPTION, FORMAT, ID, META, NAME, NO_MERGE, RULES, DATACENTER],
+        run: Some(update),
+        ..POLICY_COMMAND
+    },
+    Command {
+        name: "acl policy read",
+        synopsis: "Show a policy",
+        about: "Shows a policy with its rules.",
+        flags: &[FORMAT, ID, META, NAME],
+        run: Some(read),
+        ..POLICY_COMMAND
+    },
+    Command {
+        name: "acl policy list",
+        synopsis: "List the policies",
+        about: "Lists all policies, without their rules.",
+        flags: &[FORMAT, META],
+        run: Some(|run| POLICY.list(run, Call::new("GET", POLICY.all))),
+        ..POLICY_COMMAND
+    },
+    Command {
+        name: "acl policy delete",
+        synopsis: "Delete a policy",
+        about: "Deletes a policy. Tokens and roles lose what it allowed at once.",
+        flags: &[ID, NAME],
+        run: Some(delete),
+        ..POLICY_COMMAND
+    },
+];
+
+fn lines(policy: &Value, shown: Shown) -> String {
+    let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
+    if shown.listed {
+        lines.text = format!("{}:\n", text(policy, "Name"));
+    }
+    lines.row("ID", &text(policy, "ID"));
+    if !shown.listed {
+        lines.row("Name", &text(policy, "Name"));
+    }
+    lines.row("Description", &text(policy, "Description"));
+    lines.row("Datacenters", &joined(list(&policy["Datacenters"])));
+    if shown.meta {
+        lines.meta(policy);
+    }
+    if !shown.listed {
+        lines.text.push_str(&format!("Rules:\n{}\n", text(policy, "Rules")));
+    }
+    lines.text
+}
+
+/// Takes rules and data centres from flags.
+fn take_rules(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
+    take(run, body, &[("name", "Name"), ("description", "Description")]);
+    if run.flags.is_set("rules") {
+        body["Rules"] = loaded(run, "rules")?.into();
+    }
+    if run.flags.is_set("valid-datacenter") {
+        body["Datacenters"] = run.flags.all("valid-datacenter").into();
+    }
+    Ok(())
+}
+
+fn create(run: &mut Invocation) -> Result<(), Failure> {
+    if flag(run, "name").is_empty() {
+        return Err(Failure::new(format!("Missing require '-name' flag\n{}", run.help)));
+    }
+    let client = run.client()?;
+    let mut body = json!({});
+    take_rules(run, &mut body)?;
+    if run.flags.is_set("from-token") {
+        if run.flags.is_set("rules") {
+            return Err(Failure::new("Cannot specify both -rules and -from-token"));
+        }
+        let token = loaded(run, "from-token")?.trim().to_owned();
+        let accessor = match run.flags.bool("token-secret") {
+            true => super::token::accessor_of(&client, &token)?,
+            false => token,
+        };
+        let rules = client.send(Call::new("GET", format!("/v1/acl/rules/translate/{accessor}"))).and_then(Answer::ok);
+        let rules = rules.map_err(|error| Failure::new(format!("Error reading the rules of the token: {error}")))?;
+        body["Rules"] = String::from_utf8_lossy(&rules.body).into();
+    }
+    POLICY.write(run, &client, "", &body)
+}
+
+fn update(run: &mut Invocation) -> Result<(), Failure> {
+    require_id_or_name(run)?;
+    let client = run.client()?;
+    let id = POLICY.chosen(run, &client)?;
+    let mut body = match run.flags.bool("no-merge") {
+        true if flag(run, "name").is_empty() => return Err(missing(run, "name")),
+        true => json!({}),
+        false => POLICY.read(&client, &id)?,
+    };
+    take_rules(run, &mut body)?;
+    POLICY.write(run, &client, &id, &body)
+}
+
+fn require_id_or_name(run: &Invocation) -> Result<(), Failure> {
+    match (flag(run, "id"), flag(run, "name")) {
+        ("", "") => Err(Failure::new("Must specify either the -id or -name parameters")),
+        _ => Ok(()),
+    }
+}
+
+fn read(run: &mut Invocation) -> Result<(), Failure> {
+    require_id_or_name(run)?;
+    let client = run.client()?;
+    let id = POLICY.chosen(run, &client)?;
+    let policy = POLICY.read(&client, &id)?;
+    POLICY.print(run, &policy)
+}
+
+fn delete(run: &mut Invocation) -> Result<(), Failure> {
+    require_id_or_name(run)?;
+    let client = run.client()?;
+    let id = POLICY.chosen(run, &client)?;
+    POLICY.delete(run, &client, &id)
+}

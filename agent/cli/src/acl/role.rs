@@ -1,0 +1,186 @@
+//! `acl role`: policies and identities that several tokens have.
+
+use agent_compat::goflag::FlagSpec;
+use agent_core::acl::record::members;
+use agent_core::state::tables::Collection;
+use serde_json::{Value, json};
+
+use super::show::{Kind, Lines, Shown};
+use super::{
+    DESCRIPTION, FORMAT, ID, LINKS, META, NO_MERGE, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
+    TEMPLATED_POLICY, VAR, add_links, flag, links, take,
+};
+use crate::client::Call;
+use crate::command::{BASE, Command, Failure, Invocation, text};
+use crate::options::Http;
+
+pub(super) const ROLE: Kind = Kind {
+    name: "role",
+    short: "role",
+    one: "/v1/acl/role",
+    all: "/v1/acl/roles",
+    id: "ID",
+    order: members(Collection::AclRole),
+    lines,
+    complete: |_, _| {},
+    has_space: true,
+};
+
+const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the role.");
+const ROLE_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command {
+        name: "acl role create",
+        synopsis: "Create a role",
+        about: "Creates a role.",
+        examples: &["acl role create -name=shop -policy-name=web -service-identity=db"],
+        flags: &[
+            DESCRIPTION,
+            FORMAT,
+            META,
+            NAME,
+            NODE_IDENTITY,
+            POLICY_ID,
+            POLICY_NAME,
+            SERVICE_IDENTITY,
+            TEMPLATED_POLICY,
+            VAR,
+        ],
+        run: Some(create),
+        ..ROLE_COMMAND
+    },
+    Command {
+        name: "acl role update",
+        synopsis: "Change a role",
+        about: "Changes what is given of a role, and keeps the rest.",
+        flags: &[
+            DESCRIPTION,
+            FORMAT,
+            ID,
+            META,
+            NAME,
+            NO_MERGE,
+            NODE_IDENTITY,
+            POLICY_ID,
+            POLICY_NAME,
+            SERVICE_IDENTITY,
+            TEMPLATED_POLICY,
+            VAR,
+        ],
+        run: Some(update),
+        ..ROLE_COMMAND
+    },
+    Command {
+        name: "acl role read",
+        synopsis: "Show a role",
+        about: "Shows a role.",
+        flags: &[FORMAT, ID, META, NAME],
+        run: Some(read),
+        ..ROLE_COMMAND
+    },
+    Command {
+        name: "acl role list",
+        synopsis: "List the roles",
+        about: "Lists all roles.",
+        flags: &[FORMAT, META],
+        run: Some(|run| ROLE.list(run, Call::new("GET", ROLE.all))),
+        ..ROLE_COMMAND
+    },
+    Command {
+        name: "acl role delete",
+        synopsis: "Delete a role",
+        about: "Deletes a role. Tokens lose what it allowed at once.",
+        flags: &[ID, NAME],
+        run: Some(delete),
+        ..ROLE_COMMAND
+    },
+];
+
+fn lines(role: &Value, shown: Shown) -> String {
+    let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
+    if shown.listed {
+        lines.text = format!("{}:\n", text(role, "Name"));
+    }
+    lines.row("ID", &text(role, "ID"));
+    if !shown.listed {
+        lines.row("Name", &text(role, "Name"));
+    }
+    lines.row("Description", &text(role, "Description"));
+    if shown.meta {
+        lines.meta(role);
+    }
+    lines.links(role);
+    lines.text
+}
+
+fn create(run: &mut Invocation) -> Result<(), Failure> {
+    if flag(run, "name").is_empty() {
+        return Err(Failure::new(format!("Missing require '-name' flag\n{}", run.help)));
+    }
+    let client = run.client()?;
+    let links = links(run, &client)?;
+    if links.is_empty() {
+        return Err(Failure::new(
+            "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at least once",
+        ));
+    }
+    let mut body = Value::Object(links);
+    take(run, &mut body, &[("name", "Name"), ("description", "Description")]);
+    ROLE.write(run, &client, "", &body)
+}
+
+fn update(run: &mut Invocation) -> Result<(), Failure> {
+    if flag(run, "id").is_empty() {
+        return Err(Failure::new("Cannot update a role without specifying the -id parameter"));
+    }
+    let client = run.client()?;
+    let id = ROLE.chosen(run, &client)?;
+    let links = links(run, &client)?;
+    let known = ROLE.read(&client, &id)?;
+    let mut body = match run.flags.bool("no-merge") {
+        true => json!({"Name": known["Name"]}),
+        false => known,
+    };
+    take(run, &mut body, &[("name", "Name"), ("description", "Description")]);
+    for member in LINKS.into_iter().filter(|member| *member != "Roles") {
+        add_links(&mut body, member, links.get(member));
+    }
+    ROLE.write(run, &client, &id, &body)
+}
+
+fn require_id_or_name(run: &Invocation) -> Result<(), Failure> {
+    match (flag(run, "id"), flag(run, "name")) {
+        ("", "") => Err(Failure::new("Must specify the -id or -name parameters")),
+        _ => Ok(()),
+    }
+}
+
+fn read(run: &mut Invocation) -> Result<(), Failure> {
+    require_id_or_name(run)?;
+    let client = run.client()?;
+    let (path, by, given) = match flag(run, "id") {
+        "" => {
+            let name = flag(run, "name").to_owned();
+            (format!("{}/name/{}", ROLE.one, agent_compat::go::escape_path(&name)), "name", name)
+        }
+        _ => {
+            let id = ROLE.chosen(run, &client)?;
+            (format!("{}/{id}", ROLE.one), "ID", id)
+        }
+    };
+    let failed = |error| Failure::new(format!("Error reading role {given:?}: {error}"));
+    let answer = client.send(Call::new("GET", path)).map_err(failed)?;
+    if answer.status == 404 {
+        return Err(Failure::new(format!("Role not found with {by} {given:?}")));
+    }
+    let role = answer.ok().and_then(|answer| answer.json()).map_err(failed)?;
+    ROLE.print(run, &role)
+}
+
+fn delete(run: &mut Invocation) -> Result<(), Failure> {
+    require_id_or_name(run)?;
+    let client = run.client()?;
+    let id = ROLE.chosen(run, &client)?;
+    ROLE.delete(run, &client, &id)
+}

@@ -1,0 +1,106 @@
+//! `acl bootstrap`, `acl set-agent-token` and `acl translate-rules`.
+
+use agent_compat::goflag::FlagSpec;
+use serde_json::json;
+
+use super::token::{TOKEN, accessor_of};
+use super::{FORMAT, text_of};
+use crate::client::{Answer, Call};
+use crate::command::{BASE, Command, Failure, Invocation, text};
+use crate::options::Http;
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command {
+        name: "acl bootstrap",
+        synopsis: "Make the first token",
+        about: "Makes the first token, which may do everything, and shows its secret. From then on access\ncontrol holds. It works once: who has lost all tokens writes the reset index of the refusal\ninto the file acl-bootstrap-reset in the data folder of the leader, and runs it again.",
+        http: Http::Servers,
+        flags: &[FORMAT],
+        run: Some(bootstrap),
+        ..BASE
+    },
+    Command {
+        name: "acl set-agent-token",
+        synopsis: "Give the agent a token of its own",
+        about: "Sets a token that the agent uses itself. TYPE is one of:\n\n  default      for requests and DNS questions without a token, and for what has none below\n  agent        for the agent's own node and reads\n  recovery     may ask this agent about itself while no server answers (also: master)\n  replication  for copying keys and tokens from other data centres\n  dns          for DNS questions\n  config_file_service_registration\n               for services and checks of configuration files that have none\n\nIt outlives a restart if acl.enable_token_persistence is set.",
+        arguments: "[options] TYPE TOKEN",
+        examples: &["acl set-agent-token default c4d0f8df-3aba-4ab6-a7a0-35b760dc29a1"],
+        run: Some(set_agent_token),
+        ..BASE
+    },
+    Command {
+        name: "acl translate-rules",
+        synopsis: "Translate rules of the first ACL system",
+        about: "Prints rules of Consul before 1.4 as they are written now. They are given as they are, as\n@FILE, or as - for standard input.",
+        arguments: "[options] TRANSLATE",
+        examples: &["acl translate-rules @rules.hcl"],
+        http: Http::Servers,
+        flags: &[
+            FlagSpec::bool("token-accessor", "TRANSLATE is the accessor id of a token with such rules."),
+            FlagSpec::bool("token-secret", "TRANSLATE is the secret of a token with such rules."),
+        ],
+        run: Some(translate_rules),
+        ..BASE
+    },
+];
+
+fn bootstrap(run: &mut Invocation) -> Result<(), Failure> {
+    let made = run.client()?.json(Call::new("PUT", "/v1/acl/bootstrap"));
+    let made = made.map_err(|error| Failure::new(format!("Failed ACL bootstrapping: {error}")))?;
+    TOKEN.print(run, &made)
+}
+
+fn set_agent_token(run: &mut Invocation) -> Result<(), Failure> {
+    let (kind, token) = match run.args() {
+        [] => return Err(Failure::new("Error! Missing TYPE and TOKEN arguments")),
+        [_] => return Err(Failure::new("Error! Missing TOKEN argument")),
+        [kind, token] => (kind.clone(), token.clone()),
+        more => return Err(Failure::new(format!("Error! Too many arguments (expected 2, got {})", more.len()))),
+    };
+    let path = match kind.as_str() {
+        "master" | "recovery" => "agent_recovery",
+        known @ ("default" | "agent" | "replication" | "dns" | "config_file_service_registration") => known,
+        _ => return Err(Failure::new("Unknown token type")),
+    };
+    let body = json!({"Token": token}).to_string().into_bytes();
+    let call = Call::new("PUT", format!("/v1/agent/token/{path}")).body(body);
+    let failed = |error| Failure::new(format!("Failed to set ACL token {kind:?}: {error}"));
+    run.client()?.send(call).and_then(Answer::ok).map_err(failed)?;
+    run.line(&format!("ACL token {kind:?} set successfully"));
+    Ok(())
+}
+
+fn translate_rules(run: &mut Invocation) -> Result<(), Failure> {
+    let [given] = run.args() else {
+        return Err(Failure::new(match run.args().len() {
+            0 => "Error! Missing TRANSLATE argument".to_owned(),
+            more => format!("Error! Too many arguments (expected 1, got {more})"),
+        }));
+    };
+    let said = text_of(given, "TRANSLATE")?;
+    let client = run.client()?;
+    let call = if run.flags.bool("token-accessor") || run.flags.bool("token-secret") {
+        let given = said.trim().to_owned();
+        let id = match run.flags.bool("token-secret") {
+            true => accessor_of(&client, &given)?,
+            false => TOKEN.id(&client, &given).map_err(Failure::new)?,
+        };
+        let token = TOKEN.read(&client, &id)?;
+        if text(&token, "Rules").is_empty() {
+            return Err(Failure::new("Token is not a legacy token with rules"));
+        }
+        Call::new("GET", format!("/v1/acl/rules/translate/{id}"))
+    } else {
+        Call::new("POST", "/v1/acl/rules/translate").body(said.into_bytes())
+    };
+    let answer = client.send(call);
+    let failed = |error| Failure::new(format!("Error translating rules: {error}"));
+    let answer = answer.map_err(failed)?;
+    if answer.status == 400 {
+        let said = String::from_utf8_lossy(&answer.body).trim_end().to_owned();
+        return Err(failed(said.strip_prefix("Bad request: ").map_or(said.clone(), str::to_owned)));
+    }
+    let translated = answer.ok().map_err(failed)?;
+    run.line(&String::from_utf8_lossy(&translated.body));
+    Ok(())
+}

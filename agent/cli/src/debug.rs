@@ -1,0 +1,162 @@
+//! `debug`: what is worth knowing of an agent, in one file for whoever looks for a fault.
+//!
+//! It has what the API shows of the agent, its host and its pool, and for a while its log and metrics. Tokens and encryption keys are in none of them.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use agent_api::snapshot::archive;
+use agent_compat::duration;
+use agent_compat::goflag::FlagSpec;
+use agent_runtime::durable_file::replace_secret;
+use agent_runtime::env::{Clock, SystemClock};
+use serde_json::json;
+use tokio::time::{Instant, sleep_until};
+
+use super::client::{Answer, Call, Client};
+use super::command::{BASE, Command, Failure, Invocation};
+use super::signals::Signals;
+
+/// The row of the table of commands.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "debug",
+    synopsis: "Record what an agent does, for finding a fault",
+    about: "Writes an archive with the agent's settings, host and pool, and what it logs and measures\nfor a while. Tokens and encryption keys are not in it; names of keys and services may be. Needs\noperator:read where access is controlled.",
+    examples: &["debug", "debug -interval=20s -duration=1m", "debug -capture=metrics -capture=agent"],
+    flags: &[
+        FlagSpec::value("duration", "string", "How long to record. This defaults to \"2m\"."),
+        FlagSpec::value("interval", "string", "The time between two looks at metrics. This defaults to \"30s\"."),
+        FlagSpec::value("output", "string", "The archive without .tar.gz, or the folder."),
+        FlagSpec::bool("archive", "Whether to write one archive and no folder. This defaults to true."),
+        FlagSpec::value(
+            "capture",
+            "string",
+            "One of agent, host, cluster, metrics and logs. May be given several times.",
+        )
+        .repeated(),
+    ],
+    run: Some(run),
+    ..BASE
+}];
+
+/// What can be recorded, and where it is asked for; the last two for as long as it lasts.
+const PARTS: [(&str, &str); 5] = [
+    ("agent", "/v1/agent/self"),
+    ("host", "/v1/agent/host"),
+    ("cluster", "/v1/agent/members"),
+    ("metrics", "/v1/agent/metrics"),
+    ("logs", "/v1/agent/monitor"),
+];
+
+/// The largest log that is kept, in bytes.
+const LOG_BYTES_MAX: usize = 64 << 20;
+
+type Files = Vec<(String, Vec<u8>)>;
+
+fn run(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let length = |name: &str, default: &str| {
+        let text = run.flags.last(name).unwrap_or(default);
+        let parsed = duration::parse_ms(text).map(Duration::from_millis);
+        parsed.map_err(|error| Failure::new(format!("-{name}={text}: {error}")))
+    };
+    let (total, interval) = (length("duration", "2m")?, length("interval", "30s")?.max(Duration::from_secs(1)));
+    let asked = run.flags.all("capture").to_vec();
+    if let Some(unknown) = asked.iter().find(|asked| !PARTS.iter().any(|(part, _)| part == asked)) {
+        return Err(Failure::new(format!("-capture={unknown}: write agent, host, cluster, metrics or logs")));
+    }
+    let is_wanted = |part: &str| asked.is_empty() || asked.iter().any(|asked| asked == part);
+    let began = SystemClock.wall_ms() / 1_000;
+    let name = run.flags.last("output").map_or_else(|| format!("{}-debug-{began}", run.program), str::to_owned);
+    let client = run.client()?;
+    let mut files = vec![("index.json".to_owned(), about(total, interval, &is_wanted))];
+    for (part, path) in PARTS.into_iter().take(3).filter(|(part, _)| is_wanted(part)) {
+        files.push((format!("{part}.json"), ask(&client, path)?));
+    }
+    run.line(&format!("Recording for {}. An interrupt ends it early.", duration::format_ms(total.as_millis() as u64)));
+    let recorded = client.wait_for(record(&client, (total, interval), (is_wanted("metrics"), is_wanted("logs"))))?;
+    files.extend(recorded);
+    let to = write(&name, &files, !run.flags.is_set("archive") || run.flags.bool("archive"));
+    run.line(&format!("Saved {}", to.map_err(|error| Failure::new(format!("could not write {name}: {error}")))?));
+    Ok(())
+}
+
+fn about(total: Duration, interval: Duration, is_wanted: &impl Fn(&str) -> bool) -> Vec<u8> {
+    let parts: Vec<&str> = PARTS.iter().map(|(part, _)| *part).filter(|part| is_wanted(part)).collect();
+    let text = |time: Duration| duration::format_ms(time.as_millis() as u64);
+    let about = json!({"Version": 1, "AgentVersion": env!("CARGO_PKG_VERSION"), "Interval": text(interval),
+        "Duration": text(total), "Targets": parts});
+    about.to_string().into_bytes()
+}
+
+fn ask(client: &Client, path: &str) -> Result<Vec<u8>, Failure> {
+    let answer = client.send(Call::new("GET", path).with("pretty", "")).and_then(Answer::ok);
+    answer.map(|answer| answer.body.to_vec()).map_err(|error| Failure::new(format!("{path}: {error}")))
+}
+
+/// What the agent logs and measures until the time is over or somebody interrupts.
+async fn record(
+    client: &Client,
+    (total, interval): (Duration, Duration),
+    (metrics, logs): (bool, bool),
+) -> Result<Files, Failure> {
+    let mut signals = Signals::listen()?;
+    let (mut files, mut log) = (Files::new(), Vec::new());
+    let end = Instant::now() + total;
+    let measure = async {
+        let mut next = Instant::now();
+        while metrics && next <= end {
+            sleep_until(next).await;
+            let path = "/v1/agent/metrics";
+            let answer = client.answer(Call::new("GET", path)).await.and_then(Answer::ok);
+            // An agent that is busy or gone is what somebody looks for.
+            let found = answer.map_or_else(String::into_bytes, |answer| answer.body.to_vec());
+            files.push((format!("{}/metrics.json", SystemClock.wall_ms() / 1_000), found));
+            next += interval;
+        }
+        sleep_until(end).await;
+    };
+    let follow = async {
+        if logs {
+            let take = |bytes: &[u8]| {
+                if log.len() < LOG_BYTES_MAX {
+                    log.extend_from_slice(bytes);
+                }
+            };
+            if let Err(error) =
+                client.stream(Call::new("GET", "/v1/agent/monitor").with("loglevel", "debug"), take).await
+            {
+                log.extend_from_slice(error.as_bytes());
+            }
+        }
+        std::future::pending::<()>().await;
+    };
+    // Whoever interrupts has seen enough.
+    let _ = signals
+        .unless_asked(async {
+            tokio::select! { () = measure => {}, () = follow => {} }
+        })
+        .await;
+    if logs {
+        files.push(("consul.log".to_owned(), log));
+    }
+    Ok(files)
+}
+
+/// Writes the files, for their owner alone, and returns where.
+fn write(name: &str, files: &Files, in_one: bool) -> std::io::Result<String> {
+    if in_one {
+        let folder = Path::new(name).file_name().and_then(|name| name.to_str()).unwrap_or("debug");
+        let named: Files = files.iter().map(|(file, bytes)| (format!("{folder}/{file}"), bytes.clone())).collect();
+        let path = format!("{name}.tar.gz");
+        replace_secret(Path::new(&path), &archive::pack_files(&named)?)?;
+        return Ok(path);
+    }
+    for (file, bytes) in files {
+        let path = Path::new(name).join(file);
+        fs::create_dir_all(path.parent().unwrap_or(Path::new(name)))?;
+        replace_secret(&path, bytes)?;
+    }
+    Ok(name.to_owned())
+}

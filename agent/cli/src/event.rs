@@ -1,0 +1,66 @@
+//! `event`: fires a user event.
+
+use agent_compat::go::{self, escape_path};
+use agent_compat::goflag::FlagSpec;
+
+use super::client::Call;
+use super::command::{BASE, Command, Failure, Invocation, text};
+use super::options::Http;
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "event",
+    synopsis: "Fire a user event",
+    arguments: "[options] [payload]",
+    about: "Fires an event that every agent of the data centre receives once and hands to its\nwatches. Filters limit it to some of the agents.",
+    examples: &["event -name=deploy -service=web 1.2.3"],
+    http: Http::Servers,
+    flags: &[
+        FlagSpec::value("name", "string", "Name of the event."),
+        FlagSpec::value("node", "string", "Only agents whose node name matches this regular expression."),
+        FlagSpec::value("service", "string", "Only agents with a service that matches."),
+        FlagSpec::value("tag", "string", "Only agents whose service has a tag that matches. Needs -service."),
+    ],
+    run: Some(event),
+    ..BASE
+}];
+
+/// `event`.
+fn event(run: &mut Invocation) -> Result<(), Failure> {
+    let flag = |name: &str| run.flags.last(name).unwrap_or_default().to_owned();
+    let name = flag("name");
+    let payload = match run.args() {
+        [] => String::new(),
+        [payload] => payload.clone(),
+        _ => return Err(Failure::new(format!("Too many command line arguments.\n\n{}", run.help))),
+    };
+    if name.is_empty() {
+        return Err(Failure::new(format!("Event name must be specified\n\n{}", run.help)));
+    }
+    for what in ["node", "service", "tag"] {
+        let pattern = flag(what);
+        regex::Regex::new(&go::pattern(&pattern)).map_err(|error| {
+            let text = error.to_string();
+            let last = text.lines().last().unwrap_or_default();
+            let reason = last.strip_prefix("error: ").unwrap_or(last);
+            Failure::new(format!("Failed to compile {what} filter regexp: error parsing regexp: {reason}: `{pattern}`"))
+        })?;
+    }
+    if !flag("tag").is_empty() && flag("service").is_empty() {
+        return Err(Failure::new("Cannot provide tag filter without service filter."));
+    }
+    let mut call = Call::new("PUT", format!("/v1/event/fire/{}", escape_path(&name))).body(payload.into_bytes());
+    for what in ["node", "service", "tag"] {
+        let pattern = flag(what);
+        if !pattern.is_empty() {
+            call = call.with(what, pattern);
+        }
+    }
+    let client = run.client()?;
+    client
+        .json(Call::new("GET", "/v1/agent/self"))
+        .map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))?;
+    let fired = client.json(call).map_err(|error| Failure::new(format!("Error firing event: {error}")))?;
+    run.line(&format!("Event ID: {}", text(&fired, "ID")));
+    Ok(())
+}

@@ -1,0 +1,32 @@
+//! `force-leave`: makes a failed member count as left.
+
+use agent_compat::go::escape_path;
+use agent_compat::goflag::FlagSpec;
+
+use super::client::{Answer, Call};
+use super::command::{BASE, Command, Failure, Invocation};
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "force-leave",
+    synopsis: "Mark a failed member as left",
+    arguments: "[options] name",
+    about: "Marks a failed member as left, so that the other members stop trying to reach it.\nA member that is alive refutes this.",
+    examples: &["force-leave web-7", "force-leave -prune web-7"],
+    flags: &[FlagSpec::bool("prune", "Also remove it from the list of members at once.")],
+    run: Some(force_leave),
+    ..BASE
+}];
+
+/// `force-leave`.
+fn force_leave(run: &mut Invocation) -> Result<(), Failure> {
+    let [name] = run.args() else {
+        return Err(Failure::new(format!("A single node name must be specified to force leave.\n\n{}", run.help)));
+    };
+    let mut call = Call::new("PUT", format!("/v1/agent/force-leave/{}", escape_path(name)));
+    if run.flags.bool("prune") {
+        call = call.with("prune", "1");
+    }
+    let left = run.client()?.send(call).and_then(Answer::ok);
+    left.map(|_| ()).map_err(|error| Failure::new(format!("Error force leaving: {error}")))
+}

@@ -1,0 +1,94 @@
+//! `import-consul`: reads a Consul snapshot, has [`writer`] import it, and reports what was skipped.
+
+mod writer;
+
+use std::collections::BTreeSet;
+
+use agent_api::snapshot::archive;
+use agent_compat::goflag::FlagSpec;
+use agent_core::consul_snapshot::{Saved, read};
+
+use super::command::{BASE, Command, Failure, Invocation};
+use super::options::Http;
+use super::progress::Progress;
+use super::{snapshot, table};
+use writer::Report;
+
+/// The largest state that is read, in bytes.
+const STATE_BYTES_MAX: u64 = 8 << 30;
+
+/// The row of the table of commands.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "import-consul",
+    synopsis: "Bring keys, services and tokens over from Consul",
+    arguments: "[options] FILE",
+    about: "Imports a file from `consul snapshot save`: keys, the catalog, ACLs, prepared queries, config\nentries, intentions and the mesh CA. Existing records are updated, and skipped ones are listed.\nExits with 1 if the servers rejected a record.",
+    examples: &["import-consul -dry-run backup.snap", "import-consul backup.snap"],
+    http: Http::Servers,
+    flags: &[FlagSpec::bool("dry-run", "Say what would be written, and write nothing.")],
+    run: Some(run),
+    ..BASE
+}];
+
+fn run(run: &mut Invocation) -> Result<(), Failure> {
+    let file = snapshot::file(run)?;
+    let (progress, line) = Progress::show();
+    let saved = load(progress.reading("Reading", &snapshot::open(&file)?))
+        .map_err(|reason| Failure::new(format!("Error reading {file}: {reason}")))?;
+    let is_dry = run.flags.bool("dry-run");
+    let report = match is_dry {
+        true => Report::default(),
+        false => writer::import(&run.client()?, &saved, &progress).map_err(Failure::new)?,
+    };
+    drop(line);
+    for (reason, names) in &saved.skipped {
+        let names: BTreeSet<&String> = names.iter().filter(|name| !name.is_empty()).collect();
+        names.iter().for_each(|name| run.remark(&format!("Skipped ({reason}): {name:?}")));
+    }
+    report.remarks.iter().chain(&report.rejected).for_each(|remark| run.remark(remark));
+    run.line(&summary(&saved));
+    if !report.rejected.is_empty() {
+        let count = report.rejected.len();
+        return Err(Failure::new(format!("Imported all but {count} rejected record(s). Recreate those by hand.")));
+    }
+    run.line(if is_dry { "\nNothing was written." } else { "\nImported." });
+    Ok(())
+}
+
+fn load(file: impl std::io::Read) -> Result<Saved, String> {
+    let archive = archive::scan(file, |state, size| {
+        if size > STATE_BYTES_MAX {
+            return Err(format!("the state has {size} bytes; the limit is {STATE_BYTES_MAX}"));
+        }
+        let mut bytes = Vec::new();
+        state.read_to_end(&mut bytes).map(|_| bytes).map_err(|error| error.to_string())
+    })?;
+    if archive.is_ours() {
+        return Err("lictor saved this snapshot: use `lictor snapshot restore`".to_owned());
+    }
+    read(&archive.state?)
+}
+
+fn summary(saved: &Saved) -> String {
+    let count = |part: &str| saved.registrations.iter().filter(|registration| registration.get(part).is_some()).count();
+    let nodes: BTreeSet<&str> = saved.registrations.iter().filter_map(|found| found["Node"].as_str()).collect();
+    let found = [
+        ("keys", saved.keys.len()),
+        ("nodes", nodes.len()),
+        ("services", count("Service")),
+        ("checks", count("Check")),
+        ("policies", saved.policies.len()),
+        ("roles", saved.roles.len()),
+        ("tokens", saved.tokens.len()),
+        ("auth methods", saved.auth_methods.len()),
+        ("binding rules", saved.binding_rules.len()),
+        ("prepared queries", saved.queries.len()),
+        ("configuration entries", saved.entries.len()),
+        ("intentions", saved.intentions.len()),
+        ("mesh CA", usize::from(saved.mesh_ca.is_some())),
+    ];
+    let left_out = saved.skipped.iter().map(|(what, names)| (format!("left out: {what}"), names.len().to_string()));
+    let rows: Vec<_> =
+        found.into_iter().map(|(what, count)| (what.to_owned(), count.to_string())).chain(left_out).collect();
+    table::pairs(&rows)
+}

@@ -1,0 +1,258 @@
+//! Writes the records of a Consul snapshot through the HTTP API, so the usual validation applies.
+//!
+//! Existing records are updated, so an import can be repeated. A rejected record does not stop the others. Links are
+//! resolved by ID: the name in a link may be outdated, or belong to another record by now.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use agent_compat::go::escape_path;
+use agent_core::acl::record::MANAGEMENT_ID;
+use agent_core::consul_snapshot::{Key, MeshCa, Saved};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use crate::client::{Answer, Call, Client};
+use crate::command::{list, text};
+use crate::progress::Progress;
+
+/// The most keys in one transaction.
+const BATCH_KEYS_MAX: usize = 64;
+
+/// The most bytes of keys and values in one transaction, before base64 encoding.
+const BATCH_BYTES_MAX: usize = 128 << 10;
+
+/// Errors of the cluster, not of a record. They share status 500 with validation errors.
+const OUTAGES: [&str; 4] = ["No cluster leader", "No known Consul servers", "No path to datacenter", "rpc error"];
+
+/// A type of record that the API lists, creates and updates.
+struct Kind {
+    list_path: &'static str,
+    path: &'static str,
+    create_method: &'static str,
+    /// The field that identifies a record in a path.
+    id: &'static str,
+    /// The fields that identify an existing record with another ID.
+    unique: &'static [&'static str],
+}
+
+const POLICY: Kind =
+    Kind { list_path: "/v1/acl/policies", path: "/v1/acl/policy", create_method: "PUT", id: "ID", unique: &["Name"] };
+const ROLE: Kind = Kind { list_path: "/v1/acl/roles", path: "/v1/acl/role", ..POLICY };
+const TOKEN: Kind =
+    Kind { list_path: "/v1/acl/tokens", path: "/v1/acl/token", id: "AccessorID", unique: &[], ..POLICY };
+const METHOD: Kind = Kind { list_path: "/v1/acl/auth-methods", path: "/v1/acl/auth-method", id: "Name", ..POLICY };
+const RULE: Kind = Kind {
+    list_path: "/v1/acl/binding-rules",
+    path: "/v1/acl/binding-rule",
+    unique: &["AuthMethod", "Selector", "BindType", "BindName", "BindVars"],
+    ..POLICY
+};
+const QUERY: Kind = Kind { list_path: "/v1/query", path: "/v1/query", create_method: "POST", ..POLICY };
+
+impl Kind {
+    fn unique_key(&self, record: &Value) -> Option<Vec<String>> {
+        let key: Vec<String> = self.unique.iter().map(|field| text(record, field)).collect();
+        key.iter().any(|part| !part.is_empty()).then_some(key)
+    }
+
+    fn label(&self, record: &Value) -> String {
+        let name = record.get("Name").unwrap_or(&record[self.id]);
+        format!("{} {name}", self.path.rsplit('/').next().unwrap_or_default())
+    }
+}
+
+/// Lines for the operator.
+#[derive(Default)]
+pub struct Report {
+    /// Differences that need no action.
+    pub remarks: Vec<String>,
+    /// Records that could not be imported.
+    pub rejected: Vec<String>,
+}
+
+/// Imports everything.
+///
+/// # Errors
+/// The servers are unavailable, or the token lacks a permission.
+pub fn import(client: &Client, saved: &Saved, progress: &Progress) -> Result<Report, String> {
+    let ids = [((POLICY.path, MANAGEMENT_ID.to_owned()), Some(MANAGEMENT_ID.to_owned()))].into();
+    let mut writer = Writer { client, progress, ids, report: Report::default() };
+    writer.acls(saved)?;
+    progress.start("Importing the catalog", saved.registrations.len() as u64);
+    for registration in &saved.registrations {
+        let names = [&registration["Node"], &registration["Service"]["ID"], &registration["Check"]["CheckID"]];
+        let names: Vec<&str> = names.into_iter().filter_map(Value::as_str).collect();
+        writer.write(put("/v1/catalog/register", registration), &format!("registration {:?}", names.join("/")))?;
+    }
+    writer.mesh(saved)?;
+    writer.keys(&saved.keys)?;
+    progress.start("Importing prepared queries", saved.queries.len() as u64);
+    writer.records(&QUERY, &saved.queries)?;
+    Ok(writer.report)
+}
+
+struct Writer<'a> {
+    client: &'a Client,
+    progress: &'a Progress,
+    /// The local ID of each record, by its path and its ID in Consul; `None` if it was rejected.
+    ids: BTreeMap<(&'static str, String), Option<String>>,
+    report: Report,
+}
+
+impl Writer<'_> {
+    fn acls(&mut self, saved: &Saved) -> Result<(), String> {
+        let kinds = [
+            (POLICY, &saved.policies),
+            (ROLE, &saved.roles),
+            (TOKEN, &saved.tokens),
+            (METHOD, &saved.auth_methods),
+            (RULE, &saved.binding_rules),
+        ];
+        let count: usize = kinds.iter().map(|(_, records)| records.len()).sum();
+        let answer = self.client.send(Call::new("GET", POLICY.list_path))?;
+        if answer.status == 401 {
+            let remark = format!("Skipped {count} ACL record(s): ACLs are disabled. Set acl.enabled and import again.");
+            self.report.remarks.extend((count > 0).then_some(remark));
+            return Ok(());
+        }
+        answer.ok()?;
+        self.progress.start("Importing ACLs", count as u64);
+        kinds.iter().try_for_each(|(kind, records)| self.records(kind, records))
+    }
+
+    fn records(&mut self, kind: &Kind, records: &[Value]) -> Result<(), String> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        let id = |record: &Value| text(record, kind.id);
+        let existing = self.client.json(Call::new("GET", kind.list_path))?;
+        let [existing_ids, imported_ids]: [BTreeSet<String>; 2] =
+            [list(&existing), records].map(|records| records.iter().map(id).collect());
+        let others = list(&existing).iter().filter(|record| !imported_ids.contains(&id(record)));
+        let others: BTreeMap<_, _> = others.filter_map(|record| Some((kind.unique_key(record)?, id(record)))).collect();
+        // Updates come first, because a renamed record frees its name for a new one.
+        let mut records: Vec<&Value> = records.iter().collect();
+        records.sort_by_key(|record| !existing_ids.contains(&id(record)));
+        for record in records {
+            let target = existing_ids.get(&id(record)).or_else(|| others.get(&kind.unique_key(record)?));
+            let local_id = self.record(kind, record.clone(), target)?;
+            if let Some(other) = local_id.as_ref().filter(|local_id| **local_id != id(record)) {
+                self.report.remarks.push(format!("The {} has another ID here: {other}", kind.label(record)));
+            }
+            self.ids.insert((kind.path, id(record)), local_id);
+        }
+        Ok(())
+    }
+
+    /// Updates `target`, or creates the record. Returns its local ID unless it was rejected.
+    fn record(&mut self, kind: &Kind, mut record: Value, target: Option<&String>) -> Result<Option<String>, String> {
+        let label = kind.label(&record);
+        if let Err(missing) = self.resolve_links(&mut record, &label) {
+            // The rejected record may contain a deny rule, so dropping the link could grant more.
+            self.report.rejected.push(format!("Rejected {label}: it depends on the rejected {missing}"));
+            return Ok(None);
+        }
+        let call = match (target, record.as_object_mut().and_then(|fields| fields.remove("ID"))) {
+            (Some(target), _) => Call::new("PUT", format!("{}/{}", kind.path, escape_path(target))),
+            (None, Some(Value::String(id))) => Call::new(kind.create_method, kind.path).with("import-id", id),
+            (None, _) => Call::new(kind.create_method, kind.path),
+        };
+        match (self.write(call.body(record.to_string().into_bytes()), &label)?, target) {
+            (None, _) => Ok(None),
+            (Some(_), Some(target)) => Ok(Some(target.clone())),
+            (Some(created), None) => Ok(Some(text(&created.json()?, kind.id))),
+        }
+    }
+
+    /// Replaces links with local IDs, and drops those to deleted records. The error names a rejected record.
+    fn resolve_links(&mut self, record: &mut Value, label: &str) -> Result<(), String> {
+        for (field, kind) in [("Policies", POLICY), ("Roles", ROLE)] {
+            let Some(links) = record.get_mut(field).and_then(Value::as_array_mut) else { continue };
+            for link in std::mem::take(links) {
+                let linked = kind.label(&link);
+                match self.ids.get(&(kind.path, text(&link, "ID"))) {
+                    Some(Some(id)) => links.push(json!({"ID": id})),
+                    Some(None) => return Err(linked),
+                    None => self.report.remarks.push(format!("Skipped the link from {label} to the deleted {linked}")),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn mesh(&mut self, saved: &Saved) -> Result<(), String> {
+        self.progress.start("Importing the mesh", (saved.entries.len() + saved.intentions.len()) as u64);
+        // Entries are validated against those that they depend on.
+        let kinds = ["proxy-defaults", "service-defaults", "service-resolver"];
+        let mut entries: Vec<&Value> = saved.entries.iter().collect();
+        entries.sort_by_cached_key(|entry| kinds.iter().position(|kind| entry["Kind"] == *kind).unwrap_or(kinds.len()));
+        for entry in entries {
+            self.write(put("/v1/config", entry), &format!("{} entry {}", text(entry, "Kind"), entry["Name"]))?;
+        }
+        for intention in &saved.intentions {
+            let parameters = [("source", "SourceName"), ("destination", "DestinationName"), ("import-id", "ID")];
+            let call = put("/v1/connect/intentions/exact", intention);
+            let call = parameters.into_iter().fold(call, |call, (name, field)| call.with(name, text(intention, field)));
+            self.write(call, &format!("intention {} => {}", intention["SourceName"], intention["DestinationName"]))?;
+        }
+        if let Some(MeshCa { cluster_id, config }) = &saved.mesh_ca {
+            let call = put("/v1/connect/ca/configuration", &json!({"Provider": "consul", "Config": config}));
+            self.write(call.with("import-id", cluster_id), "mesh CA")?;
+        }
+        Ok(())
+    }
+
+    fn keys(&mut self, mut keys: &[Key]) -> Result<(), String> {
+        self.progress.start("Importing keys", keys.len() as u64);
+        while !keys.is_empty() {
+            let mut bytes = 0;
+            let fits = |key: &&Key| {
+                bytes += key.key.len() + key.value.len();
+                bytes <= BATCH_BYTES_MAX
+            };
+            let batch;
+            (batch, keys) = keys.split_at(keys.iter().take(BATCH_KEYS_MAX).take_while(fits).count().max(1));
+            if batch.len() > 1 && self.client.send(put("/v1/txn", &batch.iter().map(set).collect()))?.status == 200 {
+                self.progress.advance(batch.len());
+                continue;
+            }
+            // A key may be too large for a transaction, or be the reason why it failed.
+            for Key { key, value, flags } in batch {
+                let call = Call::new("PUT", format!("/v1/kv/{}", escape_path(key))).with("flags", flags.to_string());
+                self.write(call.body(value.clone()), &format!("key {key:?}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes one record. `None` if the servers did not accept it.
+    fn write(&mut self, call: Call, label: &str) -> Result<Option<Answer>, String> {
+        self.progress.advance(1);
+        let answer = self.client.send(call)?;
+        let status = answer.status;
+        match answer.ok() {
+            Ok(answer) => return Ok(Some(answer)),
+            Err(error) if matches!(status, 403 | 429 | 503) || OUTAGES.iter().any(|text| error.contains(text)) => {
+                return Err(format!("Error importing {label}: {error}"));
+            }
+            // Both clusters were configured with the same management token.
+            Err(error) if error.contains("SecretID is already in use") => {
+                self.report.remarks.push(format!("Skipped {label}: an existing token has the same secret"));
+            }
+            Err(error) if error.contains("Connect must be enabled") || status == 404 && label == "mesh CA" => {
+                self.report.remarks.push(format!("Skipped {label}: the mesh is disabled. Enable it and import again."));
+            }
+            Err(error) => self.report.rejected.push(format!("Rejected {label}: {error}")),
+        }
+        Ok(None)
+    }
+}
+
+fn put(path: &str, body: &Value) -> Call {
+    Call::new("PUT", path).body(body.to_string().into_bytes())
+}
+
+fn set(Key { key, value, flags }: &Key) -> Value {
+    json!({"KV": {"Verb": "set", "Key": key, "Value": STANDARD.encode(value), "Flags": flags}})
+}

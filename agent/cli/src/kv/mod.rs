@@ -1,0 +1,151 @@
+//! `kv get`, `put`, `delete`, `export`, `import`: one file per command.
+//!
+//! Owns what they share: reads, writes, and where data comes from.
+
+mod delete;
+mod get;
+mod put;
+mod tree;
+
+use std::io::Read;
+
+use agent_compat::go;
+use agent_compat::goflag::FlagSpec;
+use serde_json::Value;
+
+use super::client::{Answer, Call};
+use super::command::{BASE, Command, Failure, GROUP, Invocation};
+use super::options::Http;
+use delete::delete;
+use get::get;
+use put::put;
+use tree::{export, import};
+
+const CAS: FlagSpec =
+    FlagSpec::bool("cas", "Act only if the key still has the index in -modify-index. The default is false.");
+const MODIFY_INDEX: FlagSpec = FlagSpec::uint("modify-index", "The ModifyIndex that -cas compares with.");
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "kv",
+        synopsis: "Read and write keys",
+        about: "Reads and writes keys.",
+        examples: &["kv put app/colour blue", "kv get app/colour", "kv get -keys app/"],
+        ..GROUP
+    },
+    Command {
+        name: "kv delete",
+        synopsis: "Delete keys",
+        arguments: "[options] KEY_OR_PREFIX",
+        about: "Deletes a key, or with -recurse every key that starts with the given text.\nA key that does not exist counts as deleted.",
+        examples: &["kv delete app/colour", "kv delete -recurse app/"],
+        http: Http::Servers,
+        namespaced: true,
+        flags: &[
+            CAS,
+            MODIFY_INDEX,
+            FlagSpec::bool("recurse", "Delete every key that starts with the given text. The default is false."),
+        ],
+        wrong_flags: 1,
+        run: Some(delete),
+    },
+    Command {
+        name: "kv export",
+        synopsis: "Print keys as JSON",
+        arguments: "[KEY_OR_PREFIX]",
+        about: "Prints every key that starts with the given text as JSON that kv import reads.",
+        examples: &["kv export app/ > app.json"],
+        http: Http::Servers,
+        namespaced: true,
+        run: Some(export),
+        ..BASE
+    },
+    Command {
+        name: "kv get",
+        synopsis: "Print values or names",
+        arguments: "[options] [KEY_OR_PREFIX]",
+        about: "Prints the value of a key. With -recurse or -keys, prints all keys that start\nwith the given text, and succeeds also when there are none.",
+        examples: &["kv get app/colour", "kv get -recurse -detailed app/"],
+        http: Http::Servers,
+        namespaced: true,
+        flags: &[
+            FlagSpec::bool("base64", "Show values in base 64. The default is false."),
+            FlagSpec::bool("detailed", "Also show indexes, flags and session. The default is false."),
+            FlagSpec::bool("keys", "List names instead of values, up to the next separator. The default is false."),
+            FlagSpec::bool("recurse", "Show every key that starts with the given text. The default is false."),
+            FlagSpec::value("separator", "string", "Separator between the parts of a name, for -keys. (default \"/\")"),
+        ],
+        wrong_flags: 1,
+        run: Some(get),
+    },
+    Command {
+        name: "kv import",
+        synopsis: "Write keys from JSON",
+        arguments: "[DATA]",
+        about: "Writes the keys in DATA: JSON from kv export, @file, or - for standard input.",
+        examples: &["kv import @app.json"],
+        http: Http::Servers,
+        namespaced: true,
+        run: Some(import),
+        ..BASE
+    },
+    Command {
+        name: "kv put",
+        synopsis: "Write a key",
+        arguments: "[options] KEY [DATA]",
+        about: "Writes DATA to a key: the text itself, @file, or - for standard input.\n\nWith -cas nothing is written if the key has changed. With -acquire or -release\nthe session acquires or releases the lock on the key.",
+        examples: &[
+            "kv put app/colour blue",
+            "kv put app/config @config.json",
+            "kv put -cas -modify-index=42 app/colour green",
+        ],
+        http: Http::Servers,
+        namespaced: true,
+        flags: &[
+            FlagSpec::bool("acquire", "Lock the key for -session. The default is false."),
+            FlagSpec::bool("base64", "DATA is in base 64. The default is false."),
+            CAS,
+            FlagSpec::uint("flags", "A number to store beside the value. The default is 0."),
+            MODIFY_INDEX,
+            FlagSpec::bool("release", "Unlock the key that -session holds. The default is false."),
+            FlagSpec::value("session", "string", "The session for -acquire and -release."),
+        ],
+        wrong_flags: 1,
+        run: Some(put),
+    },
+];
+
+/// The entries of a read; none when the key does not exist.
+fn read(run: &Invocation, call: Call) -> Result<Vec<Value>, Failure> {
+    let failed = |error: String| Failure::new(format!("Error querying Consul agent: {error}"));
+    let answer = run.client()?.send(call).map_err(failed)?;
+    match answer.status {
+        404 => Ok(Vec::new()),
+        200 => Ok(answer.json().map_err(failed)?.as_array().cloned().unwrap_or_default()),
+        status => Err(failed(format!("Unexpected response code: {status}"))),
+    }
+}
+
+/// Sends a write; whether the agent carried it out.
+fn write(run: &Invocation, call: Call) -> Result<bool, String> {
+    let client = run.client().map_err(|failure| failure.message)?;
+    Ok(client.send(call).and_then(Answer::ok)?.body.starts_with(b"true"))
+}
+
+/// The data of an argument: `@file`, `-` for standard input, or the text itself.
+pub(super) fn data_of(argument: &str) -> Result<Vec<u8>, Failure> {
+    let mut data = Vec::new();
+    match argument.strip_prefix('@') {
+        Some(path) => {
+            let failed = |error| format!("Error! Failed to read file: open {path}: {}", go::io_error(&error));
+            data = std::fs::read(path).map_err(|error| Failure::new(failed(error)))?;
+        }
+        _ if argument == "-" => {
+            let read = std::io::stdin().read_to_end(&mut data);
+            read.map_err(|error| Failure::new(format!("Error! Failed to read stdin: {error}")))?;
+        }
+        _ => data = argument.as_bytes().to_vec(),
+    }
+    Ok(data)
+}

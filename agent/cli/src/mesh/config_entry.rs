@@ -1,0 +1,153 @@
+//! `config`: what people say of services to all their proxies.
+
+use agent_compat::go::escape_path;
+use agent_compat::goflag::FlagSpec;
+use agent_compat::hcl;
+use agent_core::mesh::entry::{Entry, order};
+use agent_core::mesh::unsupported::warnings;
+use agent_http::message::json;
+use serde_json::Value;
+
+use super::text_of_file;
+use crate::client::{Answer, Call};
+use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
+use crate::kv::data_of;
+use crate::options::Http;
+use crate::ordered::Ordered;
+
+const KIND: FlagSpec = FlagSpec::value("kind", "string", "The kind of entry, such as service-defaults.");
+const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the entry: that of its service, or global.");
+const CAS: FlagSpec = FlagSpec::bool("cas", "Do it only if the entry still has the index of -modify-index.");
+const INDEX: FlagSpec =
+    FlagSpec::uint("modify-index", "The index for -cas; zero stands for an entry that is not there.");
+
+const ENTRY: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "config",
+        synopsis: "Manage configuration entries of the service mesh",
+        about: "Configuration entries say how services are found and reached through the mesh.",
+        examples: &["config write web.hcl", "config read -kind=service-defaults -name=web"],
+        ..GROUP
+    },
+    Command {
+        name: "config write",
+        synopsis: "Write an entry",
+        arguments: "[options] FILE",
+        about: "Writes the entry that a file has, in HCL or JSON; - stands for standard input.",
+        flags: &[CAS, INDEX],
+        run: Some(write),
+        ..ENTRY
+    },
+    Command {
+        name: "config read",
+        synopsis: "Show an entry",
+        about: "Shows an entry as JSON.",
+        flags: &[KIND, NAME],
+        run: Some(read),
+        ..ENTRY
+    },
+    Command {
+        name: "config list",
+        synopsis: "List the entries of a kind",
+        about: "Lists the names of all entries of a kind.",
+        flags: &[KIND],
+        run: Some(names),
+        ..ENTRY
+    },
+    Command {
+        name: "config delete",
+        synopsis: "Delete an entry",
+        about: "Deletes an entry.",
+        flags: &[KIND, NAME, CAS, INDEX],
+        run: Some(delete),
+        ..ENTRY
+    },
+];
+
+fn required(run: &Invocation, name: &str) -> Result<String, Failure> {
+    let given = run.flags.last(name).unwrap_or_default();
+    if given.is_empty() {
+        Err(Failure::new(format!("Must specify the -{name} parameter")))
+    } else {
+        Ok(given.to_owned())
+    }
+}
+
+fn path(kind: &str, name: &str) -> String {
+    format!("/v1/config/{}/{}", escape_path(kind), escape_path(name))
+}
+
+/// The call, on the condition that the flags ask for.
+fn conditional(run: &Invocation, call: Call) -> Call {
+    match run.flags.bool("cas") {
+        true => call.with("cas", run.flags.uint("modify-index").to_string()),
+        false => call,
+    }
+}
+
+fn write(run: &mut Invocation) -> Result<(), Failure> {
+    let [file] = run.args() else {
+        return Err(Failure::new("Must provide exactly one positional argument to specify the config entry to write"));
+    };
+    let unread = |error: Failure| Failure::new(format!("Failed to load data: Failed to read file: {}", error.message));
+    let written = match file.as_str() {
+        "-" => {
+            let data = data_of("-")?;
+            agent_compat::text::decode(&data)
+                .map_err(|error| Failure::new(format!("standard input: {error}")))?
+                .into_owned()
+        }
+        file => text_of_file(file).map_err(unread)?,
+    };
+    let failed = |error: String| Failure::new(format!("Failed to decode config entry input: {error}"));
+    let written = hcl::parse(&written).map_err(|error| failed(error.to_string()))?;
+    let entry = Entry::read(&written).map_err(failed)?;
+    let call = conditional(run, Call::new("PUT", "/v1/config").body(written.to_string().into_bytes()));
+    let id = format!("{}/{}", entry.kind, entry.name);
+    let answer = run.client()?.json(call);
+    match answer.map_err(|error| Failure::new(format!("Error writing config entry {id}: {error}")))? {
+        Value::Bool(false) => Err(Failure::new(format!("Error writing config entry {id}: it has changed meanwhile"))),
+        _ => {
+            run.line(&format!("Config entry written: {id}"));
+            for warning in warnings(&entry) {
+                run.remark(&format!("Warning: {warning}"));
+            }
+            Ok(())
+        }
+    }
+}
+
+fn read(run: &mut Invocation) -> Result<(), Failure> {
+    let (kind, name) = (required(run, "kind")?, required(run, "name")?);
+    let found = run.client()?.json(Call::new("GET", path(&kind, &name)));
+    let found = found.map_err(|error| Failure::new(format!("Error reading config entry {kind}/{name}: {error}")))?;
+    run.bytes(&json::encode(&Ordered(&found, &order(&kind)), true));
+    Ok(())
+}
+
+fn names(run: &mut Invocation) -> Result<(), Failure> {
+    let kind = required(run, "kind")?;
+    let found = run.client()?.json(Call::new("GET", format!("/v1/config/{}", escape_path(&kind))));
+    let failed = |error| Failure::new(format!("Error listing config entries for kind \"{kind}\": {error}"));
+    for entry in list(&found.map_err(failed)?) {
+        run.line(&text(entry, "Name"));
+    }
+    Ok(())
+}
+
+fn delete(run: &mut Invocation) -> Result<(), Failure> {
+    let (kind, name) = (required(run, "kind")?, required(run, "name")?);
+    let call = conditional(run, Call::new("DELETE", path(&kind, &name)));
+    let answer = run.client()?.send(call).and_then(Answer::ok).and_then(|answer| answer.json());
+    let failed = |error| Failure::new(format!("Error deleting config entry {kind}/{name}: {error}"));
+    match answer.map_err(failed)? {
+        Value::Bool(false) => Err(failed("it has changed meanwhile".to_owned())),
+        _ => {
+            run.line(&format!("Config entry deleted: {kind}/{name}"));
+            Ok(())
+        }
+    }
+}

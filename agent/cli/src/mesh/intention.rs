@@ -1,0 +1,239 @@
+//! `intention`: who may talk to whom.
+
+use agent_compat::go::{escape_path, format_time, parse_time};
+use agent_compat::goflag::FlagSpec;
+use serde_json::{Map, Value, json};
+
+use super::text_of_file;
+use crate::client::{Answer, Call, Client};
+use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
+use crate::options::Http;
+use crate::table::columns;
+
+const ALL: &str = "/v1/connect/intentions";
+
+const INTENTION: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "intention",
+        synopsis: "Manage who may talk to whom through the service mesh",
+        about: "An intention allows or denies connections from one service to another; * stands for all\nservices. The most exact one counts.",
+        examples: &["intention create web db", "intention create -deny '*' db", "intention check web db"],
+        ..GROUP
+    },
+    Command {
+        name: "intention create",
+        synopsis: "Allow or deny connections",
+        arguments: "[options] SOURCE DESTINATION",
+        about: "Allows connections from one service to another, or denies them.",
+        flags: &[
+            FlagSpec::bool("allow", "Allow them. This is the default."),
+            FlagSpec::bool("deny", "Deny them."),
+            FlagSpec::bool("file", "The arguments are files, each with an intention as JSON."),
+            FlagSpec::pair("meta", "Metadata as key=value. May be given several times.").repeated(),
+            FlagSpec::bool("replace", "Replace an intention for the same services."),
+        ],
+        run: Some(create),
+        ..INTENTION
+    },
+    Command {
+        name: "intention check",
+        synopsis: "Say whether a connection is allowed",
+        arguments: "[options] SOURCE DESTINATION",
+        about: "Says whether a service may connect to another one. Exits with 0 if it may, and with 1 if not.",
+        run: Some(check),
+        ..INTENTION
+    },
+    Command {
+        name: "intention match",
+        synopsis: "Show the intentions about a service",
+        arguments: "[options] SERVICE",
+        about: "Shows the intentions that connections to a service depend on, the most exact first.",
+        flags: &[
+            FlagSpec::bool("destination", "SERVICE is who is talked to. This is the default."),
+            FlagSpec::bool("source", "SERVICE is who talks."),
+        ],
+        run: Some(matching),
+        ..INTENTION
+    },
+    Command {
+        name: "intention get",
+        synopsis: "Show an intention",
+        arguments: "[options] SOURCE DESTINATION | ID",
+        about: "Shows an intention.",
+        run: Some(get),
+        ..INTENTION
+    },
+    Command {
+        name: "intention list",
+        synopsis: "List all intentions",
+        about: "Lists all intentions, the most exact first.",
+        run: Some(all),
+        ..INTENTION
+    },
+    Command {
+        name: "intention delete",
+        synopsis: "Delete an intention",
+        arguments: "[options] SOURCE DESTINATION | ID",
+        about: "Deletes an intention.",
+        run: Some(delete),
+        ..INTENTION
+    },
+];
+
+fn names(one: &Value) -> String {
+    format!("{} => {} ({})", text(one, "SourceName"), text(one, "DestinationName"), text(one, "Action"))
+}
+
+/// The intentions that the arguments are about.
+fn wanted(run: &Invocation) -> Result<Vec<Value>, Failure> {
+    if run.flags.bool("file") {
+        let read = |path: &String| {
+            let failed = |why: String| Failure::new(format!("Error: {why}"));
+            let text = text_of_file(path).map_err(|error| failed(error.message))?;
+            serde_json::from_str(&text).map_err(|error| failed(format!("{path}: {error}")))
+        };
+        return run.args().iter().map(read).collect();
+    }
+    let [source, destination] = run.args() else {
+        return Err(Failure::new("Error: Must specify two arguments: source and destination"));
+    };
+    let meta: Map<String, Value> = run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), value.into())).collect();
+    let action = if run.flags.bool("deny") { "deny" } else { "allow" };
+    Ok(vec![json!({"SourceName": source, "DestinationName": destination, "Action": action, "Meta": meta})])
+}
+
+fn create(run: &mut Invocation) -> Result<(), Failure> {
+    if run.flags.bool("allow") && run.flags.bool("deny") {
+        return Err(Failure::new("Only one of -allow or -deny may be specified."));
+    }
+    let client = run.client()?;
+    for one in wanted(run)? {
+        let failed = |error| Failure::new(format!("Error creating intention \"{}\": {error}", names(&one)));
+        let (source, destination) = (text(&one, "SourceName"), text(&one, "DestinationName"));
+        let before = match run.flags.bool("replace") {
+            true => find(&client, &source, &destination)?,
+            false => None,
+        };
+        let body = one.to_string().into_bytes();
+        if let Some(before) = before {
+            let call = Call::new("PUT", format!("{ALL}/{}", text(&before, "ID"))).body(body);
+            client.send(call).and_then(Answer::ok).map_err(failed)?;
+            continue;
+        }
+        client.send(Call::new("POST", ALL).body(body)).and_then(Answer::ok).map_err(failed)?;
+        run.line(&format!("Created: {}", names(&one)));
+    }
+    Ok(())
+}
+
+fn check(run: &mut Invocation) -> Result<(), Failure> {
+    let [source, destination] = run.args() else {
+        let message = "Error: command requires exactly two arguments: src and dst".to_owned();
+        return Err(Failure { message, code: 2 });
+    };
+    let call = Call::new("GET", format!("{ALL}/check")).with("source", source).with("destination", destination);
+    let answer = run.client()?.json(call);
+    let answer =
+        answer.map_err(|error| Failure { message: format!("Error checking the connection: {error}"), code: 2 })?;
+    let allowed = answer["Allowed"] == true;
+    run.line(if allowed { "Allowed" } else { "Denied" });
+    if allowed { Ok(()) } else { Err(Failure::new("")) }
+}
+
+fn matching(run: &mut Invocation) -> Result<(), Failure> {
+    let [service] = run.args() else {
+        return Err(Failure::new("Error: command requires exactly one argument: src or dst"));
+    };
+    if run.flags.bool("source") && run.flags.bool("destination") {
+        return Err(Failure::new("Error: only one of -source and -destination may be specified"));
+    }
+    let (by, service) = (if run.flags.bool("source") { "source" } else { "destination" }, service.clone());
+    let call = Call::new("GET", format!("{ALL}/match")).with("by", by).with("name", service.as_str());
+    let found =
+        run.client()?.json(call).map_err(|error| Failure::new(format!("Error matching the connection: {error}")))?;
+    for one in list(&found[&service]) {
+        run.line(&names(one));
+    }
+    Ok(())
+}
+
+fn everything(client: &Client) -> Result<Value, Failure> {
+    client.json(Call::new("GET", ALL)).map_err(|error| Failure::new(format!("Error: {error}")))
+}
+
+fn find(client: &Client, source: &str, destination: &str) -> Result<Option<Value>, Failure> {
+    let is_it = |one: &&Value| text(one, "SourceName") == source && text(one, "DestinationName") == destination;
+    Ok(list(&everything(client)?).iter().find(is_it).cloned())
+}
+
+/// The intention that the arguments name, by its services or its id.
+fn chosen(run: &Invocation, client: &Client) -> Result<Value, Failure> {
+    match run.args() {
+        [id] => {
+            let found = client.send(Call::new("GET", format!("{ALL}/{}", escape_path(id))));
+            let found = found.map_err(|error| Failure::new(format!("Error reading the intention: {error}")))?;
+            match found.status {
+                200 => found.json().map_err(Failure::new),
+                status => {
+                    let said = String::from_utf8_lossy(&found.body).trim_end().to_owned();
+                    Err(Failure::new(format!("Error reading the intention: Unexpected response {status}: {said}")))
+                }
+            }
+        }
+        [source, destination] => find(client, source, destination)?.ok_or_else(|| {
+            Failure::new(format!("Error: Intention with source {source:?} and destination {destination:?} not found."))
+        }),
+        _ => Err(Failure::new("Error: command requires exactly 1 or 2 arguments")),
+    }
+}
+
+fn get(run: &mut Invocation) -> Result<(), Failure> {
+    let one = chosen(run, &run.client()?)?;
+    let mut row = |name: &str, value: &str| run.line(&format!("{name:<14}{value}"));
+    for (name, member) in
+        [("Source:", "SourceName"), ("Destination:", "DestinationName"), ("Action:", "Action"), ("ID:", "ID")]
+    {
+        row(name, &text(&one, member));
+    }
+    if !text(&one, "Description").is_empty() {
+        row("Description:", &text(&one, "Description"));
+    }
+    for (key, _) in one["Meta"].as_object().into_iter().flatten() {
+        row(&format!("Meta[{key}]:"), &text(&one["Meta"], key));
+    }
+    row("Created At:", &format_time(parse_time(&text(&one, "CreatedAt")), "Monday, 02-Jan-06 15:04:05 MST"));
+    Ok(())
+}
+
+fn all(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let found = everything(&run.client()?)?;
+    if list(&found).is_empty() {
+        run.line("There are no intentions.");
+        return Ok(());
+    }
+    let members = ["ID", "SourceName", "Action", "DestinationName", "Precedence"];
+    let heads = ["ID", "Source", "Action", "Destination", "Precedence"].map(str::to_owned).to_vec();
+    let cell = |one: &Value, member: &str| {
+        let (shown, peer) = (text(one, member), text(one, "SourcePeer"));
+        if member == "SourceName" && !peer.is_empty() { format!("{shown} (peer {peer})") } else { shown }
+    };
+    let rows = list(&found).iter().map(|one| members.map(|member| cell(one, member)).to_vec());
+    run.line(&columns(&[heads].into_iter().chain(rows).collect::<Vec<_>>()));
+    Ok(())
+}
+
+fn delete(run: &mut Invocation) -> Result<(), Failure> {
+    let client = run.client()?;
+    let id = match run.args() {
+        [id] => id.clone(),
+        _ => text(&chosen(run, &client)?, "ID"),
+    };
+    let gone = client.send(Call::new("DELETE", format!("{ALL}/{}", escape_path(&id)))).and_then(Answer::ok);
+    gone.map_err(|error| Failure::new(format!("Error reading the intention: {error}")))?;
+    run.line("Intention deleted.");
+    Ok(())
+}

@@ -1,0 +1,18 @@
+//! The service mesh from the command line.
+
+pub mod authority;
+pub mod config_entry;
+pub mod intention;
+pub mod peering;
+pub mod proxy;
+
+use agent_compat::go;
+
+use super::command::Failure;
+
+/// The text of a file, however it was saved.
+fn text_of_file(path: &str) -> Result<String, Failure> {
+    let read = std::fs::read(path).map_err(|error| Failure::new(format!("open {path}: {}", go::io_error(&error))))?;
+    let text = agent_compat::text::decode(&read);
+    text.map(std::borrow::Cow::into_owned).map_err(|error| Failure::new(format!("{path}: {error}")))
+}

@@ -1,0 +1,182 @@
+//! `connect proxy`: a proxy of the service mesh as a program of its own.
+
+use std::sync::Arc;
+
+use agent_api::call::Caller;
+use agent_compat::go::escape_path;
+use agent_compat::goflag::FlagSpec;
+use agent_proxy::{Inbound, Proxied, Upstream};
+use agent_runtime::env::{Env, SystemClock};
+use agent_runtime::telemetry::{Level, LogOptions, LogStream};
+use serde_json::{Value, json};
+
+use crate::client::{Answer, Call, Client};
+use crate::command::{BASE, Command, Failure, Invocation, text};
+use crate::options::Http;
+use crate::signals::Signals;
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "connect proxy",
+    synopsis: "Run a proxy of the mesh",
+    about: "Carries connections between a service and others of the mesh. What it does is said by flags,\nor by the registration of a proxy.",
+    examples: &[
+        "connect proxy -sidecar-for=web",
+        "connect proxy -service=web -service-addr=127.0.0.1:8080 -listen=:8443",
+        "connect proxy -service=web -upstream=db:8181",
+    ],
+    http: Http::Servers,
+    flags: &[
+        FlagSpec::value("listen", "string", "Where connections of others come in: needs -service and -service-addr."),
+        FlagSpec::bool("log-json", "Write log lines as JSON."),
+        FlagSpec::value("log-level", "info", "The least important level that is logged."),
+        FlagSpec::value("pprof-addr", "string", "Kept for compatibility; has no effect."),
+        FlagSpec::value("proxy-id", "string", "The id of a proxy that is registered at the agent, which says what to do."),
+        FlagSpec::bool("register", "Register the proxy at the agent as long as it runs: needs -listen."),
+        FlagSpec::value("register-id", "string", "What follows the id of a registered proxy, to tell it from others."),
+        FlagSpec::value("service", "string", "The service that the proxy stands for."),
+        FlagSpec::value("service-addr", "string", "Where that service listens."),
+        FlagSpec::value("sidecar-for", "string", "The id of a service whose proxy is registered, which says what to do."),
+        FlagSpec::value("upstream", "value", "A service to reach, as NAME:PORT or NAME:IP:PORT, and where it is reached here. May be given several times.").repeated(),
+    ],
+    run: Some(proxy),
+    ..BASE
+}];
+
+fn wrong(why: impl std::fmt::Display) -> Failure {
+    Failure::new(format!("==> Error preparing configuration: {why}"))
+}
+
+/// `:8443` listens everywhere.
+fn whole(address: &str, host: &str) -> String {
+    if address.starts_with(':') { format!("{host}{address}") } else { address.to_owned() }
+}
+
+/// `NAME:PORT` or `NAME:IP:PORT`.
+fn upstream(written: &str) -> Result<Upstream, Failure> {
+    let refused = || Failure::new(format!("invalid value {written:?} for flag -upstream: write it as name:addr"));
+    let (service, address) = written.split_once(':').ok_or_else(refused)?;
+    let listen = if address.contains(':') { address.to_owned() } else { format!("127.0.0.1:{address}") };
+    let is_address = listen.parse::<std::net::SocketAddr>().is_ok();
+    let found = Upstream {
+        service: service.to_owned(),
+        datacenter: String::new(),
+        peer: String::new(),
+        listen,
+        connections_max: None,
+    };
+    if is_address && !service.is_empty() { Ok(found) } else { Err(refused()) }
+}
+
+/// What the flags say, or the registration that they name.
+fn wanted(run: &Invocation, client: &Client) -> Result<Proxied, Failure> {
+    let flag = |name: &str| run.flags.last(name).unwrap_or_default();
+    let id = match (flag("proxy-id"), flag("sidecar-for")) {
+        ("", "") => String::new(),
+        ("", service) => proxy_of(client, service)?,
+        (id, _) => id.to_owned(),
+    };
+    if !id.is_empty() {
+        let known = client.json(Call::new("GET", format!("/v1/agent/service/{}", escape_path(&id)))).map_err(wrong)?;
+        let port = known["Port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(0);
+        return Ok(Proxied::new(&text(&known, "Address"), port, &known["Proxy"].to_string()));
+    }
+    if flag("service").is_empty() {
+        return Err(wrong("-service or -proxy-id must be specified so that proxy can configure itself."));
+    }
+    let inbound = match (flag("listen"), flag("service-addr")) {
+        ("", _) => None,
+        (_, "") => {
+            return Err(wrong(
+                "-service-addr must be specified with -listen so the proxy knows the backend service address.",
+            ));
+        }
+        (listen, local) => {
+            Some(Inbound { listen: whole(listen, "0.0.0.0"), local: whole(local, "127.0.0.1"), connections_max: None })
+        }
+    };
+    let upstreams = run.flags.all("upstream").iter().map(|written| upstream(written)).collect::<Result<_, _>>()?;
+    Ok(Proxied { service: flag("service").to_owned(), inbound, upstreams })
+}
+
+/// The id of the one proxy that is registered for a service.
+fn proxy_of(client: &Client, service: &str) -> Result<String, Failure> {
+    let known = client.json(Call::new("GET", "/v1/agent/services")).map_err(wrong)?;
+    let known = known.as_object().into_iter().flatten();
+    let is_it = |(_, one): &(&String, &Value)| {
+        one["Kind"] == "connect-proxy" && one["Proxy"]["DestinationServiceID"] == service
+    };
+    match known.filter(is_it).map(|(id, _)| id).collect::<Vec<_>>()[..] {
+        [id] => Ok(id.clone()),
+        [] => Err(wrong(format!("No sidecar proxy registered for {service}"))),
+        _ => Err(wrong(format!("More than one sidecar proxy registered for {service}. Start proxy with -proxy-id"))),
+    }
+}
+
+/// The registration of a proxy by its flags.
+fn registration(run: &Invocation, what: &Proxied) -> Result<Option<Value>, Failure> {
+    if !run.flags.bool("register") {
+        return Ok(None);
+    }
+    let inbound = what.inbound.as_ref().ok_or_else(|| wrong("-register needs -listen"))?;
+    let (host, port) = inbound.listen.rsplit_once(':').unwrap_or_default();
+    let port: u16 = port.parse().map_err(|_| wrong(format!("-listen: {:?} has no port", inbound.listen)))?;
+    let suffix = run.flags.last("register-id").filter(|suffix| !suffix.is_empty());
+    let name = format!("{}-proxy", what.service);
+    let id = suffix.map_or_else(|| name.clone(), |suffix| format!("{name}-{suffix}"));
+    let address = if host == "0.0.0.0" { "" } else { host };
+    let reached = if address.is_empty() { "127.0.0.1" } else { host };
+    Ok(Some(json!({
+        "Kind": "connect-proxy", "ID": id, "Name": name, "Address": address, "Port": port,
+        "Proxy": {"DestinationServiceName": what.service},
+        "Check": {"Name": "proxy listens", "TCP": format!("{reached}:{port}"), "Interval": "10s", "Status": "passing"},
+    })))
+}
+
+fn proxy(run: &mut Invocation) -> Result<(), Failure> {
+    let client = run.client()?;
+    let what = wanted(run, &client)?;
+    let registration = registration(run, &what)?;
+    let level = run.flags.last("log-level").filter(|level| !level.is_empty()).unwrap_or("info");
+    let level = Level::parse(level).ok_or_else(|| wrong(format!("{level:?} is no log level")))?;
+    let options = LogOptions { json: run.flags.bool("log-json"), ..LogOptions::console(level, "proxy") };
+    let log = LogStream::install(&options, Arc::new(SystemClock)).map_err(wrong)?;
+    // The client's own runtime has one thread, and connections are for all of them.
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(wrong)?;
+    let client = Arc::new(client);
+    let done = runtime.block_on(async {
+        let mut signals = Signals::listen()?;
+        let failed = |error: String| Failure::new(format!("Error registering the proxy: {error}"));
+        if let Some(service) = &registration {
+            let call = Call::new("PUT", "/v1/agent/service/register").body(service.to_string().into_bytes());
+            client.call(call).await.and_then(Answer::ok).map_err(failed)?;
+        }
+        let stop = async { _ = signals.next().await };
+        let ended = agent_proxy::run(Arc::clone(&client) as _, &Env::real(), &what, stop).await;
+        if let Some(service) = &registration {
+            let path = format!("/v1/agent/service/deregister/{}", escape_path(&text(service, "ID")));
+            if let Err(error) = client.call(Call::new("PUT", path)).await.and_then(Answer::ok) {
+                tracing::warn!(error, "the proxy stays registered");
+            }
+        }
+        ended.map_err(Failure::new)
+    });
+    runtime.shutdown_background();
+    log.flush();
+    done
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upstream_is_a_name_and_a_place() {
+        let listen = |written: &str| upstream(written).map(|found| (found.service, found.listen));
+        assert_eq!(listen("db:8181"), Ok(("db".to_owned(), "127.0.0.1:8181".to_owned())));
+        assert_eq!(listen("db:0.0.0.0:8181"), Ok(("db".to_owned(), "0.0.0.0:8181".to_owned())));
+        for wrong in ["zz", ":8181", "db:x", "db:"] {
+            assert!(listen(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! `operator raft`: the servers that agree on the log, listed and changed through the API.
+
+use agent_compat::go::quote;
+use agent_compat::goflag::FlagSpec;
+use serde_json::Value;
+
+use crate::client::{Answer, Call};
+use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
+use crate::options::Http;
+use crate::table;
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "operator raft",
+        synopsis: "Manage the Raft cluster of the servers",
+        about: "Lists and removes Raft peers, transfers leadership, and recovers a server when most\nof the others are lost.",
+        examples: &["operator raft list-peers"],
+        arguments: "<subcommand> [options]",
+        ..GROUP
+    },
+    Command {
+        name: "operator raft list-peers",
+        synopsis: "List the Raft peers",
+        about: "Lists the servers of the Raft cluster, with the leader and the voters.",
+        http: Http::Servers,
+        run: Some(list_peers),
+        ..BASE
+    },
+    Command {
+        name: "operator raft remove-peer",
+        synopsis: "Remove a dead server from the Raft cluster",
+        about: "Removes a server from the Raft cluster. Autopilot and force-leave remove dead servers,\ntoo; this command is for servers that are no longer among the members.\nIt needs a leader: without one, see operator raft recover.",
+        examples: &["operator raft remove-peer -address=10.0.0.7:8300"],
+        http: Http::Servers,
+        flags: &[
+            FlagSpec::value("address", "string", "Address of the server: IP:port."),
+            FlagSpec::value("id", "string", "Node id of the server."),
+        ],
+        run: Some(remove_peer),
+        ..BASE
+    },
+    Command {
+        name: "operator raft transfer-leader",
+        synopsis: "Transfer leadership to another server",
+        about: "Makes another server the leader: that of -id, or the voter with the most recent log.",
+        examples: &["operator raft transfer-leader"],
+        http: Http::Servers,
+        flags: &[FlagSpec::value("id", "string", "Node id of the new leader.")],
+        run: Some(transfer_leader),
+        ..BASE
+    },
+];
+
+/// `operator raft list-peers`.
+fn list_peers(run: &mut Invocation) -> Result<(), Failure> {
+    let answer = run.client()?.json(Call::new("GET", "/v1/operator/raft/configuration"));
+    let answer = answer.map_err(|error| {
+        Failure::new(format!("Error getting peers: Failed to retrieve raft configuration: {error}"))
+    })?;
+    let mut rows = vec![["Node", "ID", "Address", "State", "Voter", "RaftProtocol"].map(str::to_owned).to_vec()];
+    for server in answer.get("Servers").map_or(&[][..], list) {
+        let protocol = Some(text(server, "ProtocolVersion")).filter(|text| !text.is_empty());
+        let leads = server.get("Leader").and_then(Value::as_bool) == Some(true);
+        rows.push(vec![
+            text(server, "Node"),
+            text(server, "ID"),
+            text(server, "Address"),
+            if leads { "leader" } else { "follower" }.to_owned(),
+            text(server, "Voter"),
+            protocol.unwrap_or_else(|| "<=1".to_owned()),
+        ]);
+    }
+    run.line(&table::columns(&rows));
+    Ok(())
+}
+
+/// `operator raft remove-peer`.
+fn remove_peer(run: &mut Invocation) -> Result<(), Failure> {
+    let failed = |reason: &str| Failure::new(format!("Error removing peer: {reason}"));
+    let given = |name| run.flags.last(name).filter(|text| !text.is_empty()).map(str::to_owned);
+    let (what, peer) = match (given("id"), given("address")) {
+        (None, None) => return Err(failed("an address or id is required for the peer to remove")),
+        (Some(_), Some(_)) => return Err(failed("cannot give both an address and id")),
+        (Some(id), None) => ("id", id),
+        (None, Some(address)) => ("address", address),
+    };
+    let call = Call::new("DELETE", "/v1/operator/raft/peer").with(what, peer.clone());
+    run.client()?.send(call).and_then(Answer::ok).map_err(|error| failed(&error))?;
+    run.line(&format!("Removed peer with {what} {}", quote(&peer)));
+    Ok(())
+}
+
+/// `operator raft transfer-leader`.
+fn transfer_leader(run: &mut Invocation) -> Result<(), Failure> {
+    let mut call = Call::new("POST", "/v1/operator/raft/transfer-leader");
+    if let Some(id) = run.flags.last("id").filter(|id| !id.is_empty()) {
+        call = call.with("id", id);
+    }
+    let answer = run.client()?.json(call);
+    let answer = answer.map_err(|error| Failure::new(format!("Error transferring leadership: {error}")))?;
+    if answer.get("Success").and_then(Value::as_bool) != Some(true) {
+        return Err(Failure::new("Error transferring leadership: the other server did not become leader"));
+    }
+    run.line("Success");
+    Ok(())
+}

@@ -1,0 +1,35 @@
+//! `version`: whose interface this is, and which lictor.
+
+use agent_compat::goflag::FlagSpec;
+use agent_core::API_VERSION;
+
+use super::command::{BASE, Command, Failure, Invocation};
+use super::options::Http;
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "version",
+    synopsis: "Print the version",
+    about: "Prints the version of Consul that lictor is compatible with, and lictor's own.",
+    http: Http::No,
+    flags: &[FlagSpec::value("format", "string", "Output format, pretty or json. (default \"pretty\")")],
+    run: Some(version),
+    ..BASE
+}];
+
+/// `version`.
+fn version(run: &mut Invocation) -> Result<(), Failure> {
+    match run.flags.last("format").unwrap_or("pretty") {
+        "pretty" => run.line(&version_text()),
+        "json" => run.line(&format!(
+            "{{\n   \"Version\": \"{API_VERSION}\",\n   \"Revision\": \"\",\n   \"Prerelease\": \"\",\n   \"RPC\": {{\n      \"Default\": 2,\n      \"Min\": 2,\n      \"Max\": 3\n   }}\n}}"
+        )),
+        other => return Err(Failure::new(format!("Unknown format: {other}"))),
+    }
+    Ok(())
+}
+
+/// What `version` and `--version` print: the interface first, because clients read that line, then our own version.
+pub fn version_text() -> String {
+    format!("Consul v{API_VERSION}\nlictor v{}\n", env!("CARGO_PKG_VERSION"))
+}

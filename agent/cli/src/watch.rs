@@ -1,0 +1,236 @@
+//! `watch`: prints what is watched, or runs a program whenever it changes.
+//!
+//! Goes on through failures of the agent, and ends well when it is asked to end.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use agent_api::call::text;
+use agent_api::watch::handler::{Ran, feed};
+use agent_api::watch::plan::Kind;
+use agent_api::watch::{Fields, Plan, Progress, Script};
+use agent_compat::duration;
+use agent_compat::go::{Fault, parse_bool, strconv_error};
+use agent_compat::goflag::FlagSpec;
+use agent_runtime::env::{Clock, SystemClock};
+use agent_runtime::telemetry::{Level, log};
+use serde_json::Value;
+
+use super::client::{Answer, Call, Client};
+use super::command::{BASE, Command, Failure, Invocation};
+use super::events::{Event, Events};
+use super::options::Http;
+use super::process_tree;
+use super::signals::{Signals, pass_on};
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "watch",
+    synopsis: "Run a program when data changes",
+    arguments: "[options] [child...]",
+    about: "Watches keys, services, nodes, checks or events. Without a program it prints the\ncurrent data and exits. With one it runs the program on every change, with the data as\nJSON on standard input and the index in CONSUL_INDEX.",
+    examples: &["watch -type=key -key=app/colour", "watch -type=service -service=web ./reload-proxy"],
+    http: Http::Servers,
+    flags: &[
+        FlagSpec::value("key", "string", "The key to watch. Only for type key."),
+        FlagSpec::value("name", "string", "The name of events to watch. Only for type event."),
+        FlagSpec::value("passingonly", "[true|false]", "Only instances whose checks pass. Only for type service."),
+        FlagSpec::value("prefix", "string", "Prefix of the keys to watch. Only for type keyprefix."),
+        FlagSpec::value("service", "string", "The service to watch. For types service and checks."),
+        FlagSpec::bool("shell", "Run the program in a shell. The default is true."),
+        FlagSpec::value("state", "string", "The state of checks to watch. Only for type checks."),
+        FlagSpec::value(
+            "tag",
+            "value",
+            "A tag that instances must carry. Only for type service. May be given several times.",
+        )
+        .repeated(),
+        FlagSpec::value(
+            "type",
+            "string",
+            "Type of data to watch: key, keyprefix, services, nodes, service, checks or event.",
+        ),
+    ],
+    run: Some(watch),
+    ..BASE
+}];
+
+/// The flags that become fields of a plan as they are.
+const TEXTS: [&str; 7] = ["type", "key", "prefix", "service", "state", "name", "token"];
+
+/// `watch`.
+fn watch(run: &mut Invocation) -> Result<(), Failure> {
+    let plan = plan(run)?;
+    let script = Script { args: run.args().to_vec(), shell: run.flags.last("shell") != Some("false") };
+    let client = run.client()?;
+    client.wait_for(async {
+        let mut signals = Signals::listen()?;
+        follow(run, &client, &plan, &script, &mut signals).await
+    })
+}
+
+fn plan(run: &Invocation) -> Result<Plan, Failure> {
+    let mut fields = Fields::default();
+    for name in TEXTS {
+        if let Some(text) = run.flags.last(name).filter(|text| !text.is_empty()) {
+            fields.set(name, text);
+        }
+    }
+    if run.flags.last("type").unwrap_or_default().is_empty() {
+        return Err(Failure::new(format!("Watch type must be specified\n\n{}", run.help)));
+    }
+    let tags = run.flags.all("tag");
+    if !tags.is_empty() {
+        fields.set("tag", tags.to_vec());
+    }
+    if let Some(text) = run.flags.last("passingonly").filter(|text| !text.is_empty()) {
+        let passing = parse_bool(text).ok_or_else(|| {
+            let reason = strconv_error("ParseBool", text, Fault::Syntax);
+            Failure::new(format!("Failed to parse passingonly flag: {reason}"))
+        })?;
+        fields.set("passingonly", passing);
+    }
+    let plan = Plan::take(&mut fields).map_err(Failure::new)?;
+    fields.refuse_rest().map_err(Failure::new)?;
+    Ok(plan)
+}
+
+/// Prints what is there, or runs the program for every change until it fails. Ends when a signal asks for it.
+async fn follow(
+    run: &mut Invocation<'_>,
+    client: &Client,
+    plan: &Plan,
+    script: &Script,
+    signals: &mut Signals,
+) -> Result<(), Failure> {
+    let Ok(greeted) = signals.unless_asked(greet(client)).await else { return Ok(()) };
+    greeted?;
+    let kind = run.flags.last("type").unwrap_or_default().to_owned();
+    let mut progress = Progress::default();
+    // Who prints once and ends has no use for a stream.
+    let mut source = Source::new(client, plan, !script.args.is_empty());
+    loop {
+        let Ok(answer) = signals.unless_asked(source.next(progress.index())).await else { return Ok(()) };
+        if std::mem::take(&mut source.is_unable) {
+            run.remark("This server can't push changes: it is asked again after each.");
+        }
+        match answer {
+            Ok((index, value)) => {
+                let Some(news) = progress.answered(index, value) else { continue };
+                if script.args.is_empty() {
+                    run.line(&pretty(news));
+                    return Ok(());
+                }
+                if !hand_over(script, index, news, signals).await? {
+                    return Ok(());
+                }
+            }
+            Err(error) => {
+                let retry = progress.failed();
+                run.remark(errored(&kind, error, retry).trim_end());
+                if signals.unless_asked(tokio::time::sleep(retry)).await.is_err() {
+                    return Ok(());
+                }
+            }
+        }
+    }
+}
+
+/// Sees whether there is an agent at all.
+async fn greet(client: &Client) -> Result<(), Failure> {
+    let answer = client.answer(Call::new("GET", "/v1/agent/self")).await.and_then(Answer::ok);
+    answer.map(drop).map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))
+}
+
+/// Where answers come from: pushed by the server, or asked for one after the other where it can't do that.
+struct Source<'a> {
+    client: &'a Client,
+    plan: &'a Plan,
+    can_push: bool,
+    /// It has turned out that the server can't push.
+    is_unable: bool,
+    events: Option<Events>,
+    /// Of a prefix only changes are pushed: the entries so far, by key.
+    entries: BTreeMap<String, Value>,
+}
+
+impl<'a> Source<'a> {
+    fn new(client: &'a Client, plan: &'a Plan, can_push: bool) -> Self {
+        Source { client, plan, can_push, is_unable: false, events: None, entries: BTreeMap::new() }
+    }
+
+    fn call(&self, index: u64) -> Call {
+        let (path, query) = self.plan.request(index);
+        query.into_iter().fold(Call::new("GET", path), |call, (name, value)| call.with(&name, value))
+    }
+
+    /// The next answer with its index; `seen` is the one before, zero for none.
+    async fn next(&mut self, seen: u64) -> Result<(u64, Value), String> {
+        if self.can_push && (seen == 0 || self.events.is_none()) {
+            self.events = self.client.events(self.call(0)).await?;
+            self.can_push = self.events.is_some();
+            self.is_unable = !self.can_push;
+        }
+        let Some(events) = &mut self.events else {
+            let answer = self.client.answer(self.call(seen)).await?;
+            return Ok((answer.index, self.plan.read(seen, answer.status, &answer.body)?));
+        };
+        let Some(Event { index, data }) = events.next().await? else {
+            self.events = None;
+            return Err("the server has ended the stream".to_owned());
+        };
+        let answer = serde_json::from_str(&data).map_err(|error| format!("the answer is not JSON: {error}"))?;
+        let answer = if matches!(self.plan.kind, Kind::KeyPrefix(_)) { self.with_changes(answer) } else { answer };
+        Ok((index, self.plan.shown(seen, answer)))
+    }
+
+    /// All entries of a prefix once these changes are made; null where there is none, as for a missing key.
+    fn with_changes(&mut self, mut changes: Value) -> Value {
+        if changes["Reset"] == true {
+            self.entries.clear();
+        }
+        for gone in changes["Deleted"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+            self.entries.remove(gone);
+        }
+        if let Value::Array(changed) = changes["Changed"].take() {
+            self.entries.extend(changed.into_iter().map(|entry| (text(&entry, "Key"), entry)));
+        }
+        if self.entries.is_empty() { Value::Null } else { self.entries.values().cloned().collect() }
+    }
+}
+
+/// What went wrong, as Consul logs it.
+fn errored(kind: &str, error: String, retry: Duration) -> String {
+    let retry_ms = u64::try_from(retry.as_millis()).unwrap_or(u64::MAX);
+    let pairs = vec![("type", kind.to_owned()), ("error", error), ("retry", duration::format_ms(retry_ms))];
+    log::line(SystemClock.wall_ms(), Level::Error, "watch.watch", "Watch errored", pairs)
+}
+
+fn pretty(value: &Value) -> String {
+    let mut text = Vec::new();
+    let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
+    let written = serde::Serialize::serialize(value, &mut serde_json::Serializer::with_formatter(&mut text, formatter));
+    written.expect("a JSON value is always JSON");
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+/// Runs the program with the news on its standard input. Returns false when a signal comes first: it is for the program
+/// and what that has started too, who are left to themselves then.
+async fn hand_over(script: &Script, index: u64, news: &Value, signals: &mut Signals) -> Result<bool, Failure> {
+    let input = format!("{news}\n");
+    let mut command = script.command();
+    process_tree::prepare(&mut command);
+    let mut child =
+        script.start(command, Some(index)).map_err(|error| Failure::new(format!("Error starting handler: {error}")))?;
+    let status = match signals.unless_asked(feed(&mut child, input.as_bytes())).await {
+        Ok(status) => status,
+        Err(signal) => {
+            pass_on(&child, signal);
+            return Ok(false);
+        }
+    };
+    let failed = |error: String| Failure::new(format!("Error executing handler: {error}"));
+    let code = status.map_err(|error| failed(error.to_string()))?.code();
+    Ran { code, output: String::new() }.result().map_err(failed)?;
+    Ok(true)
+}

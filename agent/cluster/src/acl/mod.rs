@@ -1,0 +1,382 @@
+//! Resolves the token of a request to its permissions.
+//!
+//! A server resolves tokens from its own state. A client agent has a server resolve them, and a secondary datacenter
+//! without token replication the primary: see [`remote`]. Both caches are bounded in bytes.
+
+mod kept;
+mod remote;
+mod tokens;
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use agent_core::acl::enforcement::{is_bootstrapped, is_left_open};
+use agent_core::acl::resolve::{Place, resolve, version};
+use agent_core::acl::rules::{Grant, Kind, Rule};
+use agent_core::acl::token_cache::TokenCache;
+use agent_core::acl::{Default as ByDefault, Resolved};
+use agent_core::state::Command;
+use agent_core::state::command::Register;
+use agent_core::store::Store;
+use agent_runtime::env::Env;
+use arc_swap::ArcSwap;
+use tokio::sync::watch;
+
+use kept::Kept;
+
+pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
+pub use agent_http::message::authorize::{DENIED, Rights, UnknownToken};
+pub use remote::Primary;
+pub use tokens::{AgentTokens, Secret, TokenUse};
+
+/// How long a request waits for a just upgraded server to learn whether its datacenter was left open.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What configuration says about access control.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccessSettings {
+    /// Whether there is any (`acl.enabled`).
+    pub enabled: bool,
+    /// What holds where no rule says anything (`acl.default_policy`).
+    pub default: ByDefault,
+    /// See there.
+    pub down_policy: DownPolicy,
+    /// How long a client keeps what a token may do (`acl.token_ttl`).
+    pub token_ttl: Duration,
+    /// Whether listing keys needs a right of its own (`acl.enable_key_list_policy`).
+    pub key_list_policy: bool,
+    /// Whether the agent's own tokens outlive it when they are set by the API (`acl.enable_token_persistence`).
+    pub keeps_tokens: bool,
+    /// The data centre whose tokens, policies and roles count here, too (`primary_datacenter`); empty for this one.
+    pub primary: String,
+    /// Whether they are copied from there (`acl.enable_token_replication`).
+    pub copies: bool,
+    /// Where they are kept, and where an operator who has lost all tokens writes so.
+    pub data_dir: Option<PathBuf>,
+    /// The secret of the first token, which is made at the start (`acl.tokens.initial_management`); empty for none.
+    pub first_secret: Secret,
+    /// The agent's own.
+    pub tokens: AgentTokens,
+}
+
+impl Default for AccessSettings {
+    fn default() -> Self {
+        AccessSettings {
+            enabled: false,
+            default: ByDefault::Allow,
+            down_policy: DownPolicy::ExtendCache,
+            token_ttl: Duration::from_secs(30),
+            key_list_policy: false,
+            keeps_tokens: false,
+            primary: String::new(),
+            copies: false,
+            data_dir: None,
+            first_secret: Secret::default(),
+            tokens: AgentTokens::default(),
+        }
+    }
+}
+
+impl AccessSettings {
+    /// The folder for tokens that are set by the API, if they are kept.
+    pub fn tokens_folder(&self) -> Option<PathBuf> {
+        self.data_dir.clone().filter(|_| self.keeps_tokens)
+    }
+
+    /// The data centre that tokens, policies and roles are copied from, if they are.
+    pub fn copied_from(&self) -> Option<&str> {
+        Some(self.primary.as_str()).filter(|primary| self.enabled && self.copies && !primary.is_empty())
+    }
+
+    /// The primary datacenter, if it resolves the tokens that this one does not have.
+    pub fn resolved_at(&self) -> Option<&str> {
+        Some(self.primary.as_str()).filter(|primary| self.enabled && !self.copies && !primary.is_empty())
+    }
+
+    /// Whether a datacenter that an earlier version left open may stay so. It may not if it has a management token,
+    /// configured or replicated, which any caller could read.
+    pub fn may_stay_open(&self) -> bool {
+        self.enabled && self.first_secret.0.is_empty() && self.copied_from().is_none()
+    }
+
+    /// Whether cached responses are served while the token that requested them cannot be checked.
+    pub fn serves_cached(&self) -> bool {
+        !self.enabled || self.down_policy != DownPolicy::Deny
+    }
+
+    /// The file by which the first token can be made once more.
+    pub fn reset_file(&self) -> Option<PathBuf> {
+        Some(self.data_dir.as_ref()?.join("acl-bootstrap-reset"))
+    }
+}
+
+/// Decides for one agent.
+pub struct AccessControl {
+    /// What configuration says.
+    pub settings: AccessSettings,
+    env: Env,
+    place: Place,
+    node: String,
+    /// The agent's own tokens: those of configuration.
+    configured: ArcSwap<AgentTokens>,
+    /// Those that were set by the API, which win: somebody did so later.
+    set: ArcSwap<AgentTokens>,
+    /// Signals a change of the agent's own tokens.
+    tokens_changed: watch::Sender<()>,
+    kept: Mutex<Kept>,
+    remote: Mutex<TokenCache>,
+    primary: OnceLock<Box<dyn Primary>>,
+    /// Whether this server was just upgraded and has yet to learn whether its datacenter was left open.
+    upgrading: watch::Sender<bool>,
+    /// It holds, and will for good.
+    holds: AtomicBool,
+}
+
+impl AccessControl {
+    /// That of the agent of `node`, whose own tokens were `set` by the API before. It keeps the rights of tokens up to
+    /// `kept_bytes_max`.
+    pub fn new(
+        settings: AccessSettings,
+        set: AgentTokens,
+        env: Env,
+        (datacenter, node): (&str, &str),
+        kept_bytes_max: usize,
+    ) -> AccessControl {
+        AccessControl {
+            env,
+            place: Place { datacenter: datacenter.to_owned(), default: settings.default },
+            node: node.to_owned(),
+            configured: ArcSwap::from_pointee(settings.tokens.clone()),
+            set: ArcSwap::from_pointee(set),
+            kept: Mutex::new(Kept::new(kept_bytes_max)),
+            tokens_changed: watch::Sender::new(()),
+            remote: Mutex::new(TokenCache::new(settings.token_ttl, settings.down_policy, kept_bytes_max)),
+            primary: OnceLock::new(),
+            upgrading: watch::Sender::new(false),
+            holds: AtomicBool::new(false),
+            settings,
+        }
+    }
+
+    /// One that allows everything.
+    pub fn off(env: Env) -> Arc<AccessControl> {
+        let settings = AccessSettings::default();
+        Arc::new(AccessControl::new(settings, AgentTokens::default(), env, ("", ""), 0))
+    }
+
+    /// The agent's own token for something, or else the one for everything.
+    pub fn token(&self, wanted: TokenUse) -> String {
+        self.own_token(wanted).or_else(|| self.own_token(TokenUse::Default)).unwrap_or_default()
+    }
+
+    /// The agent's own token for something alone.
+    pub fn own_token(&self, wanted: TokenUse) -> Option<String> {
+        let (set, configured) = (self.set.load(), self.configured.load());
+        set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
+    }
+
+    /// The tokens that anti-entropy tries for a command, in order. `given` is that of the service or check, or empty.
+    ///
+    /// Deregistration starts with the agent token, because the token of a service may be deleted before the service.
+    pub fn tokens_for(&self, command: &Command, given: &str) -> Vec<String> {
+        let agent = self.token(TokenUse::Agent);
+        let own = if given.is_empty() { self.token(TokenUse::Default) } else { given.to_owned() };
+        let is_of_node = |register: &Register| {
+            register.service.is_none() && register.checks.iter().all(|check| check.service_id.is_empty())
+        };
+        let mut tokens = match command {
+            Command::Deregister { .. } => vec![agent, own],
+            Command::Register(register) if given.is_empty() && is_of_node(register) => vec![agent, own],
+            _ => vec![own],
+        };
+        tokens.dedup();
+        tokens
+    }
+
+    /// Gives the agent another token of its own; returns all that were set so.
+    pub fn set_token(&self, wanted: TokenUse, token: &str) -> Arc<AgentTokens> {
+        let mut tokens = AgentTokens::clone(&self.set.load());
+        tokens.set(wanted, token);
+        let tokens = Arc::new(tokens);
+        self.set.store(Arc::clone(&tokens));
+        self.tokens_changed.send_replace(());
+        tokens
+    }
+
+    /// Takes the tokens of a configuration that was read again.
+    pub fn reload(&self, tokens: AgentTokens) {
+        self.configured.store(Arc::new(tokens));
+        self.tokens_changed.send_replace(());
+    }
+
+    /// Resolves when one of the agent's own tokens differs from its value at this call.
+    pub fn token_changed(&self, wanted: TokenUse) -> impl Future<Output = ()> {
+        let (mut changes, before) = (self.tokens_changed.subscribe(), self.token(wanted));
+        async move { while changes.changed().await.is_ok() && self.token(wanted) == before {} }
+    }
+
+    /// Whether a token is the one for the time without servers, which only this agent knows; and what it may do here.
+    pub fn recovery(&self, secret: &str) -> Option<Arc<Resolved>> {
+        let is_it = self.settings.enabled && self.own_token(TokenUse::Recovery).is_some_and(|token| token == secret);
+        is_it.then(|| {
+            let rules = vec![Rule::exact(Kind::Agent, &self.node, Grant::Write), Rule::all(Kind::Node, Grant::Read)];
+            Arc::new(Resolved::new(rules, ByDefault::Deny, "agent-recovery"))
+        })
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        // Every change of it is complete in itself, so a panic elsewhere leaves it usable.
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this server enforces ACLs.
+    pub fn holds(&self, store: &Store) -> bool {
+        self.settings.enabled
+            && (self.holds.load(Ordering::Relaxed) || {
+                self.holds.store(store.read(is_bootstrapped), Ordering::Relaxed);
+                !(self.settings.may_stay_open() && store.read(is_left_open))
+            })
+    }
+
+    /// Holds requests back, or releases them, while it is not known whether the datacenter was left open.
+    pub fn set_upgrading(&self, upgrading: bool) {
+        self.upgrading.send_replace(upgrading);
+    }
+
+    /// The permissions of a token, on a server. An empty secret is the anonymous token.
+    ///
+    /// # Errors
+    /// [`UnknownToken`].
+    pub async fn resolve(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+        if self.is_undecided(store) {
+            let mut upgrading = self.upgrading.subscribe();
+            // ACLs are enforced if no decision arrives.
+            let _ = Box::pin(tokio::time::timeout(UPGRADE_TIMEOUT, upgrading.wait_for(|upgrading| !upgrading))).await;
+        }
+        match self.is_of_primary(store, secret) {
+            true => Box::pin(self.at_primary(store, secret)).await,
+            false => self.local(store, secret),
+        }
+    }
+
+    fn is_undecided(&self, store: &Store) -> bool {
+        !self.holds.load(Ordering::Relaxed) && *self.upgrading.borrow() && !store.read(is_bootstrapped)
+    }
+
+    /// As [`AccessControl::resolve`], without waiting: a token of the primary datacenter has the permissions of its
+    /// last lookup, however old. Use it only after `resolve`, or where nothing is authorized.
+    ///
+    /// # Errors
+    /// [`UnknownToken`].
+    pub fn cached(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+        match self.is_of_primary(store, secret) {
+            true => self.permissions(self.last_lookup(secret).ok_or(UnknownToken)?.0),
+            false => self.local(store, secret),
+        }
+    }
+
+    /// Resolves a token from this datacenter's own state.
+    fn local(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+        if self.settings.enabled && store.is_behind() {
+            // The token may have been deleted since.
+            return Err(UnknownToken);
+        }
+        if !self.holds(store) {
+            return Ok(None);
+        }
+        let version = store.read(version);
+        if let Some(resolved) = self.kept().find(secret, version)
+            && (resolved.expires_ms == 0 || self.env.clock.wall_ms() < resolved.expires_ms)
+        {
+            return Ok(Some(resolved));
+        }
+        let now_ms = self.env.clock.wall_ms();
+        let resolved = Arc::new(store.read(|state| resolve(state, secret, now_ms, &self.place)).ok_or(UnknownToken)?);
+        self.kept().keep(secret, version, Arc::clone(&resolved));
+        Ok(Some(resolved))
+    }
+
+    /// The permissions for a DNS query, on a server. An unknown token is treated as the anonymous token.
+    pub fn for_dns(&self, store: &Store, token: &str) -> Rights {
+        let found = self.cached(store, token).or_else(|UnknownToken| self.cached(store, ""));
+        found.unwrap_or_else(|UnknownToken| Some(Arc::new(Resolved::by_down_policy(ByDefault::Deny))))
+    }
+
+    /// Whether [`AccessControl::prepare_dns`] must run before [`AccessControl::for_dns`].
+    pub fn dns_must_wait(&self, store: &Store, token: &str) -> bool {
+        let is_stale = |secret: &str| {
+            self.is_of_primary(store, secret) && self.last_lookup(secret).is_none_or(|(_, is_fresh)| !is_fresh)
+        };
+        let falls_back = || self.settings.resolved_at().is_some() && self.cached(store, token).is_err();
+        self.settings.enabled && (self.is_undecided(store) || is_stale(token) || falls_back() && is_stale(""))
+    }
+
+    /// Resolves the tokens that [`AccessControl::for_dns`] uses.
+    pub async fn prepare_dns(&self, store: &Store, token: &str) {
+        if self.dns_must_wait(store, token) && self.resolve(store, token).await.is_err() {
+            // The result is read from the cache.
+            let _ = self.resolve(store, "").await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use agent_core::acl::record::Record;
+    use agent_core::acl::{Access, Resource};
+    use agent_core::state::tables::Collection;
+    use agent_core::state::{Command, Proposal, State, apply};
+
+    use super::*;
+
+    fn control(settings: AccessSettings, set: AgentTokens) -> AccessControl {
+        let settings = AccessSettings { enabled: true, ..settings };
+        AccessControl::new(settings, set, Env::real(), ("dc1", "n1"), 64 << 10)
+    }
+
+    fn put(store: &Store, record: &Record) {
+        let mut state = State::clone(&store.snapshot());
+        let index = state.index + 1;
+        let command = Command::Documents(vec![record.put()]);
+        let applied = apply(&mut state, index, &Proposal { id: 1, now_ms: 1, command });
+        store.publish(state, &applied.changes);
+    }
+
+    #[test]
+    fn a_change_of_a_policy_counts_at_once() {
+        let store = Store::new(State::default());
+        let settings = AccessSettings { default: ByDefault::Deny, ..AccessSettings::default() };
+        let control = control(settings, AgentTokens::default());
+        let mut policy = Record::new(Collection::AclPolicy, "p", "p");
+        put(&store, &policy);
+        let mut token = Record::new(Collection::AclToken, "t", "secret");
+        token.set("Policies", serde_json::json!(["p"]));
+        put(&store, &token);
+        let may = || {
+            let rights = control.cached(&store, "secret").expect("it is there").expect("there are limits");
+            rights.rights.allows(Access::Read, Resource::Key("a"))
+        };
+        assert!(!may());
+        policy.modify_index = 1;
+        policy.set("Rules", "key \"a\" { policy = \"read\" }".into());
+        put(&store, &policy);
+        assert!(may());
+        assert_eq!(control.cached(&store, "other"), Err(UnknownToken));
+    }
+
+    #[test]
+    fn tokens_that_were_set_are_there_after_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        let start = || {
+            let mut settings = AccessSettings::default();
+            settings.tokens.set(TokenUse::Default, "from a file");
+            control(settings, AgentTokens::kept_in(folder.path()))
+        };
+        let control = start();
+        assert_eq!(control.token(TokenUse::Agent), "from a file");
+        control.set_token(TokenUse::Agent, "new").keep(folder.path()).unwrap();
+        assert_eq!([TokenUse::Agent, TokenUse::Dns].map(|wanted| start().token(wanted)), ["new", "from a file"]);
+    }
+}

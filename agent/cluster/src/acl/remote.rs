@@ -1,0 +1,107 @@
+//! Tokens that are resolved elsewhere, through [`TokenCache`]: by a server for a client agent, and by the primary
+//! datacenter for a secondary that does not replicate tokens.
+
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use agent_core::acl::Resolved;
+use agent_core::acl::enforcement::is_bootstrapped;
+use agent_core::acl::record::ANONYMOUS_SECRET;
+use agent_core::acl::token_cache::TokenCache;
+use agent_core::state::tables::Index;
+use agent_core::store::Store;
+use agent_runtime::env::BoxFuture;
+
+use super::{AccessControl, Lookup, Rights, UnknownToken};
+
+/// The connection of a secondary datacenter's server to the primary.
+pub trait Primary: Send + Sync {
+    /// Resolves a token at the primary. The timeout is shorter if the token `is_cached`.
+    fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup>;
+
+    /// A local Raft index that no client has seen yet, so that blocking queries notice changed permissions.
+    fn next_index(&self) -> BoxFuture<'_, Option<Index>>;
+}
+
+fn is_anonymous(secret: &str) -> bool {
+    secret.is_empty() || secret == ANONYMOUS_SECRET
+}
+
+impl AccessControl {
+    /// Sets the connection to the primary datacenter. Only the first call has an effect.
+    pub fn connect(&self, primary: Box<dyn Primary>) {
+        self.primary.get_or_init(|| primary);
+    }
+
+    /// Whether the primary datacenter resolves this token. A secondary that was bootstrapped keeps its own tokens,
+    /// including the anonymous one.
+    pub fn is_of_primary(&self, store: &Store, secret: &str) -> bool {
+        self.settings.resolved_at().is_some()
+            && self.holds(store)
+            && if is_anonymous(secret) { !store.read(is_bootstrapped) } else { self.local(store, secret).is_err() }
+    }
+
+    pub(super) async fn at_primary(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+        let last = match self.fresh_or_last(secret) {
+            Ok(fresh) => return self.permissions(fresh),
+            Err(last) => last,
+        };
+        let Some(primary) = self.primary.get() else { return self.permissions(Lookup::Unreachable) };
+        let lookup = match primary.lookup(secret, last.is_some()).await {
+            Lookup::Found(token) => {
+                // The default policy is this datacenter's.
+                let local = Resolved::new(token.rights.rules().collect(), self.settings.default, &token.accessor);
+                let index = match last {
+                    Some(last) if last.mark == local.mark => Some(last.modify_index),
+                    Some(_) => primary.next_index().await,
+                    None => None,
+                };
+                let modify_index = index.unwrap_or_else(|| store.read(|state| state.index));
+                Lookup::Found(Arc::new(Resolved { expires_ms: token.expires_ms, modify_index, ..local }))
+            }
+            // The primary has ACLs disabled, or runs a version that resolves no tokens for others.
+            Lookup::Unknown if is_anonymous(secret) => {
+                self.local(store, secret)?.map_or(Lookup::Unknown, Lookup::Found)
+            }
+            failed @ (Lookup::Unknown | Lookup::Unreachable) => failed,
+        };
+        self.record(secret, lookup)
+    }
+
+    /// A cached lookup that needs no refresh. An unknown token is always looked up again: it may have been created.
+    ///
+    /// # Errors
+    /// A lookup is due. Holds the token's last known permissions, if any.
+    pub fn fresh_or_last(&self, secret: &str) -> Result<Lookup, Option<Arc<Resolved>>> {
+        match self.last_lookup(secret) {
+            Some((lookup @ (Lookup::Found(_) | Lookup::Unreachable), true)) => Ok(lookup),
+            Some((Lookup::Found(last), false)) => Err(Some(last)),
+            Some((Lookup::Unknown | Lookup::Unreachable, _)) | None => Err(None),
+        }
+    }
+
+    /// Caches a lookup and returns the permissions that follow from it and the down policy.
+    ///
+    /// # Errors
+    /// [`UnknownToken`].
+    pub fn record(&self, secret: &str, lookup: Lookup) -> Result<Rights, UnknownToken> {
+        let lookup = self.remote().record(self.env.now(), secret, lookup);
+        self.permissions(lookup)
+    }
+
+    /// The permissions that follow from a lookup and the down policy.
+    ///
+    /// # Errors
+    /// [`UnknownToken`].
+    pub fn permissions(&self, lookup: Lookup) -> Result<Rights, UnknownToken> {
+        self.remote().permissions(lookup, self.env.clock.wall_ms()).map(Some).ok_or(UnknownToken)
+    }
+
+    pub(super) fn last_lookup(&self, secret: &str) -> Option<(Lookup, bool)> {
+        self.remote().last(self.env.now(), secret)
+    }
+
+    fn remote(&self) -> MutexGuard<'_, TokenCache> {
+        // Each update is complete in itself, so a panic elsewhere leaves the cache usable.
+        self.remote.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

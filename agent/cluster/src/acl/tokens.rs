@@ -1,0 +1,105 @@
+//! The agent's own tokens: those that configuration or the API gives it for what it does itself.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use agent_runtime::mirrored;
+use serde_json::{Map, Value};
+
+/// What a token of the agent is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TokenUse {
+    /// Requests that come without one, and whatever has none below.
+    Default,
+    /// The agent's own records and reads.
+    Agent,
+    /// Asking this agent about itself while no server answers.
+    Recovery,
+    /// Copying tokens from another data centre.
+    Replication,
+    /// DNS questions.
+    Dns,
+    /// Services and checks of configuration files that have none.
+    Registration,
+}
+
+/// The words for them: the first is the one that is kept, the others are those of older versions of Consul.
+const WORDS: [(TokenUse, &[&str]); 6] = [
+    (TokenUse::Default, &["default", "acl_token"]),
+    (TokenUse::Agent, &["agent", "acl_agent_token"]),
+    (TokenUse::Recovery, &["agent_recovery", "agent_master", "acl_agent_master_token"]),
+    (TokenUse::Replication, &["replication", "acl_replication_token"]),
+    (TokenUse::Dns, &["dns"]),
+    (TokenUse::Registration, &["config_file_service_registration", "config_file_registration"]),
+];
+
+impl TokenUse {
+    /// What a word means.
+    pub fn parse(word: &str) -> Option<TokenUse> {
+        WORDS.iter().find(|(_, words)| words.contains(&word)).map(|(wanted, _)| *wanted)
+    }
+}
+
+/// A secret, which no log shows.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.0.is_empty() { "none" } else { "hidden" })
+    }
+}
+
+/// The agent's own tokens.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgentTokens(BTreeMap<TokenUse, Secret>);
+
+impl AgentTokens {
+    /// The token for something, if it is said; empty for none.
+    pub fn get(&self, wanted: TokenUse) -> Option<&str> {
+        self.0.get(&wanted).map(|secret| secret.0.as_str())
+    }
+
+    /// Another token for something; empty for none.
+    pub fn set(&mut self, wanted: TokenUse, token: &str) {
+        self.0.insert(wanted, Secret(token.to_owned()));
+    }
+
+    /// Those that were kept in a data folder. Blocks.
+    pub fn kept_in(folder: &Path) -> AgentTokens {
+        let (file, mut tokens) = (file(folder), AgentTokens::default());
+        let kept = match mirrored::read(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return tokens,
+            read => read.and_then(|bytes| {
+                let text = agent_compat::text::decode(&bytes).map_err(io::Error::other)?;
+                Ok(serde_json::from_str::<Map<String, Value>>(&text)?)
+            }),
+        };
+        let kept = kept.unwrap_or_else(|error| {
+            tracing::error!(file = %file.display(), %error, "could not read the tokens that were set by the API: set them again");
+            Map::new()
+        });
+        for (word, token) in &kept {
+            if let (Some(wanted), Some(token)) = (TokenUse::parse(word), token.as_str()) {
+                tokens.set(wanted, token);
+            }
+        }
+        tokens
+    }
+
+    /// Keeps them in a data folder. Blocks.
+    ///
+    /// # Errors
+    /// The file can't be written.
+    pub fn keep(&self, folder: &Path) -> io::Result<()> {
+        let token = |(wanted, words): &(TokenUse, &[&str])| Some((words[0].to_owned(), self.get(*wanted)?.into()));
+        let kept: Map<String, Value> = WORDS.iter().filter_map(token).collect();
+        mirrored::write(&file(folder), Value::Object(kept).to_string().as_bytes())
+    }
+}
+
+/// As in Consul, so that a data folder of either is understood by the other.
+fn file(folder: &Path) -> PathBuf {
+    folder.join("acl-tokens.json")
+}

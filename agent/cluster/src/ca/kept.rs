@@ -1,0 +1,103 @@
+//! The certificate that an agent was given, on its disk: `tls/agent.pem` in the data folder, for its owner alone.
+//!
+//! One file with the key, the certificate and the authority, in this order, so that they change together.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use agent_runtime::mirrored;
+use agent_tls::{Holders, IssuedCertificate};
+
+/// How a certificate begins.
+const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+
+/// Where the file is.
+#[derive(Clone, Debug)]
+pub struct KeptCertificate {
+    path: PathBuf,
+}
+
+impl KeptCertificate {
+    /// That of an agent with this data folder.
+    pub fn below(data_dir: &Path) -> KeptCertificate {
+        KeptCertificate { path: data_dir.join("tls").join("agent.pem") }
+    }
+
+    /// The certificate that a server issued for itself.
+    pub fn for_server(data_dir: &Path) -> KeptCertificate {
+        KeptCertificate { path: data_dir.join("tls").join("server.pem") }
+    }
+
+    /// The HTTPS certificate of an `auto_encrypt` client.
+    pub fn for_https(data_dir: &Path) -> KeptCertificate {
+        KeptCertificate { path: data_dir.join("tls").join("https.pem") }
+    }
+
+    /// [`KeptCertificate::load`] on a blocking thread, for a file that can be replaced. Logs a failure.
+    pub async fn recall(&self) -> Option<IssuedCertificate> {
+        let file = self.clone();
+        let loaded = tokio::task::spawn_blocking(move || file.load()).await.ok()?;
+        loaded.inspect_err(|error| tracing::warn!(%error, "ignoring a stored certificate")).ok()?
+    }
+
+    /// [`KeptCertificate::store`] on a blocking thread. Logs a failure.
+    pub async fn save(&self, issued: IssuedCertificate) {
+        let file = self.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.store(&issued)).await {
+            tracing::error!(%error, "could not store a certificate: it will be missing after a restart");
+        }
+    }
+
+    /// The certificate; `None` for an agent that was given none.
+    ///
+    /// # Errors
+    /// The file can't be read. The text names it.
+    pub fn load(&self) -> Result<Option<IssuedCertificate>, String> {
+        let text = match mirrored::read_to_string(&self.path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(format!("could not read {}: {error}", self.path.display())),
+        };
+        let (Some(chain), Some(authority)) = (text.find(BEGIN), text.rfind(BEGIN)) else {
+            return Err(format!("{} holds no certificate: remove it and invite this agent again", self.path.display()));
+        };
+        let part = |part: &str| part.to_owned();
+        Ok(Some(IssuedCertificate {
+            key: part(&text[..chain]),
+            chain: part(&text[chain..]),
+            authority: part(&text[authority..]),
+            holders: Holders::AllServers,
+        }))
+    }
+
+    /// Keeps a certificate in place of the one before.
+    ///
+    /// # Errors
+    /// The file can't be written. The text names it.
+    pub fn store(&self, issued: &IssuedCertificate) -> Result<(), String> {
+        let written = mirrored::write(&self.path, format!("{}{}", issued.key, issued.chain).as_bytes());
+        written.map_err(|error| format!("could not write {}: {error}", self.path.display()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_certificate_comes_back_as_it_was() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let kept = KeptCertificate::below(folder.path());
+        assert_eq!(kept.load(), Ok(None));
+        let block = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
+        let (ours, authority) = (block("CERTIFICATE").replace("AAAA", "BBBB"), block("CERTIFICATE"));
+        let chain = format!("{ours}{authority}");
+        let issued = IssuedCertificate { chain, key: block("PRIVATE KEY"), authority, holders: Holders::AllServers };
+        kept.store(&issued).expect("a folder");
+        assert_eq!(kept.load(), Ok(Some(issued)));
+        fs::write(folder.path().join("tls/agent.pem"), "").expect("a folder");
+        assert!(kept.load().expect_err("it is empty").contains("invite this agent again"));
+    }
+}

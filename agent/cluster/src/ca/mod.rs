@@ -1,0 +1,121 @@
+//! Certificates of the data centre's own authority: how an agent gets its first one, and the next before that ends.
+//!
+//! ```text
+//! joining.rs  a new agent with an invitation ──┐
+//! renewal.rs  a client whose certificate ends ─┴─ rpc::enrol ──▶ answer.rs on any server
+//! server.rs   a server makes its own: the authority is in its state
+//! kept.rs     what is on the disk meanwhile
+//! site.rs     other data centres, which keep authorities of their own
+//! ```
+//!
+//! The rules are in [`agent_core::ca::enrollment`]. Requests and answers are JSON, so that both may gain members.
+
+pub mod joining;
+pub mod kept;
+pub mod renewal;
+
+use std::time::Duration;
+
+use agent_core::ca::enrollment::AlternativeNames;
+use agent_core::ca::identity::Principal;
+use agent_core::state::tables::UnixMs;
+use agent_runtime::env::Env;
+use agent_tls::issue::{Names, Validity};
+use serde::{Deserialize, Serialize};
+
+/// Certificates hold from this long before they were made: clocks of small hosts are slow sometimes.
+const EARLIER_MS: UnixMs = 60 * 60 * 1000;
+
+/// A request for a certificate. It has no `Debug`, because it contains secrets.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EnrolRequest {
+    /// The name of its node.
+    pub node: String,
+    /// Whether it is a server.
+    pub server: bool,
+    /// The public half of its key, DER in base 64.
+    pub public_key: String,
+    /// The invitation that it came with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invitation: Option<Invited>,
+    /// The certificate that it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewal: Option<Renewed>,
+    /// The agent token, for `auto_encrypt`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub token: String,
+    /// Requests a second certificate for the same key, to serve HTTPS under these names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub https: Option<AlternativeNames>,
+}
+
+/// Proof by an invitation.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Invited {
+    /// Which one.
+    pub id: u64,
+    /// What only those know who have the line.
+    pub secret: [u8; 16],
+}
+
+impl std::fmt::Debug for Invited {
+    /// Without the secret.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:x}", self.id)
+    }
+}
+
+/// Proof by an earlier certificate.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Renewed {
+    /// The certificate as PEM. It may have expired.
+    pub certificate: String,
+    /// Of the new public key by that certificate's, in base 64.
+    pub signature: String,
+}
+
+/// What it gets.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EnrolAnswer {
+    /// Its certificate.
+    pub certificate: String,
+    /// The authority that signed it, which all agents trust.
+    pub authority: String,
+    /// The keys of gossip, the one in use first; none where gossip is open.
+    #[serde(default)]
+    pub gossip_keys: Vec<String>,
+    /// The HTTPS certificate and its chain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub https_chain: Option<String>,
+}
+
+/// What a certificate says of an agent.
+pub fn names(node: &str, is_server: bool, datacenter: &str, domain: &str) -> Names {
+    let (role, who) = match is_server {
+        true => ("server", Principal::Server { datacenter: datacenter.to_owned(), node: Some(node.to_owned()) }),
+        false => ("client", Principal::Client { datacenter: datacenter.to_owned(), node: Some(node.to_owned()) }),
+    };
+    let common_name = format!("{role}.{datacenter}.{domain}");
+    Names {
+        dns_names: vec![common_name.clone(), "localhost".to_owned()],
+        addresses: vec![[127, 0, 0, 1].into()],
+        uris: who.uri(domain).into_iter().collect(),
+        common_name,
+    }
+}
+
+/// A certificate that is made now holds for so long.
+pub fn validity(now_ms: UnixMs, lifetime: Duration) -> Validity {
+    let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
+    Validity { from_ms: now_ms.saturating_sub(EARLIER_MS), until_ms: now_ms.saturating_add(lifetime_ms) }
+}
+
+/// Half of a certificate's life, give or take a tenth, so that agents that began together don't come together.
+pub fn half_of(lifetime: Duration, env: &Env) -> Duration {
+    let share = 0.45 + 0.1 * (env.random.u64() >> 32) as f64 / f64::from(u32::MAX);
+    lifetime.mul_f64(share)
+}

@@ -1,0 +1,151 @@
+//! A client's certificate is renewed at half its life, and kept on its disk. With `auto_encrypt` its first one comes the same way.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::ca::invitation::Invitation;
+use agent_core::leader::reconcile::Presence;
+use agent_runtime::env::Env;
+use agent_tls::{AgentTls, IssuedCertificate, PortTls, life_of};
+
+use super::joining::{Applicant, Credentials, accept, ask, renew};
+use super::kept::KeptCertificate;
+use super::{EARLIER_MS, half_of};
+use crate::acl::{AccessControl, TokenUse};
+use crate::gossip::{GossipHandle, roster};
+
+/// The first pause after no server gave a certificate; doubles up to [`PAUSE_MAX`].
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The longest pause.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The pause after a server issued a certificate for RPC but none for HTTPS.
+const HTTPS_RETRY: Duration = Duration::from_secs(600);
+
+/// What the loop works with.
+pub struct Deps {
+    /// The outside world.
+    pub env: Env,
+    /// Who this agent is.
+    pub applicant: Applicant,
+    /// The data centre.
+    pub datacenter: String,
+    /// Where the servers are.
+    pub gossip: GossipHandle,
+    /// Where the certificate is used.
+    pub tls: Arc<AgentTls>,
+    /// The HTTPS port, if `auto_encrypt` supplies its certificate.
+    pub https: Option<Arc<PortTls>>,
+    /// The source of the agent token.
+    pub access: Arc<AccessControl>,
+    /// Where certificates are stored.
+    pub data_dir: Option<PathBuf>,
+    /// The invitation that the agent was started with: a new one lets a revoked agent in again.
+    pub invitation: Option<Invitation>,
+}
+
+/// Renews `held` again and again, after asking for it if there is none.
+pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
+    let mut wait = held.as_ref().map_or(Duration::ZERO, |held| due_in(held, &deps.env));
+    if let Some(https) = &deps.https {
+        // The stored certificate serves until a server answers. The configured names may have changed since.
+        wait = Duration::ZERO;
+        if let Some(data_dir) = &deps.data_dir
+            && let Some(stored) = KeptCertificate::for_https(data_dir).recall().await
+        {
+            report(https.hold(stored).await);
+        }
+    }
+    let mut pause = PAUSE;
+    loop {
+        tokio::time::sleep(wait).await;
+        match request(&deps, held.as_ref()).await {
+            Ok(issued) => {
+                install(&deps, &issued).await;
+                let due = issued.https.iter().chain([&issued.agent]).map(|certificate| due_in(certificate, &deps.env));
+                (wait, pause) = (due.min().unwrap_or_default().max(PAUSE), PAUSE);
+                if deps.https.is_some() && issued.https.is_none() {
+                    tracing::warn!("the server issued no HTTPS certificate: upgrade it, or check its log");
+                    wait = wait.min(HTTPS_RETRY);
+                }
+                held = Some(issued.agent);
+            }
+            Err(error) => {
+                tracing::warn!(%error, "could not get a certificate for this agent: trying again");
+                (wait, pause) = (pause, (pause * 2).min(PAUSE_MAX));
+            }
+        }
+    }
+}
+
+/// Tries each credential that this agent has. Returns the first error if none is accepted.
+async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Credentials, String> {
+    let Deps { env, applicant, tls, .. } = deps;
+    let servers = alive_servers(deps).await;
+    let (settings, mut errors) = (tls.settings(), Vec::new());
+    if settings.asks_for_certificate {
+        let https = deps.https.is_some().then_some(settings.alternative_names);
+        match ask(env, applicant, servers.clone(), tls, deps.access.token(TokenUse::Agent), https).await {
+            Ok(issued) => return Ok(issued),
+            Err(error) => errors.push(error),
+        }
+    }
+    if let Some(held) = held {
+        match renew(env, applicant, servers, held).await {
+            Ok(issued) => return Ok(issued),
+            Err(error) => errors.push(error),
+        }
+    }
+    if let Some(invitation) = &deps.invitation
+        && let Ok(issued) = accept(env, applicant, invitation).await
+    {
+        return Ok(issued);
+    }
+    Err(errors.into_iter().next().unwrap_or_else(|| "auto_encrypt.tls is no longer set".to_owned()))
+}
+
+/// Waits until gossip knows a live server.
+async fn alive_servers(deps: &Deps) -> Vec<SocketAddr> {
+    loop {
+        let known = deps.gossip.roster();
+        let servers = roster::servers(&known, &deps.datacenter).into_iter().map(|found| found.server);
+        let alive: Vec<_> =
+            servers.filter(|server| server.presence == Presence::Alive).map(|server| server.address).collect();
+        if !alive.is_empty() {
+            return alive;
+        }
+        deps.gossip.roster_changed(known.version).await;
+    }
+}
+
+/// When half of a certificate's life is over.
+fn due_in(held: &IssuedCertificate, env: &Env) -> Duration {
+    let Some((from_ms, until_ms)) = life_of(&held.chain) else { return Duration::ZERO };
+    let issued_ms = from_ms + EARLIER_MS;
+    let life = Duration::from_millis(until_ms.saturating_sub(issued_ms));
+    let spent = Duration::from_millis(env.clock.wall_ms().saturating_sub(issued_ms));
+    half_of(life, env).saturating_sub(spent)
+}
+
+/// Stores the certificates, and presents them from now on.
+async fn install(deps: &Deps, issued: &Credentials) {
+    if let Some(data_dir) = &deps.data_dir {
+        KeptCertificate::below(data_dir).save(issued.agent.clone()).await;
+        if let Some(https) = &issued.https {
+            KeptCertificate::for_https(data_dir).save(https.clone()).await;
+        }
+    }
+    report(deps.tls.hold(issued.agent.clone()).await);
+    if let (Some(port), Some(https)) = (&deps.https, &issued.https) {
+        report(port.hold(https.clone()).await);
+    }
+}
+
+fn report(installed: Result<(), String>) {
+    if let Err(error) = installed {
+        tracing::error!(%error, "the new certificate of this agent can't be used");
+    }
+}

@@ -1,0 +1,102 @@
+//! The catalog as a client's own services need it: written and read by whichever server answers.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use agent_core::local::anti_entropy::Remote;
+use agent_core::state::tables::Index;
+use agent_core::state::{Command, Reply};
+use agent_raft::consensus::{ReadError, WriteError};
+use agent_runtime::env::BoxFuture;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use super::{Patience, Servers, Unanswered};
+use crate::acl::TokenUse;
+use crate::catalog::Catalog;
+use crate::rpc::{CatalogHead, Head, Lane};
+
+/// How long a server may take for a write or a read that does not wait: it holds both while there is no leader.
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// The catalog of a client.
+pub struct ServersCatalog(pub Arc<Servers>);
+
+impl ServersCatalog {
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        token: &str,
+        head: CatalogHead,
+        payload: Bytes,
+        limit: Option<Duration>,
+    ) -> Result<T, Unanswered> {
+        let servers = &self.0;
+        // Registrations say how things are, not how they change: twice is as good as once.
+        let patience = Patience { until: Instant::now() + servers.hold_time, repeatable: true, limit };
+        let head = by(token, head);
+        let answer = servers.ask_limited(patience, |to| servers.pool.ask(to, Lane::Requests, &head, payload.clone()));
+        let answer = answer.await?;
+        postcard::from_bytes(&answer).map_err(|error| Unanswered::Unknown(error.to_string()))
+    }
+}
+
+fn by(token: &str, head: CatalogHead) -> Head<'_> {
+    if token.is_empty() { Head::Catalog(head) } else { Head::CatalogAs(token, head) }
+}
+
+impl ServersCatalog {
+    /// Waits for one server's answer for as long as it lives.
+    async fn wait<T: DeserializeOwned>(&self, head: &Head<'_>) -> Option<T> {
+        let servers = &self.0;
+        let address = servers.list().order().next()?;
+        let call = servers.pool.ask(address, Lane::Requests, head, Bytes::new());
+        let answer = servers.ask_one(address, None, call).await.ok()?;
+        postcard::from_bytes(&answer).ok()
+    }
+}
+
+impl Catalog for ServersCatalog {
+    fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>> {
+        Box::pin(async move {
+            let token = self.0.token(|_| token.to_owned());
+            let payload = postcard::to_allocvec(&command).expect("commands have no type it refuses");
+            match self.ask(&token, CatalogHead::Write, payload.into(), Some(LIMIT)).await {
+                Ok(answer) => answer,
+                Err(Unanswered::NoServers | Unanswered::Unreachable(_)) => Err(WriteError::NoLeader),
+                Err(Unanswered::Unknown(_)) => Err(WriteError::Unknown),
+            }
+        })
+    }
+
+    fn tokens(&self, command: &Command, given: &str) -> Vec<String> {
+        self.0.access.tokens_for(command, given)
+    }
+
+    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
+        Box::pin(async move {
+            let token = self.0.token(|access| access.token(TokenUse::Agent));
+            let head = |past| CatalogHead::Read { node: name.to_owned(), past };
+            if past > 0
+                && let Some(Ok(answer)) = self.wait::<Result<_, ReadError>>(&by(&token, head(past))).await
+            {
+                return Ok(answer);
+            }
+            // Whoever answers next may be new and count from the beginning: it is not asked to wait.
+            self.ask(&token, head(0), Bytes::new(), Some(LIMIT)).await.unwrap_or(Err(ReadError::NoLeader))
+        })
+    }
+
+    fn members(&self) -> usize {
+        self.0.members.load(Ordering::Relaxed)
+    }
+
+    fn introduce(&self) {
+        self.0.happened.forgotten.add_one();
+    }
+
+    fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
+        Box::pin(async move { *seen = self.0.happened.appeared.after(*seen).await })
+    }
+}

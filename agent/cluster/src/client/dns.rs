@@ -1,0 +1,26 @@
+//! DNS questions that come in at a client and are answered by a server, or with what one answered before.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Patience, Servers};
+use crate::acl::TokenUse;
+use crate::rpc::frame::{DnsAnswer, DnsQuestion};
+
+/// How long one server may take: it answers from memory, so another one is worth asking soon.
+const LIMIT: Duration = Duration::from_secs(1);
+
+impl Servers {
+    /// Forwards a query to a server, or returns the answer cached under `cache_key` if none responds.
+    pub async fn dns(&self, question: &DnsQuestion, cache_key: &[u8]) -> Option<DnsAnswer> {
+        // Resolvers ask again by themselves.
+        let patience = Patience { until: Instant::now(), repeatable: true, limit: Some(LIMIT) };
+        let token = self.token(|access| access.token(TokenUse::Dns));
+        let answered = self.ask_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;
+        match self.access.settings.serves_cached() {
+            true => self.seen_dns.or_seen(cache_key, &self.access.token(TokenUse::Dns), answered),
+            false => answered.ok(),
+        }
+    }
+}

@@ -1,0 +1,391 @@
+//! A client agent's way to the servers: it keeps no state but its own services, and asks for everything else.
+//!
+//! ```text
+//! gossip's roster ── run ──▶ agent_core::client::server_list ──▶ Servers::ask ── rpc::Pool ──▶ a server
+//!                                                           ▲
+//!                              http::by_server  dns.rs  catalog.rs ─┘
+//! ```
+//!
+//! Owns how long a question is held while no server answers, and the promise
+//! that one whose outcome is unknown is only asked again when that does no harm.
+
+mod catalog;
+mod count;
+mod dns;
+mod seen;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::future::Future;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use agent_core::client::retry::may_ask_again;
+use agent_core::client::server_list::{Input, Output, ServerList};
+use agent_core::gossip::Status;
+use agent_core::leader::reconcile::Presence;
+use agent_core::level;
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::{Counter, Metrics};
+use tokio::time::Instant;
+
+use crate::acl::AccessControl;
+use crate::gossip::{GossipHandle, roster};
+use crate::load_shedding::rate::{Budget, RateLimiter};
+use crate::rpc::{CallError, Pool};
+use count::Count;
+
+pub use catalog::ServersCatalog;
+pub use seen::{Seen, SeenAnswers, SeenDns};
+
+/// The first pause after no server answered; doubles up to [`PAUSE_MAX`].
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The longest pause: a server that comes back is found again within this, even before gossip says so.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The most servers that are told at a time that this agent is there; they tell the others.
+const INTRODUCED_MAX: usize = 8;
+
+/// The servers, as a client knows them. Shared by all who ask.
+pub struct Servers {
+    env: Env,
+    /// Connections to the servers.
+    pub pool: Pool,
+    metrics: Arc<Metrics>,
+    /// How long a question is held while no server answers.
+    pub hold_time: Duration,
+    list: Mutex<ServerList>,
+    /// How many members the pool has.
+    members: AtomicUsize,
+    /// What others wait for.
+    happened: Happened,
+    /// Responses that are served while no server is reachable.
+    pub seen: SeenAnswers,
+    seen_dns: SeenDns,
+    /// The agent's own tokens.
+    access: Arc<AccessControl>,
+    /// All servers understand messages with a token.
+    take_tokens: AtomicBool,
+    rates: OnceLock<Arc<RateLimiter>>,
+}
+
+/// How often something happened.
+#[derive(Default)]
+struct Happened {
+    /// Servers appeared or went.
+    changed: Count,
+    /// Servers appeared.
+    appeared: Count,
+    /// A server failed: the list has another deadline then.
+    failed: Count,
+    /// The servers did not know this agent any more.
+    forgotten: Count,
+}
+
+/// How a question is asked.
+#[derive(Clone, Copy, Debug)]
+pub struct Patience {
+    /// Until when servers are tried again.
+    pub until: Instant,
+    /// Whether it may be asked again although a server may have acted upon it.
+    pub repeatable: bool,
+    /// How long one server may take; `None` for as long as it lives.
+    pub limit: Option<Duration>,
+}
+
+/// Why a question has no answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unanswered {
+    /// No server is known.
+    NoServers,
+    /// None could be reached; nothing was acted upon.
+    Unreachable(String),
+    /// A server may have acted upon it.
+    Unknown(String),
+}
+
+impl Unanswered {
+    /// What a call that failed leads to: `Unknown` if the same may not be asked again.
+    pub fn of(error: CallError, reads: bool) -> Unanswered {
+        let (may_be_done, why) = match error {
+            CallError::NotSent(why) | CallError::Refused(why) => (false, why),
+            CallError::Lost(why) => (true, why),
+        };
+        match may_ask_again(may_be_done, reads) {
+            true => Unanswered::Unreachable(why),
+            false => Unanswered::Unknown(why),
+        }
+    }
+}
+
+impl fmt::Display for Unanswered {
+    /// In Consul's words, which clients know.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Unanswered::NoServers => f.write_str("No known Consul servers"),
+            Unanswered::Unreachable(why) => write!(f, "rpc error getting client: failed to get conn: {why}"),
+            Unanswered::Unknown(why) => write!(f, "rpc error making call: {why}"),
+        }
+    }
+}
+
+impl std::error::Error for Unanswered {}
+
+impl Servers {
+    /// Nobody is known until [`run`] follows the pool. Answers are kept up to `seen_bytes_max`, a fifth of it DNS's.
+    pub fn new(
+        env: Env,
+        pool: Pool,
+        metrics: Arc<Metrics>,
+        access: Arc<AccessControl>,
+        hold_time: Duration,
+        seen_bytes_max: usize,
+    ) -> Arc<Servers> {
+        let list = Mutex::new(ServerList::new(env.random.u64()));
+        let seen = SeenAnswers::new(env.clone(), seen_bytes_max - seen_bytes_max / 5);
+        let seen_dns = SeenDns::new(env.clone(), seen_bytes_max / 5);
+        let members = AtomicUsize::new(1);
+        let happened = Happened::default();
+        let take_tokens = AtomicBool::new(false);
+        Arc::new(Servers {
+            env,
+            pool,
+            metrics,
+            hold_time,
+            list,
+            members,
+            happened,
+            seen,
+            seen_dns,
+            access,
+            take_tokens,
+            rates: OnceLock::new(),
+        })
+    }
+
+    /// Applies `limits.rpc_rate` to DNS queries and anti-entropy. The HTTP API applies it to its own requests.
+    pub fn with_rate_limit(self: Arc<Self>, rates: Arc<RateLimiter>) -> Arc<Servers> {
+        self.rates.get_or_init(|| rates);
+        self
+    }
+
+    /// As [`Servers::ask`], within `limits.rpc_rate`.
+    async fn ask_limited<T, F>(&self, patience: Patience, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
+        if let Some(rates) = self.rates.get() {
+            let admitted = rates.admit(Budget::Rpc, self.env.now(), &self.metrics);
+            admitted.map_err(|error| Unanswered::Unreachable(error.to_string()))?;
+        }
+        self.ask(patience, call).await
+    }
+
+    /// How many servers gossip hears of.
+    pub fn count(&self) -> usize {
+        self.list().alive()
+    }
+
+    /// Forgets what servers have answered.
+    pub fn forget(&self) {
+        self.seen.clear();
+        self.seen_dns.clear();
+    }
+
+    /// A token for a message between agents; empty as long as some server would not understand it.
+    fn token(&self, token: impl FnOnce(&AccessControl) -> String) -> String {
+        if self.take_tokens.load(Ordering::Relaxed) { token(&self.access) } else { String::new() }
+    }
+
+    fn list(&self) -> MutexGuard<'_, ServerList> {
+        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn step(&self, input: Input) {
+        let outputs = self.list().step(self.env.now(), input);
+        for output in &outputs {
+            match output {
+                Output::Appeared(address) => {
+                    tracing::info!(server = %address, "Adding server");
+                    self.happened.appeared.add_one();
+                }
+                Output::Gone(address) => {
+                    tracing::info!(server = %address, "Removing server");
+                    self.pool.forget(*address);
+                }
+            }
+        }
+        if !outputs.is_empty() {
+            self.happened.changed.add_one();
+        }
+    }
+
+    /// This server could not answer; the next question goes to another one.
+    pub fn fail(&self, address: SocketAddr) {
+        self.step(Input::Failed(address));
+        self.happened.failed.add_one();
+    }
+
+    /// Asks one server after the other until one answers, and again for as long as `patience` says.
+    pub async fn ask<T, F>(&self, patience: Patience, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
+        self.metrics.count(Counter::Rpc);
+        let mut pause = PAUSE;
+        loop {
+            let seen = self.happened.changed.get();
+            let failure = match self.ask_each(patience, &call).await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => failure,
+            };
+            if Instant::now() >= patience.until || matches!(failure, Unanswered::Unknown(_)) {
+                self.metrics.count(Counter::RpcFailed);
+                return Err(failure);
+            }
+            tokio::select! {
+                biased;
+                _ = self.happened.changed.after(seen) => {}
+                () = tokio::time::sleep_until(patience.until.min(Instant::now() + pause)) => {}
+            }
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Asks every server once at most.
+    async fn ask_each<T, F>(&self, patience: Patience, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
+        let mut failure = Unanswered::NoServers;
+        let order: Vec<SocketAddr> = self.list().order().collect();
+        for address in order {
+            match self.ask_one(address, patience.limit, call(address)).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => {
+                    tracing::debug!(server = %address, %error, "RPC failed to server");
+                    self.fail(address);
+                    failure = Unanswered::of(error, patience.repeatable);
+                    if matches!(failure, Unanswered::Unknown(_)) {
+                        return Err(failure);
+                    }
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    /// Waits for one server's answer for as long as it lives.
+    async fn ask_one<T>(
+        &self,
+        address: SocketAddr,
+        limit: Option<Duration>,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        let too_slow = async {
+            match limit {
+                Some(limit) => tokio::time::sleep(limit).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = call => answer,
+            () = self.gone(address) => Err(CallError::Lost("the server has left or failed".to_owned())),
+            () = too_slow => Err(CallError::Lost("the server did not answer in time".to_owned())),
+        }
+    }
+
+    /// Resolves when the pool, which hears this server now, does not hear it any more.
+    async fn gone(&self, address: SocketAddr) {
+        let mut seen = self.happened.changed.get();
+        if !self.list().is_alive(address) {
+            std::future::pending::<()>().await;
+        }
+        while self.list().is_alive(address) {
+            seen = self.happened.changed.after(seen).await;
+        }
+    }
+}
+
+/// What can wake the loop.
+enum Event {
+    Stop,
+    Pool,
+    Failed,
+    Forgotten,
+    Due,
+}
+
+/// Keeps the list as the pool sees it until `stop` resolves.
+pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, stop: impl Future<Output = ()>) {
+    let mut stop = std::pin::pin!(stop);
+    let mut forgotten = servers.happened.forgotten.get();
+    let mut clusters = BTreeSet::new();
+    loop {
+        let roster = pool.roster();
+        servers.members.store(roster.members.len(), Ordering::Relaxed);
+        let candidates = roster::servers(&roster, &datacenter);
+        let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).collect());
+        let heard = || candidates.iter().filter(|found| found.server.presence == Presence::Alive);
+        let all_have = |level| heard().next().is_some() && heard().all(|found| found.level >= level);
+        servers.take_tokens.store(all_have(level::ACLS), Ordering::Relaxed);
+        servers.step(Input::Servers(candidates));
+        if !known.is_empty() && !clusters.is_subset(&known) {
+            // Servers that began anew at their old addresses: what they are asked to wait for means nothing to them.
+            servers.happened.appeared.add_one();
+        }
+        loop {
+            let failed = servers.happened.failed.get();
+            let deadline = servers.list().deadline();
+            let due = async {
+                match deadline {
+                    Some((at, _)) => tokio::time::sleep_until(servers.env.deadline(at)).await,
+                    None => std::future::pending().await,
+                }
+            };
+            let event = tokio::select! {
+                biased;
+                () = &mut stop => Event::Stop,
+                _ = pool.roster_changed(roster.version) => Event::Pool,
+                _ = servers.happened.failed.after(failed) => Event::Failed,
+                count = servers.happened.forgotten.after(forgotten) => {
+                    forgotten = count;
+                    Event::Forgotten
+                }
+                () = due => Event::Due,
+            };
+            match event {
+                Event::Stop => return,
+                Event::Pool => break,
+                Event::Failed => {}
+                Event::Forgotten => drop(tokio::spawn(introduce(pool.clone(), datacenter.clone()))),
+                Event::Due => servers.step(Input::Tick),
+            }
+        }
+    }
+}
+
+/// Joins the servers that the pool hears. Those that lost everything are still heard at their old addresses, but know no
+/// client before the next of the pool's exchanges.
+async fn introduce(pool: GossipHandle, datacenter: String) {
+    // Who leaves is forgotten on purpose, and would be back by joining.
+    let stays = pool.look(|machine| machine.me().status == Status::Alive).await;
+    if stays != Ok(true) {
+        return;
+    }
+    let roster = pool.roster();
+    let heard = roster::servers(&roster, &datacenter).into_iter().map(|candidate| candidate.server);
+    let heard: BTreeSet<String> =
+        heard.filter(|server| server.presence == Presence::Alive).map(|server| server.name).collect();
+    let members = roster.members.iter().filter(|member| heard.contains(&*member.profile.name));
+    let hosts: Vec<String> = members.take(INTRODUCED_MAX).map(|member| member.profile.address.to_string()).collect();
+    if let Err(error) = pool.join(&hosts).await {
+        tracing::debug!(%error, "could not introduce this agent to the servers by gossip");
+    }
+}

@@ -1,0 +1,126 @@
+//! Answers that are kept for the time when whoever gave them can't be reached: servers, or other data centres.
+
+use std::fmt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use agent_core::client::last_seen::LastSeen;
+use agent_http::message::Response;
+use agent_http::message::response::{Content, names};
+use agent_runtime::env::Env;
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::header::{AGE, HeaderMap, HeaderValue};
+
+use crate::rpc::frame::DnsAnswer;
+
+/// An answer that was given by a server.
+#[derive(Clone, Debug)]
+pub struct Seen {
+    status: StatusCode,
+    headers: HeaderMap,
+    body: Bytes,
+}
+
+/// Answers by question, within a number of bytes.
+pub struct LastAnswers<T> {
+    env: Env,
+    kept: Mutex<LastSeen<T>>,
+}
+
+/// Those to HTTP requests.
+pub type SeenAnswers = LastAnswers<Seen>;
+
+/// Those to DNS questions.
+pub type SeenDns = LastAnswers<DnsAnswer>;
+
+impl<T: Clone> LastAnswers<T> {
+    /// None yet.
+    pub fn new(env: Env, bytes_max: usize) -> LastAnswers<T> {
+        LastAnswers { env, kept: Mutex::new(LastSeen::new(bytes_max)) }
+    }
+
+    /// Every change of it is complete in itself, so a panic elsewhere leaves it usable.
+    fn kept(&self) -> MutexGuard<'_, LastSeen<T>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets all.
+    pub fn clear(&self) {
+        self.kept().clear();
+    }
+}
+
+impl SeenAnswers {
+    /// Keeps an answer, if it is one that may be given again.
+    pub fn remember(&self, question: &str, response: &Response) {
+        if response.status == StatusCode::FORBIDDEN {
+            return self.kept().forget(question.as_bytes());
+        }
+        let Content::Whole(body) = &response.body else { return };
+        if response.status.is_server_error() || !response.headers.contains_key(&names::INDEX) {
+            return;
+        }
+        let seen = Seen { status: response.status, headers: response.headers.clone(), body: body.clone() };
+        let size = body.len() + response.headers.len() * 64;
+        self.kept().keep(self.env.now(), question.as_bytes(), seen, size);
+    }
+
+    /// Evicts the responses whose question ends with `suffix`.
+    pub fn evict_ending_with(&self, suffix: &str) {
+        self.kept().forget_ending_with(suffix.as_bytes());
+    }
+
+    /// The newest answer to a question and its age in milliseconds.
+    pub fn recall(&self, question: &str) -> Option<(Seen, u64)> {
+        let (seen, since) = self.kept().find(question.as_bytes())?;
+        let expires_ms = seen.headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
+        if expires_ms.is_some_and(|expires_ms| self.env.clock.wall_ms() >= expires_ms) {
+            return None;
+        }
+        let age = self.env.now().saturating_since(since);
+        Some((seen, u64::try_from(age.as_millis()).unwrap_or(u64::MAX)))
+    }
+}
+
+impl SeenDns {
+    /// The answer to a question, or the last one to the same question where there is none now.
+    pub fn or_seen<E: fmt::Display>(
+        &self,
+        cache_key: &[u8],
+        token: &str,
+        answered: Result<DnsAnswer, E>,
+    ) -> Option<DnsAnswer> {
+        let key = [&token.len().to_be_bytes()[..], token.as_bytes(), cache_key].concat();
+        match answered {
+            Ok(answer) => {
+                let size = answer.packet.len() + size_of::<DnsAnswer>();
+                self.kept().keep(self.env.now(), &key, answer.clone(), size);
+                Some(answer)
+            }
+            Err(error) => {
+                tracing::debug!(%error, "nobody answers a DNS question, using cached answers");
+                self.kept().find(&key).map(|(answer, _)| answer)
+            }
+        }
+    }
+}
+
+impl Seen {
+    /// The index that its headers name.
+    pub fn index(&self) -> Option<u64> {
+        self.headers.get(&names::INDEX)?.to_str().ok()?.parse().ok()
+    }
+
+    /// The response, which says how old it is.
+    pub fn response(self, age_ms: u64) -> Response {
+        let Seen { status, headers, body } = self;
+        let mut response = Response { status, headers, body: Content::Whole(body) };
+        response.header(&names::LAST_CONTACT, age_ms.max(1).into());
+        response.header(&names::KNOWN_LEADER, HeaderValue::from_static("false"));
+        response.header(&AGE, (age_ms / 1000).into());
+        if response.headers.contains_key(&names::CONSISTENCY) {
+            response.header(&names::CONSISTENCY, HeaderValue::from_static("stale"));
+        }
+        response
+    }
+}

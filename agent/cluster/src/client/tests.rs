@@ -1,0 +1,130 @@
+//! Whom a client asks, for how long, and what it answers when nobody does. On virtual time, with servers that are closures.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use agent_core::leader::autopilot::{Candidate, Known};
+use agent_core::leader::reconcile::Presence;
+use agent_http::message::Response;
+use agent_runtime::telemetry::Naming;
+use hyper::StatusCode;
+
+use super::*;
+use crate::rpc::PeerIdentity;
+
+const HOLD: Duration = Duration::from_secs(7);
+
+fn nobody() -> Arc<Servers> {
+    let env = Env::real();
+    let identity =
+        PeerIdentity { datacenter: "dc1".into(), node: "c1".into(), cluster: Arc::new(|| None), tls: Arc::default() };
+    let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), &[]));
+    Servers::new(env.clone(), Pool::new(env.clone(), identity), metrics, AccessControl::off(env), HOLD, 1 << 20)
+}
+
+fn address(place: u8) -> SocketAddr {
+    ([10, 0, 0, place], 8300).into()
+}
+
+fn candidate(place: u8, presence: Presence) -> Candidate {
+    let server = Known { id: format!("id-{place}"), name: format!("s{place}"), address: address(place), presence };
+    Candidate { server, expect: 3, bootstrap: false, cluster: Some(7), level: 1 }
+}
+
+fn three() -> Arc<Servers> {
+    let servers = nobody();
+    servers.step(Input::Servers((1..=3).map(|place| candidate(place, Presence::Alive)).collect()));
+    servers
+}
+
+fn patience(repeatable: bool) -> Patience {
+    Patience { until: Instant::now() + HOLD, repeatable, limit: None }
+}
+
+fn unsent() -> CallError {
+    CallError::NotSent("refused".into())
+}
+
+fn lost() -> CallError {
+    CallError::Lost("broken".into())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_cannot_be_reached_is_passed_over_and_asked_last_from_then_on() {
+    let servers = three();
+    let first = servers.list().order().next().expect("there are three");
+    let ask = async |to| if to == first { Err(unsent()) } else { Ok(to) };
+    let answered = servers.ask(patience(false), ask).await;
+    assert!(answered.is_ok_and(|by| by != first));
+    assert_eq!(servers.list().order().last(), Some(first));
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_may_have_been_acted_upon_is_asked_again_only_where_that_does_no_harm() {
+    let asked = AtomicUsize::new(0);
+    let ask = async |_| match asked.fetch_add(1, Ordering::Relaxed) {
+        0 => Err(lost()),
+        _ => Ok(()),
+    };
+    assert_eq!(three().ask(patience(false), ask).await, Err(Unanswered::Unknown("broken".into())));
+    assert_eq!(asked.swap(0, Ordering::Relaxed), 1);
+    assert_eq!(three().ask(patience(true), ask).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_question_is_held_until_a_server_appears() {
+    let (servers, started) = (nobody(), Instant::now());
+    let appears = async {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        servers.step(Input::Servers(vec![candidate(1, Presence::Alive)]));
+    };
+    let (answered, ()) = tokio::join!(servers.ask(patience(false), async |to| Ok(to)), appears);
+    assert_eq!((answered, started.elapsed().as_secs()), (Ok(address(1)), 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_question_is_not_held_for_ever() {
+    let started = Instant::now();
+    assert_eq!(nobody().ask(patience(true), async |_| Ok(())).await, Err(Unanswered::NoServers));
+    assert_eq!(started.elapsed(), HOLD);
+    let answered = three().ask(patience(true), async |_| Err::<(), _>(unsent())).await;
+    assert_eq!(answered, Err(Unanswered::Unreachable("refused".into())));
+    assert_eq!(started.elapsed(), 2 * HOLD);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_more_is_expected_of_a_server_that_the_pool_does_not_hear() {
+    let servers = three();
+    let first = servers.list().order().next().expect("there are three");
+    let falls_silent = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let presence = |place| if address(place) == first { Presence::Failed } else { Presence::Alive };
+        servers.step(Input::Servers((1..=3).map(|place| candidate(place, presence(place))).collect()));
+    };
+    let ask = async |to| match to == first {
+        true => std::future::pending().await,
+        false => Ok(to),
+    };
+    let (answered, ()) = tokio::join!(servers.ask(patience(true), ask), falls_silent);
+    assert!(answered.is_ok_and(|by| by != first));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_never_answers_is_left_after_a_while() {
+    let servers = three();
+    let first = servers.list().order().next().expect("there are three");
+    let ask = async |to| match to == first {
+        true => std::future::pending().await,
+        false => Ok(to),
+    };
+    let patience = Patience { limit: Some(Duration::from_secs(2)), ..patience(true) };
+    let started = Instant::now();
+    assert!(servers.ask(patience, ask).await.is_ok());
+    assert_eq!(started.elapsed().as_secs(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failures_of_servers_are_not_remembered() {
+    let servers = nobody();
+    servers.seen.remember("a", &Response::text(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
+    assert!(servers.seen.recall("a").is_none());
+}

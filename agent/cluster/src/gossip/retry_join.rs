@@ -1,0 +1,255 @@
+//! Joins the addresses of `retry_join`, and keeps the agent in its cluster.
+//!
+//! They are asked until one answers, and again whenever this agent has lost
+//! every agent that it needs: hosts are replaced, and names lead to other
+//! addresses than before.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use agent_core::gossip::{Member, Status};
+use agent_core::leader::reconcile::Presence;
+
+use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
+
+/// The first pause after nobody answered; doubles up to `retry_interval`. Whoever starts a second before the others does not
+/// stay alone for half a minute.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+
+/// Tries to join until somebody answers, and again whenever the pool has nobody left whom this agent needs. Ends only when
+/// there is nobody to look for. Where attempts are counted, each takes its full interval, and only those before the first
+/// success count.
+///
+/// # Errors
+/// Consul's words for having tried as often as allowed.
+pub async fn keep_joining(pool: GossipHandle, wanted: RetryJoin) -> Result<(), &'static str> {
+    if wanted.addresses.is_empty() {
+        return Ok(());
+    }
+    tracing::info!(cluster = "LAN", "Joining cluster...");
+    join_first(&pool, &wanted).await?;
+    // Looking at the pool fails only when the agent is gone.
+    while let Ok(me) = pool.look(|machine| machine.me()).await {
+        let roster = pool.roster();
+        if !is_lost(&me, &roster) || find_again(&pool, &wanted).await == Search::Pointless {
+            pool.roster_changed(roster.version).await;
+        }
+    }
+    Ok(())
+}
+
+/// Tries until somebody answers.
+async fn join_first(pool: &GossipHandle, wanted: &RetryJoin) -> Result<(), &'static str> {
+    let RetryJoin { addresses, interval, attempts_max } = wanted;
+    let mut attempts = 0;
+    let mut pause = if *attempts_max > 0 { *interval } else { FIRST_PAUSE.min(*interval) };
+    while !join(pool, addresses).await {
+        attempts += 1;
+        if *attempts_max > 0 && attempts > *attempts_max {
+            return Err("agent: max join LAN retry exhausted, exiting");
+        }
+        tracing::warn!(cluster = "LAN", retry_interval = ?pause, "Join cluster failed, will retry");
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(*interval);
+    }
+    Ok(())
+}
+
+/// How looking for the others ended.
+#[derive(Debug, PartialEq, Eq)]
+enum Search {
+    /// They are there again, or this agent leaves.
+    Over,
+    /// All addresses are our own.
+    Pointless,
+}
+
+/// Tries until the pool has those whom this agent needs, whoever found whom.
+async fn find_again(pool: &GossipHandle, wanted: &RetryJoin) -> Search {
+    let mut pause = FIRST_PAUSE.min(wanted.interval);
+    loop {
+        tokio::time::sleep(pause).await;
+        let Ok(me) = pool.look(|machine| machine.me()).await else { return Search::Over };
+        if me.status != Status::Alive || !is_lost(&me, &pool.roster()) {
+            return Search::Over;
+        }
+        tracing::info!(cluster = "LAN", "Lost the cluster, joining again...");
+        if join(pool, &wanted.addresses).await && is_only_here(&me, &wanted.addresses) {
+            return Search::Pointless;
+        }
+        pause = (pause * 2).min(wanted.interval);
+    }
+}
+
+async fn join(pool: &GossipHandle, addresses: &[String]) -> bool {
+    match pool.join(addresses).await {
+        Ok(count) => {
+            tracing::info!(cluster = "LAN", num_agents = count, "Join cluster completed. Synced with initial agents");
+            true
+        }
+        Err(error) => {
+            tracing::warn!(cluster = "LAN", error = %error, "(LAN) couldn't join");
+            false
+        }
+    }
+}
+
+/// Whether nobody is there whom this agent needs: a client needs a server, and a server needs one of those it knew, or anybody
+/// where it knew none.
+fn is_lost(me: &Member, roster: &Roster) -> bool {
+    let datacenter = me.profile.tags.get("dc").unwrap_or_default();
+    let mut servers = roster::servers(roster, datacenter);
+    let id = me.profile.id.to_string();
+    let is_server = servers.iter().any(|candidate| candidate.server.id == id);
+    servers.retain(|candidate| candidate.server.id != id);
+    let is_there = |presence| servers.iter().any(|candidate| candidate.server.presence == presence);
+    let others = roster.members.iter().filter(|member| member.profile.name != me.profile.name);
+    let is_alone = !others.map(|member| member.status).any(|status| matches!(status, Status::Alive | Status::Leaving));
+    !is_there(Presence::Alive) && (!is_server || is_alone || is_there(Presence::Failed))
+}
+
+/// Whether these addresses are this agent's own and will always be: names may lead elsewhere some day.
+fn is_only_here(me: &Member, addresses: &[String]) -> bool {
+    let here = me.profile.address;
+    let is_here = |text: &String| match text.parse::<SocketAddr>() {
+        Ok(address) => address == here,
+        Err(_) => text.parse::<IpAddr>().is_ok_and(|ip| ip == here.ip()),
+    };
+    addresses.iter().all(is_here)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::net::Ipv4Addr;
+    use std::sync::{Arc, Mutex};
+
+    use agent_core::gossip::{NodeId, Profile, Tags};
+    use agent_core::local::LocalView;
+    use tokio::sync::watch;
+    use tokio::task::JoinSet;
+
+    use super::*;
+    use crate::gossip::{Deps, MemberIdentity, PoolSettings, bind, start};
+    use agent_runtime::env::{BoxFuture, Datagrams, Env, ListenAddress, Listener, Network, Stream};
+
+    fn member(number: u8, is_server: bool, status: Status) -> Member {
+        let role = if is_server { "consul" } else { "node" };
+        let tags = [("dc", "dc1"), ("role", role), ("port", "8300")].map(|(k, v)| (k.to_owned(), v.to_owned()));
+        let profile = Profile {
+            name: format!("m{number}").into(),
+            id: NodeId(number.into()),
+            address: ([10, 0, 0, number], 8301).into(),
+            tags: Tags::new(tags.into()).expect("few tags"),
+            revision: 1,
+        };
+        Member { profile: Arc::new(profile), status, incarnation: 1 }
+    }
+
+    #[test]
+    fn a_client_looks_for_a_server_and_a_server_for_those_it_knew() {
+        let (client, server) = (|status| member(1, false, status), |status| member(2, true, status));
+        let (alive, failed, left) = (Status::Alive, Status::Failed, Status::Left);
+        for (who, is_server, others, expected) in [
+            ("a client alone", false, vec![], true),
+            ("a client among clients", false, vec![client(alive)], true),
+            ("a client whose server failed", false, vec![client(alive), server(failed)], true),
+            ("a client with a server", false, vec![server(alive)], false),
+            ("a server alone", true, vec![], true),
+            ("a server that all have left", true, vec![client(left), server(left)], true),
+            ("the only server, with a client", true, vec![client(alive)], false),
+            ("a server whose peer failed", true, vec![client(alive), server(failed)], true),
+            ("a server with a peer", true, vec![server(alive)], false),
+        ] {
+            let me = member(0, is_server, alive);
+            let roster = Roster { version: 1, members: [vec![me.clone()], others].concat() };
+            assert_eq!(is_lost(&me, &roster), expected, "{who}");
+        }
+    }
+
+    #[test]
+    fn only_addresses_are_certain_to_stay_our_own() {
+        for (addresses, expected) in [
+            (vec!["10.0.0.7"], true),
+            (vec!["10.0.0.7", "10.0.0.7:8301"], true),
+            (vec!["10.0.0.7", "10.0.0.8"], false),
+            (vec!["10.0.0.7:99"], false),
+            (vec!["servers.internal"], false),
+        ] {
+            let named: Vec<String> = addresses.iter().map(|address| (*address).to_owned()).collect();
+            assert_eq!(is_only_here(&member(7, true, Status::Alive), &named), expected, "{addresses:?}");
+        }
+    }
+
+    /// The loopback network, where every name leads to one address.
+    struct OneName {
+        network: Arc<dyn Network>,
+        leads_to: Arc<Mutex<SocketAddr>>,
+    }
+
+    impl Network for OneName {
+        fn listen<'a>(&'a self, address: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
+            self.network.listen(address)
+        }
+
+        fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+            self.network.connect(to)
+        }
+
+        fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
+            self.network.datagrams(address)
+        }
+
+        fn look_up<'a>(&'a self, _: &'a str, _: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
+            let address = *self.leads_to.lock().unwrap();
+            Box::pin(async move { Ok(vec![address]) })
+        }
+    }
+
+    /// A member on a port of its own, for as long as the tasks live.
+    async fn run(
+        name: &str,
+        server_port: Option<u16>,
+        env: Env,
+        tasks: &mut JoinSet<()>,
+    ) -> (GossipHandle, SocketAddr) {
+        let (name, id, datacenter) = (name.to_owned(), env.uuid(), "dc1".to_owned());
+        let identity = MemberIdentity { name, id, datacenter, server_port, ..MemberIdentity::default() };
+        let settings = PoolSettings::lan(identity, (Ipv4Addr::LOCALHOST, 0).into());
+        let bound = bind(&env, settings.bind).await.expect("a free port");
+        let address = bound.address;
+        let deps = Deps { env, settings, bound, local: Box::new(|| Arc::new(LocalView::default())) };
+        let (stop, stopped) = watch::channel(false);
+        let handle = start(deps, tasks, &stopped).await.expect("a pool in memory starts");
+        tasks.spawn(async move { stop.closed().await });
+        (handle, address)
+    }
+
+    #[tokio::test]
+    async fn a_client_whose_server_is_gone_follows_the_name_to_another_one() {
+        let (real, mut tasks) = (Env::real(), JoinSet::new());
+        let (first, address) = run("s1", Some(8300), real.clone(), &mut tasks).await;
+        let leads_to = Arc::new(Mutex::new(address));
+        let network = OneName { network: real.network.clone(), leads_to: leads_to.clone() };
+        let env = Env::new(real.clock.clone(), real.random.clone(), Arc::new(network));
+        let (client, _) = run("c1", None, env, &mut tasks).await;
+        let (addresses, interval) = (vec!["servers.internal".to_owned()], Duration::from_millis(20));
+        tasks.spawn({
+            let pool = client.clone();
+            async move { keep_joining(pool, RetryJoin { addresses, interval, attempts_max: 1 }).await.expect("it joined") }
+        });
+        let sees = async |name: &str| {
+            let mut roster = client.roster();
+            while !roster.members.iter().any(|seen| *seen.profile.name == *name && seen.status == Status::Alive) {
+                roster = client.roster_changed(roster.version).await;
+            }
+        };
+        sees("s1").await;
+
+        let (_second, address) = run("s2", Some(8300), real, &mut tasks).await;
+        *leads_to.lock().unwrap() = address;
+        first.leave().await.expect("it is running");
+
+        sees("s2").await;
+    }
+}

@@ -1,0 +1,178 @@
+//! What gossip's members are to the catalog and to Raft.
+//!
+//! Turns names, addresses and tags into the members of
+//! [`agent_core::leader::reconcile`] and the servers of [`agent_core::leader::autopilot`].
+//! Members of another data centre and servers whose tags make no sense are
+//! left out.
+
+use std::net::SocketAddr;
+
+use agent_core::API_VERSION;
+use agent_core::ca::invitation::{Entrance, SERVERS_MAX};
+use agent_core::gossip::{Member, Status};
+use agent_core::leader::autopilot::{CLUSTER_TAG, Candidate, Known};
+use agent_core::leader::reconcile::{self, Presence, ServerTags};
+use agent_core::level::{self, LEVEL_TAG, Level, WANTS_TAG};
+
+use crate::gossip::Roster;
+
+/// The role of servers among the tags.
+const SERVER_ROLE: &str = "consul";
+
+/// What the `consul` service of a server says about it.
+const SERVER_META: [(&str, &str); 6] = [
+    ("non_voter", "false"),
+    ("raft_version", "3"),
+    ("serf_protocol_current", "2"),
+    ("serf_protocol_max", "5"),
+    ("serf_protocol_min", "1"),
+    ("version", API_VERSION),
+];
+
+/// The agents of `datacenter`, as the catalog has to show them.
+pub fn agents(roster: &Roster, datacenter: &str) -> Vec<reconcile::Member> {
+    let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
+    of_ours
+        .map(|member| reconcile::Member {
+            id: member.profile.id.to_string(),
+            name: member.profile.name.to_string(),
+            address: member.profile.address.ip().to_string(),
+            presence: member.status.into(),
+            server: rpc_port(member).map(|port| ServerTags {
+                port,
+                meta: SERVER_META.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
+            }),
+        })
+        .collect()
+}
+
+/// The servers of `datacenter`, each once: gossip remembers one that was renamed by its old name, too.
+pub fn servers(roster: &Roster, datacenter: &str) -> Vec<Candidate> {
+    let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
+    let candidate = |member: &Member| {
+        let tag = |name| member.profile.tags.get(name);
+        Some(Candidate {
+            server: Known {
+                id: member.profile.id.to_string(),
+                name: member.profile.name.to_string(),
+                address: SocketAddr::new(member.profile.address.ip(), rpc_port(member)?),
+                presence: member.status.into(),
+            },
+            expect: tag("expect").and_then(|text| text.parse().ok()).unwrap_or(0),
+            bootstrap: tag("bootstrap") == Some("1"),
+            cluster: tag(CLUSTER_TAG).and_then(|text| u128::from_str_radix(text, 16).ok()),
+            level: level_tag(member, LEVEL_TAG),
+        })
+    };
+    let all: Vec<Candidate> = of_ours.filter_map(candidate).collect();
+    let is_elsewhere = |old: &Candidate| {
+        let lives = |other: &Candidate| other.server.id == old.server.id && other.server.presence == Presence::Alive;
+        old.server.presence != Presence::Alive && all.iter().any(lives)
+    };
+    all.iter().filter(|candidate| !is_elsewhere(candidate)).cloned().collect()
+}
+
+/// The levels of the agents of `datacenter`.
+pub fn levels(roster: &Roster, datacenter: &str) -> Vec<level::Agent> {
+    let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
+    let agent = |member: &Member| level::Agent {
+        id: member.profile.id.to_string(),
+        name: member.profile.name.to_string(),
+        is_alive: Presence::from(member.status) == Presence::Alive,
+        level: level_tag(member, LEVEL_TAG),
+        wants: level_tag(member, WANTS_TAG),
+    };
+    of_ours.map(agent).collect()
+}
+
+/// Whether any member waits for a level.
+pub fn wants_level(roster: &Roster) -> bool {
+    roster.members.iter().any(|member| level_tag(member, WANTS_TAG) > 0)
+}
+
+/// The level in a tag; zero without it, as agents of the first release have none.
+fn level_tag(member: &Member, tag: &str) -> Level {
+    member.profile.tags.get(tag).and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// Where new agents may come in: the servers that are heard.
+pub fn entrances(roster: &Roster, datacenter: &str) -> Vec<Entrance> {
+    let heard = roster.members.iter().filter(|member| member.status == Status::Alive);
+    let of_ours = heard.filter(|member| member.profile.tags.get("dc") == Some(datacenter));
+    let entrance = |member: &Member| {
+        let address = member.profile.address;
+        Some(Entrance { address: address.ip(), server_port: rpc_port(member)?, gossip_port: address.port() })
+    };
+    of_ours.filter_map(entrance).take(SERVERS_MAX).collect()
+}
+
+/// The servers of `datacenter` that are heard and answer other data centres: the name of each, and where.
+pub fn linked_servers(roster: &Roster, datacenter: &str) -> Vec<(String, SocketAddr)> {
+    let heard = roster.members.iter().filter(|member| member.status == Status::Alive);
+    let of_ours = heard.filter(|member| member.profile.tags.get("dc") == Some(datacenter));
+    let server = |member: &Member| {
+        let port = member.profile.tags.get("wan_join_port")?.parse().ok()?;
+        Some((member.profile.name.to_string(), SocketAddr::new(member.profile.address.ip(), port)))
+    };
+    of_ours.filter_map(server).collect()
+}
+
+/// Where a server's RPC listens; `None` for clients.
+fn rpc_port(member: &Member) -> Option<u16> {
+    let tags = &member.profile.tags;
+    let port = tags.get("port").filter(|_| tags.get("role") == Some(SERVER_ROLE))?;
+    port.parse().ok().filter(|port| *port > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use agent_core::gossip::{NodeId, Profile, Status, Tags};
+
+    use super::*;
+
+    fn member(name: &str, tags: &[(&str, &str)], status: Status) -> Member {
+        let tags: BTreeMap<_, _> = tags.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        let profile = Profile {
+            name: name.into(),
+            id: NodeId(7),
+            address: ([10, 0, 0, 1], 8301).into(),
+            tags: Tags::new(tags).expect("few tags"),
+            revision: 1,
+        };
+        Member { profile: Arc::new(profile), status, incarnation: 1 }
+    }
+
+    #[test]
+    fn servers_and_clients_of_this_data_centre_are_told_apart() {
+        let server = [("dc", "dc1"), ("role", "consul"), ("port", "8300"), ("expect", "3")];
+        let members = vec![
+            member("s", &server, Status::Alive),
+            member("c", &[("dc", "dc1"), ("role", "node")], Status::Failed),
+            member("elsewhere", &[("dc", "dc2"), ("role", "consul"), ("port", "8300")], Status::Alive),
+            member("odd", &[("dc", "dc1"), ("role", "consul"), ("port", "none")], Status::Left),
+        ];
+        let roster = Roster { version: 1, members };
+
+        let agents = agents(&roster, "dc1");
+        let seen: Vec<_> = agents.iter().map(|agent| (&*agent.name, agent.presence, agent.server.is_some())).collect();
+        let expected = [("s", Presence::Alive, true), ("c", Presence::Failed, false), ("odd", Presence::Gone, false)];
+        assert_eq!(seen, expected);
+
+        let servers = servers(&roster, "dc1");
+        assert_eq!(servers.len(), 1);
+        assert_eq!((servers[0].server.address, servers[0].expect), (([10, 0, 0, 1], 8300).into(), 3));
+    }
+
+    #[test]
+    fn a_server_that_was_renamed_is_there_once() {
+        let server = [("dc", "dc1"), ("role", "consul"), ("port", "8300")];
+        let members = vec![member("new", &server, Status::Alive), member("old", &server, Status::Left)];
+        for members in [members.clone(), members.into_iter().rev().collect()] {
+            let servers = servers(&Roster { version: 1, members }, "dc1");
+            assert_eq!(servers.iter().map(|found| &*found.server.name).collect::<Vec<_>>(), ["new"]);
+        }
+    }
+}

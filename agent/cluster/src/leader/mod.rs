@@ -1,0 +1,266 @@
+//! What only the leader does: registers members, ends sessions, forgets tombstones and documents that have expired.
+//!
+//! The rules are in `agent_core::{reconcile, session_timer, tombstone_timer, document_timer}`;
+//! this loop tells them what happened and proposes what they ask for. While
+//! another server leads it only listens.
+
+pub mod levels;
+pub mod propose;
+pub mod servers;
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::Instant;
+use agent_core::leader::document_timer::{self, DocumentTimer};
+use agent_core::leader::reconcile;
+use agent_core::leader::session_timer::{self, Lease, SessionTimer};
+use agent_core::leader::tombstone_timer::{self, TombstoneTimer};
+use agent_core::state::tables::SessionId;
+use agent_core::state::{Command, State};
+use agent_core::store::Store;
+use agent_core::watch::Topic;
+use agent_raft::{Consensus, Leadership};
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::{Counter, Metrics, Timer};
+use imbl::ordmap::DiffItem;
+use tokio::sync::mpsc;
+
+use crate::gossip::{GossipHandle, roster};
+use crate::leader::levels::Levels;
+
+/// How often the leader looks whether the catalog still shows the members, and whether keys were deleted.
+const LOOK_EVERY: Duration = tombstone_timer::GRANULARITY;
+
+/// How soon it looks when somebody changed a node: an agent whose node was removed is to be there again, with its health.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+
+/// How long a new leader keeps nodes of agents it has not heard of: the others need time to find it.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+/// What the loop works with.
+pub struct Deps {
+    /// The outside world.
+    pub env: Env,
+    /// The replicated state.
+    pub store: Arc<Store>,
+    /// How it is changed.
+    pub consensus: Consensus,
+    /// What the agents of the data centre understand.
+    pub levels: Arc<Levels>,
+    /// The name of this agent's node.
+    pub own_name: String,
+    /// The data centre.
+    pub datacenter: String,
+    /// Who is in the pool.
+    pub gossip: GossipHandle,
+    /// Sessions that clients renewed.
+    pub renewed: mpsc::Receiver<SessionId>,
+    /// Where it is counted.
+    pub metrics: Arc<Metrics>,
+}
+
+/// What can wake the loop.
+enum Event {
+    Stop,
+    Leadership(Leadership),
+    Renewed(SessionId),
+    SessionsChanged,
+    ExpiriesChanged,
+    Due,
+    MembersChanged,
+    NodesChanged,
+    Look,
+}
+
+/// Runs until `stop` resolves.
+pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
+    let mut duties = Duties::default();
+    let mut seen = deps.consensus.leadership();
+    let mut sessions_changed = deps.store.watch(&[Topic::SESSIONS]);
+    let mut nodes_changed = deps.store.watch(&[Topic::Nodes]);
+    let mut expiries_changed = deps.store.watch(&[Topic::EXPIRIES]);
+    let mut looks_soon = false;
+    let mut look = tokio::time::interval(LOOK_EVERY);
+    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut stop = std::pin::pin!(stop);
+    if seen.is_self {
+        announce(&seen);
+        duties.take_over(&deps).await;
+    }
+    loop {
+        let deadlines = [duties.sessions.deadline(), duties.tombstones.deadline(), duties.documents.deadline()];
+        let deadline = deadlines.into_iter().flatten().min();
+        let due = async {
+            match deadline {
+                Some((at, _)) => tokio::time::sleep_until(deps.env.deadline(at)).await,
+                None => std::future::pending().await,
+            }
+        };
+        let event = tokio::select! {
+            biased;
+            () = &mut stop => Event::Stop,
+            leadership = deps.consensus.leadership_changed(&seen) => Event::Leadership(leadership),
+            Some(id) = deps.renewed.recv() => Event::Renewed(id),
+            () = &mut sessions_changed => Event::SessionsChanged,
+            () = &mut expiries_changed, if seen.is_self => Event::ExpiriesChanged,
+            () = due => Event::Due,
+            _ = deps.gossip.roster_changed(duties.members), if seen.is_self => Event::MembersChanged,
+            _ = look.tick(), if seen.is_self => Event::Look,
+            () = &mut nodes_changed, if seen.is_self && !looks_soon => Event::NodesChanged,
+        };
+        match event {
+            Event::Stop => return,
+            Event::Leadership(now) => {
+                announce(&now);
+                match (seen.is_self, now.is_self) {
+                    (false, true) => duties.take_over(&deps).await,
+                    (true, false) => duties.give_up(&deps),
+                    (true, true) | (false, false) => {}
+                }
+                seen = now;
+            }
+            Event::Renewed(id) => duties.tell_sessions(&deps, session_timer::Input::Renewed(id)).await,
+            Event::SessionsChanged => duties.follow_sessions(&deps).await,
+            Event::ExpiriesChanged => duties.expire_documents(&deps).await,
+            Event::Due => duties.do_what_is_due(&deps).await,
+            Event::NodesChanged => {
+                looks_soon = true;
+                look.reset_after(LOOK_AGAIN_AFTER);
+            }
+            Event::MembersChanged => timed(&deps, Timer::LeaderReconcile, duties.look(&deps)).await,
+            Event::Look => {
+                looks_soon = false;
+                timed(&deps, Timer::LeaderReconcile, duties.look(&deps)).await;
+            }
+        }
+    }
+}
+
+fn announce(leadership: &Leadership) {
+    if let Some(leader) = &leadership.leader {
+        tracing::info!(payload = %leader.node, "New leader elected");
+    }
+}
+
+/// The machines of a leader.
+#[derive(Default)]
+struct Duties {
+    sessions: SessionTimer,
+    tombstones: TombstoneTimer,
+    documents: DocumentTimer,
+    /// The state whose sessions the timer knows.
+    known: State,
+    /// The version of the roster that the catalog was compared with last.
+    members: u64,
+    /// Since when this server leads.
+    leads_since: Instant,
+}
+
+impl Duties {
+    async fn take_over(&mut self, deps: &Deps) {
+        tracing::info!("cluster leadership acquired");
+        deps.metrics.count(Counter::RaftLeader);
+        self.leads_since = deps.env.now();
+        self.known = State::clone(&deps.store.snapshot());
+        let leases = self.known.sessions.values().map(|session| Lease::of(session)).collect();
+        self.tell_sessions(deps, session_timer::Input::BecameLeader(leases)).await;
+        timed(deps, Timer::LeaderReconcile, self.look(deps)).await;
+    }
+
+    fn give_up(&mut self, deps: &Deps) {
+        tracing::info!("cluster leadership lost");
+        let now = deps.env.now();
+        // No machine asks for anything when leadership is lost.
+        drop(self.sessions.step(now, session_timer::Input::LostLeadership));
+        drop(self.tombstones.step(now, tombstone_timer::Input::LostLeadership));
+        drop(self.documents.step(now, document_timer::Input::LostLeadership));
+    }
+
+    /// Tells the timer which sessions came and went. The difference of two snapshots costs what changed.
+    async fn follow_sessions(&mut self, deps: &Deps) {
+        let now = State::clone(&deps.store.snapshot());
+        let inputs: Vec<session_timer::Input> = self
+            .known
+            .sessions
+            .diff(&now.sessions)
+            .filter_map(|change| match change {
+                DiffItem::Add(_, session) => Some(session_timer::Input::SessionSeen(Lease::of(session))),
+                DiffItem::Remove(id, _) => Some(session_timer::Input::Gone(id.clone())),
+                DiffItem::Update { .. } => None,
+            })
+            .collect();
+        self.known = now;
+        for input in inputs {
+            self.tell_sessions(deps, input).await;
+        }
+    }
+
+    async fn do_what_is_due(&mut self, deps: &Deps) {
+        self.tell_sessions(deps, session_timer::Input::Tick).await;
+        self.tell_tombstones(deps, tombstone_timer::Input::Tick).await;
+        self.expire_documents(deps).await;
+    }
+
+    async fn look(&mut self, deps: &Deps) {
+        let state = deps.store.snapshot();
+        if !state.tombstones.is_empty() {
+            self.tell_tombstones(deps, tombstone_timer::Input::Deleted(state.indexes.kv)).await;
+        }
+        let roster = deps.gossip.roster();
+        self.members = roster.version;
+        let members = roster::agents(&roster, &deps.datacenter);
+        let forget_unknown = deps.env.now().saturating_since(self.leads_since) >= FORGET_AFTER;
+        for command in reconcile::plan(&members, &deps.own_name, forget_unknown, &state) {
+            propose(deps, command, "update the catalog from gossip").await;
+        }
+        self.expire_documents(deps).await;
+    }
+
+    async fn tell_sessions(&mut self, deps: &Deps, input: session_timer::Input) {
+        for output in self.sessions.step(deps.env.now(), input) {
+            match output {
+                session_timer::Output::Expire(id) => {
+                    tracing::debug!(session = %id, "Session TTL expired");
+                    let command = Command::SessionDestroy { id };
+                    timed(deps, Timer::SessionInvalidate, propose(deps, command, "end an expired session")).await;
+                }
+            }
+        }
+    }
+
+    async fn tell_tombstones(&mut self, deps: &Deps, input: tombstone_timer::Input) {
+        for output in self.tombstones.step(deps.env.now(), input) {
+            match output {
+                tombstone_timer::Output::Reap(up_to) => {
+                    let command = Command::TombstoneReap { up_to };
+                    timed(deps, Timer::LeaderReapTombstones, propose(deps, command, "reap tombstones of deleted keys"))
+                        .await;
+                }
+            }
+        }
+    }
+
+    async fn expire_documents(&mut self, deps: &Deps) {
+        let (now, wall_ms) = (deps.env.now(), deps.env.clock.wall_ms());
+        let due = deps.store.read(|state| self.documents.step(now, document_timer::Input::Leads(state, wall_ms)));
+        if let Some(document_timer::Output::Expire(command)) = due {
+            propose(deps, command, "remove what has expired").await;
+        }
+    }
+}
+
+/// Waits for `duty` and records how long it took.
+async fn timed(deps: &Deps, timer: Timer, duty: impl Future<Output = ()>) {
+    let started = tokio::time::Instant::now();
+    duty.await;
+    deps.metrics.time(timer, started.elapsed().as_secs_f64() * 1000.0);
+}
+
+/// Proposes a command. What fails is asked for again: by the session timer soon, by the next look otherwise.
+pub async fn propose(deps: &Deps, command: Command, what: &str) {
+    if let Err(error) = propose::propose(&deps.consensus, &deps.levels, &deps.metrics, command).await {
+        tracing::warn!(error = %error, "could not {what}");
+    }
+}

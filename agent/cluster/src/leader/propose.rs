@@ -1,0 +1,138 @@
+//! Every command this agent proposes goes through here: it is held back while older agents would not understand it, and is
+//! counted and timed. Also makes what proposals carry beside it.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use agent_core::level::Level;
+use agent_core::state::proposal_time::ProposalTime;
+use agent_core::state::{Applied, Command, Refusal, Reply};
+use agent_core::store::Store;
+use agent_raft::Consensus;
+use agent_raft::consensus::WriteError;
+use agent_raft::start::Stamp;
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::{Counter, Metrics, Timer};
+
+use crate::leader::levels::Levels;
+
+/// How long the first command of a level waits for the leader to raise that of the data centre: the wish travels by gossip.
+const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// [`Consensus::write`] of a command that all agents understand, with what it cost in `metrics`. While some are older, the
+/// command is refused.
+///
+/// # Errors
+/// [`WriteError`].
+pub async fn propose(
+    consensus: &Consensus,
+    levels: &Levels,
+    metrics: &Metrics,
+    command: Command,
+) -> Result<Applied, WriteError> {
+    let level = command.level();
+    if level > 0 && !levels.reached(level) {
+        let reached = tokio::time::timeout(RAISE_TIMEOUT, levels.reach(level)).await;
+        if let Err(older) = reached.map_err(|_| WriteError::NoLeader)? {
+            let reply = Reply::Refused(Refusal::Other(older.to_string()));
+            return Ok(Applied { index: levels.index(), reply, changes: Vec::new(), turns: Vec::new() });
+        }
+    }
+    write(consensus, metrics, command).await
+}
+
+/// Writes down the level of the data centre, which is due: the one command whose own level may not be reached yet.
+///
+/// # Errors
+/// [`WriteError`].
+pub async fn raise(
+    consensus: &Consensus,
+    store: &Store,
+    metrics: &Metrics,
+    level: Level,
+) -> Result<Applied, WriteError> {
+    write(consensus, metrics, agent_core::level::raise(&store.snapshot(), level)).await
+}
+
+async fn write(consensus: &Consensus, metrics: &Metrics, command: Command) -> Result<Applied, WriteError> {
+    let family = timer(&command);
+    let started = tokio::time::Instant::now();
+    metrics.count(Counter::Rpc);
+    metrics.count(Counter::RaftApply);
+    let applied = consensus.write(command).await;
+    let ms = started.elapsed().as_secs_f64() * 1000.0;
+    if applied.is_ok() {
+        metrics.time(Timer::RaftCommit, ms);
+    }
+    if let Some(family) = family {
+        metrics.time(family, ms);
+    }
+    applied
+}
+
+fn timer(command: &Command) -> Option<Timer> {
+    match command {
+        Command::Register(_) => Some(Timer::CatalogRegister),
+        Command::Deregister { .. } => Some(Timer::CatalogDeregister),
+        Command::Kv(_) => Some(Timer::KvsApply),
+        Command::SessionCreate(_) | Command::SessionDestroy { .. } => Some(Timer::SessionApply),
+        Command::Txn(_) => Some(Timer::TxnApply),
+        Command::TombstoneReap { .. }
+        | Command::Autopilot { .. }
+        | Command::PluginChunk { .. }
+        | Command::PluginSet { .. }
+        | Command::PluginRemove { .. }
+        | Command::Documents(_)
+        | Command::Restore(_)
+        | Command::Recover(_) => None,
+    }
+}
+
+/// What makes the id and the wall time of each proposal. The time goes on steadily while a lock-delay is in force, also when
+/// the clock is set meanwhile.
+pub fn stamp(env: Env, store: Arc<Store>) -> Stamp {
+    let time = Mutex::new(ProposalTime::default());
+    Arc::new(move || {
+        let id = (u128::from(env.random.u64()) << 64) | u128::from(env.random.u64());
+        let matters = |now_ms| store.read(|state| state.has_lock_delay(now_ms));
+        let mut time = time.lock().unwrap_or_else(PoisonError::into_inner);
+        (id, time.tell(env.now(), env.clock.wall_ms(), matters))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use agent_core::state::State;
+    use agent_core::state::tables::UnixMs;
+
+    use super::*;
+    use agent_runtime::env::Clock;
+
+    struct SetClock(AtomicU64);
+
+    impl Clock for SetClock {
+        fn wall_ms(&self) -> UnixMs {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lock_delay_is_not_over_because_the_clock_was_set() {
+        const TODAY_MS: UnixMs = 1_790_000_000_000;
+        let clock = Arc::new(SetClock(AtomicU64::new(5_000)));
+        let real = Env::real();
+        let env = Env::new(clock.clone(), real.random, real.network);
+        let mut state = State::default();
+        state.lock_delays.insert("key".to_owned(), 20_000);
+        let stamp = stamp(env, Arc::new(Store::new(state)));
+        assert_eq!(stamp().1, 5_000);
+
+        clock.0.store(TODAY_MS, Ordering::Relaxed);
+        tokio::time::advance(Duration::from_secs(10)).await;
+        assert_eq!(stamp().1, 15_000);
+        tokio::time::advance(Duration::from_secs(5)).await;
+        assert_eq!(stamp().1, TODAY_MS);
+    }
+}

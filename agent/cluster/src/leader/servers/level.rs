@@ -1,0 +1,45 @@
+//! Raises the level of the data centre when somebody wants that and everybody understands it.
+
+use std::collections::BTreeSet;
+
+use agent_core::leader::autopilot::{Candidate, too_old};
+use agent_core::level::{View, release};
+
+use super::Deps;
+use crate::gossip::{Roster, roster};
+use crate::leader::propose;
+
+/// Looks who is in the way of the level that somebody waits for, and as the leader writes it down once nobody is.
+pub(super) async fn follow(deps: &Deps, roster: &Roster, leads: bool) {
+    let wish = deps.levels.wish();
+    if wish == 0 && !roster::wants_level(roster) {
+        return;
+    }
+    let now = deps.levels.now();
+    let servers = deps.consensus.servers().into_iter().map(|server| (server.id, server.node)).collect();
+    let view = View { agents: roster::levels(roster, &deps.identity.datacenter), servers };
+    if let Some(level) = view.due(now).filter(|_| leads) {
+        tracing::info!(
+            level,
+            "all agents run lictor {} or later: the data centre uses what it brought",
+            release(level)
+        );
+        if let Err(error) = propose::raise(&deps.consensus, &deps.store, &deps.metrics, level).await {
+            tracing::warn!(%error, "could not raise the level of the data centre: will try again");
+        }
+    }
+    deps.levels.saw(view);
+}
+
+/// Says once of each server that is too old that it is not let in.
+pub(super) fn warn_of_old(deps: &Deps, candidates: &[Candidate], warned: &mut BTreeSet<String>) {
+    let level = deps.levels.now();
+    for server in too_old(deps.consensus.cluster(), level, candidates) {
+        if warned.insert(server.id.clone()) {
+            tracing::warn!(
+                node = %server.name,
+                "not adding a server that is too old to read the log: it must run lictor {} or later", release(level)
+            );
+        }
+    }
+}

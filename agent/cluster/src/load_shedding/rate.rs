@@ -1,0 +1,120 @@
+//! Request rate limits: `limits.rpc_rate` where a request enters, `limits.request_limits` on the server that gets it.
+
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+
+use agent_core::Instant;
+use agent_core::token_bucket::{Rate, TokenBucket};
+use agent_http::message::ApiError;
+use agent_runtime::telemetry::{Counter, Metrics};
+use hyper::StatusCode;
+
+/// The burst of `limits.request_limits`, in seconds of its rate.
+const BURST_SECONDS: f64 = 10.0;
+
+/// What a server does with requests above `limits.request_limits`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mode {
+    /// Serves them.
+    #[default]
+    Disabled,
+    /// Counts, logs and serves them.
+    Permissive,
+    /// Counts, logs and rejects them.
+    Enforcing,
+}
+
+/// The configured limits in requests per second; `None` is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct RateLimits {
+    /// `limits.request_limits.mode`.
+    pub mode: Mode,
+    /// `limits.request_limits.read_rate`.
+    pub read_rate: Option<f64>,
+    /// `limits.request_limits.write_rate`.
+    pub write_rate: Option<f64>,
+    /// `limits.rpc_rate`.
+    pub rpc_rate: Option<f64>,
+    /// `limits.rpc_max_burst`.
+    pub rpc_burst: f64,
+}
+
+/// One of the limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Budget {
+    /// Requests that this agent makes to a server, which may be itself.
+    Rpc,
+    /// Reads that this server receives.
+    Read,
+    /// Writes that this server receives.
+    Write,
+}
+
+/// A request was rejected before it had any effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RateExceeded(Budget);
+
+/// The limits of one agent and their recent use.
+#[derive(Debug, Default)]
+pub struct RateLimiter {
+    limits: RateLimits,
+    buckets: [Mutex<TokenBucket>; 3],
+}
+
+impl RateLimiter {
+    /// A limiter that allows a full burst.
+    pub fn new(limits: RateLimits) -> RateLimiter {
+        RateLimiter { limits, ..RateLimiter::default() }
+    }
+
+    /// The limit of a budget, if it has one.
+    pub fn rate(&self, budget: Budget) -> Option<Rate> {
+        let RateLimits { mode, read_rate, write_rate, rpc_rate, rpc_burst } = self.limits;
+        let with_burst = |per_second: f64| Rate { per_second, burst: (per_second * BURST_SECONDS).ceil() };
+        match budget {
+            Budget::Rpc => rpc_rate.map(|per_second| Rate { per_second, burst: rpc_burst }),
+            Budget::Read | Budget::Write if mode == Mode::Disabled => None,
+            Budget::Read => read_rate.map(with_burst),
+            Budget::Write => write_rate.map(with_burst),
+        }
+    }
+
+    /// Counts one request.
+    ///
+    /// # Errors
+    /// The budget is used up and enforced.
+    pub fn admit(&self, budget: Budget, now: Instant, metrics: &Metrics) -> Result<(), RateExceeded> {
+        let Some(rate) = self.rate(budget) else { return Ok(()) };
+        if self.buckets[budget as usize].lock().unwrap_or_else(PoisonError::into_inner).try_take(rate, now) {
+            return Ok(());
+        }
+        let (counter, enforced) = match budget {
+            Budget::Rpc => (Counter::RpcExceeded, true),
+            Budget::Read | Budget::Write => (Counter::RateLimitExceeded, self.limits.mode == Mode::Enforcing),
+        };
+        metrics.count(counter);
+        tracing::debug!(?budget, enforced, "request exceeded a rate limit");
+        if enforced { Err(RateExceeded(budget)) } else { Ok(()) }
+    }
+}
+
+impl fmt::Display for RateExceeded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.0 {
+            Budget::Rpc => "RPC rate limit exceeded",
+            Budget::Read => "rate limit exceeded, try again later (limits.request_limits.read_rate)",
+            Budget::Write => "rate limit exceeded, try again later (limits.request_limits.write_rate)",
+        })
+    }
+}
+
+impl From<RateExceeded> for ApiError {
+    fn from(error: RateExceeded) -> ApiError {
+        let status = match error.0 {
+            Budget::Rpc | Budget::Read => StatusCode::TOO_MANY_REQUESTS,
+            // Consul uses 503 for requests that only the leader can serve.
+            Budget::Write => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        ApiError::new(status, error.to_string())
+    }
+}

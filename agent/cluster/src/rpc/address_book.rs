@@ -1,0 +1,62 @@
+//! Where the servers are now, by node id.
+//!
+//! Owns the answer to Raft's question of where a member is, which the
+//! membership does not know when addresses changed while servers were off.
+//! Read from gossip's roster, and again when that has changed: Raft asks for
+//! every message.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use agent_core::leader::reconcile::Presence;
+use arc_swap::ArcSwap;
+
+use crate::gossip::{GossipHandle, Roster, roster};
+
+/// The addresses of a data centre's servers. Empty until it is opened.
+#[derive(Default)]
+pub struct AddressBook {
+    source: OnceLock<Source>,
+    page: ArcSwap<Page>,
+}
+
+struct Source {
+    gossip: GossipHandle,
+    datacenter: String,
+}
+
+/// What one roster says.
+#[derive(Default)]
+struct Page {
+    /// The roster's version.
+    version: u64,
+    addresses: BTreeMap<String, SocketAddr>,
+}
+
+impl Page {
+    fn of(roster: &Roster, datacenter: &str) -> Page {
+        let servers = roster::servers(roster, datacenter).into_iter().map(|candidate| candidate.server);
+        // Who is not heard may have moved.
+        let heard = servers.filter(|server| server.presence == Presence::Alive);
+        Page { version: roster.version, addresses: heard.map(|server| (server.id, server.address)).collect() }
+    }
+}
+
+impl AddressBook {
+    /// Says what `gossip` hears from now on.
+    pub fn open(&self, gossip: GossipHandle, datacenter: String) {
+        // It is opened once, when the agent starts.
+        let _ = self.source.set(Source { gossip, datacenter });
+    }
+
+    /// Where the server with this node id is; `None` when it is not heard.
+    pub fn address_of(&self, node_id: &str) -> Option<SocketAddr> {
+        let Source { gossip, datacenter } = self.source.get()?;
+        let roster = gossip.roster();
+        if self.page.load().version != roster.version {
+            self.page.store(Arc::new(Page::of(&roster, datacenter)));
+        }
+        self.page.load().addresses.get(node_id).copied()
+    }
+}

@@ -1,0 +1,154 @@
+//! Certificates between agents: who is served, who is told why not, and that a change of them costs nobody an answer.
+
+use agent_tls::test_files::Files;
+use agent_tls::{AgentTls, AgentTlsSettings};
+
+use super::*;
+
+/// An agent with the certificate `name` of these files.
+fn settings(files: &Files, name: &str) -> AgentTlsSettings {
+    AgentTlsSettings {
+        cert_file: files.path(&format!("{name}.pem")),
+        key_file: files.path(&format!("{name}.key")),
+        ca_file: files.path("ca.pem"),
+        verify_outgoing: true,
+        datacenter: "dc1".to_owned(),
+        domain: "consul".to_owned(),
+        ..AgentTlsSettings::default()
+    }
+}
+
+async fn tls(settings: &AgentTlsSettings) -> Arc<AgentTls> {
+    Arc::new(AgentTls::open(settings.clone(), None).await.expect("good files"))
+}
+
+fn agent(tls: &Arc<AgentTls>) -> PeerIdentity {
+    PeerIdentity { tls: Arc::clone(tls), ..identity("dc1", Some(7)) }
+}
+
+async fn ask(pool: &Pool, server: std::net::SocketAddr) -> Result<Bytes, CallError> {
+    pool.ask(server, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await
+}
+
+#[tokio::test]
+async fn agents_without_a_certificate_are_served_until_one_is_asked_for() {
+    let files = Files::new();
+    let with = settings(&files, "leaf");
+    let server = tls(&with).await;
+    let (address, _) = start_as(agent(&server)).await;
+    let plain = pool();
+    let proving = Pool::new(Env::real(), agent(&tls(&with).await));
+    for pool in [&plain, &proving] {
+        assert!(ask(pool, address).await.is_ok());
+    }
+
+    server.load(&AgentTlsSettings { verify_incoming: true, ..with }).await.expect("good files");
+
+    assert!(ask(&proving, address).await.is_ok());
+    let refused = ask(&plain, address).await.unwrap_err().to_string();
+    assert!(refused.contains("agent n shows no certificate"), "{refused}");
+}
+
+#[tokio::test]
+async fn servers_prove_who_they_are() {
+    let (files, others) = (Files::new(), Files::new());
+    files.keep("server", &files.issue("server.dc1.consul"));
+    let by_name = AgentTlsSettings { verify_server_name: true, ..settings(&files, "leaf") };
+    let cases = [
+        (settings(&files, "leaf"), settings(&files, "leaf"), None),
+        (settings(&files, "server"), by_name.clone(), None),
+        (settings(&files, "leaf"), by_name, Some("x509: certificate is not valid for server.dc1.consul")),
+        (settings(&files, "leaf"), settings(&others, "leaf"), Some("x509: certificate signed by unknown authority")),
+        (AgentTlsSettings::default(), settings(&files, "leaf"), Some("the server speaks no TLS")),
+    ];
+    for (server, client, reason) in cases {
+        let (address, _) = start_as(agent(&tls(&server).await)).await;
+        let answer = ask(&Pool::new(Env::real(), agent(&tls(&client).await)), address).await;
+        match reason {
+            None => assert!(answer.is_ok(), "{answer:?}"),
+            Some(reason) => assert!(answer.unwrap_err().to_string().contains(reason), "{reason}"),
+        }
+    }
+}
+
+/// First everybody trusts both authorities, then certificates of the new one are shown, then the old one is forgotten.
+#[tokio::test]
+async fn another_authority_takes_over_while_requests_run() {
+    let (old, new) = (Files::new(), Files::new());
+    let mutual = |files: &Files| AgentTlsSettings { verify_incoming: true, ..settings(files, "leaf") };
+    let (server, client) = (tls(&mutual(&old)).await, tls(&mutual(&old)).await);
+    let (address, counts) = start_as(agent(&server)).await;
+    let pool = Pool::new(Env::real(), agent(&client));
+    let waits = tokio::spawn({
+        let pool = pool.clone();
+        async move { pool.call(address, Lane::Requests, &get("/blocks"), Bytes::new()).await }
+    });
+
+    while counts.served.load(Ordering::Relaxed) == 0 {
+        tokio::task::yield_now().await;
+    }
+
+    let both = format!("{}{}", old.ca.certificate, new.ca.certificate);
+    let steps: [&dyn Fn(); 3] =
+        [&|| old.write("ca.pem", &both), &|| old.keep("leaf", &new.issue("localhost")), &|| {
+            old.write("ca.pem", &new.ca.certificate)
+        }];
+    for step in steps {
+        step();
+        for agent in [&server, &client] {
+            agent.load(&mutual(&old)).await.expect("good files");
+            assert!(ask(&pool, address).await.is_ok());
+        }
+    }
+    assert!(!waits.is_finished(), "what was asked before goes on");
+    waits.abort();
+}
+
+#[tokio::test]
+async fn a_server_that_waits_for_the_built_in_ca_uses_no_plain_connections() {
+    let waiting =
+        AgentTlsSettings { is_server: true, verify_incoming: true, verify_outgoing: true, ..Default::default() };
+    let waiting = agent(&tls(&waiting).await);
+    let ((strict, _), (plain, _)) = (start_as(waiting.clone()).await, start_as(identity("dc1", Some(7))).await);
+    assert!(ask(&pool(), strict).await.unwrap_err().to_string().contains("shows no certificate"));
+    assert!(ask(&Pool::new(Env::real(), waiting), plain).await.unwrap_err().to_string().contains("verify_outgoing"));
+}
+
+#[tokio::test]
+async fn an_issued_client_certificate_is_no_server_even_without_verify_server_hostname() {
+    let files = Files::new();
+    files.keep("client", &files.issue("spiffe://consul/agent/client/dc/dc1/id/n"));
+    let server = agent(&tls(&AgentTlsSettings { verify_incoming: true, ..settings(&files, "leaf") }).await);
+    let client = agent(&tls(&settings(&files, "client")).await);
+    for (from, to, reason) in [(&client, &server, "does not allow that"), (&server, &client, "issued to a client")] {
+        let (address, _) = start_as(to.clone()).await;
+        let refused = ask(&Pool::new(Env::real(), from.clone()), address).await.unwrap_err().to_string();
+        assert!(refused.contains(reason), "{refused}");
+    }
+}
+
+#[tokio::test]
+async fn files_that_do_not_work_change_nothing() {
+    let files = Files::new();
+    files.keep("old", &files.issue_until("localhost", 1000));
+    let good = settings(&files, "leaf");
+    let server = tls(&good).await;
+    let (address, _) = start_as(agent(&server)).await;
+    let pool = Pool::new(Env::real(), agent(&tls(&good).await));
+    let cases = [
+        (AgentTlsSettings { cert_file: String::new(), ..good.clone() }, "there is a key_file, but no cert_file"),
+        (AgentTlsSettings { key_file: files.path("ca.pem"), ..good.clone() }, "could not read the key in"),
+        (AgentTlsSettings { ca_file: String::new(), ..good.clone() }, "set ca_file or ca_path"),
+        (AgentTlsSettings { ca_file: files.path("leaf.pem"), ..good.clone() }, "leaf.pem holds no authority"),
+        (settings(&files, "old"), "old.pem has expired"),
+        (
+            AgentTlsSettings { ca_file: String::new(), verify_incoming: true, verify_outgoing: false, ..good.clone() },
+            "verify_incoming needs ca_file (or ca_path), cert_file and key_file",
+        ),
+    ];
+    for (settings, reason) in cases {
+        let refused = server.load(&settings).await.expect_err(reason);
+        assert!(refused.contains(reason), "{refused}");
+        assert!(ask(&pool, address).await.is_ok());
+    }
+}

@@ -1,0 +1,160 @@
+//! Connections that a server opens far away for a client agent: after a question and its answer, one on port 8300 carries what comes.
+//!
+//! Proxies on clients reach services of other data centres and of peers in this way: the links with those are the servers'.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_runtime::accept::Slot;
+use agent_runtime::env::Stream;
+use agent_tls::{Begun, Proof};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::frame::{Hello, ProxyAddress};
+use super::pool::{CallError, Pool};
+use super::server::{DRAIN, RequestHandler};
+use super::wire::PREAMBLE;
+
+/// What such a connection begins with, in place of the preamble of frames. An agent that knows none takes it for a later version.
+const BEGIN: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', b't'];
+
+/// The longest question and the longest answer, in bytes.
+const MESSAGE_BYTES_MAX: u32 = 16 << 10;
+
+/// How long a server may take to open a connection far away.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// How many bytes are on their way each way.
+const BUFFER_BYTES: usize = 16 << 10;
+
+/// Where a proxy is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Place {
+    /// In this data centre.
+    Datacenter(String),
+    /// In the cluster of this peer.
+    Peer(String),
+}
+
+/// What a client agent asks for.
+#[derive(Serialize, Deserialize)]
+struct Question<'a> {
+    hello: Hello,
+    place: Place,
+    #[serde(borrow)]
+    proxy: ProxyAddress<'a>,
+}
+
+/// Whether the connection is open, or why not.
+type Answer = Result<(), String>;
+
+async fn write(stream: &mut (dyn Stream + '_), message: &impl Serialize) -> io::Result<()> {
+    let encoded = postcard::to_allocvec(message).map_err(io::Error::other)?;
+    let length = u32::try_from(encoded.len()).map_err(io::Error::other)?;
+    stream.write_all(&[&length.to_be_bytes()[..], &encoded].concat()).await?;
+    stream.flush().await
+}
+
+async fn read(stream: &mut (dyn Stream + '_)) -> io::Result<Vec<u8>> {
+    let length = stream.read_u32().await?;
+    if length > MESSAGE_BYTES_MAX {
+        return Err(io::Error::other("the message is too large"));
+    }
+    let mut message = vec![0; length as usize];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+impl Pool {
+    /// Has a server open a connection to a proxy that is not in this data centre.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn tunnel(
+        &self,
+        to: SocketAddr,
+        place: &Place,
+        proxy: &ProxyAddress<'_>,
+    ) -> Result<Box<dyn Stream>, CallError> {
+        let lost = |error: io::Error| CallError::Lost(error.to_string());
+        let opening = async {
+            let mut stream = self.dial(to).await.map_err(CallError::NotSent)?;
+            let question = Question { hello: self.hello(), place: place.clone(), proxy: proxy.clone() };
+            stream.write_all(&BEGIN).await.map_err(lost)?;
+            write(&mut *stream, &question).await.map_err(lost)?;
+            let answer = read(&mut *stream).await.map_err(lost)?;
+            match postcard::from_bytes::<Answer>(&answer) {
+                Ok(Ok(())) => Ok(stream),
+                Ok(Err(why)) => Err(CallError::Refused(why)),
+                Err(error) => Err(CallError::Lost(error.to_string())),
+            }
+        };
+        let late = |_| Err(CallError::Lost("the server did not answer in time".to_owned()));
+        timeout(OPEN_TIMEOUT, opening).await.unwrap_or_else(late)
+    }
+}
+
+/// Looks how a connection begins. Returns it if it is one of frames; one that is to carry something is served here until it ends.
+pub(super) async fn or_frames(
+    handler: &Arc<RequestHandler>,
+    (mut stream, slot): (Box<dyn Stream>, Slot),
+    proof: &Proof,
+    peer: Option<SocketAddr>,
+    deadline: Instant,
+    mut closing: watch::Receiver<bool>,
+) -> Option<(Box<dyn Stream>, Slot)> {
+    let mut first = [0; PREAMBLE.len()];
+    let stopped = async {
+        // An error means that the server is gone, and this with it.
+        let _ = closing.wait_for(|closing| *closing).await;
+        sleep(DRAIN).await;
+    };
+    let read = tokio::select! {
+        biased;
+        read = timeout_at(deadline, stream.read_exact(&mut first)) => read,
+        () = stopped => return None,
+    };
+    match read {
+        Ok(Ok(_)) if first == BEGIN => {
+            if let Err(error) = carry(handler, (stream, slot), proof, deadline).await {
+                tracing::debug!(%error, "a connection for a client's proxy came to nothing");
+            }
+            None
+        }
+        Ok(Ok(_)) => Some((Box::new(Begun { first: Bytes::copy_from_slice(&first), stream }), slot)),
+        // Whoever hangs up at once only looked whether somebody is there.
+        Ok(Err(_)) => None,
+        Err(_) => {
+            handler.refuse(peer, "the peer did not identify itself");
+            None
+        }
+    }
+}
+
+async fn carry(
+    handler: &Arc<RequestHandler>,
+    (mut stream, slot): (Box<dyn Stream>, Slot),
+    proof: &Proof,
+    deadline: Instant,
+) -> io::Result<()> {
+    let question = timeout_at(deadline, read(&mut *stream)).await??;
+    let Question { hello, place, proxy } = postcard::from_bytes(&question).map_err(io::Error::other)?;
+    let opened = match handler.check(&hello, proof) {
+        Ok(_) => handler.serve.tunnel(place, proxy).await,
+        Err(why) => Err(why),
+    };
+    let answer: Answer = opened.as_ref().map(drop).map_err(Clone::clone);
+    write(&mut *stream, &answer).await?;
+    if let Ok(mut far) = opened {
+        // From here on this is service traffic, which rpc_max_conns_per_client does not limit.
+        drop(slot);
+        copy_bidirectional_with_sizes(&mut stream, &mut far, BUFFER_BYTES, BUFFER_BYTES).await?;
+    }
+    Ok(())
+}

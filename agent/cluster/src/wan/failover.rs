@@ -1,0 +1,156 @@
+//! Prepared queries that have found nothing here, carried out by the data centres that they name.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_compat::go::{encode_query, escape_path};
+use agent_core::query::Query;
+use agent_core::state::catalog::HealthInstance;
+use agent_core::state::tables::{Check, Node, Service, ServiceAddress, Status, Weights};
+use agent_core::wan::target::Far;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request, Response};
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::header::HeaderMap;
+use hyper::{Method, StatusCode, Uri};
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::Wan;
+
+/// How long one data centre may take before the next is asked.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What other data centres have for a query.
+#[derive(Debug, Default)]
+pub struct Elsewhere {
+    /// The last one that answered.
+    pub datacenter: Option<String>,
+    /// Its instances, as `/v1/health/service` lists them; none if nobody has any.
+    pub instances: Vec<Value>,
+    /// How many were asked.
+    pub failovers: usize,
+}
+
+impl Wan {
+    /// Asks one data centre after the other, in the order of the query, until one has an instance that the token may see.
+    pub async fn carry_out(&self, query: &Query, token: &str) -> Elsewhere {
+        let mut found = Elsewhere::default();
+        let nearest: Vec<String> = self.datacenters().into_iter().map(|(name, _)| name).collect();
+        let others = query.elsewhere(&nearest).into_iter().filter(|other| *other != self.identity.datacenter);
+        for datacenter in others {
+            found.failovers += 1;
+            let late = |_| Err(ApiError::internal("it did not answer in time"));
+            match timeout(TIMEOUT, self.carried_out(query, token, &datacenter)).await.unwrap_or_else(late) {
+                Ok(instances) => (found.instances, found.datacenter) = (instances, Some(datacenter)),
+                Err(error) => {
+                    tracing::warn!(query = %query.name, %datacenter, %error, "a data centre did not answer for a prepared query")
+                }
+            }
+            if !found.instances.is_empty() {
+                break;
+            }
+        }
+        found
+    }
+
+    /// What a query finds in another data centre, which does not know it.
+    async fn carried_out(&self, query: &Query, token: &str, datacenter: &str) -> Result<Vec<Value>, ApiError> {
+        let failed = |why: String| ApiError::internal(why);
+        let body = serde_json::to_vec(query).map_err(|error| failed(error.to_string()))?;
+        let uri = Uri::from_static("/v1/internal/query");
+        let asked = Request::new(Method::POST, &uri, &HeaderMap::new(), Bytes::from(body), None)?;
+        let asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };
+        listed(self.http(Far::Site(datacenter), &asked, false).await.map_err(|error| failed(error.to_string()))?).await
+    }
+
+    /// The instances that a peer has for a question of DNS, or had last while none of its servers can be reached.
+    pub(super) async fn at_peer(&self, query: &Query) -> Vec<HealthInstance> {
+        let wanted = &query.service;
+        let family = if wanted.connect { "connect" } else { "service" };
+        let tags: Vec<_> = wanted.tags.iter().flatten().map(|tag| ("tag".to_owned(), tag.clone())).collect();
+        let target = format!("/v1/health/{family}/{}?{}", escape_path(&wanted.service), encode_query(&tags));
+        let question = format!("{} {target}", wanted.failover.peer);
+        let asked = async {
+            let uri: Uri = target.parse().map_err(|_| ApiError::bad_request("it is no name"))?;
+            let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None)?;
+            let answer = self.http(Far::Peer(&wanted.failover.peer), &request, false).await;
+            answer.map_err(|error| ApiError::internal(error.to_string()))
+        };
+        let response = match timeout(TIMEOUT, asked).await {
+            Ok(Ok(response)) => {
+                self.seen.remember(&question, &response);
+                Some(response)
+            }
+            Ok(Err(_)) | Err(_) => self.seen.recall(&question).map(|(seen, age_ms)| seen.response(age_ms)),
+        };
+        let Some(response) = response else { return Vec::new() };
+        let worst = if wanted.only_passing { Status::Passing } else { Status::Warning };
+        let mut found: Vec<HealthInstance> = listed(response).await.unwrap_or_default().iter().map(instance).collect();
+        found.retain(|one| one.checks.iter().all(|check| check.status <= worst));
+        for one in &mut found {
+            if self.settings.wan_addresses {
+                (one.node, one.service) = (one.node.at_wan_address(), one.service.at_wan_address());
+            }
+            // Names of a peer's nodes mean nothing here, those of addresses do.
+            let address = one.address().to_owned();
+            Arc::make_mut(&mut one.service).address = address;
+        }
+        found
+    }
+}
+
+/// The instances that a response lists.
+async fn listed(response: Response) -> Result<Vec<Value>, ApiError> {
+    let status = response.status;
+    let body = response.body.collect().await.unwrap_or_else(|never| match never {}).to_bytes();
+    match status {
+        StatusCode::OK => serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string())),
+        status => Err(ApiError::new(status, String::from_utf8_lossy(&body).into_owned())),
+    }
+}
+
+/// An instance as `/v1/health/service` lists it, as far as DNS speaks of it.
+pub(super) fn instance(listed: &Value) -> HealthInstance {
+    let (node, service) = (&listed["Node"], &listed["Service"]);
+    let tagged = |(tag, address): (&String, &Value)| {
+        (tag.clone(), ServiceAddress { address: text(&address["Address"]), port: number(&address["Port"]) })
+    };
+    let weights = &service["Weights"];
+    let check = |check: &Value| {
+        let status = check["Status"].as_str().and_then(Status::parse).unwrap_or_default();
+        Arc::new(Check { status, ..Check::default() })
+    };
+    HealthInstance {
+        node: Arc::new(Node {
+            name: text(&node["Node"]),
+            address: text(&node["Address"]),
+            tagged_addresses: texts(&node["TaggedAddresses"]),
+            meta: texts(&node["Meta"]),
+            ..Node::default()
+        }),
+        service: Arc::new(Service {
+            name: text(&service["Service"]),
+            address: text(&service["Address"]),
+            port: number(&service["Port"]),
+            tagged_addresses: service["TaggedAddresses"].as_object().into_iter().flatten().map(tagged).collect(),
+            weights: Weights { passing: number(&weights["Passing"]), warning: number(&weights["Warning"]) },
+            ..Service::default()
+        }),
+        checks: listed["Checks"].as_array().into_iter().flatten().map(check).collect(),
+    }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+fn number<T: TryFrom<u64> + Default>(value: &Value) -> T {
+    value.as_u64().and_then(|number| T::try_from(number).ok()).unwrap_or_default()
+}
+
+fn texts(value: &Value) -> BTreeMap<String, String> {
+    value.as_object().into_iter().flatten().map(|(name, value)| (name.clone(), text(value))).collect()
+}

@@ -1,0 +1,200 @@
+//! The first stream of a link: whoever opened it says who it is, and both judge what the other's certificate proves.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::ca::invitation::Invitation;
+use agent_core::wan::Server;
+use agent_core::wan::pool::Status;
+use agent_tls::SiteTls;
+use tokio::time::timeout;
+
+use super::PORT;
+use super::exchange::{Asks, Envelope, Greeting, Invited, read, read_up_to, refusal, taken, write};
+use super::links::Links;
+use super::quic::{Dialer, Uplink};
+use super::trust::{Proven, identify, identify_by_digest};
+use crate::gossip::resolve;
+use crate::rpc::frame::ReplyHead;
+
+/// How long a server may take to answer at all.
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The largest greeting, in bytes: thousands of servers with their links.
+const GREETING_BYTES_MAX: usize = 4 << 20;
+
+/// The largest greeting with a certificate that is not trusted yet: from a newly invited datacenter, or a peer.
+const UNTRUSTED_BYTES_MAX: usize = 256 << 10;
+
+/// The reason where a server has reached itself.
+pub(super) const ITSELF: &str = "the address is this server's own";
+
+/// How long a greeting may take: an invitation is written down first.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Links with a server by its address. Where that is a name, each address behind it is tried until somebody there has been `greeted`.
+///
+/// # Errors
+/// Why the last one failed.
+pub(super) async fn link<T, F>(
+    links: &Links,
+    dialer: &Dialer,
+    address: &str,
+    greeted: impl Fn(Uplink) -> F,
+) -> Result<(T, Uplink), String>
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let (found, reasons) = resolve(&*links.env.network, &[address.to_owned()], PORT).await;
+    let mut failure = reasons.into_iter().next().unwrap_or_default();
+    for address in found {
+        let dialled = timeout(DIAL_TIMEOUT, dialer.dial(address)).await;
+        match dialled.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+            Ok(uplink) => match greeted(uplink.clone()).await {
+                Ok(by) => return Ok((by, uplink)),
+                Err(why) => {
+                    uplink.close(&why);
+                    failure = why;
+                }
+            },
+            Err(why) => failure = why,
+        }
+    }
+    Err(failure)
+}
+
+/// Greets the server at the other end of a link that we have opened. Returns who it is.
+///
+/// # Errors
+/// It does not prove who it is, or does not want us.
+pub(super) async fn greet(
+    links: &Arc<Links>,
+    uplink: &Uplink,
+    tls: &SiteTls,
+    invitation: Option<&Invitation>,
+) -> Result<Server, String> {
+    let proven = match invitation {
+        Some(invitation) => identify_by_digest(&uplink.chain, invitation.authority, &links.identity)?,
+        None => identify(&uplink.chain, tls, &links.deps.sites, &links.identity)?,
+    };
+    if let Some(invitation) =
+        invitation.filter(|invitation| !invitation.datacenter.eq_ignore_ascii_case(&proven.datacenter))
+    {
+        return Err(format!(
+            "the invitation is from {}, but the server is in {}",
+            invitation.datacenter, proven.datacenter
+        ));
+    }
+    let greeting = Greeting {
+        server: links.me(),
+        cluster: (links.deps.cluster)(),
+        invitation: invitation.map(|invitation| Invited {
+            id: invitation.id,
+            secret: invitation.secret,
+            authority: tls.authority.to_vec(),
+        }),
+    };
+    let greeting = async {
+        let mut stream = uplink.open().await?;
+        let envelope = Envelope { through: Vec::new(), asks: Asks::Greeting(Box::new(greeting)) };
+        write(&mut stream, &envelope, &links.known()).await.map_err(|error| error.to_string())?;
+        read(&mut stream).await.map_err(|error| error.to_string())
+    };
+    let answer = timeout(GREETING_TIMEOUT, greeting).await.map_err(|_| "the server did not answer in time")??;
+    let (server, known) = match taken::<ReplyHead<'_>>(&answer)? {
+        (ReplyHead::Done, said) => taken::<Server>(&said)?,
+        (ReplyHead::Refused(why), _) => return Err(why.into_owned()),
+        _ => return Err("the server does not speak the protocol between data centres".to_owned()),
+    };
+    judge(links, &proven, &server)?;
+    links.learn(&known)?;
+    Ok(server)
+}
+
+/// Who has opened a link.
+pub(super) enum Come {
+    /// A server of a data centre that this one is linked with.
+    Server(Box<Server>),
+    /// One of a peer: its name, and by what this cluster knows it.
+    Peer(String, String),
+}
+
+/// Answers the greeting of a server that has opened a link. Returns who it is.
+///
+/// # Errors
+/// Why it was turned away.
+pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &SiteTls) -> Result<Come, String> {
+    let welcoming = async {
+        let mut stream = uplink.next().await?;
+        let who = identify(&uplink.chain, tls, &links.deps.sites, &links.identity);
+        let bytes_max = if who.is_ok() { GREETING_BYTES_MAX } else { UNTRUSTED_BYTES_MAX };
+        let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
+        let (Envelope { asks, .. }, known) = taken(&message)?;
+        let greeting = match asks {
+            Asks::Greeting(greeting) => greeting,
+            Asks::Peer(who) => {
+                let (name, id) = super::peers::welcome(links, uplink, stream, *who).await?;
+                return Ok(Come::Peer(name, id));
+            }
+            _ => return Err("it did not say who it is".to_owned()),
+        };
+        let ours = (links.deps.cluster)();
+        if greeting.server.datacenter == links.me().datacenter
+            && ours.zip(greeting.cluster).is_some_and(|(ours, theirs)| ours != theirs)
+        {
+            let why = format!("another cluster calls itself {} too: rename one of them", greeting.server.datacenter);
+            write(&mut stream, &refusal(why.clone()), &[]).await.map_err(|error| error.to_string())?;
+            return Err(why);
+        }
+        let judged = match admit(links, uplink, who, &greeting).await {
+            Ok(proven) => judge(links, &proven, &greeting.server).and_then(|()| links.learn(&known)),
+            Err(why) => Err(why),
+        };
+        let written = match &judged {
+            Ok(()) => {
+                let mut said = postcard::to_allocvec(&links.me()).expect("it has no type that is refused");
+                said.extend(links.known());
+                write(&mut stream, &ReplyHead::Done, &said).await
+            }
+            Err(why) => write(&mut stream, &refusal(why.clone()), &[]).await,
+        };
+        written.map_err(|error| error.to_string())?;
+        // The answer has to leave before the link is closed.
+        let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
+        let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await;
+        judged.map(|()| Come::Server(Box::new(greeting.server)))
+    };
+    timeout(GREETING_TIMEOUT, welcoming).await.unwrap_or_else(|_| Err("it did not say who it is in time".to_owned()))
+}
+
+/// Who has come, after its data centre was let in if it was invited.
+async fn admit(
+    links: &Links,
+    uplink: &Uplink,
+    who: Result<Proven, String>,
+    greeting: &Greeting,
+) -> Result<Proven, String> {
+    let (Err(_), Some(Invited { id, secret, authority })) = (&who, &greeting.invitation) else { return who };
+    let digest = agent_core::plugin::digest::Digest::of(authority);
+    let proven = identify_by_digest(&uplink.chain, digest, &links.identity)?;
+    links.deps.serve.site(proven.datacenter.clone(), *id, *secret, authority.clone()).await?;
+    Ok(proven)
+}
+
+/// Whether a server may be who it says.
+fn judge(links: &Links, proven: &Proven, server: &Server) -> Result<(), String> {
+    if !proven.is(&server.name, &server.datacenter) {
+        return Err(format!("its certificate is not for {}", server.name));
+    }
+    let me = links.me();
+    if server.id == me.id {
+        return Err(ITSELF.to_owned());
+    }
+    let is_twin = |(known, status): &(Server, Status)| {
+        known.name == server.name && known.id != server.id && *status == Status::Alive
+    };
+    if links.members().iter().any(is_twin) {
+        return Err(format!("another server called {} is there: rename one of them", server.name));
+    }
+    Ok(())
+}

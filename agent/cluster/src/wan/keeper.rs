@@ -1,0 +1,299 @@
+//! Keeps this server linked: opens the port, dials whom [`agent_core::wan::Dialling`] names, and takes in whoever may come.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::wan::pool::Status;
+use agent_core::wan::{Dialling, Origin, Outcome, Server, Target};
+use agent_runtime::accept::{AddressCounts, Slot};
+use agent_tls::SiteTls;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::greeting::{Come, DIAL_TIMEOUT, ITSELF, greet, link, welcome};
+use super::links::Links;
+use super::quic::{Dialer, Newcomer, Quic, Uplink};
+use super::serving::serve;
+use super::{Deps, Wan, reset_key};
+use crate::gossip::{JoinError, roster};
+
+/// How often all is exchanged with one of those that there is a link with: what was lost on the way is made up for.
+const EXCHANGE_EVERY: Duration = Duration::from_secs(60);
+
+/// Links at a time.
+const LINKS_MAX: usize = 2_048;
+
+/// Incoming connections that are not authenticated yet: in total, and from one address.
+const HANDSHAKES_MAX: usize = 64;
+const HANDSHAKES_PER_ADDRESS_MAX: usize = 8;
+
+/// An operator wants a link to a server of another data centre, and to know whether there is one.
+pub(super) struct Join {
+    pub address: String,
+    pub reply: oneshot::Sender<Result<(), JoinError>>,
+}
+
+/// A request to join whose addresses have not all been tried.
+struct Joining {
+    addresses: BTreeSet<String>,
+    reasons: Vec<String>,
+    reply: oneshot::Sender<Result<(), JoinError>>,
+}
+
+/// The address of an attempt, and what it came to.
+type Dialled = (String, Result<(Server, Uplink), String>);
+
+/// The state of the loop.
+struct Keeper {
+    links: Arc<Links>,
+    quic: Quic,
+    tls: Arc<SiteTls>,
+    dialling: Dialling,
+    joining: Vec<Joining>,
+    dials: JoinSet<Dialled>,
+    /// Those who have come and say who they are.
+    greeted: JoinSet<Option<(Come, Uplink)>>,
+    /// The same by address.
+    handshakes: AddressCounts,
+    /// Links that are open, and what else runs until it ends.
+    tasks: JoinSet<()>,
+}
+
+/// Opens the port, and keeps links until it is dropped.
+pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Join>) -> Result<(), String> {
+    let mut certificates = deps.tls.changes();
+    let mut keeper = Keeper::start(wan, deps).await?;
+    let mut changed = keeper.links.changed.subscribe();
+    let mut exchange_at = Instant::now() + EXCHANGE_EVERY;
+    loop {
+        while keeper.tasks.try_join_next().is_some() {}
+        let heard = keeper.links.deps.gossip.roster().version;
+        let next = keeper.dial_due().map_or(exchange_at, |due| due.min(exchange_at));
+        tokio::select! {
+            biased;
+            Some(Ok(dialled)) = keeper.dials.join_next() => keeper.settle(dialled),
+            Some(come) = keeper.greeted.join_next() => if let Ok(Some((come, uplink))) = come {
+                keeper.take_in(come, uplink);
+            },
+            Some(newcomer) = keeper.quic.next() => keeper.receive(newcomer),
+            Some(join) = joins.recv() => keeper.join(join),
+            // An error is impossible: links have the other end.
+            _ = changed.changed() => {}
+            // Siblings are members of the LAN.
+            _ = keeper.links.deps.gossip.roster_changed(heard) => {}
+            () = certificates.next() => keeper.renew().await,
+            () = sleep_until(next) => if Instant::now() >= exchange_at {
+                exchange_at = Instant::now() + EXCHANGE_EVERY;
+                keeper.exchange();
+            },
+        }
+    }
+}
+
+impl Keeper {
+    /// Waits for a certificate, and opens the port.
+    async fn start(wan: &Arc<Wan>, deps: Deps) -> Result<Keeper, String> {
+        let mut certificates = deps.tls.changes();
+        let tls = loop {
+            match deps.tls.for_sites().await? {
+                Some(tls) => break Arc::new(tls),
+                None => certificates.next().await,
+            }
+        };
+        let settings = &wan.settings;
+        let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
+        let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
+        let key = key.await.map_err(|error| error.to_string())??;
+        let quic = Quic::listen(settings.bind, &settings.allowed, &tls, &key)
+            .map_err(|error| format!("could not listen for other data centres on {}: {error}", settings.bind))?;
+        tracing::info!(address = %settings.bind, "Started server for other data centres");
+        let links = Links::new(wan.env.clone(), wan.identity.clone(), wan.me(), deps);
+        let mut dialling = Dialling::new(settings.retry_interval);
+        for text in &settings.join {
+            dialling.add(text, Origin::Configured)?;
+        }
+        links.peers.dial_with(quic.dialer(), Arc::clone(&tls));
+        // Nobody else sets it.
+        let _ = wan.links.set(Arc::clone(&links));
+        wan.opened.send_replace(Some(settings.bind.port()));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(Arc::clone(&links).keep_time());
+        if settings.peering_enabled {
+            tasks.spawn(super::peers::keep(Arc::clone(&links)));
+        }
+        let (dials, greeted) = (JoinSet::new(), JoinSet::new());
+        Ok(Keeper {
+            links,
+            quic,
+            tls,
+            dialling,
+            joining: Vec::new(),
+            dials,
+            greeted,
+            handshakes: AddressCounts::default(),
+            tasks,
+        })
+    }
+
+    /// Dials those that are due. Returns when the next one is.
+    fn dial_due(&mut self) -> Option<Instant> {
+        self.dialling.follow(&siblings(&self.links), &others(&self.links));
+        let linked = self.links.linked();
+        for target in self.dialling.due(self.links.env.now(), &linked) {
+            self.dials.spawn(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target));
+        }
+        self.links.failures.store(Arc::new(self.dialling.failures()));
+        self.dialling.deadline(&linked).map(|at| self.links.env.deadline(at))
+    }
+
+    /// Notes what became of an attempt.
+    fn settle(&mut self, (address, dialled): Dialled) {
+        let outcome = match &dialled {
+            Ok((server, _)) => Outcome::Linked(Arc::clone(&server.name)),
+            Err(why) if why == ITSELF => Outcome::Ourselves,
+            Err(why) => Outcome::Failed(why.clone()),
+        };
+        let is_news = self.dialling.ended(self.links.env.now(), &address, outcome);
+        for mut joining in std::mem::take(&mut self.joining) {
+            let was_tried = joining.addresses.remove(&address);
+            match &dialled {
+                Ok(_) if was_tried => {
+                    // Whoever asked may be gone; the link stays.
+                    let _ = joining.reply.send(Ok(()));
+                    continue;
+                }
+                Err(why) if was_tried => joining.reasons.push(format!("Failed to join {address}: {why}")),
+                Ok(_) | Err(_) => {}
+            }
+            match joining.addresses.is_empty() {
+                true => _ = joining.reply.send(Err(JoinError { reasons: joining.reasons })),
+                false => self.joining.push(joining),
+            }
+        }
+        match dialled {
+            Ok((server, uplink)) => self.hold(&server, uplink, true),
+            Err(why) if is_news => tracing::warn!(address, "could not link with a server: {why}"),
+            Err(_) => {}
+        }
+    }
+
+    /// Serves a link that somebody else has opened.
+    fn take_in(&mut self, come: Come, uplink: Uplink) {
+        match come {
+            Come::Server(server) => self.hold(&server, uplink, false),
+            Come::Peer(name, id) => {
+                let links = Arc::clone(&self.links);
+                self.tasks.spawn(async move {
+                    let server = uplink.address().to_string();
+                    let why = super::peers::hold(&links, (&name, &id), &server, uplink, false).await;
+                    super::peers::lost(&links, &name, why);
+                });
+            }
+        }
+    }
+
+    /// Serves a link until it ends.
+    fn hold(&mut self, server: &Server, uplink: Uplink, is_ours: bool) {
+        self.links.add(server, uplink.clone(), is_ours);
+        let (links, name) = (Arc::clone(&self.links), Arc::clone(&server.name));
+        self.tasks.spawn(async move {
+            let serving = serve(Arc::clone(&links), uplink.clone(), None);
+            let why = match is_ours {
+                // Whoever is dialled can be reached: it is our own address that may change unseen.
+                true => tokio::select! {
+                    biased;
+                    why = serving => why,
+                    never = uplink.stay_lively() => match never {},
+                },
+                false => serving.await,
+            };
+            links.clean(&name, &why);
+        });
+    }
+
+    /// Has somebody who has come say who it is.
+    fn receive(&mut self, newcomer: Newcomer) {
+        let has_capacity = self.greeted.len() < HANDSHAKES_MAX && self.tasks.len() + self.greeted.len() < LINKS_MAX;
+        match self.handshakes.admit(newcomer.address().ip(), HANDSHAKES_PER_ADDRESS_MAX).filter(|_| has_capacity) {
+            Some(slot) => {
+                _ = self.greeted.spawn(receive(Arc::clone(&self.links), Arc::clone(&self.tls), newcomer, slot))
+            }
+            None => newcomer.postpone(),
+        }
+    }
+
+    fn join(&mut self, Join { address, reply }: Join) {
+        match self.dialling.add(&address, Origin::Asked) {
+            Ok(addresses) => {
+                self.joining.push(Joining { addresses: addresses.into_iter().collect(), reasons: Vec::new(), reply });
+            }
+            // Whoever asked may be gone.
+            Err(reason) => _ = reply.send(Err(JoinError { reasons: vec![reason] })),
+        }
+    }
+
+    /// Shows the certificates that are in use now.
+    async fn renew(&mut self) {
+        let renewed = match self.links.deps.tls.for_sites().await {
+            Ok(Some(tls)) => self.quic.renew(&tls).map(|()| {
+                self.tls = Arc::new(tls);
+                self.links.peers.dial_with(self.quic.dialer(), Arc::clone(&self.tls));
+            }),
+            Ok(None) => Ok(()),
+            Err(error) => Err(error),
+        };
+        if let Err(error) = renewed {
+            tracing::error!(%error, "other data centres are shown the certificate from before");
+        }
+    }
+
+    /// Exchanges with one of those that there is a link with what both know.
+    fn exchange(&mut self) {
+        let linked: Vec<_> = self.links.linked().into_iter().collect();
+        if !linked.is_empty() {
+            let place = (self.links.env.random.u64() % linked.len() as u64) as usize;
+            self.tasks.spawn(Arc::clone(&self.links).exchange(Arc::clone(&linked[place])));
+        }
+    }
+}
+
+async fn receive(links: Arc<Links>, tls: Arc<SiteTls>, newcomer: Newcomer, _slot: Slot) -> Option<(Come, Uplink)> {
+    let uplink = match timeout(DIAL_TIMEOUT, newcomer.accept()).await {
+        Ok(Ok(uplink)) => uplink,
+        Ok(Err(_)) | Err(_) => return None,
+    };
+    match welcome(&links, &uplink, &tls).await {
+        Ok(come) => Some((come, uplink)),
+        Err(why) => {
+            if why != ITSELF {
+                tracing::warn!(address = %uplink.address(), "turned away a server of another cluster: {why}");
+            }
+            uplink.close(&why);
+            None
+        }
+    }
+}
+
+async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<SiteTls>, target: Target) -> Dialled {
+    let greeted = async |uplink: Uplink| greet(&links, &uplink, &tls, target.invitation.as_ref()).await;
+    let linked = link(&links, &dialer, &target.address, greeted).await;
+    (target.address, linked)
+}
+
+/// Where the siblings are that this server has to link with: of two, the one with the smaller name dials.
+fn siblings(links: &Links) -> BTreeSet<String> {
+    let linked = roster::linked_servers(&links.deps.gossip.roster(), &links.identity.datacenter);
+    let later = linked.into_iter().filter(|(name, _)| *name > links.identity.node);
+    later.map(|(_, address)| address.to_string()).collect()
+}
+
+/// The servers of other data centres that are there, by address.
+fn others(links: &Links) -> BTreeMap<String, Server> {
+    let members = links
+        .members()
+        .into_iter()
+        .filter(|(server, status)| *status == Status::Alive && *server.datacenter != *links.identity.datacenter);
+    members.map(|(server, _)| (server.address.to_string(), server)).collect()
+}

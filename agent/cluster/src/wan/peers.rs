@@ -1,0 +1,393 @@
+//! Links with peers. The side that came with a token opens them, from each of its servers to each that the token names; both sides ask by them.
+//!
+//! A peer is no member of the pool of data centres: it learns nothing of that, and every question of its servers is answered as that peer's
+//! (`serving.rs`). What proves a peer's servers proves nobody else.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_compat::go::{encode_query, escape_path};
+use agent_core::peering::{About, DELETED, Introduction, Kept, Token};
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use agent_http::message::Request;
+use agent_runtime::env::Stream;
+use agent_tls::SiteTls;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+use super::exchange::{Asks, Envelope, read_up_to, refusal, taken, write};
+use super::greeting::link;
+use super::links::{Links, Name, Path};
+use super::quic::{Dialer, Uplink};
+use super::serving::serve;
+use super::trust::prove;
+use super::{PORT_IS_OFF, Wan};
+use crate::rpc::frame::ReplyHead;
+
+/// The first pause after a link could not be opened or was lost; each next one is twice as long.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The longest one.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// How long a peer may take to say who it is: it may write that down first.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What it may say, in bytes.
+const GREETING_BYTES_MAX: usize = 16 << 10;
+
+/// How long this server may take to open its port for the first peer.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Links with one peer at a time.
+const LINKS_MAX: usize = 64;
+
+/// Why the first link with a peer ends: those that stay are opened once both have written each other down.
+const INTRODUCED: &str = "the peers know each other";
+
+/// The parameters that a peer is told; all others are about whoever asks.
+pub const PEER_PARAMETERS: [&str; 8] =
+    ["consistent", "filter", "index", "node-meta", "passing", "stale", "tag", "wait"];
+
+/// Path and query of a request for a peer.
+pub(super) fn target(request: &Request) -> String {
+    let told = request.query.iter().filter(|(name, _)| PEER_PARAMETERS.contains(&name.as_str()));
+    let query = encode_query(&told.cloned().collect::<Vec<_>>());
+    format!("{}{}{query}", escape_path(&request.path), if query.is_empty() { "" } else { "?" })
+}
+
+struct Open {
+    /// By what this cluster knows the peer: another token may give its name to another cluster.
+    id: String,
+    server: Name,
+    uplink: Uplink,
+}
+
+/// How it stands with the links to a peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerLinks {
+    /// How many there are with this server.
+    pub open: usize,
+    /// Why there is none; empty where nobody has tried.
+    pub failure: String,
+}
+
+/// All links with peers.
+#[derive(Default)]
+pub(super) struct Peers {
+    open: Mutex<BTreeMap<String, Vec<Open>>>,
+    /// Why there is no link, by peer.
+    failures: Mutex<BTreeMap<String, String>>,
+    /// Told of links that came and went.
+    changed: watch::Sender<()>,
+    /// What opens links, with the certificates of now.
+    dialling: watch::Sender<Option<(Dialer, Arc<SiteTls>)>>,
+}
+
+impl Peers {
+    /// Every change of it is complete in itself, so a panic elsewhere leaves it usable.
+    fn open(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Open>>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Opens links by these certificates from now on.
+    pub fn dial_with(&self, dialer: Dialer, tls: Arc<SiteTls>) {
+        self.dialling.send_replace(Some((dialer, tls)));
+    }
+
+    /// The servers of a peer that there are links with, the nearest first.
+    pub fn paths(&self, name: &str) -> Vec<(Name, Path)> {
+        let open = self.open();
+        let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| !open.uplink.has_ended());
+        let path = |open: &Open| {
+            let (uplink, rtt_us) = (open.uplink.clone(), open.uplink.rtt_us().into());
+            (Arc::clone(&open.server), Path { uplink, behind: Vec::new(), rtt_us })
+        };
+        let mut paths: Vec<_> = alive.map(path).collect();
+        paths.sort_by_key(|(_, path)| path.rtt_us);
+        paths
+    }
+
+    /// Ends the links with peers that are no more.
+    fn keep_only(&self, peers: &[Kept]) {
+        for (name, links) in self.open().iter() {
+            let stays = |open: &&Open| peers.iter().any(|peer| peer.name == *name && peer.content.known.id == open.id);
+            links.iter().filter(|open| !stays(open)).for_each(|open| open.uplink.close(DELETED));
+        }
+        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        failures.retain(|name, _| peers.iter().any(|peer| peer.name == *name));
+    }
+
+    /// Notes why there is no link, and says it in the log once.
+    fn failed(&self, name: &str, why: String) {
+        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        if failures.get(name) != Some(&why) {
+            tracing::warn!(peer = name, "there is no link with a peer: {why}");
+            failures.insert(name.to_owned(), why);
+        }
+    }
+}
+
+/// What a link is opened to.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Target {
+    name: String,
+    id: String,
+    peer_id: String,
+    authority: Vec<u8>,
+    server_name: String,
+    address: String,
+}
+
+impl Target {
+    fn of(peer: &Kept) -> Vec<Target> {
+        let known = &peer.content.known;
+        let authority = STANDARD.decode(&known.authority).unwrap_or_default();
+        let target = |address: &String| Target {
+            name: peer.name.clone(),
+            id: known.id.clone(),
+            peer_id: known.peer_id.clone(),
+            authority: authority.clone(),
+            server_name: known.server_name.clone(),
+            address: address.clone(),
+        };
+        known.addresses.iter().map(target).collect()
+    }
+}
+
+/// Keeps links with all peers that were come to, and ends those with peers that are no more, for as long as it is polled.
+pub(super) async fn keep(links: Arc<Links>) {
+    let mut tasks = JoinSet::new();
+    let mut reached: BTreeMap<Target, AbortHandle> = BTreeMap::new();
+    loop {
+        let changed = links.deps.store.watch(&[Topic::documents(Collection::Authority)]);
+        let peers = links.deps.store.read(State::peers);
+        links.peers.keep_only(&peers);
+        let wanted: BTreeSet<Target> = peers.iter().flat_map(Target::of).collect();
+        reached.retain(|target, task| {
+            let stays = wanted.contains(target);
+            if !stays {
+                task.abort();
+            }
+            stays
+        });
+        for target in wanted {
+            let reach = |target: &Target| tasks.spawn(reach(Arc::clone(&links), target.clone()));
+            reached.entry(target).or_insert_with_key(reach);
+        }
+        while tasks.try_join_next().is_some() {}
+        changed.await;
+    }
+}
+
+/// Keeps a link to one server of a peer.
+async fn reach(links: Arc<Links>, target: Target) {
+    let mut dialling = links.peers.dialling.subscribe();
+    let mut pause = PAUSE;
+    loop {
+        // An error is impossible: we have the other end.
+        let _ = dialling.wait_for(Option::is_some).await;
+        let Some((dialer, tls)) = dialling.borrow_and_update().clone() else { continue };
+        let why = match greet(&links, &dialer, &tls, &target, "").await {
+            Ok((about, uplink)) => {
+                pause = PAUSE;
+                if let Err(error) = links.deps.serve.peer_said(target.name.clone(), about).await {
+                    tracing::debug!(peer = target.name, error, "what a peer says of itself could not be written down");
+                }
+                hold(&links, (&target.name, &target.id), &target.address, uplink, true).await
+            }
+            Err(why) => why,
+        };
+        // Another link with it may be open.
+        if links.peers.paths(&target.name).is_empty() {
+            links.peers.failed(&target.name, why);
+        }
+        let jitter = Duration::from_millis(links.env.random.u64() % 500);
+        sleep(pause + jitter).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// Serves a link with a peer until it ends. Returns why it did.
+pub(super) async fn hold(
+    links: &Arc<Links>,
+    (name, id): (&str, &str),
+    server: &str,
+    uplink: Uplink,
+    is_ours: bool,
+) -> String {
+    let open = Open { id: id.to_owned(), server: server.into(), uplink: uplink.clone() };
+    {
+        let mut all = links.peers.open();
+        let of_peer = all.entry(name.to_owned()).or_default();
+        of_peer.retain(|open| !open.uplink.has_ended());
+        if of_peer.len() >= LINKS_MAX {
+            let why = "this server has too many links with the peer".to_owned();
+            uplink.close(&why);
+            return why;
+        }
+        of_peer.push(open);
+    }
+    tracing::info!(peer = name, server, "linked with a peer");
+    links.peers.changed.send_replace(());
+    let serving = serve(Arc::clone(links), uplink.clone(), Some(name.into()));
+    let why = match is_ours {
+        true => tokio::select! {
+            biased;
+            why = serving => why,
+            never = uplink.stay_lively() => match never {},
+        },
+        false => serving.await,
+    };
+    if let Some(of_peer) = links.peers.open().get_mut(name) {
+        of_peer.retain(|open| !open.uplink.has_ended());
+    }
+    links.peers.changed.send_replace(());
+    if why.contains(DELETED) { DELETED.to_owned() } else { why }
+}
+
+/// Notes why a link ended that a peer had opened.
+pub(super) fn lost(links: &Links, name: &str, why: String) {
+    if links.peers.paths(name).is_empty() && !why.contains(INTRODUCED) {
+        links.peers.failed(name, why);
+    }
+}
+
+fn about(links: &Links) -> About {
+    let ours = links.deps.store.read(State::mesh_authority);
+    let trust_domain = ours.map(|ours| ours.content.known.trust_domain).unwrap_or_default();
+    About { datacenter: links.identity.datacenter.clone(), trust_domain }
+}
+
+/// Opens a link to a server of a peer, and says who comes.
+async fn greet(
+    links: &Arc<Links>,
+    dialer: &Dialer,
+    tls: &SiteTls,
+    target: &Target,
+    secret: &str,
+) -> Result<(About, Uplink), String> {
+    let introduced = async |uplink: Uplink| {
+        let introduced = timeout(GREETING_TIMEOUT, introduce(links, &uplink, tls, target, secret)).await;
+        introduced.unwrap_or_else(|_| Err("the server did not answer in time".to_owned()))
+    };
+    link(links, dialer, &target.address, introduced).await
+}
+
+async fn introduce(
+    links: &Links,
+    uplink: &Uplink,
+    tls: &SiteTls,
+    target: &Target,
+    secret: &str,
+) -> Result<About, String> {
+    prove(&target.authority, &uplink.chain, &target.server_name)?;
+    let who = Introduction {
+        to: target.peer_id.clone(),
+        from: target.id.clone(),
+        secret: secret.to_owned(),
+        authority: tls.authority.to_vec(),
+        server_name: links.identity.server_name(),
+        about: about(links),
+    };
+    let mut stream = uplink.open().await?;
+    let envelope = Envelope { through: Vec::new(), asks: Asks::Peer(Box::new(who)) };
+    write(&mut stream, &envelope, &[]).await.map_err(|error| error.to_string())?;
+    let answer = read_up_to(&mut stream, GREETING_BYTES_MAX).await.map_err(|error| error.to_string())?;
+    match taken::<ReplyHead<'_>>(&answer)? {
+        (ReplyHead::Done, said) => Ok(taken::<About>(&said)?.0),
+        (ReplyHead::Refused(why), _) => Err(why.into_owned()),
+        _ => Err("the server does not speak the protocol between peers".to_owned()),
+    }
+}
+
+/// Answers a server that has come as a peer's. Returns the peer's name, and by what this cluster knows it.
+///
+/// # Errors
+/// Why it was turned away.
+pub(super) async fn welcome(
+    links: &Arc<Links>,
+    uplink: &Uplink,
+    mut stream: Box<dyn Stream>,
+    who: Introduction,
+) -> Result<(String, String), String> {
+    let id = who.to.clone();
+    let judged = match prove(&who.authority, &uplink.chain, &who.server_name) {
+        Ok(()) => links.deps.serve.peer(who).await,
+        Err(why) => Err(why),
+    };
+    let written = match &judged {
+        Ok(_) => {
+            let said = postcard::to_allocvec(&about(links)).expect("it has no type that is refused");
+            write(&mut stream, &ReplyHead::Done, &said).await
+        }
+        Err(why) => write(&mut stream, &refusal(why.clone()), &[]).await,
+    };
+    written.map_err(|error| error.to_string())?;
+    // The answer has to leave before the link is closed.
+    let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
+    let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await;
+    judged.map(|name| (name, id))
+}
+
+impl Wan {
+    /// Comes to a peer with its token. Returns what it says of itself. `from` is by what this cluster will know it.
+    ///
+    /// # Errors
+    /// None of its servers answers, or lets this cluster in.
+    pub async fn come_to_peer(&self, token: &Token, authority: &[u8], from: &str) -> Result<About, String> {
+        if self.port() == 0 {
+            return Err(PORT_IS_OFF.to_owned());
+        }
+        self.want();
+        let mut opened = self.opened();
+        let is_open = timeout(OPEN_TIMEOUT, opened.wait_for(Option::is_some)).await;
+        is_open
+            .map_err(|_| format!("port {} of this server is not open yet: try again", self.port()))?
+            .map_err(|_| "the agent is shutting down")?;
+        let links = self.links.get().ok_or("this server has no links yet: try again")?;
+        let dialling = links.peers.dialling.borrow().clone();
+        let (dialer, tls) = dialling.ok_or("this server has no certificate yet: try again")?;
+        let mut failure = "the token names no server".to_owned();
+        for address in &token.server_addresses {
+            let target = Target {
+                name: String::new(),
+                id: from.to_owned(),
+                peer_id: token.peer_id.clone(),
+                authority: authority.to_owned(),
+                server_name: token.server_name.clone(),
+                address: address.clone(),
+            };
+            match greet(links, &dialer, &tls, &target, &token.establishment_secret).await {
+                Ok((about, uplink)) => {
+                    uplink.close(INTRODUCED);
+                    return Ok(about);
+                }
+                Err(why) => failure = format!("peering with {address} failed: {why}"),
+            }
+        }
+        Err(failure)
+    }
+
+    /// How it stands with the links to a peer.
+    pub fn peer_links(&self, name: &str) -> PeerLinks {
+        let Some(links) = self.links.get() else { return PeerLinks::default() };
+        let failures = links.peers.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        PeerLinks { open: links.peers.paths(name).len(), failure: failures.get(name).cloned().unwrap_or_default() }
+    }
+
+    /// Waits for a link with a peer, but not for longer than this.
+    pub async fn until_linked(&self, name: &str, longest: Duration) {
+        let Some(links) = self.links.get() else { return };
+        let mut changed = links.peers.changed.subscribe();
+        let linked = async { while links.peers.paths(name).is_empty() && changed.changed().await.is_ok() {} };
+        // Links go on to be opened after it.
+        let _ = timeout(longest, linked).await;
+    }
+}

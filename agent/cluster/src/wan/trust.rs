@@ -1,0 +1,83 @@
+//! Whose certificate a server of another data centre has, and whether that one may be believed.
+
+use agent_core::ca::identity::{Name, Principal};
+use agent_core::plugin::digest::Digest;
+use agent_tls::SiteTls;
+use agent_tls::sites::names_by_authority;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls::pki_types::CertificateDer;
+
+use super::{Identity, Sites};
+
+/// Who proves to be a server: its data centre, and its node if the certificate is for that one alone.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Proven {
+    pub datacenter: String,
+    pub node: Option<String>,
+}
+
+impl Proven {
+    /// Whether that fits what it says of itself.
+    pub fn is(&self, name: &str, datacenter: &str) -> bool {
+        let is_node = |node: &String| name.eq_ignore_ascii_case(&format!("{node}.{datacenter}"));
+        self.datacenter.eq_ignore_ascii_case(datacenter) && self.node.as_ref().is_none_or(is_node)
+    }
+}
+
+fn server(names: &[String], ours: &Identity) -> Result<Proven, String> {
+    let names = names.iter().map(|name| Name::from(&**name));
+    match Principal::of(names, &ours.domain, &ours.datacenter) {
+        Principal::Server { datacenter, node } => Ok(Proven { datacenter, node }),
+        other => Err(format!("its certificate is {other}, not a server's")),
+    }
+}
+
+/// Who shows this certificate: by an authority that all data centres share, or by that of a site that was let in, which is believed
+/// in the name of that site alone.
+pub(super) fn identify(
+    chain: &[CertificateDer<'_>],
+    tls: &SiteTls,
+    sites: &Sites,
+    ours: &Identity,
+) -> Result<Proven, String> {
+    let by_ours = tls.names(chain).and_then(|names| server(&names, ours));
+    let Err(why) = by_ours else { return by_ours };
+    for (datacenter, authority) in sites() {
+        let Ok(authority) = STANDARD.decode(authority) else { continue };
+        let proven = names_by_authority(&authority.into(), chain).and_then(|names| server(&names, ours));
+        if let Ok(proven) = proven
+            && proven.datacenter == datacenter
+        {
+            return Ok(proven);
+        }
+    }
+    Err(format!("no authority that this data centre knows proves its certificate ({why})"))
+}
+
+/// Whether this certificate is a server's by this authority, which proves a peer's servers and nobody else. Those are called `server_name`.
+pub(super) fn prove(authority: &[u8], chain: &[CertificateDer<'_>], server_name: &str) -> Result<(), String> {
+    let names = names_by_authority(&CertificateDer::from(authority), chain)?;
+    let below = format!(".{server_name}");
+    let wildcard = server_name.replacen("server.", "*.", 1);
+    let is_it = |name: &String| {
+        name.eq_ignore_ascii_case(server_name)
+            || name.eq_ignore_ascii_case(&wildcard)
+            || name.to_lowercase().ends_with(&below)
+    };
+    match server_name.starts_with("server.") && names.iter().any(is_it) {
+        true => Ok(()),
+        false => Err(format!("its certificate is for {}, not for {server_name}", names.join(", "))),
+    }
+}
+
+/// Who shows this certificate, by an authority that it sends along and of which an invitation has the digest.
+pub(super) fn identify_by_digest(
+    chain: &[CertificateDer<'_>],
+    authority: Digest,
+    ours: &Identity,
+) -> Result<Proven, String> {
+    let sent = chain.iter().find(|certificate| Digest::of(certificate) == authority);
+    let sent = sent.ok_or("the server is not proven by the authority that the invitation names")?;
+    server(&names_by_authority(sent, chain)?, ours)
+}

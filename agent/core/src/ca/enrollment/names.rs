@@ -1,0 +1,94 @@
+//! The names that an applicant may have in its certificate. None of them may widen its role.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ca::identity::{Name, Principal};
+use crate::gossip::NAME_BYTES_MAX;
+
+/// The most alternative names in a certificate.
+const NAMES_MAX: usize = 32;
+
+/// The total length of the DNS names. The request must fit the 4 KiB that an anonymous caller may send.
+const DNS_BYTES_MAX: usize = 1536;
+
+/// Additional names for the HTTPS certificate of an `auto_encrypt` client.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AlternativeNames {
+    /// `auto_encrypt.dns_san`.
+    pub dns_names: Vec<String>,
+    /// `auto_encrypt.ip_san`.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl AlternativeNames {
+    /// Checks that a client of this datacenter may have these names.
+    ///
+    /// # Errors
+    /// There are too many, one is malformed, or one identifies another agent.
+    pub fn check(&self, datacenter: &str, domain: &str) -> Result<(), String> {
+        let bytes: usize = self.dns_names.iter().map(String::len).sum();
+        if self.dns_names.len() + self.addresses.len() > NAMES_MAX || bytes > DNS_BYTES_MAX {
+            return Err(format!(
+                "auto_encrypt: dns_san and ip_san may list at most {NAMES_MAX} names of {DNS_BYTES_MAX} bytes in total"
+            ));
+        }
+        let own_role = Principal::Client { datacenter: datacenter.to_ascii_lowercase(), node: None };
+        for name in &self.dns_names {
+            if !name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label) {
+                return Err(format!("auto_encrypt.dns_san: {name:?} is not a valid DNS name"));
+            }
+            let named = Principal::of([Name::Dns(name)], domain, datacenter);
+            if named != Principal::Nobody && named != own_role {
+                return Err(format!("auto_encrypt.dns_san: {name:?} is reserved to identify agents: remove it"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks the node name of an applicant. A certificate without one would be valid for every node.
+///
+/// # Errors
+/// The name is empty, too long, or contains control characters.
+pub fn check_node_name(node: &str) -> Result<(), String> {
+    match (1..=NAME_BYTES_MAX).contains(&node.len()) && !node.contains(char::is_control) {
+        true => Ok(()),
+        false => Err(format!("the node name must have 1 to {NAME_BYTES_MAX} bytes and no control characters")),
+    }
+}
+
+fn is_label(label: &str) -> bool {
+    (1..=63).contains(&label.len()) && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_alternative_name_identifies_another_agent() {
+        let check = |name: &str| {
+            AlternativeNames { dns_names: vec![name.to_owned()], addresses: Vec::new() }.check("dc1", "consul")
+        };
+        for name in ["web1.example.test", "*.example.test", "consul.service.consul", "client.dc1.consul"] {
+            assert_eq!(check(name), Ok(()));
+        }
+        for name in [
+            "Server.DC1.consul",
+            "server.dc2.consul",
+            "server.dc1.consul.",
+            "n1.server.dc1.consul",
+            "*.dc1.consul",
+            "*.server.dc1.consul",
+            "n2.client.dc1.consul",
+            "server.*.consul",
+            "spiffe://consul/agent/server/dc/dc1/id/n1",
+            "",
+        ] {
+            assert!(check(name).is_err(), "{name}");
+        }
+    }
+}

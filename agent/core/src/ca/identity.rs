@@ -1,0 +1,219 @@
+//! Who a certificate stands for, and what he may ask of a server on the port between agents.
+//!
+//! A [`Principal`] is made of the names of a certificate that TLS has verified already. [`may`] is the whole table of
+//! rights. Reads no certificates, and knows nothing of ACL tokens, which say what a request may touch beyond this.
+
+use std::fmt;
+
+use agent_compat::go::{escape_path, unescape_path};
+
+/// The labels below the domain that select a kind of DNS lookup.
+const LOOKUP_LABELS: [&str; 8] = ["service", "node", "query", "connect", "virtual", "ingress", "addr", "peer"];
+
+/// A name that a certificate is valid for (a "subject alternative name").
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Name<'a> {
+    /// `server.dc1.consul`, `client.dc1.consul`, or one of them behind a node's name: `n1.server.dc1.consul`.
+    Dns(&'a str),
+    /// `spiffe://consul/agent/client/dc/dc1/id/n1`, or the same with `server`.
+    Uri(&'a str),
+}
+
+impl<'a> From<&'a str> for Name<'a> {
+    /// A DNS name has no colon.
+    fn from(text: &'a str) -> Name<'a> {
+        if text.contains(':') { Name::Uri(text) } else { Name::Dns(text) }
+    }
+}
+
+/// Who a certificate stands for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Principal {
+    /// No certificate, or none that names an agent.
+    #[default]
+    Nobody,
+    /// A client agent.
+    Client {
+        /// Its data centre, in lower case.
+        datacenter: String,
+        /// Its node, if the certificate is for one node alone.
+        node: Option<String>,
+    },
+    /// A server.
+    Server {
+        /// Its data centre, in lower case.
+        datacenter: String,
+        /// Its node, if the certificate is for one node alone.
+        node: Option<String>,
+    },
+}
+
+/// What is asked of a server. A request for a certificate is not listed: it carries its own credential.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Asks<'a> {
+    /// An HTTP request or a DNS query.
+    Query,
+    /// A change of what the catalog has about this node.
+    Records {
+        /// The node's name.
+        node: &'a str,
+    },
+    /// A message of Raft.
+    Raft,
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (role, datacenter, node) = match self {
+            Principal::Nobody => return f.write_str("no agent's"),
+            Principal::Client { datacenter, node } => ("a client's", datacenter, node),
+            Principal::Server { datacenter, node } => ("a server's", datacenter, node),
+        };
+        write!(f, "{role} of data centre {datacenter}")?;
+        node.as_ref().map_or(Ok(()), |node| write!(f, ", for node {node} alone"))
+    }
+}
+
+impl Principal {
+    /// Who a certificate with these names stands for where the DNS domain is `domain`.
+    ///
+    /// One certificate may be for several data centres, or for a server and a client: what counts most in
+    /// `our_datacenter` is taken. If it names several nodes the first one counts, so that no name adds rights.
+    pub fn of<'a>(names: impl IntoIterator<Item = Name<'a>>, domain: &str, our_datacenter: &str) -> Principal {
+        let mut found = Principal::Nobody;
+        for name in names {
+            let other = match name {
+                Name::Dns(name) => of_dns_name(name, domain),
+                Name::Uri(uri) => of_uri(uri, domain),
+            };
+            let Some(other) = other else { continue };
+            if other.rank(our_datacenter) > found.rank(our_datacenter) {
+                found = other;
+            } else {
+                found.learn_node(other);
+            }
+        }
+        found
+    }
+
+    /// The identity of an RPC caller with a verified certificate. One that names no agent, such as a certificate for a
+    /// hostname, is a client of this datacenter. A certificate of a mesh service is not.
+    pub fn of_caller<'a>(
+        names: impl Iterator<Item = Name<'a>> + Clone,
+        domain: &str,
+        our_datacenter: &str,
+    ) -> Principal {
+        match (Principal::of(names.clone(), domain, our_datacenter), is_never_server(names)) {
+            (Principal::Nobody, false) => {
+                Principal::Client { datacenter: our_datacenter.to_ascii_lowercase(), node: None }
+            }
+            (Principal::Server { .. }, true) => Principal::Nobody,
+            (found, _) => found,
+        }
+    }
+
+    /// The URI of a certificate for one node alone. `None` for [`Principal::Nobody`] and without a node.
+    pub fn uri(&self, domain: &str) -> Option<String> {
+        let (role, datacenter, node) = match self {
+            Principal::Nobody => return None,
+            Principal::Client { datacenter, node } => ("client", datacenter, node.as_ref()?),
+            Principal::Server { datacenter, node } => ("server", datacenter, node.as_ref()?),
+        };
+        Some(format!("spiffe://{domain}/agent/{role}/dc/{datacenter}/id/{}", escape_path(node)))
+    }
+
+    /// How much it counts in a data centre: whoever belongs there before all others, servers before clients.
+    fn rank(&self, our_datacenter: &str) -> (bool, u8) {
+        match self {
+            Principal::Nobody => (false, 0),
+            Principal::Client { datacenter, .. } => (same(datacenter, our_datacenter), 1),
+            Principal::Server { datacenter, .. } => (same(datacenter, our_datacenter), 2),
+        }
+    }
+
+    /// Takes the node's name from `other` if that is the same without one.
+    fn learn_node(&mut self, other: Principal) {
+        if let (Principal::Client { datacenter, node }, Principal::Client { datacenter: at, node: known })
+        | (Principal::Server { datacenter, node }, Principal::Server { datacenter: at, node: known }) = (self, other)
+            && *datacenter == at
+            && node.is_none()
+        {
+            *node = known;
+        }
+    }
+}
+
+/// Whether `who` may ask this of a server in `our_datacenter` that demands certificates.
+pub fn may(who: &Principal, asks: Asks<'_>, our_datacenter: &str) -> bool {
+    match (who, asks) {
+        (Principal::Nobody, Asks::Query | Asks::Records { .. } | Asks::Raft) => false,
+        (Principal::Client { datacenter, .. }, Asks::Query) => same(datacenter, our_datacenter),
+        (Principal::Client { datacenter, node }, Asks::Records { node: written }) => {
+            same(datacenter, our_datacenter) && node.as_ref().is_none_or(|own| same(own, written))
+        }
+        (Principal::Client { .. }, Asks::Raft) => false,
+        (Principal::Server { datacenter, .. }, Asks::Query | Asks::Records { .. } | Asks::Raft) => {
+            same(datacenter, our_datacenter)
+        }
+    }
+}
+
+/// Whether a certificate was issued to a client agent or a mesh service. Those are available with few permissions, so
+/// they never pass for a server's, even without `verify_server_hostname`.
+pub fn is_never_server<'a>(names: impl IntoIterator<Item = Name<'a>>) -> bool {
+    names.into_iter().any(|name| {
+        let Name::Uri(uri) = name else { return false };
+        let Some((_, path)) = uri.strip_prefix("spiffe://").and_then(|rest| rest.split_once('/')) else { return false };
+        path.starts_with("agent/client/") || path.starts_with("ns/") && path.contains("/svc/")
+    })
+}
+
+fn same(one: &str, other: &str) -> bool {
+    one.eq_ignore_ascii_case(other)
+}
+
+fn of_dns_name(name: &str, domain: &str) -> Option<Principal> {
+    let below = below(name, domain)?;
+    let (rest, datacenter) = below.rsplit_once('.')?;
+    let (node, role) = rest.rsplit_once('.').map_or((None, rest), |(node, role)| (Some(node), role));
+    match (node, role) {
+        // `*.dc1.consul` is valid for `server.dc1.consul`, but `*.service.consul` names no datacenter.
+        (None, "*") if !LOOKUP_LABELS.iter().any(|label| same(label, datacenter)) => {
+            principal("server", datacenter, None)
+        }
+        _ => principal(role, datacenter, node.filter(|node| *node != "*")),
+    }
+}
+
+fn of_uri(uri: &str, domain: &str) -> Option<Principal> {
+    let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
+    // Consul's own authority puts the id of its cluster before the domain.
+    if !same(trust_domain, domain.trim_end_matches('.')) && below(trust_domain, domain).is_none() {
+        return None;
+    }
+    let (role, path) = path.strip_prefix("agent/")?.split_once("/dc/")?;
+    let (datacenter, node) = path.split_once("/id/")?;
+    principal(role, &unescape_path(datacenter)?, Some(&unescape_path(node)?))
+}
+
+/// What stands before `.domain` in a name.
+fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
+    let (name, domain) = (name.trim_end_matches('.'), domain.trim_matches('.'));
+    let (below, end) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
+    below.strip_suffix('.').filter(|below| !below.is_empty() && same(end, domain))
+}
+
+fn principal(role: &str, datacenter: &str, node: Option<&str>) -> Option<Principal> {
+    if datacenter.is_empty() || node.is_some_and(str::is_empty) {
+        return None;
+    }
+    let (datacenter, node) = (datacenter.to_ascii_lowercase(), node.map(str::to_owned));
+    match role.to_ascii_lowercase().as_str() {
+        "client" => Some(Principal::Client { datacenter, node }),
+        "server" => Some(Principal::Server { datacenter, node }),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,7 @@
+//! Rules that only the leader applies: autopilot, member reconciliation and expiry timers.
+
+pub mod autopilot;
+pub mod document_timer;
+pub mod reconcile;
+pub mod session_timer;
+pub mod tombstone_timer;

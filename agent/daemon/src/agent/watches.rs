@@ -1,0 +1,81 @@
+//! The loop of one watch inside the agent. It asks the agent's own API.
+//!
+//! Ends when it is dropped.
+
+use std::sync::Arc;
+
+use agent_api::watch::{Handler, Plan, Progress, Watch};
+use agent_compat::go::encode_query;
+use agent_core::state::tables::Status;
+use agent_endpoints::own_api::OwnApi;
+use agent_http::message::response::names;
+use agent_local::checks::Prober;
+use serde_json::Value;
+
+/// Follows a watch for as long as it is polled.
+pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
+    let Watch { plan, handler } = watch;
+    let mut progress = Progress::default();
+    let mut token_changed = api.default_token_changed();
+    loop {
+        let answered = tokio::select! {
+            biased;
+            // Another token may read other records at the same index.
+            () = &mut token_changed, if plan.token.is_empty() => {
+                (progress, token_changed) = (Progress::default(), api.default_token_changed());
+                continue;
+            }
+            answered = ask(&api, &plan, progress.index()) => answered,
+        };
+        match answered {
+            Ok((index, value)) => {
+                if let Some(news) = progress.answered(index, value) {
+                    handle(&*prober, &handler, index, news).await;
+                }
+            }
+            Err(error) => {
+                let retry = progress.failed();
+                tracing::error!(watch = ?plan.kind, %error, ?retry, "Watch errored");
+                tokio::time::sleep(retry).await;
+            }
+        }
+    }
+}
+
+/// Asks once; waits for an answer with another index unless `index` is zero.
+async fn ask(api: &OwnApi, plan: &Plan, index: u64) -> Result<(u64, Value), String> {
+    let (path, query) = plan.request(index);
+    let response = api.get(&format!("{path}?{}", encode_query(&query)), &plan.token).await;
+    let response = response.map_err(|error| error.to_string())?;
+    let found = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
+    let value = plan.read(index, response.status.as_u16(), response.whole())?;
+    Ok((found.unwrap_or(0), value))
+}
+
+/// Hands news over. What goes wrong is the handler's, and is only told.
+async fn handle(prober: &dyn Prober, handler: &Handler, index: u64, news: &Value) {
+    let name = handler.name();
+    let body = news.to_string();
+    match handler {
+        Handler::Script(script) => match script.run(Some(index), format!("{body}\n").as_bytes()).await {
+            Ok(ran) => {
+                if let Err(error) = ran.result() {
+                    tracing::error!(watch_handler = %name, %error, "Failed to run watch handler");
+                }
+                tracing::debug!(watch_handler = %name, output = %ran.output, "watch handler output");
+            }
+            Err(error) => tracing::error!(watch_handler = %name, %error, "Failed to run watch handler"),
+        },
+        Handler::Http(target) => {
+            let outcome = prober.probe(&target.request(index, body)).await;
+            match outcome.status {
+                Status::Passing => {
+                    tracing::trace!(watch = %name, output = %outcome.output, "http watch handler output")
+                }
+                Status::Warning | Status::Critical => {
+                    tracing::error!(watch = %name, error = %outcome.output, "Failed to invoke http watch handler");
+                }
+            }
+        }
+    }
+}

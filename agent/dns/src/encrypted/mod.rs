@@ -1,0 +1,117 @@
+//! DNS over TLS, HTTPS and QUIC, for programs that ask across a network where others could listen.
+//!
+//! ```text
+//! front.rs  accepts TCP, bounded ── over loopback ──▶ hickory-server: TLS, HTTPS ── handler.rs ──┐
+//! quic.rs   accepts QUIC, bounded ───────────────────────────────────────────────────────────────┴──▶ stream::Answers
+//! places.rs the bound: the oldest connection makes room for the next
+//! ```
+//!
+//! hickory-server takes any number of connections, and its listener for QUIC shakes hands with one client after the other, so that
+//! a silent one would keep all others waiting. So our listeners stand in front of the former, and in place of the latter.
+
+mod front;
+mod handler;
+mod places;
+mod quic;
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use agent_tls::{PortTls, Protocols};
+use hickory_server::Server;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use super::stream::{Answers, IDLE};
+use handler::Handler;
+
+/// The path of DNS over HTTPS (RFC 8484 leaves it open; clients assume this one).
+const HTTPS_PATH: &str = "/dns-query";
+
+/// Where DNS is answered encrypted. Empty lists switch it off.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EncryptedAddresses {
+    /// DNS over TLS.
+    pub tls: Vec<SocketAddr>,
+    /// DNS over HTTPS.
+    pub https: Vec<SocketAddr>,
+    /// DNS over QUIC.
+    pub quic: Vec<SocketAddr>,
+}
+
+impl EncryptedAddresses {
+    /// Whether there is none.
+    pub fn is_empty(&self) -> bool {
+        let EncryptedAddresses { tls, https, quic } = self;
+        [tls, https, quic].into_iter().all(Vec::is_empty)
+    }
+}
+
+/// What encrypted DNS is made of.
+#[derive(Clone, Debug, Default)]
+pub struct EncryptedDns {
+    /// Where to listen.
+    pub addresses: EncryptedAddresses,
+    /// The port whose certificate is shown.
+    pub certificate: Arc<PortTls>,
+    /// The allowed TLS versions and cipher suites.
+    pub protocols: Protocols,
+}
+
+/// Binds every address and answers there, in tasks of `loops`. Returns where, each after the name of its protocol.
+///
+/// # Errors
+/// An address can't be bound; the text names it.
+pub(super) async fn start(
+    settings: &EncryptedDns,
+    answers: &Answers,
+    loops: &mut JoinSet<()>,
+) -> io::Result<Vec<(&'static str, SocketAddr)>> {
+    let EncryptedDns { addresses, certificate, protocols } = settings;
+    let mut bound = Vec::new();
+    if addresses.is_empty() {
+        return Ok(bound);
+    }
+    let mut server = Server::new(Handler(answers.clone()));
+    for (protocol, alpn, address) in addresses
+        .tls
+        .iter()
+        .map(|address| ("tls", &b"dot"[..], address))
+        .chain(addresses.https.iter().map(|address| ("https", &b"h2"[..], address)))
+    {
+        let context = |error| named(protocol, *address, error);
+        let listener = TcpListener::bind(address).await.map_err(context)?;
+        let behind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(context)?;
+        bound.push((protocol, listener.local_addr().map_err(context)?));
+        loops.spawn(front::relay(listener, behind.local_addr().map_err(context)?));
+        let tls = certificate.beside(alpn, protocols).map_err(io::Error::other)?;
+        match protocol {
+            "tls" => server.register_tls_listener_with_tls_config(behind, IDLE, tls)?,
+            _ => {
+                server.register_https_listener_with_tls_config(behind, IDLE, tls, None, HTTPS_PATH.to_owned())?;
+            }
+        }
+    }
+    for address in &addresses.quic {
+        let context = |error| named("quic", *address, error);
+        let tls = certificate
+            .beside(b"doq", &Protocols { tls13_only: true, ..Protocols::default() })
+            .map_err(io::Error::other)?;
+        let endpoint = quic::listen(*address, tls).map_err(context)?;
+        bound.push(("quic", endpoint.local_addr().map_err(context)?));
+        loops.spawn(quic::serve(endpoint, answers.clone()));
+    }
+    if !addresses.tls.is_empty() || !addresses.https.is_empty() {
+        loops.spawn(async move {
+            if let Err(error) = server.block_until_done().await {
+                tracing::error!(%error, "DNS over TLS and HTTPS has ended");
+            }
+        });
+    }
+    Ok(bound)
+}
+
+fn named(protocol: &str, address: SocketAddr, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("could not listen for DNS over {protocol} on {address}: {error}"))
+}

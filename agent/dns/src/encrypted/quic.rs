@@ -1,0 +1,82 @@
+//! DNS over QUIC (RFC 9250): each question has a stream of its own.
+
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+
+use agent_core::dns::MESSAGE_BYTES_MAX;
+use quinn::crypto::rustls::QuicServerConfig;
+use quinn::{Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, TokioRuntime, TransportConfig, VarInt};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::places::{CONNECTIONS_MAX, Places};
+use crate::stream::{Answers, IDLE, read, write};
+
+/// Questions of one connection that are answered at a time.
+const QUESTIONS_MAX: u32 = 16;
+
+/// What a client may send on one stream before it is read, and all its streams together, in bytes.
+const STREAM_BYTES_MAX: u32 = MESSAGE_BYTES_MAX as u32 + 2;
+
+/// Listens on `address`.
+///
+/// # Errors
+/// As the operating system says.
+pub(super) fn listen(address: SocketAddr, tls: Arc<rustls::ServerConfig>) -> io::Result<Endpoint> {
+    let crypto = QuicServerConfig::try_from(tls).map_err(io::Error::other)?;
+    let mut transport = TransportConfig::default();
+    transport
+        .max_idle_timeout(Some(IDLE.try_into().map_err(io::Error::other)?))
+        .max_concurrent_bidi_streams(VarInt::from_u32(QUESTIONS_MAX))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .stream_receive_window(VarInt::from_u32(STREAM_BYTES_MAX))
+        .receive_window(VarInt::from_u32(2 * STREAM_BYTES_MAX))
+        .send_window(u64::from(2 * STREAM_BYTES_MAX))
+        .datagram_receive_buffer_size(None);
+    let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
+    config.transport_config(Arc::new(transport)).max_incoming(CONNECTIONS_MAX);
+    let socket = UdpSocket::bind(address)?;
+    Endpoint::new(EndpointConfig::default(), Some(config), socket, Arc::new(TokioRuntime))
+}
+
+/// Answers whoever connects, for as long as the task lives.
+pub(super) async fn serve(endpoint: Endpoint, answers: Answers) {
+    let mut places = Places::default();
+    while let Some(incoming) = endpoint.accept().await {
+        // A spoofed source address must cost no handshake and no connection slot.
+        if !incoming.remote_address_validated() {
+            let _ = incoming.retry();
+            continue;
+        }
+        let answers = answers.clone();
+        places.admit(async move {
+            // However it ends, the client notices.
+            let _ = converse(incoming, &answers).await;
+        });
+    }
+}
+
+async fn converse(incoming: Incoming, answers: &Answers) -> Result<(), quinn::ConnectionError> {
+    let connection = incoming.await?;
+    let mut questions = JoinSet::new();
+    loop {
+        let (to, from) = connection.accept_bi().await?;
+        while questions.try_join_next().is_some() {}
+        let answers = answers.clone();
+        questions.spawn(async move {
+            // The client closes what it does not want, and a stream that is dropped tells it.
+            let _ = answer(to, from, &answers).await;
+        });
+    }
+}
+
+async fn answer(mut to: SendStream, mut from: RecvStream, answers: &Answers) -> io::Result<()> {
+    let (mut request, mut reply) = (Vec::new(), Vec::new());
+    timeout(IDLE, read(&mut from, &mut request)).await??;
+    if answers.answer(&request, &mut reply).await {
+        timeout(IDLE, write(&mut to, &reply)).await??;
+        to.finish().map_err(io::Error::other)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,173 @@
+//! The DNS server: sockets, packets and recursion. What is answered is decided in `agent_core::dns`.
+//!
+//! ```text
+//! udp.rs  one loop per socket.rs: receive, respond, send; nothing is spawned for a question about the catalog
+//! tcp.rs  one task per connection, several questions each; encrypted/ the same over TLS, HTTPS and QUIC
+//!    |-> cache.rs: answers about services, encoded in pieces, while the services stay as they are
+//!    \-> respond.rs: packet -> question -> answer from the latest snapshot -> packet
+//!           |-> recursor.rs: names outside the domain, asked elsewhere with a deadline; recursor_addresses.rs knows where
+//!           \-> ask.rs: the catalog, where servers have it -> rpc -> responder.rs: answers by the client's policy.rs
+//! ```
+//!
+//! Every buffer, connection and recursion is bounded.
+
+mod ask;
+mod cache;
+#[cfg(test)]
+mod client_tests;
+mod encrypted;
+pub mod packet;
+mod piece;
+pub mod policy;
+mod recursor;
+mod recursor_addresses;
+#[cfg(test)]
+mod recursor_tests;
+mod remote;
+pub mod respond;
+mod responder;
+mod socket;
+mod stream;
+mod tcp;
+mod udp;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use agent_cluster::acl::AccessControl;
+use agent_core::dns::DnsConfig;
+use agent_core::store::Store;
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::Metrics;
+use arc_swap::ArcSwap;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use recursor::Recursors;
+use respond::Responder;
+use socket::Socket;
+use stream::Answers;
+
+pub use ask::{AskServers, AskSites};
+pub use encrypted::{EncryptedAddresses, EncryptedDns};
+pub use remote::{ServersDns, SitesDns, cache_key};
+pub use responder::{DnsResponder, Elsewhere};
+
+/// How often a port that is free for TCP may turn out to be taken for UDP, when the system chooses it.
+const PORT_TRIES: usize = 16;
+
+/// Who knows the catalog.
+#[derive(Clone)]
+pub enum Source {
+    /// We do, and others reach other data centres.
+    Here(Arc<Store>, Option<Arc<dyn AskSites>>),
+    /// Others do, and answer by our policy.
+    Servers(Arc<dyn AskServers>),
+}
+
+/// What the DNS server is made of.
+pub struct DnsOptions {
+    /// Where to listen, over UDP and TCP. Port zero lets the system choose the same port for both.
+    pub addresses: Vec<SocketAddr>,
+    /// The policy at first.
+    pub config: DnsConfig,
+    /// The data centre of the catalog.
+    pub datacenter: String,
+    /// Who knows the catalog.
+    pub source: Source,
+    /// Wall time and randomness.
+    pub env: Env,
+    /// Where questions are timed.
+    pub metrics: Arc<Metrics>,
+    /// What may be told.
+    pub access: Arc<AccessControl>,
+    /// UDP sockets that share one address: one per core up to this.
+    pub sockets_max: usize,
+    /// The same answers over TLS, HTTPS and QUIC.
+    pub encrypted: EncryptedDns,
+}
+
+/// A running DNS server. Dropping it stops it.
+pub struct DnsServer {
+    addresses: Vec<SocketAddr>,
+    encrypted: Vec<(&'static str, SocketAddr)>,
+    config: Arc<ArcSwap<DnsConfig>>,
+    recursors: Arc<Recursors>,
+    loops: JoinSet<()>,
+}
+
+impl DnsServer {
+    /// Where it really listens, in the order of [`DnsOptions::addresses`].
+    pub fn addresses(&self) -> &[SocketAddr] {
+        &self.addresses
+    }
+
+    /// Where it listens for encrypted questions, each after the name of its protocol.
+    pub fn encrypted_addresses(&self) -> &[(&'static str, SocketAddr)] {
+        &self.encrypted
+    }
+
+    /// Changes the policy; questions from now on see it.
+    pub fn reconfigure(&self, config: DnsConfig) {
+        self.recursors.reconfigure(&config);
+        self.config.store(Arc::new(config));
+    }
+
+    /// Has every socket forget the answers it keeps, when called.
+    pub fn forgetting(&self) -> impl Fn() + Send + Sync + use<> {
+        let config = Arc::clone(&self.config);
+        // They forget with every change of the policy: the same, anew, is one.
+        move || drop(config.rcu(|config| DnsConfig::clone(config)))
+    }
+
+    /// Stops listening and answering, and returns when the sockets are closed.
+    pub async fn shutdown(mut self) {
+        self.loops.shutdown().await;
+    }
+}
+
+/// Binds every address, if there is any, and starts to answer.
+///
+/// # Errors
+/// An address can't be bound; the text names it. Nothing is left running.
+pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
+    let DnsOptions { addresses, config, datacenter, source, env, metrics, access, sockets_max, encrypted } = options;
+    let mut bound = Vec::new();
+    for address in addresses {
+        let context =
+            |error: io::Error| io::Error::new(error.kind(), format!("could not listen for DNS on {address}: {error}"));
+        let count = std::thread::available_parallelism().map_or(1, usize::from).min(sockets_max);
+        let mut tries = 0;
+        let (at, listener, sockets) = loop {
+            // TCP first: it is bound exclusively, so a second agent on the same port fails here although UDP is shared.
+            let listener = TcpListener::bind(address).await.map_err(context)?;
+            let at = listener.local_addr().map_err(context)?;
+            tries += 1;
+            match (0..count).map(|_| Socket::bind(at)).collect::<io::Result<Vec<_>>>() {
+                Ok(sockets) => break (at, listener, sockets),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse && at != address && tries < PORT_TRIES => {}
+                Err(error) => return Err(context(error)),
+            }
+        };
+        bound.push((at, listener, sockets));
+    }
+    let own: Vec<SocketAddr> = bound.iter().map(|(at, ..)| *at).collect();
+    let recursors = Arc::new(Recursors::new(env.clone(), &own));
+    recursors.reconfigure(&config);
+    let config = Arc::new(ArcSwap::from_pointee(config));
+    let responder = Arc::new(Responder::new(source, Arc::clone(&config), datacenter, env, metrics, access));
+    let answers = Answers { responder: Arc::clone(&responder), recursors: Arc::clone(&recursors) };
+    let mut loops = JoinSet::new();
+    for (_, listener, sockets) in bound {
+        for socket in sockets {
+            loops.spawn(udp::serve(socket, Arc::clone(&responder), Arc::clone(&recursors)));
+        }
+        loops.spawn(tcp::serve(listener, answers.clone()));
+    }
+    let encrypted = encrypted::start(&encrypted, &answers, &mut loops).await?;
+    Ok(DnsServer { addresses: own, encrypted, config, recursors, loops })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,242 @@
+//! Asks other DNS servers: the client's own question, or names that an answer points to.
+//!
+//! A question goes on over the transport it came by, so a truncated reply
+//! reaches the client, who then comes back over TCP. Recursors that fail are
+//! passed over; the number of recursions and the time each takes are bounded.
+//! Where a recursor is, [`super::recursor_addresses`] knows.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::dns::config::RecursorStrategy;
+use agent_core::dns::{Data, DnsConfig, Kind, Owner, Record, Recursor};
+use agent_runtime::dns_exchange::{ask_tcp, ask_udp, is_truncated};
+use agent_runtime::env::Env;
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::{Name, RData, RecordType};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
+
+use super::ask::Asking;
+use super::packet;
+use super::recursor_addresses::RecursorAddresses;
+use super::respond::{Asked, Next, Responder, Transport, fail};
+
+/// Recursions that run at a time.
+const RECURSIONS_MAX: usize = 512;
+
+/// Records taken from the answer about one name.
+const RECORDS_MAX: usize = 64;
+
+/// Names resolved for one answer.
+pub(super) const NAMES_MAX: usize = 16;
+
+/// How many recursions may still start, and where their randomness comes from.
+pub(super) struct Recursors {
+    places: Arc<Semaphore>,
+    directory: RecursorAddresses,
+    env: Env,
+}
+
+impl Recursors {
+    /// For an agent that answers DNS at the addresses `own`.
+    pub(super) fn new(env: Env, own: &[SocketAddr]) -> Self {
+        let directory = RecursorAddresses::new(env.clone(), own);
+        Recursors { places: Arc::new(Semaphore::new(RECURSIONS_MAX)), directory, env }
+    }
+
+    /// Prepares for questions under a new policy.
+    pub(super) fn reconfigure(&self, config: &DnsConfig) {
+        self.directory.list(&config.recursors);
+    }
+
+    /// The right to recurse once, unless too many do.
+    pub(super) fn permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.places).try_acquire_owned().ok()
+    }
+
+    /// The reply of the first recursor that knows, with the id of `request`.
+    async fn ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let asked = packet::decode(request).map(|request| request.name).unwrap_or_default();
+        for recursor in self.order(config) {
+            // The host's resolver may ask us: then the lookup waits for this answer, and not the other way round.
+            if recursor.is_looked_up_by(&asked) && !self.directory.knows(&recursor) {
+                continue;
+            }
+            let limit = Duration::from_millis(config.recursor_timeout_ms.max(1));
+            if let Some(mut reply) = self.ask_one(&recursor, request, transport, limit).await {
+                reply[..2].copy_from_slice(&request[..2]);
+                return Some(reply);
+            }
+        }
+        None
+    }
+
+    /// The reply of one recursor, if it knows. One that does not answer may have moved: it is looked up once more.
+    async fn ask_one(
+        &self,
+        recursor: &Recursor,
+        request: &[u8],
+        transport: Transport,
+        limit: Duration,
+    ) -> Option<Vec<u8>> {
+        let mut tried = Vec::new();
+        for _ in 0..2 {
+            let mut addresses = self.directory.addresses(recursor, limit).await;
+            addresses.retain(|address| !tried.contains(address));
+            if addresses.is_empty() {
+                break;
+            }
+            for address in addresses {
+                match timeout(limit, self.exchange(address, request, transport)).await {
+                    Ok(Ok(reply)) => {
+                        self.directory.answered(recursor, address);
+                        if is_answer(&reply) {
+                            return Some(reply);
+                        }
+                        tracing::debug!(%recursor, %address, "recursor refused a query");
+                        return None;
+                    }
+                    Ok(Err(error)) => tracing::debug!(%recursor, %address, %error, "recursor failed"),
+                    Err(_) => tracing::debug!(%recursor, %address, "recursor did not answer in time"),
+                }
+                tried.push(address);
+            }
+            self.directory.did_not_answer(recursor);
+        }
+        None
+    }
+
+    /// Sends a question with an id of its own, and receives the reply to it.
+    async fn exchange(&self, address: SocketAddr, request: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
+        let mut question = request.to_vec();
+        question[..2].copy_from_slice(&(self.env.random.u64() as u16).to_be_bytes());
+        match transport {
+            Transport::Udp => ask_udp(address, &question).await,
+            Transport::Tcp => ask_tcp(address, &question).await,
+        }
+    }
+
+    fn order(&self, config: &DnsConfig) -> Vec<Recursor> {
+        let mut recursors = config.recursors.clone();
+        match config.recursor_strategy {
+            RecursorStrategy::Sequential => {}
+            RecursorStrategy::Random => {
+                for last in (1..recursors.len()).rev() {
+                    recursors.swap(last, (self.env.random.u64() % (last as u64 + 1)) as usize);
+                }
+            }
+        }
+        recursors
+    }
+
+    /// As `ask`, unless too many do already.
+    pub(super) async fn try_ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let _permit = self.permit()?;
+        self.ask(config, request, transport).await
+    }
+
+    /// A reply about what is behind a host name that the answer to `request` points to. `None` when nobody knows.
+    pub(super) async fn resolve(&self, config: &DnsConfig, request: &[u8], name: &str) -> Option<Vec<u8>> {
+        let asked = Name::from_ascii(format!("{name}.")).ok()?;
+        let mut message = Message::query();
+        message.metadata.recursion_desired = true;
+        message.add_query(Query::query(asked, address_type(request)));
+        let question = message.to_vec().ok()?;
+        let reply = self.ask(config, &question, Transport::Udp).await?;
+        if !is_truncated(&reply) {
+            return Some(reply);
+        }
+        // The end of a long chain of aliases is what counts.
+        Some(self.ask(config, &question, Transport::Tcp).await.unwrap_or(reply))
+    }
+}
+
+/// The type of address that whoever sent `request` is after.
+fn address_type(request: &[u8]) -> RecordType {
+    match packet::decode(request).map(|request| request.kind) {
+        Ok(Kind::Aaaa) => RecordType::AAAA,
+        _ => RecordType::A,
+    }
+}
+
+/// The right to do what `next` says, unless too many do.
+pub(super) fn permit(recursors: &Recursors, responder: &Responder, next: &Next) -> Option<OwnedSemaphorePermit> {
+    match next {
+        Next::Ask { .. } => responder.asking()?.permit(),
+        _ => recursors.permit(),
+    }
+}
+
+/// Does what `next` says; afterwards `reply` is what to send.
+pub(super) async fn finish(
+    recursors: &Recursors,
+    responder: &Responder,
+    request: &[u8],
+    transport: Transport,
+    next: Next,
+    reply: &mut Vec<u8>,
+) {
+    let config = responder.config();
+    let next = match next {
+        Next::Authorize => Box::pin(responder.authorize(request, transport, reply)).await,
+        next => next,
+    };
+    match next {
+        Next::Drop | Next::Send | Next::Authorize => {}
+        Next::Forward => {
+            if let Some(answer) = recursors.ask(&config, request, transport).await {
+                *reply = answer;
+            }
+        }
+        Next::Elsewhere { datacenter } => {
+            if let Some(servers) = responder.site(&datacenter) {
+                // The data centre is known: that nobody there answers does not mean that there is no such name.
+                fail(request, reply);
+                Asking::new(servers).finish(recursors, &config, request, transport, false, reply).await;
+            }
+        }
+        Next::Failover(query) => responder.fail_over(query, request, transport, reply).await,
+        Next::Ask { reverse } => {
+            if let Some(asking) = responder.asking() {
+                let asked = Instant::now();
+                asking.finish(recursors, &config, request, transport, reverse, reply).await;
+                responder.time(if reverse { Asked::Reverse } else { Asked::Domain }, asked);
+            }
+        }
+        Next::Resolve { names, seed } => {
+            let mut resolved = BTreeMap::new();
+            for name in names.into_iter().take(NAMES_MAX) {
+                let reply = recursors.resolve(&config, request, &name).await.unwrap_or_default();
+                resolved.insert(name, records(&reply));
+            }
+            responder.again(request, transport, seed, &resolved, reply);
+        }
+    }
+}
+
+/// Whether the recursor knows: that a name does not exist is knowledge, too.
+fn is_answer(reply: &[u8]) -> bool {
+    let code = ResponseCode::from_low(reply[3] & 0x0f);
+    code == ResponseCode::NoError || code == ResponseCode::NXDomain
+}
+
+/// What a reply to [`Recursors::resolve`] says. Nothing when it makes no sense.
+pub(super) fn records(reply: &[u8]) -> Vec<Record> {
+    let Ok(reply) = Message::from_vec(reply) else { return Vec::new() };
+    reply.answers.iter().take(RECORDS_MAX).filter_map(record).collect()
+}
+
+fn record(found: &hickory_proto::rr::Record) -> Option<Record> {
+    let text = |name: &Name| name.to_ascii().trim_end_matches('.').to_owned();
+    let data = match &found.data {
+        RData::A(ip) => Data::A(ip.0),
+        RData::AAAA(ip) => Data::Aaaa(ip.0),
+        RData::CNAME(name) => Data::Cname(text(&name.0)),
+        _ => return None,
+    };
+    Some(Record { owner: Owner::Name(text(&found.name)), ttl_s: found.ttl, data })
+}

@@ -1,0 +1,154 @@
+//! The addresses of recursors: names are looked up when a question needs them, and an address of this agent itself is left out.
+//!
+//! When to look again is the rule of [`agent_core::dns::recursor`]. Lookups run
+//! beside the questions, one name at a time: the system's resolver may hang, and
+//! takes one of the few threads for files and names.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_core::dns::Recursor;
+use agent_core::dns::recursor::{KnownAddresses, leads_to};
+use agent_runtime::env::Env;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+/// What is known of each recursor. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct RecursorAddresses {
+    env: Env,
+    /// Where this agent answers DNS.
+    own: Arc<[SocketAddr]>,
+    places: Arc<Mutex<BTreeMap<Recursor, Arc<Place>>>>,
+    /// Held by whoever asks the system's resolver.
+    resolver: Arc<Semaphore>,
+}
+
+struct Place {
+    known: Mutex<KnownAddresses>,
+    /// Held by the lookup under way.
+    lookup: Arc<Semaphore>,
+    /// What the log was told last.
+    told: Mutex<Option<String>>,
+}
+
+impl RecursorAddresses {
+    /// An empty directory of an agent that answers DNS at the addresses `own`.
+    pub(super) fn new(env: Env, own: &[SocketAddr]) -> Self {
+        RecursorAddresses { env, own: own.into(), places: Arc::default(), resolver: Arc::new(Semaphore::new(1)) }
+    }
+
+    /// Forgets all recursors but these, and looks up those that are new.
+    pub(super) fn list(&self, recursors: &[Recursor]) {
+        lock(&self.places).retain(|known, _| recursors.contains(known));
+        for recursor in recursors {
+            self.refresh(recursor, &self.place(recursor));
+        }
+    }
+
+    /// The addresses of a recursor, the best one first; none if it can't be asked. Waits at most for `limit`, and only
+    /// when nothing is known that can be relied on.
+    pub(super) async fn addresses(&self, recursor: &Recursor, limit: Duration) -> Vec<SocketAddr> {
+        let place = self.place(recursor);
+        self.refresh(recursor, &place);
+        let patience = lock(&place.known).patience(limit);
+        if !patience.is_zero() {
+            let _ = timeout(patience, place.lookup.acquire()).await;
+        }
+        lock(&place.known).addresses().to_vec()
+    }
+
+    /// Whether a recursor can be asked without looking it up.
+    pub(super) fn knows(&self, recursor: &Recursor) -> bool {
+        lock(&self.place(recursor).known).is_reliable()
+    }
+
+    /// A recursor answered at this address.
+    pub(super) fn answered(&self, recursor: &Recursor, address: SocketAddr) {
+        lock(&self.place(recursor).known).answered(address);
+    }
+
+    /// A recursor did not answer at any of its addresses.
+    pub(super) fn did_not_answer(&self, recursor: &Recursor) {
+        lock(&self.place(recursor).known).did_not_answer();
+    }
+
+    fn place(&self, recursor: &Recursor) -> Arc<Place> {
+        let mut places = lock(&self.places);
+        if let Some(place) = places.get(recursor) {
+            return Arc::clone(place);
+        }
+        let place = Place { known: Mutex::default(), lookup: Arc::new(Semaphore::new(1)), told: Mutex::default() };
+        Arc::clone(places.entry(recursor.clone()).or_insert(Arc::new(place)))
+    }
+
+    /// Has a recursor looked up in the background, if it is time to and nobody does.
+    fn refresh(&self, recursor: &Recursor, place: &Arc<Place>) {
+        if !lock(&place.known).is_due(self.env.now()) {
+            return;
+        }
+        let Ok(turn) = Arc::clone(&place.lookup).try_acquire_owned() else { return };
+        let (directory, recursor, place) = (self.clone(), recursor.clone(), Arc::clone(place));
+        tokio::spawn(async move {
+            let (found, problem) = match directory.look_up(&recursor).await {
+                Ok(all) => directory.without_own(&recursor, all).await,
+                Err(error) => (None, Some(format!("could not look up recursor {recursor}: {error}"))),
+            };
+            lock(&place.known).found(directory.env.now(), found);
+            tell(&place, &recursor, problem);
+            drop(turn);
+        });
+    }
+
+    async fn look_up(&self, recursor: &Recursor) -> io::Result<Vec<SocketAddr>> {
+        match recursor {
+            Recursor::Address(address) => Ok(vec![*address]),
+            Recursor::Name { host, port } => {
+                let _turn = self.resolver.acquire().await;
+                self.env.network.look_up(host, *port).await
+            }
+        }
+    }
+
+    /// Those of the addresses that don't lead back here, and what is wrong with the others.
+    async fn without_own(
+        &self,
+        recursor: &Recursor,
+        all: Vec<SocketAddr>,
+    ) -> (Option<Vec<SocketAddr>>, Option<String>) {
+        // Mostly the ports differ, and this host's addresses don't matter.
+        let in_question = all.iter().any(|found| self.own.iter().any(|own| own.port() == found.port()));
+        let host = if in_question { host_addresses().await } else { Vec::new() };
+        let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|found| leads_to(*found, &self.own, &host));
+        let problem = own
+            .first()
+            .map(|own| format!("recursor {recursor} is this agent itself ({own}): ignored, since queries would loop"));
+        (Some(others), problem)
+    }
+}
+
+/// The log hears of a problem once, and of its end.
+fn tell(place: &Place, recursor: &Recursor, problem: Option<String>) {
+    let mut told = lock(&place.told);
+    if *told == problem {
+        return;
+    }
+    match &problem {
+        Some(problem) => tracing::warn!("{problem}"),
+        None => tracing::info!(%recursor, "recursor is available again"),
+    }
+    *told = problem;
+}
+
+async fn host_addresses() -> Vec<IpAddr> {
+    let listed = tokio::task::spawn_blocking(if_addrs::get_if_addrs).await;
+    let interfaces = listed.ok().and_then(Result::ok).unwrap_or_default();
+    interfaces.iter().map(if_addrs::Interface::ip).collect()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,270 @@
+//! Recursors: outside names with chains of aliases behind them, and servers that are written as names themselves.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::sync::{Mutex, OnceLock};
+use std::time::Duration;
+
+use agent_core::dns::{DnsConfig, Recursor};
+use agent_runtime::env::{BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
+use hickory_proto::op::{Message, MessageType};
+use hickory_proto::rr::rdata::{A, AAAA, CNAME};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+use real::cases::dns::{describe, packet};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::task::JoinSet;
+
+use super::recursor_addresses::RecursorAddresses;
+use super::tests::{World, ask_udp};
+use super::*;
+
+/// A chain of aliases as in front of a content network, longer than the three answers that go without EDNS.
+const NEWS: [&str; 5] = [
+    "www.news.test CNAME news.map.cdn.test",
+    "news.map.cdn.test CNAME Edge7.cdn.test",
+    "edge7.cdn.test CNAME edge7.eu.cdn.test",
+    "edge7.eu.cdn.test A 198.51.100.7",
+    "edge7.eu.cdn.test AAAA 2001:db8::7",
+];
+
+/// A server for a zone that stops when it is dropped.
+struct Outside {
+    address: SocketAddr,
+    _loops: JoinSet<()>,
+}
+
+impl Outside {
+    /// Serves records, given as `owner type data`, over UDP in at most 512 bytes, and over TCP.
+    async fn serve(zone: &[&str]) -> Outside {
+        let zone: Arc<[String]> = zone.iter().map(|line| (*line).to_owned()).collect();
+        let (listener, socket) = loop {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            // Another program may have the same port for UDP.
+            if let Ok(socket) = UdpSocket::bind(listener.local_addr().expect("it is bound")).await {
+                break (listener, socket);
+            }
+        };
+        let address = listener.local_addr().expect("it is bound");
+        let mut loops = JoinSet::new();
+        let records = Arc::clone(&zone);
+        loops.spawn(async move {
+            let mut request = [0; 512];
+            while let Ok((length, client)) = socket.recv_from(&mut request).await {
+                let mut reply = reply(&records, &request[..length]);
+                if reply.len() > 512 {
+                    reply = reply[..super::packet::question_end(&reply).expect("it has a question")].to_vec();
+                    reply[2] |= 2;
+                    reply[6..12].fill(0);
+                }
+                socket.send_to(&reply, client).await.expect("the client is there");
+            }
+        });
+        loops.spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut request = vec![0; usize::from(stream.read_u16().await.expect("a length"))];
+                stream.read_exact(&mut request).await.expect("a question");
+                let reply = reply(&zone, &request);
+                stream.write_u16(reply.len() as u16).await.expect("the client is there");
+                stream.write_all(&reply).await.expect("the client is there");
+            }
+        });
+        Outside { address, _loops: loops }
+    }
+}
+
+/// The alias of the name that was asked for, that of the alias, and so on to the records of the type.
+fn reply(zone: &[String], request: &[u8]) -> Vec<u8> {
+    let mut message = Message::from_vec(request).expect("a question");
+    let kind = message.queries[0].query_type();
+    let mut name = message.queries[0].name().to_ascii().trim_end_matches('.').to_lowercase();
+    message.metadata.message_type = MessageType::Response;
+    for line in zone {
+        let words: Vec<&str> = line.split(' ').collect();
+        let [owner, found, data] = words[..] else { panic!("{line}") };
+        let found = RecordType::from_str(found).expect("a known type");
+        if !owner.eq_ignore_ascii_case(&name) || ![kind, RecordType::CNAME].contains(&found) {
+            continue;
+        }
+        let data = match found {
+            RecordType::A => RData::A(A(data.parse().expect("an address"))),
+            RecordType::AAAA => RData::AAAA(AAAA(data.parse().expect("an address"))),
+            _ => {
+                name = data.to_lowercase();
+                RData::CNAME(CNAME(Name::from_ascii(format!("{data}.")).expect("a name")))
+            }
+        };
+        message.add_answer(Record::from_rdata(Name::from_ascii(format!("{owner}.")).expect("a name"), 60, data));
+    }
+    message.to_vec().expect("it fits")
+}
+
+/// The system's network, with the names of hosts in a table.
+struct Hosts {
+    network: Arc<dyn Network>,
+    table: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
+    /// Who is asked for other names, which have no address whatever it says.
+    name_server: OnceLock<SocketAddr>,
+}
+
+impl Hosts {
+    /// An outside world with this table, which is empty at first.
+    fn env() -> (Env, Arc<Hosts>) {
+        let real = Env::real();
+        let hosts = Arc::new(Hosts { network: real.network, table: Mutex::default(), name_server: OnceLock::new() });
+        (Env::new(real.clock, real.random, Arc::clone(&hosts) as Arc<dyn Network>), hosts)
+    }
+
+    fn set(&self, name: &str, addresses: &[SocketAddr]) {
+        self.table.lock().expect("no test panics in here").insert(name.to_owned(), addresses.to_vec());
+    }
+}
+
+impl Network for Hosts {
+    fn listen<'a>(&'a self, address: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
+        self.network.listen(address)
+    }
+
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+        self.network.connect(to)
+    }
+
+    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
+        self.network.datagrams(address)
+    }
+
+    fn look_up<'a>(&'a self, name: &'a str, _: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
+        let found = self.table.lock().expect("no test panics in here").get(name).cloned();
+        Box::pin(async move {
+            if let (None, Some(address)) = (&found, self.name_server.get()) {
+                ask(*address, &format!("{name} A")).await;
+            }
+            found.ok_or_else(|| io::Error::other("no such host"))
+        })
+    }
+}
+
+fn named(host: &str) -> Recursor {
+    Recursor::Name { host: host.to_owned(), port: 53 }
+}
+
+/// An agent with these recursors, and where it answers.
+async fn agent(world: &World, env: Env, recursors: Vec<Recursor>) -> (DnsServer, SocketAddr) {
+    // Whatever is waited for comes by itself, however busy this machine is.
+    let config = DnsConfig { recursors, recursor_timeout_ms: 600_000, ..world.config.clone() };
+    let server = start(DnsOptions { config, env, ..world.options() }).await.expect("a free port");
+    let address = server.addresses()[0];
+    (server, address)
+}
+
+async fn ask(address: SocketAddr, question: &str) -> Vec<String> {
+    describe(&ask_udp(address, &packet(question)).await, false)
+}
+
+/// Lets time pass, as far as timers see.
+async fn pass(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+}
+
+const QUESTION: &str = "edge7.eu.cdn.test A";
+const KNOWN: [&str; 2] = ["NOERROR", "answer edge7.eu.cdn.test. 60 A 198.51.100.7"];
+const UNKNOWN: [&str; 1] = ["SERVFAIL ra"];
+
+#[tokio::test]
+async fn a_service_at_an_outside_name_is_answered_with_the_end_of_its_chain() {
+    let outside = Outside::serve(&NEWS).await;
+    let mut world = World::default();
+    world.register(r#"{"Node":"news","Address":"www.news.test","Service":{"Service":"paper","Port":80}}"#);
+    let (_server, address) = agent(&world, Env::real(), vec![outside.address.into()]).await;
+
+    for (kind, end) in [("A", "A 198.51.100.7"), ("AAAA", "AAAA 2001:db8::7")] {
+        let expected = [
+            "NOERROR aa ra",
+            "answer edge7.cdn.test. 0 CNAME edge7.eu.cdn.test.",
+            &format!("answer edge7.eu.cdn.test. 0 {end}"),
+            "answer news.map.cdn.test. 0 CNAME Edge7.cdn.test.",
+            "answer paper.service.consul. 0 CNAME www.news.test.",
+            "answer www.news.test. 0 CNAME news.map.cdn.test.",
+        ];
+        assert_eq!(ask(address, &format!("paper.service.consul {kind}")).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_chain_that_does_not_fit_a_datagram_is_fetched_over_tcp() {
+    let long = |letter: &str| [letter.repeat(60), letter.repeat(60), letter.repeat(60), "test".to_owned()].join(".");
+    let (first, second, third) = (long("a"), long("b"), long("c"));
+    let zone = [
+        format!("db.test CNAME {first}"),
+        format!("{first} CNAME {second}"),
+        format!("{second} CNAME {third}"),
+        format!("{third} A 198.51.100.9"),
+    ];
+    let outside = Outside::serve(&zone.each_ref().map(String::as_str)).await;
+    let mut world = World::default();
+    world.register(r#"{"Node":"n","Address":"db.test","Service":{"Service":"db","Port":80}}"#);
+    let (_server, address) = agent(&world, Env::real(), vec![outside.address.into()]).await;
+
+    let whole = ask(address, "db.service.consul A edns=1232").await;
+    assert!(whole.contains(&format!("answer {third}. 0 A 198.51.100.9")), "{whole:?}");
+    // A client that takes less learns that there is more.
+    assert_eq!(ask(address, "db.service.consul A").await[0], "NOERROR aa tc ra");
+}
+
+#[tokio::test]
+async fn a_recursor_is_found_by_its_name_and_again_after_it_moved() {
+    let (env, hosts) = Hosts::env();
+    let first = Outside::serve(&NEWS).await;
+    hosts.set("dns.test", &[first.address]);
+    let (_server, address) = agent(&World::default(), env, vec![named("dns.test")]).await;
+    assert_eq!(ask(address, QUESTION).await, KNOWN);
+
+    drop(first);
+    let second = Outside::serve(&NEWS).await;
+    hosts.set("dns.test", &[second.address]);
+    pass(Duration::from_secs(1)).await;
+
+    assert_eq!(ask(address, QUESTION).await, KNOWN);
+}
+
+#[tokio::test]
+async fn a_recursor_without_an_address_keeps_nothing_from_starting_and_is_found_later() {
+    let (env, hosts) = Hosts::env();
+    let outside = Outside::serve(&NEWS).await;
+    let (_server, address) = agent(&World::default(), env, vec![named("dns.test")]).await;
+    assert_eq!(ask(address, QUESTION).await, UNKNOWN);
+
+    hosts.set("dns.test", &[outside.address]);
+    pass(Duration::from_secs(1)).await;
+
+    assert_eq!(ask(address, QUESTION).await, KNOWN);
+}
+
+#[tokio::test]
+async fn an_agent_that_its_host_resolves_by_is_not_asked_in_a_circle_for_its_recursor() {
+    let (env, hosts) = Hosts::env();
+    let outside = Outside::serve(&NEWS).await;
+    let (_server, address) = agent(&World::default(), env, vec![named("dns.test"), outside.address.into()]).await;
+    hosts.name_server.set(address).expect("it is set once");
+    pass(Duration::from_secs(1)).await;
+
+    let answer = tokio::time::timeout(Duration::from_secs(60), ask(address, QUESTION)).await;
+
+    assert_eq!(answer.expect("nobody waits for themselves"), KNOWN);
+}
+
+#[tokio::test]
+async fn a_recursor_that_is_this_agent_itself_is_left_out() {
+    let (env, hosts) = Hosts::env();
+    let own: SocketAddr = ([0, 0, 0, 0], 53).into();
+    let other: SocketAddr = ([192, 0, 2, 1], 53).into();
+    hosts.set("both.test", &[([127, 0, 0, 1], 53).into(), other]);
+    let directory = RecursorAddresses::new(env, &[own]);
+    let limit = Duration::from_secs(10);
+
+    assert_eq!(directory.addresses(&named("both.test"), limit).await, [other]);
+    assert_eq!(directory.addresses(&([127, 0, 0, 9], 53).into(), limit).await, []);
+    assert_eq!(directory.addresses(&([127, 0, 0, 9], 5353).into(), limit).await, [([127, 0, 0, 9], 5353).into()]);
+}

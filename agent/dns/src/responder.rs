@@ -1,0 +1,143 @@
+//! The servers' side of DNS for client agents: a question that came over RPC, answered from the catalog.
+//!
+//! The client's policy decides how, as if its own agent had the catalog. Nobody
+//! else is asked: what needs recursors goes back to the client, who has its own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use agent_cluster::acl::AccessControl;
+use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsReply};
+use agent_cluster::wan::Found;
+use agent_core::dns::name::{Question, parse};
+use agent_core::dns::{MESSAGE_BYTES_MAX, View};
+use agent_core::query::Query;
+use agent_core::store::Store;
+use agent_runtime::env::Env;
+use bytes::Bytes;
+
+use super::policy::{self, Policy};
+use super::recursor::{NAMES_MAX, records};
+use super::respond::{Next, Transport, respond_as, respond_found};
+
+/// Whom a question is for that the catalog here does not answer.
+pub enum Elsewhere {
+    /// Another data centre.
+    Site(String),
+    /// Those that a prepared query names.
+    Query(Box<Query>),
+}
+
+/// Answers the questions of client agents. Cheap to clone.
+#[derive(Clone)]
+pub struct DnsResponder {
+    store: Arc<Store>,
+    datacenter: Arc<str>,
+    env: Env,
+    access: Arc<AccessControl>,
+}
+
+impl DnsResponder {
+    /// A desk that answers from this catalog of this data centre.
+    pub fn new(store: Arc<Store>, datacenter: &str, env: Env, access: Arc<AccessControl>) -> Self {
+        DnsResponder { store, datacenter: datacenter.into(), env, access }
+    }
+
+    /// Whom else a question is for, if there is anybody.
+    pub fn elsewhere(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Option<Elsewhere> {
+        let Policy { config, .. } = policy::decode(&head.policy).ok()?;
+        let request = super::packet::decode(packet).ok()?;
+        match parse(&request.name, request.kind, &config) {
+            Question::Node { datacenter: Some(named), .. }
+            | Question::Service { datacenter: Some(named), .. }
+            | Question::Connect { datacenter: Some(named), .. }
+            | Question::Query { datacenter: Some(named), .. }
+                if !named.eq_ignore_ascii_case(&self.datacenter) =>
+            {
+                Some(Elsewhere::Site(named.to_owned()))
+            }
+            Question::Query { .. } | Question::OfPeer { .. } => match self.next(token, head, packet, false).ok()?.0 {
+                Next::Failover(query) => Some(Elsewhere::Query(query)),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// The answer to a packet by a token, with the addresses that are tagged `wan` if those are wanted.
+    ///
+    /// # Errors
+    /// The request is malformed, or the catalog is not usable yet; the text says why.
+    pub fn answer(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<DnsAnswer, String> {
+        let (next, out) = self.next(token, head, packet, wan_addresses)?;
+        let (reply, out) = match next {
+            Next::Forward => (DnsReply::Recurse, Vec::new()),
+            Next::Resolve { mut names, seed } if head.resolved.is_none() => {
+                names.truncate(NAMES_MAX);
+                (DnsReply::Resolve { names, seed }, out)
+            }
+            Next::Drop => (DnsReply::Whole, Vec::new()),
+            // Whatever is still unresolved stays so.
+            _ => (DnsReply::Whole, out),
+        };
+        Ok(DnsAnswer { head: reply, packet: Bytes::from(out) })
+    }
+
+    /// The answer to a packet with what another data centre has for the prepared query that it asks for.
+    ///
+    /// # Errors
+    /// As [`DnsResponder::answer`].
+    pub fn answer_found(
+        &self,
+        head: &DnsHead,
+        packet: &[u8],
+        query: &Query,
+        found: Found,
+    ) -> Result<DnsAnswer, String> {
+        let Policy { config, recursion } = policy::decode(&head.policy)?;
+        let (state, resolved) = (self.store.snapshot(), BTreeMap::new());
+        let (seed, unix_s) = (self.env.random.u64(), self.unix_s());
+        let datacenter = &self.datacenter;
+        let view = View { state: &state, config: &config, datacenter, unix_s, seed, resolved: &resolved, rights: None };
+        let mut out = Vec::new();
+        respond_found(view, recursion, packet, transport(head), (query, found), &mut out);
+        Ok(DnsAnswer { head: DnsReply::Whole, packet: Bytes::from(out) })
+    }
+
+    fn unix_s(&self) -> u32 {
+        u32::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(u32::MAX)
+    }
+
+    fn next(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<(Next, Vec<u8>), String> {
+        if self.store.is_behind() {
+            return Err("this server has restarted and has not caught up with a leader yet".to_owned());
+        }
+        if packet.len() > MESSAGE_BYTES_MAX {
+            return Err(format!("a dns packet has at most {MESSAGE_BYTES_MAX} bytes"));
+        }
+        let Policy { mut config, recursion } = policy::decode(&head.policy)?;
+        config.wan_addresses = wan_addresses;
+        let state = self.store.snapshot();
+        let rights = self.access.for_dns(&self.store, token);
+        if rights.as_ref().is_some_and(|token| token.is_unresolved()) {
+            return Err("the DNS token cannot be resolved while the primary datacenter is unreachable".to_owned());
+        }
+        let rights = rights.as_ref().map(|resolved| &resolved.rights);
+        let (seed, resolved) = match &head.resolved {
+            None => (self.env.random.u64(), BTreeMap::new()),
+            Some(said) => {
+                let known = said.replies.iter().take(NAMES_MAX);
+                (said.seed, known.map(|(name, reply)| (name.clone(), records(reply))).collect())
+            }
+        };
+        let (unix_s, datacenter) = (self.unix_s(), &self.datacenter);
+        let view = View { state: &state, config: &config, datacenter, unix_s, seed, resolved: &resolved, rights };
+        let mut out = Vec::new();
+        let next = respond_as(view, recursion, packet, transport(head), &mut out).next;
+        Ok((next, out))
+    }
+}
+
+fn transport(head: &DnsHead) -> Transport {
+    if head.tcp { Transport::Tcp } else { Transport::Udp }
+}

@@ -1,0 +1,28 @@
+//! `/v1/agent/token`: the tokens that this agent uses itself.
+
+use agent_cluster::acl::TokenUse;
+use agent_core::local::Input;
+use agent_http::message::decode::{request_body, text_of};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+use tokio::task::spawn_blocking;
+
+use super::enabled;
+use crate::Api;
+
+pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let body = request_body(&request.body)?;
+    let word = request.rest();
+    let unknown = || ApiError::not_found(format!("Token {word:?} is unknown"));
+    let tokens = api.access.set_token(TokenUse::parse(word).ok_or_else(unknown)?, text_of(&body, "Token"));
+    // Registrations that ACLs blocked may now succeed.
+    api.local.send(Input::ServersChanged).await?;
+    if let Some(folder) = api.access.settings.tokens_folder() {
+        let kept = spawn_blocking(move || tokens.keep(&folder)).await;
+        let kept = kept.map_err(|panic| panic.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));
+        kept.map_err(|why| ApiError::internal(format!("the token is in use, but was not kept for a restart: {why}")))?;
+    }
+    tracing::info!(token = word, "Updated agent's ACL token");
+    Ok(Response::empty(StatusCode::OK))
+}

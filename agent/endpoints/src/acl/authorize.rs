@@ -1,0 +1,71 @@
+//! `/v1/internal/acl`: what a token may do, asked by user interfaces and by client agents.
+
+use agent_core::acl::Resolved;
+use agent_core::acl::rules::Kind;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+use serde_json::Value;
+
+use super::{bad_request, enabled};
+use crate::ServerApi;
+
+/// How many questions a request may have, as in Consul.
+const QUESTIONS_MAX: usize = 64;
+
+pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let undecoded = |reason| bad_request(format!("Failed to decode request body: {reason}"));
+    let Value::Array(mut questions) = first_value(&request.body).map_err(undecoded)? else {
+        return Err(undecoded("write a list of objects with Resource, Segment and Access".to_owned()));
+    };
+    if questions.len() > QUESTIONS_MAX {
+        return Err(bad_request(format!("Refusing to process more than {QUESTIONS_MAX} authorizations at once")));
+    }
+    for question in &mut questions {
+        let (kind, name, access) =
+            (text_of(question, "Resource"), text_of(question, "Segment"), text_of(question, "Access"));
+        let resource =
+            resource(kind, name).ok_or_else(|| bad_request(format!("Invalid ACL resource requested: {kind:?}")))?;
+        let access = match access {
+            "read" => Access::Read,
+            "write" => Access::Write,
+            "list" if kind == "key" => Access::List,
+            other => return Err(bad_request(format!("Invalid access level for {kind} resource: {other}"))),
+        };
+        question["Allow"] = request.authorizer.allows(access, resource).into();
+    }
+    Ok(Response::json(request, api.limits.pretty, &questions))
+}
+
+fn resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
+    Some(match Kind::parse(kind)? {
+        Kind::Acl => Resource::Acl,
+        Kind::Agent => Resource::Agent(name),
+        Kind::Event => Resource::Event(name),
+        Kind::Intention => Resource::Intention(name),
+        Kind::Key => Resource::Key(name),
+        Kind::Keyring => Resource::Keyring,
+        Kind::Mesh => Resource::Mesh,
+        Kind::Node => Resource::Node(name),
+        Kind::Operator => Resource::Operator,
+        Kind::Peering => Resource::Peering,
+        Kind::Query => Resource::Query(name),
+        Kind::Service => Resource::Service(name),
+        Kind::Session => Resource::Session(name),
+    })
+}
+
+/// All rights of the request's token, for a client agent that decides itself while no server answers.
+pub(super) async fn rights(_: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    // Servers answer all that is asked about intentions.
+    let resolved = request
+        .authorizer
+        .resolved()
+        .map(|known| Resolved { rights: known.rights.for_older_agents(), ..(**known).clone() });
+    let body = postcard::to_allocvec(&resolved);
+    let mut response = Response::text(StatusCode::OK, body.map_err(|error| ApiError::internal(error.to_string()))?);
+    response.set_header("content-type", "application/octet-stream");
+    Ok(response)
+}

@@ -1,0 +1,98 @@
+//! `/v1/acl/binding-rule`: what those get who log in by an auth method.
+
+use agent_core::acl::login::{Identity, TEMPLATED, fill, is_name};
+use agent_core::acl::record::Record;
+use agent_core::filter::{Family, Filter, FilterError};
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_http::message::decode::text_of;
+use agent_http::message::{ApiError, Request, Response};
+use serde_json::{Value, json};
+
+use super::templated_policy::fault;
+use super::{Kind, Missing, enabled, put, write as write_documents};
+use crate::ServerApi;
+
+const RULE: Kind =
+    Kind { collection: Collection::BindingRule, name: "binding rule", title: "Binding Rule", besides: &["Namespace"] };
+
+const TEXTS: [&str; 5] = ["Description", "AuthMethod", "Selector", "BindType", "BindName"];
+
+fn view(rule: &Record) -> Value {
+    let mut view = super::view(rule);
+    put(&mut view, "ID", rule.id.as_str());
+    view.into()
+}
+
+fn find(state: &State, id: &str) -> Option<Value> {
+    Record::by_id(state, Collection::BindingRule, id).as_ref().map(view)
+}
+
+pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let method = request.parameter("authmethod").unwrap_or_default();
+    super::show(api, request, Missing::NotFound, &|state| {
+        let mut rules = Record::all(state, Collection::BindingRule);
+        rules.retain(|rule| method.is_empty() || rule.text("AuthMethod") == method);
+        Some(rules.iter().map(view).collect())
+    })
+    .await
+}
+
+pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    RULE.check_id(request.rest())?;
+    super::show(api, request, Missing::NotFound, &|state| find(state, request.rest())).await
+}
+
+pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let body = RULE.body(request)?;
+    let fields = RULE.fields(&body)?;
+    let mut rule = RULE.target(api, request, &fields)?;
+    for member in TEXTS {
+        rule.set(member, RULE.text(&fields, member)?.into());
+    }
+    let variables = fields.string_map("BindVars").map_err(|error| RULE.mistake(error))?;
+    rule.set("BindVars", if variables.is_empty() { Value::Null } else { json!(variables) });
+    let invalid = |why: &str| Err(RULE.invalid(why));
+    let method = rule.text("AuthMethod");
+    if method.is_empty() {
+        return invalid("no AuthMethod is set");
+    }
+    let Some(known) = api.store.read(|state| Record::by_id(state, Collection::AuthMethod, method)) else {
+        return Err(ApiError::internal(format!("cannot find auth method with name {method:?}")));
+    };
+    // Whoever comes by the method has these, with any text.
+    let mappings = known.members["Config"]["ClaimMappings"].as_object().into_iter().flatten();
+    let names = mappings.filter_map(|(_, name)| Some((name.as_str()?.to_owned(), "x".to_owned())));
+    let identity = Identity { values: names.collect(), ..Identity::default() };
+    if let Err(error) = Filter::compile(Family::Login, rule.text("Selector")) {
+        let (FilterError::Malformed(why) | FilterError::Unfit(why)) = error;
+        return Err(ApiError::internal(format!("invalid Binding Rule: Selector is invalid: {why}")));
+    }
+    let kind = rule.text("BindType");
+    if !matches!(kind, "service" | "role" | "node" | TEMPLATED) {
+        return invalid(&format!("unknown BindType {kind:?}"));
+    }
+    let (given, member) = match kind {
+        TEMPLATED => (rule.members.get("BindVars").map_or("", |variables| text_of(variables, "Name")), "BindVars"),
+        _ => (rule.text("BindName"), "BindName"),
+    };
+    let why = match fill(given, &identity) {
+        Ok(name) if kind == TEMPLATED => fault(rule.text("BindName"), &name).unwrap_or_default(),
+        Ok(name) if name.is_empty() => "no BindName is set".to_owned(),
+        Ok(name) if !is_name(&name) => "invalid BindName".to_owned(),
+        Ok(_) => String::new(),
+        Err(why) => format!("invalid {member}: {why}"),
+    };
+    if !why.is_empty() {
+        return invalid(&why);
+    }
+    write_documents(api, vec![rule.put()]).await?;
+    let view = api.store.read(|state| find(state, &rule.id));
+    Ok(Response::json(request, api.limits.pretty, &view))
+}
+
+pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    RULE.delete(api, request).await
+}

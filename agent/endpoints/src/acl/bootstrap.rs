@@ -1,0 +1,135 @@
+//! `/v1/acl/bootstrap`: creates the first management token, once, unless the configuration provides it.
+
+use std::path::{Path, PathBuf};
+
+use agent_compat::go::uuid_fault;
+use agent_core::acl::enforcement::{BOOTSTRAP_ID, is_bootstrapped};
+use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
+use agent_core::level::ACLS;
+use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
+use agent_core::state::{Command, Reply};
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use super::{bad_request, enabled, token};
+use crate::ServerApi;
+use crate::read::{Consistency, barrier};
+use crate::view::time;
+
+/// What people read about the token that `acl bootstrap` makes.
+const BY_HAND: &str = "Bootstrap Token (Global Management)";
+
+/// Makes the first token, if nobody has done so since the `reset`. Returns its id, or when somebody did.
+async fn make(api: &ServerApi, secret: &str, about: &str, reset: Index) -> Result<Result<String, Index>, ApiError> {
+    barrier(api, Consistency::Default).await?;
+    let made = |api: &ServerApi| {
+        let marker = api.store.read(|state| state.document(Collection::Setting, BOOTSTRAP_ID).value);
+        marker.map_or(0, |marker| marker.modify_index)
+    };
+    let before = made(api);
+    if before != reset {
+        return Ok(Err(before));
+    }
+    let secret = if secret.is_empty() { api.env.uuid() } else { secret.to_owned() };
+    // A token with this secret may have been created while the datacenter was open.
+    let existing = api.store.read(|state| Record::named(state, Collection::AclToken, &secret));
+    let (id, modify_index) = existing.map_or_else(|| (api.env.uuid(), 0), |token| (token.id, token.modify_index));
+    let mut first = Record { modify_index, ..Record::new(Collection::AclToken, &id, &secret) };
+    let now = time(api.env.clock.wall_ms());
+    first.set("Description", about.into());
+    first.set("Policies", json!([MANAGEMENT_ID]));
+    first.set("CreateTime", now.clone().into());
+    // Its time makes each a change, also after a reset.
+    let text = json!({"CreateTime": now, "AccessorID": first.id}).to_string();
+    let marker = Document::new(Collection::Setting, BOOTSTRAP_ID, text.into());
+    let marker = DocumentOp::Put { document: Box::new(marker), cas: Some(before) };
+    let applied = api.write(Command::Documents(vec![marker, first.put()])).await?;
+    barrier(api, Consistency::Default).await?;
+    Ok(if applied.reply == Reply::Bool(false) { Err(made(api)) } else { Ok(first.id) })
+}
+
+/// Installs `acl.tokens.initial_management`, unless the datacenter is already bootstrapped.
+///
+/// # Errors
+/// It can't be written yet.
+pub async fn make_configured(api: &ServerApi) -> Result<(), ApiError> {
+    barrier(api, Consistency::Default).await?;
+    let secret = &api.access.settings.first_secret.0;
+    if secret.is_empty() || secret == ANONYMOUS_SECRET {
+        return Ok(());
+    }
+    // Restoring a snapshot from before ACLs were enabled leaves a bootstrapped datacenter without any token.
+    let state = api.store.snapshot();
+    let marker = state.document(Collection::Setting, BOOTSTRAP_ID).value;
+    let reset = marker.filter(|_| state.document_list(Collection::AclToken).value.is_empty());
+    if make(api, secret, "Master Token", reset.map_or(0, |marker| marker.modify_index)).await?.is_ok() {
+        tracing::info!("Created the ACL token of acl.tokens.initial_management");
+    }
+    Ok(())
+}
+
+pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    if !api.access.settings.first_secret.0.is_empty() {
+        // The caller must not get ahead of the configured token.
+        make_configured(api).await?;
+    }
+    let primary = &api.access.settings.primary;
+    if !primary.is_empty() && api.access.holds(&api.store) && !api.store.read(is_bootstrapped) {
+        let why = format!("Permission denied: a secondary datacenter cannot be bootstrapped: use a token of {primary}");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, why));
+    }
+    // An older leader does not know the question; who writes says that it is in the way.
+    if api.levels.reached(ACLS)
+        && let Some(answer) = Box::pin(api.by_leader(request)).await
+    {
+        return answer;
+    }
+    let body = if request.body.trim_ascii().is_empty() { Ok(json!({})) } else { first_value(&request.body) };
+    let body = body.map_err(|reason| bad_request(format!("Request decode failed: {reason}")))?;
+    let wanted = text_of(&body, "BootstrapSecret");
+    if !wanted.is_empty() && uuid_fault(wanted).is_some() {
+        return Err(bad_request("BootstrapSecret is not a valid UUID"));
+    }
+    let file = api.access.settings.reset_file();
+    let reset = match &file {
+        Some(file) => reset_index(file.clone()).await,
+        None => 0,
+    };
+    let made = match make(api, wanted, BY_HAND, 0).await? {
+        Err(before) if before == reset => make(api, wanted, BY_HAND, reset).await?,
+        made => made,
+    };
+    match made {
+        Ok(id) => {
+            if let Some(file) = file.filter(|_| reset > 0) {
+                // What is left there is worth nothing any more.
+                let _ = spawn_blocking(move || std::fs::remove_file(file)).await;
+            }
+            Ok(token::shown(api, request, &id))
+        }
+        Err(before) => {
+            let why = format!("Permission denied: ACL bootstrap no longer allowed (reset index: {before})");
+            Err(ApiError::new(StatusCode::FORBIDDEN, why))
+        }
+    }
+}
+
+/// What an operator wrote who has lost all tokens: the index of the refusal. Zero for nothing.
+async fn reset_index(file: PathBuf) -> Index {
+    let read = spawn_blocking(move || read_reset(&file)).await;
+    read.unwrap_or_default()
+}
+
+fn read_reset(file: &Path) -> Index {
+    let text = std::fs::read(file).ok().and_then(|read| Some(agent_compat::text::decode(&read).ok()?.into_owned()));
+    let Some(text) = text else { return 0 };
+    text.trim().parse().unwrap_or_else(|_| {
+        let file = file.display();
+        tracing::warn!("{file} should have the reset index of the refusal, and nothing else: it is ignored");
+        0
+    })
+}

@@ -1,0 +1,128 @@
+//! The endpoints of Consul's first ACL system, which Consul 1.8 still answers: tokens that have their rules themselves.
+
+use agent_cluster::acl::UnknownToken;
+use agent_core::acl::record::{MANAGEMENT_ID, Record};
+use agent_core::acl::rules::{Notation, translate as translated, validate};
+use agent_core::state::tables::Collection;
+use agent_http::message::decode::{request_body, text_of};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+use serde_json::{Value, json};
+
+use super::token::TOKEN;
+use super::{Missing, bad_request, deletion, enabled, show, write};
+use crate::ServerApi;
+
+fn find(api: &ServerApi, secret: &str) -> Option<Record> {
+    api.store.read(|state| Record::named(state, Collection::AclToken, secret))
+}
+
+fn is_management(token: &Record) -> bool {
+    token.text("Type") == "management" || token.texts("Policies").any(|id| id == MANAGEMENT_ID)
+}
+
+fn view(token: &Record) -> Value {
+    json!({
+        "ID": token.name,
+        "Name": token.text("Description"),
+        "Type": if is_management(token) { "management" } else { "client" },
+        "Rules": token.text("Rules"),
+        "CreateIndex": token.create_index,
+        "ModifyIndex": token.modify_index,
+    })
+}
+
+/// Writes a token by its secret, and answers with that.
+async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> Result<Response, ApiError> {
+    let secret = if secret.is_empty() { api.env.uuid() } else { secret.to_owned() };
+    let is_taken = api.store.read(|state| Record::by_id(state, Collection::AclToken, &secret)).is_some();
+    let mut token = match find(api, &secret) {
+        Some(token) if token.members.contains_key("Type") => token,
+        Some(_) => return Err(ApiError::internal("This token is none of the first ACL system: use /v1/acl/token")),
+        None if is_taken => return Err(ApiError::internal("The ID is the accessor of another token")),
+        None => Record::new(Collection::AclToken, &api.env.uuid(), &secret),
+    };
+    let (kind, rules) = (text_of(body, "Type"), text_of(body, "Rules"));
+    if !matches!(kind, "" | "client" | "management") {
+        return Err(ApiError::internal("Invalid ACL Type"));
+    }
+    validate(rules, Notation::Legacy)
+        .map_err(|error| ApiError::internal(format!("ACL rule compilation failed: {error}")))?;
+    token.set("Type", if kind.is_empty() { "client" } else { kind }.into());
+    token.set("Description", text_of(body, "Name").into());
+    token.set("Rules", rules.into());
+    write(api, vec![token.put()]).await?;
+    Ok(Response::json(request, api.limits.pretty, &json!({"ID": secret})))
+}
+
+pub(super) async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let body = if request.body.is_empty() { json!({}) } else { request_body(&request.body)? };
+    put(api, request, text_of(&body, "ID"), &body).await
+}
+
+pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let body = request_body(&request.body)?;
+    match text_of(&body, "ID") {
+        "" => Err(ApiError::bad_request("ACL ID must be set")),
+        id => put(api, request, id, &body).await,
+    }
+}
+
+fn named(request: &Request) -> Result<&str, ApiError> {
+    Some(request.rest()).filter(|id| !id.is_empty()).ok_or_else(|| ApiError::bad_request("Missing ACL"))
+}
+
+pub(super) async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    if let Some(token) = find(api, named(request)?).filter(|token| token.members.contains_key("Type")) {
+        write(api, vec![deletion(Collection::AclToken, &token.id)]).await?;
+    }
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+pub(super) async fn clone(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let token = find(api, named(request)?).ok_or_else(ApiError::denied)?;
+    put(api, request, "", &view(&token)).await
+}
+
+/// Whoever knows a secret may see what it stands for.
+pub(super) async fn info(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    show(api, request, Missing::NotFound, &|state| {
+        Some(Record::named(state, Collection::AclToken, request.rest()).iter().map(view).collect())
+    })
+    .await
+}
+
+pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    show(api, request, Missing::NotFound, &|state| {
+        let mut tokens = Record::all(state, Collection::AclToken);
+        tokens.retain(|token| token.members.contains_key("Type") || is_management(token));
+        tokens.sort_by(|one, other| one.name.cmp(&other.name));
+        Some(tokens.iter().map(view).collect())
+    })
+    .await
+}
+
+fn rules(rules: &str) -> Result<Response, ApiError> {
+    let translated = translated(rules).map_err(|error| bad_request(error.replace("ACL rules", "rules")))?;
+    Ok(Response::text(StatusCode::OK, translated))
+}
+
+pub(super) async fn translate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    rules(&agent_compat::text::decode(&request.body).map_err(bad_request)?)
+}
+
+pub(super) async fn translate_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    TOKEN.check_id(request.rest())?;
+    let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, request.rest()));
+    let token = token.ok_or(UnknownToken)?;
+    if !token.members.contains_key("Type") {
+        return Err(ApiError::internal("No rules to translate: this is no legacy token"));
+    }
+    rules(token.text("Rules"))
+}

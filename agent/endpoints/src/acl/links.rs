@@ -1,0 +1,128 @@
+//! What tokens and roles have in common: links to policies and roles, and identities.
+
+use agent_api::definition::Fields;
+use agent_core::acl::login::{is_name, templated};
+use agent_core::acl::record::{Record, members};
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_http::message::ApiError;
+use agent_http::message::decode::{member_of, text_of};
+use serde_json::{Map, Value, json};
+
+use super::templated_policy::fault;
+use super::{Kind, put};
+use crate::ServerApi;
+
+/// Adds what a record links to, as far as it is still there, with its name.
+pub(super) fn show(state: &State, record: &Record, view: &mut Map<String, Value>) {
+    for (member, collection) in [("Policies", Collection::AclPolicy), ("Roles", Collection::AclRole)] {
+        let linked = record.texts(member).filter_map(|id| Record::by_id(state, collection, id));
+        let shown: Vec<Value> = linked.map(|linked| json!({"ID": linked.id, "Name": linked.name})).collect();
+        view.remove(member);
+        if !shown.is_empty() {
+            put(view, member, shown);
+        }
+    }
+}
+
+/// Takes the links and identities of a body into a record.
+pub(super) fn take(api: &ServerApi, kind: &Kind, record: &mut Record, fields: &Fields<'_>) -> Result<(), ApiError> {
+    let list = |member: &str| fields.list(member, "[]structs.ACLLink").map_err(|error| kind.mistake(error));
+    let holder = Holder {
+        is_role: record.collection == Collection::AclRole,
+        is_local: record.members.get("Local") == Some(&Value::Bool(true)),
+    };
+    for (member, collection, what) in
+        [("Policies", Collection::AclPolicy, "policy"), ("Roles", Collection::AclRole, "role")]
+    {
+        if members(kind.collection).contains(&member) {
+            record.set(member, each(list(member)?, |link| holder.id(api, link, collection, what))?.into());
+        }
+    }
+    let mut services = each(list("ServiceIdentities")?, |one| holder.service(one))?;
+    services.sort_by(|one, other| text_of(one, "ServiceName").cmp(text_of(other, "ServiceName")));
+    record.set("ServiceIdentities", services.into());
+    record.set("NodeIdentities", each(list("NodeIdentities")?, |one| holder.node(one))?.into());
+    record.set("TemplatedPolicies", each(list("TemplatedPolicies")?, |one| holder.templated_policy(one))?.into());
+    Ok(())
+}
+
+/// What is kept of each, once.
+fn each(given: &[Value], keep: impl Fn(&Value) -> Result<Value, String>) -> Result<Vec<Value>, ApiError> {
+    let mut kept = Vec::new();
+    for one in given {
+        let one = keep(one).map_err(ApiError::internal)?;
+        if !kept.contains(&one) {
+            kept.push(one);
+        }
+    }
+    Ok(kept)
+}
+
+/// Who gets the links.
+struct Holder {
+    is_role: bool,
+    is_local: bool,
+}
+
+const ALLOWED: &str = "Only alphanumeric characters, '-' and '_' are allowed";
+
+impl Holder {
+    fn missing(&self, what: &str) -> String {
+        format!("{what} field on this {}", if self.is_role { "role" } else { "token" })
+    }
+
+    /// The id of what a link names.
+    fn id(&self, api: &ServerApi, link: &Value, collection: Collection, what: &str) -> Result<Value, String> {
+        let (id, name) = (text_of(link, "ID"), text_of(link, "Name"));
+        let found = api.store.read(|state| match id {
+            "" => Record::named(state, collection, name),
+            id => Record::by_id(state, collection, id),
+        });
+        found.map(|found| found.id.into()).ok_or_else(|| match id {
+            "" => format!("No such ACL {what} with name {name:?}"),
+            id if self.is_role => format!("No such {what} with ID: {id}"),
+            id => format!("No such ACL {what} with ID {id:?}"),
+        })
+    }
+
+    /// Adds the data centres that something is limited to. For a local token there is only one.
+    fn limited(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
+        if let Some(named) = member_of(one, "Datacenters").filter(|named| **named != json!([])) {
+            if self.is_local {
+                return Err(format!("{what} cannot specify a list of datacenters on a local token"));
+            }
+            kept["Datacenters"] = named.clone();
+        }
+        Ok(kept)
+    }
+
+    fn service(&self, identity: &Value) -> Result<Value, String> {
+        match text_of(identity, "ServiceName") {
+            "" => Err(self.missing("Service identity is missing the service name")),
+            name if !is_name(name) => Err(format!("Service identity {name:?} has an invalid name. {ALLOWED}")),
+            name => self.limited(&format!("Service identity {name:?}"), identity, json!({"ServiceName": name})),
+        }
+    }
+
+    fn node(&self, identity: &Value) -> Result<Value, String> {
+        match (text_of(identity, "NodeName"), text_of(identity, "Datacenter")) {
+            ("", _) => Err(self.missing("Node identity is missing the node name")),
+            (name, _) if !is_name(name) => Err(format!("Node identity has an invalid name. {ALLOWED}")),
+            (_, "") => Err(self.missing("Node identity is missing the datacenter")),
+            (name, datacenter) => Ok(json!({"NodeName": name, "Datacenter": datacenter})),
+        }
+    }
+
+    fn templated_policy(&self, policy: &Value) -> Result<Value, String> {
+        let template = text_of(policy, "TemplateName");
+        let name = member_of(policy, "TemplateVariables").map_or("", |variables| text_of(variables, "Name"));
+        if template.is_empty() {
+            return Err(self.missing("templated policy is missing the template name"));
+        }
+        match fault(template, name) {
+            Some(why) => Err(why),
+            None => self.limited(&format!("templated policy {template:?}"), policy, templated(template, name)),
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! `/v1/acl/login` and `logout`: a token for whom an auth method vouches, and its end.
+
+use agent_cluster::acl::UnknownToken;
+use agent_compat::duration;
+use agent_core::acl::jwt::verify;
+use agent_core::acl::login::grants;
+use agent_core::acl::record::Record;
+use agent_core::state::tables::Collection;
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
+use serde_json::{Map, Value};
+
+use super::{bad_request, deletion, enabled, token, write};
+use crate::ServerApi;
+use crate::view::time;
+
+pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let body = first_value(&request.body);
+    let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;
+    let name = text_of(&body, "AuthMethod");
+    let method = api.store.read(|state| Record::by_id(state, Collection::AuthMethod, name)).ok_or(UnknownToken)?;
+    let now_ms = api.env.clock.wall_ms();
+    let settings = method.members.get("Config").and_then(Value::as_object);
+    let nothing = Map::new();
+    let identity = verify(text_of(&body, "BearerToken"), settings.unwrap_or(&nothing), now_ms);
+    let identity = identity.map_err(ApiError::internal)?;
+    let members = api.store.read(|state| grants(state, name, &identity, &api.identity.datacenter));
+    if members.is_empty() {
+        return Err(ApiError::denied());
+    }
+    let mut token = Record::new(Collection::AclToken, &api.env.uuid(), &api.env.uuid());
+    token.members = members;
+    let about = body.get("Meta").filter(|meta| meta.as_object().is_some_and(|meta| !meta.is_empty()));
+    let about = about.map(|meta| format!(": {meta}")).unwrap_or_default();
+    token.set("Description", format!("token created via login{about}").into());
+    token.set("AuthMethod", name.into());
+    token.set("Local", (method.text("TokenLocality") != "global").into());
+    token.set("CreateTime", time(now_ms).into());
+    if let Ok(ttl_ms) = duration::parse_ms(method.text("MaxTokenTTL"))
+        && ttl_ms > 0
+    {
+        token.expires_ms = now_ms.saturating_add(ttl_ms);
+        token.set("ExpirationTime", time(token.expires_ms).into());
+    }
+    write(api, vec![token.put()]).await?;
+    Ok(token::shown(api, request, &token.id))
+}
+
+pub(super) async fn logout(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let token = request.authorizer.token();
+    let found = api.store.read(|state| Record::named(state, Collection::AclToken, token));
+    let found = found.filter(|_| !token.is_empty()).ok_or(UnknownToken)?;
+    if found.text("AuthMethod").is_empty() {
+        return Err(ApiError::denied());
+    }
+    write(api, vec![deletion(Collection::AclToken, &found.id)]).await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
+}

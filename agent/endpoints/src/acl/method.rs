@@ -1,0 +1,125 @@
+//! `/v1/acl/auth-method`: who vouches for an identity that wants to log in.
+
+use agent_compat::duration;
+use agent_core::acl::jwt::check_settings;
+use agent_core::acl::record::Record;
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_http::message::{ApiError, Request, Response};
+use serde_json::{Map, Value};
+
+use super::{Kind, Missing, bad_request, deletion, enabled, put, write as write_documents};
+use crate::ServerApi;
+
+const METHOD: Kind = Kind {
+    collection: Collection::AuthMethod,
+    name: "auth method",
+    title: "Auth Method",
+    besides: &["Namespace", "NamespaceRules"],
+};
+
+/// The bounds of a token's life, in nanoseconds.
+const TTL_MIN_NS: i64 = duration::MINUTE;
+const TTL_MAX_NS: i64 = 24 * duration::HOUR;
+
+fn view(method: &Record, with_settings: bool) -> Value {
+    let mut view = super::view(method);
+    put(&mut view, "Name", method.name.as_str());
+    if !with_settings {
+        view.retain(|member, _| !matches!(member.as_str(), "Config" | "MaxTokenTTL" | "TokenLocality"));
+    }
+    view.into()
+}
+
+fn find(state: &State, name: &str) -> Option<Value> {
+    Record::by_id(state, Collection::AuthMethod, name).map(|method| view(&method, true))
+}
+
+pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    super::show(api, request, Missing::NotFound, &|state| {
+        Some(Record::all(state, Collection::AuthMethod).iter().map(|method| view(method, false)).collect())
+    })
+    .await
+}
+
+pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    super::show(api, request, Missing::NotFound, &|state| find(state, request.rest())).await
+}
+
+pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let mut body = METHOD.body(request)?;
+    if !request.rest().is_empty() {
+        let name = body.get("Name").and_then(Value::as_str).unwrap_or_default();
+        if !name.is_empty() && name != request.rest() {
+            return Err(bad_request("AuthMethod Name in URL and payload do not match"));
+        }
+        if let Some(body) = body.as_object_mut() {
+            put(body, "Name", request.rest());
+        }
+    }
+    let fields = METHOD.fields(&body)?;
+    let text = |member: &str| METHOD.text(&fields, member);
+    let name = text("Name")?;
+    let known = api.store.read(|state| Record::by_id(state, Collection::AuthMethod, &name));
+    let mut method = known.unwrap_or_else(|| Record::new(Collection::AuthMethod, &name, &name));
+    METHOD.take_name(api, &mut method, &fields)?;
+    let kind = match text("Type")? {
+        kind if kind.is_empty() => method.text("Type").to_owned(),
+        kind => kind,
+    };
+    if method.modify_index > 0 && kind != method.text("Type") {
+        return Err(ApiError::internal("the Type field of an Auth Method is immutable"));
+    }
+    if kind != "jwt" {
+        return Err(METHOD.invalid("Type should be one of: [jwt]"));
+    }
+    let ttl_ns = fields.duration("MaxTokenTTL").map_err(|error| METHOD.mistake(error))?;
+    let limit = |than: &str, limit| {
+        let (ttl, limit) = (duration::format(ttl_ns), duration::format(limit));
+        Err(ApiError::internal(format!("MaxTokenTTL {ttl} cannot be {than} than {limit}")))
+    };
+    match ttl_ns {
+        0 | TTL_MIN_NS..=TTL_MAX_NS => {}
+        ..TTL_MIN_NS => return limit("less", TTL_MIN_NS),
+        _ => return limit("more", TTL_MAX_NS),
+    }
+    let locality = text("TokenLocality")?;
+    if !matches!(locality.as_str(), "" | "local" | "global") {
+        return Err(METHOD.invalid("TokenLocality should be one of 'local' or 'global'"));
+    }
+    let settings = fields.get("Config").cloned().unwrap_or_else(|| Map::new().into());
+    let Some(checked) = settings.as_object() else { return Err(METHOD.undecoded("Config should be an object")) };
+    check_settings(checked).map_err(|why| METHOD.invalid(why))?;
+    method.set("Type", kind.into());
+    method.set("Config", settings);
+    let ttl = if ttl_ns == 0 { String::new() } else { duration::format(ttl_ns) };
+    for (member, text) in [
+        ("DisplayName", text("DisplayName")?),
+        ("Description", text("Description")?),
+        ("MaxTokenTTL", ttl),
+        ("TokenLocality", locality),
+    ] {
+        method.set(member, if text.is_empty() { Value::Null } else { text.into() });
+    }
+    write_documents(api, vec![method.put()]).await?;
+    let view = api.store.read(|state| find(state, &method.id));
+    Ok(Response::json(request, api.limits.pretty, &view))
+}
+
+/// Removes a method with its rules and the tokens of those who came by it.
+pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let name = request.rest();
+    let mut gone = api.store.read(|state| {
+        let of =
+            |collection| Record::all(state, collection).into_iter().filter(|record| record.text("AuthMethod") == name);
+        of(Collection::BindingRule).chain(of(Collection::AclToken)).collect::<Vec<_>>()
+    });
+    // The method goes first: nobody comes by it while the others go.
+    gone.insert(0, Record::new(Collection::AuthMethod, name, ""));
+    for some in gone.chunks(agent_core::state::document::OPS_MAX) {
+        write_documents(api, some.iter().map(|record| deletion(record.collection, &record.id)).collect()).await?;
+    }
+    Ok(Response::json(request, api.limits.pretty, &true))
+}

@@ -1,0 +1,293 @@
+//! `/v1/acl`: tokens, policies, roles, auth methods and binding rules.
+//!
+//! Records are documents with the members of Consul's API ([`agent_core::acl::record`]). What all kinds have in common is here:
+//! how a body is read, which record it is about, how one is written, shown and removed.
+
+mod agent_token;
+mod authorize;
+mod binding_rule;
+mod bootstrap;
+mod legacy;
+mod links;
+mod login;
+mod method;
+mod policy;
+mod replication;
+mod role;
+mod secondary;
+mod templated_policy;
+#[cfg(test)]
+mod tests;
+mod token;
+
+use agent_core::acl::login::is_name;
+use agent_core::acl::record::{ANONYMOUS_ID, MANAGEMENT_ID, Record, members};
+use agent_core::plugin::digest::Digest;
+use agent_core::state::tables::{Collection, DocumentOp, Index};
+use agent_core::state::{Answer, Command, Reply, State};
+use agent_core::watch::Topic;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper::StatusCode;
+use serde_json::{Map, Value};
+
+pub use bootstrap::make_configured;
+pub(super) use replication::belongs_to;
+pub(super) use replication::news_of;
+pub use secondary::PrimaryOverWan;
+pub(super) use secondary::delegated_to;
+
+use super::import_id::new_id;
+use super::read::{Consistency, ReadOptions, barrier, read};
+use super::routes::{Reach, Route, route};
+use super::{AgentApi, ServerApi};
+use agent_api::definition::{DecodeError, Fields, Source};
+use agent_cluster::acl::UnknownToken;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::first_value;
+use agent_http::message::{ApiError, Request, Response};
+
+/// Routes whose requests need a right to see or to change access control.
+macro_rules! routes {
+    ($($access:ident $method:ident $pattern:literal => $handler:path $([$reach:ident])?),* $(,)?) => {
+        &[$(route!($method $pattern => $handler).needs(Access::$access, Resource::Acl)$(.reaching(Reach::$reach))?),*]
+    };
+}
+
+pub(super) const MANAGED: &[Route] = routes![
+    Read GET "/v1/acl/tokens" => token::list,
+    Write PUT "/v1/acl/token" => token::create [Primary],
+    Read GET "/v1/acl/token/" => token::show,
+    Write PUT "/v1/acl/token/" => token::update [Primary],
+    Write DELETE "/v1/acl/token/" => token::delete [Primary],
+    Read GET "/v1/acl/policies" => policy::list,
+    Write PUT "/v1/acl/policy" => policy::write [Primary],
+    Read GET "/v1/acl/policy/" => policy::show,
+    Write PUT "/v1/acl/policy/" => policy::write [Primary],
+    Write DELETE "/v1/acl/policy/" => policy::delete [Primary],
+    Read GET "/v1/acl/policy/name/" => policy::show_named,
+    Read GET "/v1/acl/roles" => role::list,
+    Write PUT "/v1/acl/role" => role::write [Primary],
+    Read GET "/v1/acl/role/" => role::show,
+    Write PUT "/v1/acl/role/" => role::write [Primary],
+    Write DELETE "/v1/acl/role/" => role::delete [Primary],
+    Read GET "/v1/acl/role/name/" => role::show_named,
+    Read GET "/v1/acl/auth-methods" => method::list,
+    Write PUT "/v1/acl/auth-method" => method::write,
+    Read GET "/v1/acl/auth-method/" => method::show,
+    Write PUT "/v1/acl/auth-method/" => method::write,
+    Write DELETE "/v1/acl/auth-method/" => method::delete,
+    Read GET "/v1/acl/binding-rules" => binding_rule::list,
+    Write PUT "/v1/acl/binding-rule" => binding_rule::write,
+    Read GET "/v1/acl/binding-rule/" => binding_rule::show,
+    Write PUT "/v1/acl/binding-rule/" => binding_rule::write,
+    Write DELETE "/v1/acl/binding-rule/" => binding_rule::delete,
+    Read GET "/v1/acl/templated-policies" => templated_policy::list,
+    Read GET "/v1/acl/templated-policy/name/" => templated_policy::show,
+    Read POST "/v1/acl/templated-policy/preview/" => templated_policy::preview,
+    // Consul 1.8 still answers the endpoints of its first ACL system.
+    Write PUT "/v1/acl/create" => legacy::create,
+    Write PUT "/v1/acl/update" => legacy::update,
+    Write PUT "/v1/acl/destroy/" => legacy::destroy,
+    Write PUT "/v1/acl/clone/" => legacy::clone,
+    Write GET "/v1/acl/list" => legacy::list,
+    Read POST "/v1/acl/rules/translate" => legacy::translate,
+    Read GET "/v1/acl/rules/translate/" => legacy::translate_token,
+];
+
+pub(super) const ROUTES: &[Route] = &[
+    route!(PUT "/v1/acl/bootstrap" => bootstrap::bootstrap).open(),
+    route!(GET "/v1/acl/replication" => replication::progress).open().reaching(Reach::Leader),
+    route!(GET "/v1/internal/acl/records" => replication::records).needs(Access::Write, Resource::Acl),
+    route!(POST "/v1/acl/login" => login::login).open(),
+    route!(POST "/v1/acl/logout" => login::logout),
+    route!(GET "/v1/acl/token/self" => token::show_own),
+    route!(GET "/v1/acl/info/" => legacy::info).open(),
+    route!(POST "/v1/internal/acl/authorize" => authorize::authorize),
+    route!(GET "/v1/internal/acl/rights" => authorize::rights),
+    route!(GET "/v1/internal/acl/resolve" => secondary::resolve_for_secondary),
+    route!(here PUT "/v1/agent/token/" => agent_token::set).needs_agent(Access::Write),
+];
+
+/// Refuses what has no meaning while access control is off, in the words by which clients tell that from a missing endpoint.
+fn enabled(api: &AgentApi) -> Result<(), ApiError> {
+    match api.access.settings.enabled {
+        true => Ok(()),
+        false => Err(ApiError::new(StatusCode::UNAUTHORIZED, "ACL support disabled")),
+    }
+}
+
+/// A kind of record, as errors speak of it.
+struct Kind {
+    collection: Collection,
+    /// In the middle of a sentence.
+    name: &'static str,
+    /// At the beginning of one.
+    title: &'static str,
+    /// What a body may have besides the members that are shown.
+    besides: &'static [&'static str],
+}
+
+fn bad_request(why: impl std::fmt::Display) -> ApiError {
+    ApiError::bad_request(format!("Bad request: {why}"))
+}
+
+impl Kind {
+    fn undecoded(&self, reason: impl std::fmt::Display) -> ApiError {
+        bad_request(format!("{} decoding failed: {reason}", self.title.replace(' ', "")))
+    }
+
+    fn mistake(&self, error: DecodeError) -> ApiError {
+        self.undecoded(error)
+    }
+
+    /// The body of a request.
+    fn body(&self, request: &Request) -> Result<Value, ApiError> {
+        first_value(&request.body).map_err(|reason| self.undecoded(reason))
+    }
+
+    fn fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
+        let known = [members(self.collection), self.besides].concat();
+        Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.mistake(error))
+    }
+
+    fn text(&self, fields: &Fields<'_>, member: &str) -> Result<String, ApiError> {
+        fields.string(member).map_err(|error| self.mistake(error))
+    }
+
+    /// Refuses what can't be an id.
+    fn check_id(&self, id: &str) -> Result<(), ApiError> {
+        match id.len() {
+            0 => Err(bad_request(format!("Missing {} ID", self.name))),
+            36 => Ok(()),
+            _ => Err(ApiError::internal(format!(
+                "failed acl {} lookup: index error: UUID must be 36 characters",
+                self.name
+            ))),
+        }
+    }
+
+    /// The record that a body is about: the one that the path names, or a new one.
+    fn target(&self, api: &ServerApi, request: &Request, fields: &Fields<'_>) -> Result<Record, ApiError> {
+        let (id, given) = (request.rest(), self.text(fields, "ID")?);
+        if id.is_empty() {
+            let exists = |id: &str| api.store.read(|state| Record::by_id(state, self.collection, id).is_some());
+            return match given.is_empty() {
+                true => Ok(Record::new(self.collection, &new_id(request, api.env.uuid(), exists)?, "")),
+                false => Err(bad_request(format!("Cannot specify the ID when creating a new {}", self.name))),
+            };
+        }
+        if !given.is_empty() && given != id {
+            return Err(bad_request(format!("{} ID in URL and payload do not match", self.title)));
+        }
+        let record = api.store.read(|state| Record::by_id(state, self.collection, id));
+        record.ok_or_else(|| ApiError::internal(format!("cannot find {} {id}", self.name)))
+    }
+
+    /// Gives a record the name that a body has, unless another one has it.
+    fn take_name(&self, api: &ServerApi, record: &mut Record, fields: &Fields<'_>) -> Result<(), ApiError> {
+        let name = self.text(fields, "Name")?;
+        let invalid = |why: &str| Err(self.invalid(why));
+        if name.is_empty() {
+            return invalid("no Name is set");
+        }
+        if !is_name(&name) {
+            return invalid("invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
+        }
+        let taken = api.store.read(|state| Record::named(state, self.collection, &name));
+        if taken.is_some_and(|other| other.id != record.id) {
+            return invalid(&format!("A {} with Name {name:?} already exists", self.title));
+        }
+        record.name = name;
+        Ok(())
+    }
+
+    fn invalid(&self, why: impl std::fmt::Display) -> ApiError {
+        ApiError::internal(format!("Invalid {}: {why}", self.title))
+    }
+
+    /// Removes the record that the path names. One that is gone stays so.
+    async fn delete(&self, api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+        enabled(api)?;
+        let id = request.rest();
+        self.check_id(id)?;
+        let forbidden = match id {
+            MANAGEMENT_ID if self.collection == Collection::AclPolicy => "builtin global-management policy",
+            ANONYMOUS_ID if self.collection == Collection::AclToken => "anonymous token",
+            _ => "",
+        };
+        if !forbidden.is_empty() {
+            return Err(ApiError::internal(format!("Delete operation not permitted on the {forbidden}")));
+        }
+        write(api, vec![deletion(self.collection, id)]).await?;
+        Ok(Response::json(request, api.limits.pretty, &true))
+    }
+}
+
+fn deletion(collection: Collection, id: &str) -> DocumentOp {
+    DocumentOp::Delete { collection, id: id.to_owned(), cas: None }
+}
+
+/// Writes documents, and returns once this server has them too.
+async fn write(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<(), ApiError> {
+    let applied = api.write(Command::Documents(ops)).await?;
+    if applied.reply == Reply::Bool(false) {
+        return Err(ApiError::new(StatusCode::CONFLICT, "somebody has changed it meanwhile: try again"));
+    }
+    barrier(api, Consistency::Default).await
+}
+
+/// What an answer about access control depends on.
+const COLLECTIONS: [Collection; 5] =
+    [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
+
+fn changed(state: &State) -> Index {
+    COLLECTIONS.map(|collection| state.documents_changed(collection)).into_iter().max().unwrap_or(0).max(1)
+}
+
+/// What is said where there is no such record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Missing {
+    /// 403, as for a token.
+    Unknown,
+    /// 404.
+    NotFound,
+}
+
+/// Answers a question about records, and waits for a new answer where the client wants that.
+async fn show(
+    api: &ServerApi,
+    request: &Request,
+    missing: Missing,
+    ask: &(dyn Fn(&State) -> Option<Value> + Send + Sync),
+) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let options = ReadOptions::parse(api, request)?;
+    let topics = || COLLECTIONS.map(Topic::documents).to_vec();
+    let found = read(api, &options, topics, |state| Answer { index: changed(state), value: ask(state) }).await?;
+    match (&found.value, missing) {
+        (Some(view), _) => Ok(found.json(api, request, view)),
+        (None, Missing::Unknown) => Err(UnknownToken.into()),
+        (None, Missing::NotFound) => Ok(found.not_found()),
+    }
+}
+
+/// The members of a record as Consul shows them, with its indexes.
+fn view(record: &Record) -> Map<String, Value> {
+    let mut view = record.members.clone();
+    view.insert("CreateIndex".to_owned(), record.create_index.into());
+    view.insert("ModifyIndex".to_owned(), record.modify_index.into());
+    view
+}
+
+/// The same with a hash, by which clients see that something has changed.
+fn hashed(record: &Record) -> Map<String, Value> {
+    let mut view = view(record);
+    let text = format!("{}\0{}", record.name, Value::Object(record.members.clone()));
+    view.insert("Hash".to_owned(), STANDARD.encode(Digest::of(text.as_bytes()).as_bytes()).into());
+    view
+}
+
+fn put(view: &mut Map<String, Value>, member: &str, value: impl Into<Value>) {
+    view.insert(member.to_owned(), value.into());
+}

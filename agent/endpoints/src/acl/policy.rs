@@ -1,0 +1,84 @@
+//! `/v1/acl/policy`: rules with a name.
+
+use agent_core::acl::record::{MANAGEMENT_ID, Record};
+use agent_core::acl::rules::{Notation, validate};
+use agent_core::state::tables::Collection;
+use agent_http::message::{ApiError, Request, Response};
+use serde_json::Value;
+
+use super::{Kind, Missing, enabled, hashed, put, write as write_documents};
+use crate::ServerApi;
+
+const POLICY: Kind =
+    Kind { collection: Collection::AclPolicy, name: "policy", title: "Policy", besides: &["Namespace"] };
+
+fn view(record: &Record, with_rules: bool) -> Value {
+    let mut view = hashed(record);
+    put(&mut view, "ID", record.id.as_str());
+    put(&mut view, "Name", record.name.as_str());
+    for member in ["Description", "Rules"] {
+        put(&mut view, member, record.text(member));
+    }
+    if !with_rules {
+        view.remove("Rules");
+        view.entry("Datacenters").or_insert(Value::Null);
+    }
+    view.into()
+}
+
+pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    super::show(api, request, Missing::NotFound, &|state| {
+        Some(Record::all(state, Collection::AclPolicy).iter().map(|policy| view(policy, false)).collect())
+    })
+    .await
+}
+
+pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    POLICY.check_id(request.rest())?;
+    super::show(api, request, Missing::Unknown, &|state| {
+        Record::by_id(state, Collection::AclPolicy, request.rest()).map(|policy| view(&policy, true))
+    })
+    .await
+}
+
+pub(super) async fn show_named(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    super::show(api, request, Missing::Unknown, &|state| {
+        Record::named(state, Collection::AclPolicy, request.rest()).map(|policy| view(&policy, true))
+    })
+    .await
+}
+
+pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let body = POLICY.body(request)?;
+    let fields = POLICY.fields(&body)?;
+    let mut policy = POLICY.target(api, request, &fields)?;
+    POLICY.take_name(api, &mut policy, &fields)?;
+    let rules = POLICY.text(&fields, "Rules")?;
+    let datacenters = fields.strings("Datacenters").map_err(|error| POLICY.mistake(error))?;
+    if policy.id == MANAGEMENT_ID {
+        let refused = |what: &str| {
+            Err(ApiError::internal(format!(
+                "Changing the {what} the builtin global-management policy is not permitted"
+            )))
+        };
+        if !datacenters.is_empty() {
+            return refused("Datacenters of");
+        }
+        if rules != policy.text("Rules") {
+            return refused("Rules for");
+        }
+    }
+    validate(&rules, Notation::Current).map_err(ApiError::internal)?;
+    policy.set("Description", POLICY.text(&fields, "Description")?.into());
+    policy.set("Rules", rules.into());
+    policy.set("Datacenters", datacenters.into());
+    write_documents(api, vec![policy.put()]).await?;
+    let written = api.store.read(|state| Record::by_id(state, Collection::AclPolicy, &policy.id));
+    Ok(Response::json(request, api.limits.pretty, &view(&written.unwrap_or(policy), true)))
+}
+
+pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    POLICY.delete(api, request).await
+}

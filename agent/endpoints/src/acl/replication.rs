@@ -1,0 +1,84 @@
+//! Tokens, policies and roles in several data centres: the primary one has them, and the others copy them from there.
+
+use agent_core::acl::record::Record;
+use agent_core::replication::records::{ACCESS, news, source};
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use agent_http::message::decode::{first_value, member_of};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+
+use super::enabled;
+use crate::kv::uint;
+use crate::read::{ReadOptions, read};
+use crate::{ServerApi, view};
+
+/// What has changed since an index, for other data centres: with the secrets.
+pub(super) async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    news_of(api, request, ACCESS).await
+}
+
+/// What has changed of these collections since an index.
+pub async fn news_of(api: &ServerApi, request: &Request, collections: &[Collection]) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    let since = uint(request, "since")?.unwrap_or(0);
+    let topics = || collections.iter().copied().map(Topic::documents).collect();
+    // The index that the caller presents may be that of its token, which is not an index of these collections.
+    let ask = |state: &State| {
+        let changed = collections.iter().map(|collection| state.documents_changed(*collection)).max().unwrap_or(0);
+        news(state, collections, if since == options.index_min { since.min(changed) } else { since })
+    };
+    let found = read(api, &options, topics, ask).await?;
+    let encoded = postcard::to_allocvec(&found.value).map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok(found.with_headers(Response::text(StatusCode::OK, encoded)))
+}
+
+/// How far the leader is with its copies.
+pub(super) async fn progress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let copy = api.replication.acl();
+    let (running, index) = copy.as_ref().map_or((false, 0), |copy| (copy.error.is_empty(), copy.index));
+    let time = |at: Option<u64>| at.map_or("0001-01-01T00:00:00Z".to_owned(), view::time);
+    let view = json!({
+        "Enabled": copy.is_some(),
+        "Running": running,
+        "SourceDatacenter": copy.as_ref().map_or("", |copy| &copy.datacenter),
+        "ReplicationType": if copy.is_some() { "tokens" } else { "" },
+        "ReplicatedIndex": index,
+        "ReplicatedRoleIndex": index,
+        "ReplicatedTokenIndex": index,
+        "LastSuccess": time(copy.as_ref().and_then(|copy| copy.succeeded_ms)),
+        "LastError": time(copy.as_ref().and_then(|copy| copy.failed_ms)),
+    });
+    Ok(Response::json(request, api.limits.pretty, &view))
+}
+
+/// The data centre that a written token, policy or role belongs to, if that is another one. New ones belong to the primary data
+/// centre, unless they are tokens for this one alone; known ones to where they come from.
+pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
+    let primary = api.access.settings.copied_from().filter(|_| !request.is_from_site)?;
+    let family = request.path.trim_start_matches("/v1/acl/").split('/').next()?;
+    let collection = match family {
+        "token" => Collection::AclToken,
+        "role" => Collection::AclRole,
+        _ => Collection::AclPolicy,
+    };
+    let id = request.rest().split('/').next().unwrap_or_default();
+    if !id.is_empty() {
+        let known = api.store.read(|state| Record::by_id(state, collection, id));
+        return match known {
+            Some(record) => source(&record).map(str::to_owned),
+            None => Some(primary.to_owned()),
+        };
+    }
+    let stays = request.method == Method::PUT && collection == Collection::AclToken && wants_local_token(request);
+    (!stays).then(|| primary.to_owned())
+}
+
+/// Whether the body of a token write sets `Local`.
+pub(super) fn wants_local_token(request: &Request) -> bool {
+    member_of(&first_value(&request.body).unwrap_or_default(), "Local") == Some(&Value::Bool(true))
+}

@@ -1,0 +1,67 @@
+//! `/v1/acl/role`: policies and identities that several tokens have, under a name.
+
+use agent_core::acl::record::Record;
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_http::message::{ApiError, Request, Response};
+use serde_json::Value;
+
+use super::{Kind, Missing, enabled, hashed, links, put, write as write_documents};
+use crate::ServerApi;
+
+const ROLE: Kind = Kind { collection: Collection::AclRole, name: "role", title: "Role", besides: &["Namespace"] };
+
+fn view(state: &State, record: &Record) -> Value {
+    let mut view = hashed(record);
+    links::show(state, record, &mut view);
+    put(&mut view, "ID", record.id.as_str());
+    put(&mut view, "Name", record.name.as_str());
+    put(&mut view, "Description", record.text("Description"));
+    view.into()
+}
+
+pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let policy = request.parameter("policy").unwrap_or_default();
+    super::show(api, request, Missing::NotFound, &|state| {
+        let mut roles = Record::all(state, Collection::AclRole);
+        roles.retain(|role| policy.is_empty() || role.texts("Policies").any(|id| id == policy));
+        Some(roles.iter().map(|role| view(state, role)).collect())
+    })
+    .await
+}
+
+pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    ROLE.check_id(request.rest())?;
+    super::show(api, request, Missing::NotFound, &|state| {
+        Record::by_id(state, Collection::AclRole, request.rest()).map(|role| view(state, &role))
+    })
+    .await
+}
+
+pub(super) async fn show_named(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    super::show(api, request, Missing::NotFound, &|state| {
+        Record::named(state, Collection::AclRole, request.rest()).map(|role| view(state, &role))
+    })
+    .await
+}
+
+pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let body = ROLE.body(request)?;
+    let fields = ROLE.fields(&body)?;
+    let mut role = ROLE.target(api, request, &fields)?;
+    ROLE.take_name(api, &mut role, &fields)?;
+    role.set("Description", ROLE.text(&fields, "Description")?.into());
+    links::take(api, &ROLE, &mut role, &fields)?;
+    write_documents(api, vec![role.put()]).await?;
+    let view = api.store.read(|state| {
+        let written = Record::by_id(state, Collection::AclRole, &role.id);
+        view(state, written.as_ref().unwrap_or(&role))
+    });
+    Ok(Response::json(request, api.limits.pretty, &view))
+}
+
+pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    ROLE.delete(api, request).await
+}

@@ -1,0 +1,101 @@
+//! A secondary datacenter that does not replicate tokens: the primary resolves its tokens and serves its ACL API.
+
+use std::sync::{Arc, Weak};
+
+use agent_cluster::acl::{Lookup, Primary, UnknownToken};
+use agent_compat::go::encode_query;
+use agent_core::acl::enforcement::is_bootstrapped;
+use agent_core::acl::record::Record;
+use agent_core::acl::resolve::{Place, resolve};
+use agent_core::replication::records::is_local;
+use agent_core::state::Command;
+use agent_core::state::tables::{Collection, Index};
+use agent_core::wan::target::Far;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::env::BoxFuture;
+use bytes::Bytes;
+use hyper::header::HeaderMap;
+use hyper::{Method, StatusCode};
+
+use super::replication::wants_local_token;
+use super::{bad_request, enabled};
+use crate::ServerApi;
+
+/// The largest encoded set of rules that is accepted for one token, in bytes.
+const RULES_BYTES_MAX: usize = 8 << 20;
+
+/// Reaches the primary datacenter through a server's WAN connections. Weak, because the server owns it.
+pub struct PrimaryOverWan(pub Weak<ServerApi>);
+
+impl Primary for PrimaryOverWan {
+    fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup> {
+        Box::pin(async move { self.request(secret, is_cached).await.unwrap_or(Lookup::Unreachable) })
+    }
+
+    fn next_index(&self) -> BoxFuture<'_, Option<Index>> {
+        Box::pin(async move { Some(self.0.upgrade()?.write(Command::Txn(Vec::new())).await.ok()?.index) })
+    }
+}
+
+impl PrimaryOverWan {
+    async fn request(&self, secret: &str, is_cached: bool) -> Option<Lookup> {
+        let api = self.0.upgrade()?;
+        let query = encode_query(&[("for".to_owned(), api.identity.datacenter.clone())]);
+        let uri = format!("/v1/internal/acl/resolve?{query}").parse().ok()?;
+        let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).ok()?;
+        let request = Request { authorizer: Authorizer::new(secret.to_owned()), ..request };
+        let response = api.wan.http(Far::Site(&api.access.settings.primary), &request, is_cached).await.ok()?;
+        match response.status {
+            StatusCode::OK => {
+                let body = response.body.whole_within(RULES_BYTES_MAX).await.ok()?;
+                // Rules of a later version must not count as an outage, which the down policy might allow.
+                Some(postcard::from_bytes(&body).map_or(Lookup::Unknown, |token| Lookup::Found(Arc::new(token))))
+            }
+            // ACLs are disabled, the token is unknown, or the version has no such endpoint.
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => Some(Lookup::Unknown),
+            _ => None,
+        }
+    }
+}
+
+/// The permissions of the request's token in the datacenter that `for` names. Local tokens are not valid there.
+pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let datacenter = request.parameter("for").ok_or_else(|| bad_request("Missing datacenter name in ?for="))?;
+    let place = Place { datacenter: datacenter.to_owned(), default: api.access.settings.default };
+    let (state, secret) = (api.store.snapshot(), request.authorizer.token());
+    let is_local = Record::named(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token));
+    // Any caller can create a token in a datacenter that was left open.
+    let is_valid = !is_local && api.access.holds(&api.store);
+    let token = resolve(&state, secret, api.env.clock.wall_ms(), &place).filter(|_| is_valid).ok_or(UnknownToken)?;
+    let body = postcard::to_allocvec(&token).map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok(Response::text(StatusCode::OK, body))
+}
+
+/// The primary datacenter, if it has the tokens, policies or roles that a request is about.
+///
+/// # Errors
+/// 400 for a local token, whose policies this datacenter would not have.
+pub fn delegated_to<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<&'a str>, ApiError> {
+    let Some(primary) = api.access.settings.resolved_at().filter(|_| !request.is_from_site) else { return Ok(None) };
+    let (collection, id) = match request.path.trim_start_matches("/v1/acl/") {
+        "token/self" | "logout" => {
+            return Ok(api.access.is_of_primary(&api.store, request.authorizer.token()).then_some(primary));
+        }
+        path if path.starts_with("token") => (Collection::AclToken, request.rest()),
+        path if path.starts_with("polic") => (Collection::AclPolicy, request.rest()),
+        path if path.starts_with("role") => (Collection::AclRole, request.rest()),
+        path if path.starts_with("/v1/internal/ui/rights/") => (Collection::AclToken, request.rest()),
+        _ => return Ok(None),
+    };
+    // Tokens from a login are stored here in any case.
+    let is_own = api.store.read(|state| is_bootstrapped(state) || state.document(collection, id).value.is_some());
+    if is_own || request.has("authmethod") || !api.access.holds(&api.store) {
+        return Ok(None);
+    }
+    if collection == Collection::AclToken && wants_local_token(request) {
+        return Err(bad_request("Local tokens are disabled: set acl.enable_token_replication = true on the servers"));
+    }
+    Ok(Some(primary))
+}

@@ -1,0 +1,72 @@
+//! `/v1/acl/templated-policy`: the built-in templates, and the rules that one has for a name.
+
+use agent_core::acl::login::is_name;
+use agent_core::acl::templated::{TEMPLATES, Template};
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
+use serde_json::{Map, Value, json};
+
+use super::{bad_request, enabled};
+use crate::AgentApi;
+
+/// What the variables of a template with a name have to be, as a JSON schema.
+const SCHEMA: &str =
+    r#"{"type": "object", "properties": {"Name": {"type": "string", "minLength": 1}}, "required": ["Name"]}"#;
+
+fn view(template: &Template) -> Value {
+    json!({
+        "TemplateName": template.name,
+        "Description": template.about,
+        "Schema": if template.needs_name() { SCHEMA } else { "" },
+        "Template": template.text(),
+    })
+}
+
+/// What is wrong with the name that somebody gives a template; none if nothing is.
+pub(super) fn fault(template: &str, name: &str) -> Option<String> {
+    let Some(template) = Template::named(template) else {
+        return Some(format!("no such ACL templated policy with Name {template:?}"));
+    };
+    match template.needs_name() && !is_name(name) {
+        false => None,
+        true if name.is_empty() => Some(format!("templated policy {:?} needs the variable Name", template.name)),
+        true => Some(format!(
+            "templated policy {:?} has an invalid Name. Only alphanumeric characters, '-' and '_' are allowed",
+            template.name
+        )),
+    }
+}
+
+/// The template that the path names.
+fn wanted(request: &Request) -> Result<&'static Template, ApiError> {
+    let name = request.rest();
+    Template::named(name).ok_or_else(|| bad_request(format!("Invalid templated policy Name: {name}")))
+}
+
+pub(super) async fn list(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let all: Map<String, Value> = TEMPLATES.iter().map(|template| (template.name.to_owned(), view(template))).collect();
+    Ok(Response::json(request, api.limits.pretty, &all))
+}
+
+pub(super) async fn show(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    Ok(Response::json(request, api.limits.pretty, &view(wanted(request)?)))
+}
+
+pub(super) async fn preview(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
+    enabled(api)?;
+    let template = wanted(request)?;
+    let body = if request.body.is_empty() { Ok(json!({})) } else { first_value(&request.body) };
+    let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;
+    let name = text_of(&body, "Name");
+    if let Some(why) = fault(template.name, name) {
+        return Err(bad_request(why));
+    }
+    let policy = json!({
+        "Name": template.name.replace('/', "-"),
+        "Description": template.about,
+        "Rules": template.fill(name),
+    });
+    Ok(Response::json(request, api.limits.pretty, &policy))
+}

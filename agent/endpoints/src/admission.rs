@@ -1,0 +1,42 @@
+//! Applies the agent's own restrictions to a request before its token is resolved: peering and rate limits.
+
+use agent_cluster::load_shedding::rate::Budget;
+use agent_http::message::{ApiError, Request};
+use hyper::Method;
+
+use super::AgentApi;
+use super::routes::{Handler, Route};
+
+/// Routes without a rate limit. Operators need the first four during an overload. If the others failed, a flood of
+/// requests would keep cached authorization decisions in use after a revocation.
+const UNLIMITED: [&str; 6] = [
+    "/v1/snapshot/part",
+    "/v1/status/",
+    "/v1/operator/raft/",
+    "/v1/operator/autopilot/",
+    "/v1/internal/acl/",
+    "/v1/agent/connect/authorize",
+];
+
+/// Admits a request that enters the cluster at this agent.
+pub(super) fn direct(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
+    charge(api, route, Budget::Rpc)?;
+    forwarded(api, request, route)
+}
+
+/// Admits a request that has passed `limits.rpc_rate` where it entered.
+pub(super) fn forwarded(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
+    super::mesh::settings::check_peering(api, request)?;
+    let budget = if request.method == Method::GET { Budget::Read } else { Budget::Write };
+    if api.identity.server { charge(api, route, budget) } else { Ok(()) }
+}
+
+fn charge(api: &AgentApi, route: &Route, budget: Budget) -> Result<(), ApiError> {
+    let is_limited = api.limits.rates.rate(budget).is_some()
+        && matches!(route.handler, Handler::Server(_))
+        && !UNLIMITED.iter().any(|prefix| route.pattern.starts_with(prefix));
+    if is_limited {
+        api.limits.rates.admit(budget, api.env.now(), &api.metrics)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! `/v1/agent/members`, `join` and `force-leave`: the pool as this agent sees it.
+
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+
+use crate::Api;
+use crate::read::check_namespace;
+use crate::routes::{Route, route};
+use crate::view::MemberView;
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!(here GET "/v1/agent/members" => members),
+    route!(here PUT "/v1/agent/join/" => join).needs_agent(Access::Write),
+    route!(here PUT "/v1/agent/force-leave/" => force_leave).needs(Access::Write, Resource::Operator),
+];
+
+/// The members of the LAN, or the servers of all data centres, which clients don't know.
+async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    if !matches!(request.parameter("segment"), None | Some("" | "_all")) {
+        return Err(ApiError::internal("Network segments are not supported in this version of Consul"));
+    }
+    if is_wan(request) {
+        let servers = match api {
+            Api::Server(server) => server.wan.members(),
+            Api::Client(_) => Vec::new(),
+        };
+        let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Node(name));
+        let servers = servers.iter().filter(|(server, _)| may_read(&server.name));
+        let views: Vec<MemberView> = servers.map(|(server, status)| MemberView::of_site(server, *status)).collect();
+        return Ok(Response::json(request, api.limits.pretty, &views));
+    }
+    let mut members = api.gossip.look(|pool| pool.members().collect::<Vec<_>>()).await?;
+    members.retain(|member| request.authorizer.allows(Access::Read, Resource::Node(&member.profile.name)));
+    let views: Vec<MemberView> = members.iter().map(MemberView::new).collect();
+    Ok(Response::json(request, api.limits.pretty, &views))
+}
+
+async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    if is_wan(request) {
+        let Api::Server(server) = api else {
+            return Err(ApiError::internal("only servers join other data centres: ask one of them"));
+        };
+        if request.rest().trim_start().starts_with(agent_core::ca::invitation::PREFIX) {
+            // Accepting an invitation trusts the CA of another datacenter, just as creating one does.
+            request.require(Access::Write, Resource::Acl)?;
+        }
+        server.wan.join(request.rest()).await.map_err(|error| ApiError::internal(error.to_string()))?;
+        return Ok(Response::empty(StatusCode::OK));
+    }
+    let joined = api.gossip.join(&[request.rest().to_owned()]).await;
+    joined.map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok(Response::empty(StatusCode::OK))
+}
+
+async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let name = request.rest();
+    if let Api::Server(server) = api
+        && server.wan.force_leave(name)
+    {
+        return Ok(Response::empty(StatusCode::OK));
+    }
+    if api.gossip.force_leave(name, request.has("prune")).await? {
+        return Ok(Response::empty(StatusCode::OK));
+    }
+    Err(ApiError::internal(format!("agent: No node found with name '{name}'")))
+}
+
+/// An empty `wan` means the LAN, as in Consul.
+fn is_wan(request: &Request) -> bool {
+    request.parameter("wan").is_some_and(|value| !value.is_empty())
+}

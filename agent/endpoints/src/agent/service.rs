@@ -1,0 +1,151 @@
+//! `/v1/agent/service`: the services that this agent registered.
+
+use std::sync::Arc;
+
+use agent_api::definition::{Defaults, decode_services, warnings_of};
+use agent_compat::go::parse_bool;
+use agent_core::acl::effect::Writer;
+use agent_core::filter::{Family, Filter};
+use agent_core::health::spec::ServiceSpec;
+use agent_core::local::{Input, LocalService, LocalView, Refusal, Source};
+use agent_core::state::tables::Service;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::request_body;
+use agent_http::message::{ApiError, Request, Response, json};
+use agent_local::sync::LocalError;
+
+use crate::Api;
+use crate::read::{ReadOptions, check_namespace};
+use crate::routes::{Reach, Route, route};
+use crate::view::{AgentServiceView, ById};
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!(here GET "/v1/agent/services" => services),
+    route!(here GET "/v1/agent/service/" => service).reaching(Reach::Datacenter),
+    route!(here PUT "/v1/agent/service/register" => register),
+    route!(here PUT "/v1/agent/service/deregister/" => deregister),
+    route!(here PUT "/v1/agent/service/maintenance/" => maintenance),
+];
+
+/// The input together with the request's permissions, which the local state checks before it applies the input.
+pub(super) fn restricted(request: &Request, input: Input) -> Result<Input, ApiError> {
+    Ok(match request.limits()? {
+        Some(token) => Input::Restricted { token: Arc::clone(token), input: Box::new(input) },
+        None => input,
+    })
+}
+
+/// The token to sync a definition with: its own, or the one it came with.
+pub(super) fn token(own: String, request: &Request) -> String {
+    if own.is_empty() { request.authorizer.token().to_owned() } else { own }
+}
+
+/// `filter` of a request for this agent's own records.
+pub(super) fn filter(request: &Request, family: Family) -> Result<Filter, ApiError> {
+    let text = request.parameter("filter").unwrap_or_default();
+    Filter::compile(family, text).map_err(|error| ApiError::internal(error.to_string()))
+}
+
+async fn services(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    let filter = filter(request, Family::Services)?;
+    let view = api.local.view();
+    let listed = view.services.values().map(|local| &local.service).filter(|service| {
+        request.authorizer.allows(Access::Read, Resource::Service(&service.name)) && filter.matches(*service)
+    });
+    let views = ById(listed.map(|service| (service.id.as_str(), AgentServiceView::new(service, None))).collect());
+    Ok(Response::json(request, api.limits.pretty, &views))
+}
+
+/// One service, with a hash of its definition to wait for changes by.
+async fn service(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    let seen = request.parameter("hash").unwrap_or_default();
+    let deadline = tokio::time::Instant::now() + options.wait;
+    let mut view = api.local.view();
+    loop {
+        let local = find(&view, request.rest())?;
+        request.require(Access::Read, Resource::Service(&local.service.name))?;
+        let hash = content_hash(&local.service);
+        if hash != seen || tokio::time::Instant::now() >= deadline {
+            let body = AgentServiceView::new(&local.service, Some(&hash));
+            let mut response = Response::json(request, api.limits.pretty, &body);
+            response.set_header("x-consul-contenthash", &hash);
+            return Ok(response);
+        }
+        tokio::select! {
+            biased;
+            newer = api.local.changed(view.version) => view = newer,
+            () = tokio::time::sleep_until(deadline) => {}
+        }
+    }
+}
+
+fn find<'a>(view: &'a LocalView, id: &str) -> Result<&'a Arc<LocalService>, ApiError> {
+    view.services.get(id).ok_or_else(|| ApiError::not_found(format!("unknown service ID: {id}")))
+}
+
+/// Sixteen digits that change with the definition: FNV-1a over its JSON.
+fn content_hash(service: &Service) -> String {
+    let fold = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    let bytes = json::encode(&AgentServiceView::new(service, None), false);
+    format!("{:016x}", bytes.iter().fold(0xcbf2_9ce4_8422_2325, fold))
+}
+
+async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    let body = request_body(&request.body)?;
+    let specs = decode_services(&body, &Defaults::http())?;
+    let replace_existing_checks = matches!(request.parameter("replace-existing-checks"), Some("" | "true"));
+    let input = |spec: ServiceSpec| {
+        let spec = Box::new(ServiceSpec { token: token(spec.token, request), ..spec });
+        Input::AddService { spec, source: Source::Api, replace_existing_checks }
+    };
+    let inputs: Vec<Input> = specs.into_iter().map(input).collect();
+    if let Some(token) = request.limits()? {
+        // A service is not registered if its sidecar is denied.
+        let (writer, view) = (Writer::new(&token.rights), api.local.view());
+        let decision = inputs.iter().try_for_each(|input| writer.local(&view, &api.identity.node_name, input));
+        decision.map_err(|missing| LocalError::Refused(Refusal::Denied(missing)))?;
+    }
+    // Clients expect an empty answer.
+    for warning in warnings_of(std::slice::from_ref(&body), &[], Defaults::http().source) {
+        tracing::warn!("{warning}");
+    }
+    for input in inputs {
+        api.local.send(restricted(request, input)?).await?;
+    }
+    Ok(Response::empty(hyper::StatusCode::OK))
+}
+
+/// Deregistering what is not there is done already.
+async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    if request.rest().is_empty() {
+        return Err(ApiError::internal("ServiceID missing"));
+    }
+    api.local.send(restricted(request, Input::RemoveService { id: request.rest().to_owned() })?).await?;
+    Ok(Response::empty(hyper::StatusCode::OK))
+}
+
+/// Whether maintenance is to be switched on, and why.
+pub(super) fn maintenance_wish(request: &Request) -> Result<(bool, String), ApiError> {
+    let enable = request.parameter("enable").ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
+    let enable =
+        parse_bool(enable).ok_or_else(|| ApiError::bad_request(format!("Invalid value for enable: {enable:?}")))?;
+    Ok((enable, request.parameter("reason").unwrap_or_default().to_owned()))
+}
+
+async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    let id = request.rest().to_owned();
+    if id.is_empty() {
+        return Err(ApiError::bad_request("Missing service ID"));
+    }
+    let (enable, reason) = maintenance_wish(request)?;
+    match api.local.send(restricted(request, Input::ServiceMaintenance { id, enable, reason })?).await {
+        Ok(()) => Ok(Response::empty(hyper::StatusCode::OK)),
+        Err(LocalError::Refused(unknown @ Refusal::UnknownService(_))) => Err(ApiError::not_found(unknown.to_string())),
+        Err(error) => Err(error.into()),
+    }
+}

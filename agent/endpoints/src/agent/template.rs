@@ -1,0 +1,16 @@
+//! `/v1/agent/templates`: the files that this agent renders, and how each of them does.
+
+use agent_http::message::authorize::Access;
+use agent_http::message::{ApiError, Request, Response};
+
+use crate::Api;
+use crate::read::check_namespace;
+use crate::routes::{Route, route};
+
+pub(crate) const ROUTES: &[Route] = &[route!(here GET "/v1/agent/templates" => templates).needs_agent(Access::Read)];
+
+async fn templates(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    let states = api.templates.all().clone();
+    Ok(Response::json(request, api.limits.pretty, &states))
+}

@@ -1,0 +1,228 @@
+//! Answers what other agents ask of this server: by Raft, the HTTP API, the catalog and DNS.
+//!
+//! The other end of a call is [`agent_cluster::rpc::Pool`] at whoever asks.
+
+use std::sync::Arc;
+
+use crate::ca;
+use agent_cluster::load_shedding::rate::Budget;
+use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
+use agent_cluster::rpc::tunnel::Place;
+use agent_cluster::rpc::{CatalogHead, DnsHead, HttpHead, Serve};
+use agent_core::ca::identity::{Asks, Principal, may};
+use agent_core::peering::{About, Introduction};
+use agent_core::state::Command;
+use agent_core::wan::target::Far;
+use agent_dns::{DnsResponder, Elsewhere, cache_key};
+use agent_http::message::{Request, Response};
+use agent_local::sync::RaftCatalog;
+use agent_raft::{Consensus, Refused, Rpc};
+use agent_runtime::env::{BoxFuture, Stream};
+use agent_runtime::telemetry::Counter;
+use bytes::Bytes;
+
+use crate::{ServerApi, respond_to_agent};
+
+/// What a server answers other agents with.
+pub struct AgentRequests {
+    /// The consensus handle.
+    pub consensus: Consensus,
+    /// The HTTP API.
+    pub api: Arc<ServerApi>,
+    /// The catalog, for the records of client agents.
+    pub catalog: Arc<RaftCatalog>,
+    /// Answers DNS questions.
+    pub dns: DnsResponder,
+}
+
+impl AgentRequests {
+    /// Counts a request against `limits.request_limits`.
+    fn admit(&self, budget: Budget) -> Result<(), String> {
+        let api = &self.api;
+        api.limits.rates.admit(budget, api.env.now(), &api.metrics).map_err(|error| error.to_string())
+    }
+}
+
+impl Serve for AgentRequests {
+    fn counted(&self, counter: Counter) {
+        self.api.agent.metrics.count(counter);
+    }
+
+    fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, Refused>> {
+        let consensus = self.consensus.clone();
+        Box::pin(async move { consensus.handle(rpc, &message).await })
+    }
+
+    fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
+        match head.request(body) {
+            Ok(request) => respond_to_agent(Arc::clone(&self.api), request),
+            Err(error) => Box::pin(std::future::ready(error.response())),
+        }
+    }
+
+    fn http_of_site(&self, peer: Option<Arc<str>>, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
+        match head.request(body) {
+            Ok(request) => {
+                respond_to_agent(Arc::clone(&self.api), Request { is_from_site: true, of_peer: peer, ..request })
+            }
+            Err(error) => Box::pin(std::future::ready(error.response())),
+        }
+    }
+
+    fn catalog(
+        &self,
+        who: Option<&Principal>,
+        token: &str,
+        head: CatalogHead,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+        if let Err(error) = self.admit(if matches!(head, CatalogHead::Write) { Budget::Write } else { Budget::Read }) {
+            return Box::pin(std::future::ready(Err(error)));
+        }
+        let (catalog, who, token) = (Arc::clone(&self.catalog), who.cloned(), token.to_owned());
+        let datacenter = self.api.identity.datacenter.clone();
+        Box::pin(async move { answer_agent(&catalog, who.as_ref(), &token, &datacenter, head, &payload).await })
+    }
+
+    fn enrol(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+        let api = Arc::clone(&self.api);
+        Box::pin(async move { ca::answer::answer(&api, &request).await })
+    }
+
+    fn site(
+        &self,
+        datacenter: String,
+        invitation: u64,
+        secret: [u8; 16],
+        authority: Vec<u8>,
+    ) -> BoxFuture<'static, Result<(), String>> {
+        let api = Arc::clone(&self.api);
+        Box::pin(async move { ca::site::admit(&api, &datacenter, invitation, secret, &authority).await })
+    }
+
+    fn dns_elsewhere(
+        &self,
+        token: &str,
+        head: &DnsHead,
+        packet: &Bytes,
+    ) -> Option<BoxFuture<'static, Result<DnsAnswer, String>>> {
+        let must_wait = self.api.access.dns_must_wait(&self.api.store, token);
+        if !must_wait && remote_target(&self.api, &self.dns, token, head, packet).is_none() {
+            return None;
+        }
+        let (api, dns, token) = (Arc::clone(&self.api), self.dns.clone(), token.to_owned());
+        let question = DnsQuestion { head: head.clone(), packet: packet.clone() };
+        Some(Box::pin(async move {
+            api.access.prepare_dns(&api.store, &token).await;
+            let Some(elsewhere) = remote_target(&api, &dns, &token, &question.head, &question.packet) else {
+                return dns.answer(&token, &question.head, &question.packet, false);
+            };
+            match elsewhere {
+                Elsewhere::Site(datacenter) => {
+                    let answer = api
+                        .wan
+                        .dns_or_seen(&datacenter, &question, &cache_key(&question), &token, &api.access.settings)
+                        .await;
+                    answer.ok_or_else(|| format!("data centre {datacenter} does not answer"))
+                }
+                Elsewhere::Query(query) => match api.wan.found_for(&query, &token).await {
+                    Some(found) => dns.answer_found(&question.head, &question.packet, &query, found),
+                    None => dns.answer(&token, &question.head, &question.packet, false),
+                },
+            }
+        }))
+    }
+
+    fn proxy_of_site(
+        &self,
+        peer: Option<Arc<str>>,
+        to: ProxyAddress<'_>,
+    ) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
+        let (api, to) = (Arc::clone(&self.api), to.into_owned());
+        Box::pin(async move { crate::mesh::proxy::open(api, peer, &to).await })
+    }
+
+    fn tunnel(&self, place: Place, to: ProxyAddress<'_>) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
+        let (api, to) = (Arc::clone(&self.api), to.into_owned());
+        Box::pin(async move {
+            let far = match &place {
+                Place::Datacenter(name) => Far::Site(name),
+                Place::Peer(name) => Far::Peer(name),
+            };
+            crate::mesh::proxy::open_far(&api, far, &to).await
+        })
+    }
+
+    fn peer(&self, who: Introduction) -> BoxFuture<'static, Result<String, String>> {
+        let api = Arc::clone(&self.api);
+        Box::pin(async move { crate::mesh::peering::admit(&api, &who).await })
+    }
+
+    fn peer_said(&self, name: String, about: About) -> BoxFuture<'static, Result<(), String>> {
+        let api = Arc::clone(&self.api);
+        Box::pin(async move { crate::mesh::peering::learn(&api, &name, about).await })
+    }
+
+    fn dns(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Result<DnsAnswer, String> {
+        self.admit(Budget::Read)?;
+        self.dns.answer(token, head, packet, false)
+    }
+
+    fn dns_of_site(
+        &self,
+        head: DnsHead,
+        packet: Bytes,
+        wan_addresses: bool,
+    ) -> BoxFuture<'_, Result<DnsAnswer, String>> {
+        Box::pin(async move {
+            self.api.access.prepare_dns(&self.api.store, "").await;
+            self.dns.answer("", &head, &packet, wan_addresses)
+        })
+    }
+}
+
+/// Where a DNS query must be forwarded, if the local catalog cannot answer it.
+fn remote_target(api: &ServerApi, dns: &DnsResponder, token: &str, head: &DnsHead, packet: &[u8]) -> Option<Elsewhere> {
+    let elsewhere = api.wan.is_open().then(|| dns.elsewhere(token, head, packet))?;
+    elsewhere.filter(|elsewhere| !matches!(elsewhere, Elsewhere::Site(datacenter) if !api.wan.knows(datacenter)))
+}
+
+/// Reads or writes the catalog for another agent.
+///
+/// # Errors
+/// Nothing was done, because it asked for what agents must not do here.
+async fn answer_agent(
+    catalog: &RaftCatalog,
+    who: Option<&Principal>,
+    token: &str,
+    datacenter: &str,
+    head: CatalogHead,
+    payload: &[u8],
+) -> Result<Vec<u8>, String> {
+    // The certificate of one node proves that its agent asks, which needs no token for its own.
+    let own_node = who.and_then(|who| match who {
+        Principal::Client { node, .. } | Principal::Server { node, .. } => node.as_deref(),
+        Principal::Nobody => None,
+    });
+    let answer = match head {
+        CatalogHead::Write => {
+            let command =
+                postcard::from_bytes(payload).map_err(|error| format!("the command cannot be decoded: {error}"))?;
+            let node = match &command {
+                Command::Register(register) => &register.node.name,
+                Command::Deregister { node, .. } => node,
+                _ => {
+                    return Err(
+                        "agents may only register and deregister by RPC: send other commands over HTTP".to_owned()
+                    );
+                }
+            };
+            if !who.is_none_or(|who| may(who, Asks::Records { node }, datacenter)) {
+                return Err(format!("the certificate of this agent is not for node {node}"));
+            }
+            postcard::to_allocvec(&catalog.write_as(command, token, own_node).await)
+        }
+        CatalogHead::Read { node, past } => postcard::to_allocvec(&catalog.read_as(&node, past, token, own_node).await),
+    };
+    answer.map_err(|error| error.to_string())
+}

@@ -1,0 +1,109 @@
+//! The body of `PUT /v1/operator/autopilot/configuration`, refused in the words of Go's decoder.
+//!
+//! Names are taken in any case, and one that is not known is refused: a
+//! misspelt setting would otherwise become zero. Durations are texts, or
+//! numbers of nanoseconds.
+
+use agent_compat::duration;
+use agent_compat::go::{Fault, json_field_error, json_type_error, strconv_error};
+use agent_core::state::tables::AutopilotConfig;
+use agent_http::message::decode::first_value;
+use serde_json::Value;
+
+/// Reads the settings. What is absent or null is zero.
+///
+/// # Errors
+/// What Go's decoder says.
+pub fn decode(body: &[u8]) -> Result<AutopilotConfig, String> {
+    let mut config = AutopilotConfig {
+        cleanup_dead_servers: false,
+        last_contact_threshold_ns: 0,
+        max_trailing_logs: 0,
+        min_quorum: 0,
+        server_stabilization_time_ns: 0,
+        ..AutopilotConfig::default()
+    };
+    let fields = match first_value(body)? {
+        Value::Null => return Ok(config),
+        Value::Object(fields) => fields,
+        other => return Err(json_type_error(&other, "api.AutopilotConfiguration")),
+    };
+    for (name, value) in fields {
+        set(&mut config, &name, &value)?;
+    }
+    Ok(config)
+}
+
+fn set(config: &mut AutopilotConfig, name: &str, value: &Value) -> Result<(), String> {
+    match name.to_ascii_lowercase().as_str() {
+        "cleanupdeadservers" => config.cleanup_dead_servers = flag("CleanupDeadServers", value)?,
+        "lastcontactthreshold" => config.last_contact_threshold_ns = nanoseconds(value)?,
+        "maxtrailinglogs" => config.max_trailing_logs = number("MaxTrailingLogs", "uint64", value)?,
+        "minquorum" => config.min_quorum = number("MinQuorum", "uint", value)?,
+        "serverstabilizationtime" => config.server_stabilization_time_ns = nanoseconds(value)?,
+        "redundancyzonetag" => config.redundancy_zone_tag = text("RedundancyZoneTag", value)?,
+        "disableupgrademigration" => config.disable_upgrade_migration = flag("DisableUpgradeMigration", value)?,
+        "upgradeversiontag" => config.upgrade_version_tag = text("UpgradeVersionTag", value)?,
+        // They are what the record was read with: the state machine sets them.
+        "createindex" => drop(number("CreateIndex", "uint64", value)?),
+        "modifyindex" => drop(number("ModifyIndex", "uint64", value)?),
+        _ => return Err(format!("json: unknown field {name:?}")),
+    }
+    Ok(())
+}
+
+fn flag(name: &str, value: &Value) -> Result<bool, String> {
+    match value {
+        Value::Null => Ok(false),
+        Value::Bool(flag) => Ok(*flag),
+        other => Err(mismatch(name, "bool", other)),
+    }
+}
+
+fn number(name: &str, wanted: &str, value: &Value) -> Result<u64, String> {
+    match value {
+        Value::Null => Ok(0),
+        other => other.as_u64().ok_or_else(|| mismatch(name, wanted, other)),
+    }
+}
+
+fn text(name: &str, value: &Value) -> Result<String, String> {
+    match value {
+        Value::Null => Ok(String::new()),
+        Value::String(text) => Ok(text.clone()),
+        other => Err(mismatch(name, "string", other)),
+    }
+}
+
+fn nanoseconds(value: &Value) -> Result<i64, String> {
+    match value {
+        Value::Null => Ok(0),
+        Value::String(text) => duration::parse(text).map_err(|error| error.to_string()),
+        // Fractions of a nanosecond are cut off; what is too large becomes the largest there is.
+        Value::Number(number) => Ok(number.as_i64().unwrap_or_else(|| number.as_f64().unwrap_or_default() as i64)),
+        other => Err(strconv_error("ParseFloat", &other.to_string(), Fault::Syntax)),
+    }
+}
+
+fn mismatch(name: &str, wanted: &str, value: &Value) -> String {
+    json_field_error(value, &format!("AutopilotConfiguration.{name}"), wanted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_left_out_is_zero() {
+        let config =
+            decode(br#"{"lastcontactthreshold": "300ms", "ServerStabilizationTime": 1.5e3, "MinQuorum": null}"#);
+        let expected = AutopilotConfig {
+            cleanup_dead_servers: false,
+            last_contact_threshold_ns: 300_000_000,
+            max_trailing_logs: 0,
+            server_stabilization_time_ns: 1500,
+            ..AutopilotConfig::default()
+        };
+        assert_eq!(config, Ok(expected));
+    }
+}

@@ -1,0 +1,357 @@
+//! HTTP requests that another agent answers: a server for a client, the leader for a server.
+//!
+//! Owns what of the API's rules a client has to know for that: what may be
+//! asked again, how long a blocking query may take, and which of the answers
+//! kept from better times may stand in when no server can be reached (those to
+//! `?stale` queries, with their age in the headers).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::acl::{Lookup, Rights, UnknownToken};
+use agent_cluster::client::{Patience, Servers, Unanswered};
+use agent_cluster::rpc::frame::ProxyAddress;
+use agent_cluster::rpc::tunnel::Place;
+use agent_cluster::rpc::{CallError, Head, HttpHead};
+use agent_cluster::wan::FarError;
+use agent_core::acl::Resolved;
+use agent_core::wan::target::Far;
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::env::Stream;
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
+use tokio::time::Instant;
+
+use super::encoded::token_suffix;
+use super::read::{Consistency, ReadOptions};
+use super::routes::elsewhere;
+use super::{ClientApi, ServerApi, question_of};
+
+/// What a server says that has no leader. Nothing was read or written.
+const NO_LEADER: &[u8] = b"No cluster leader";
+
+/// What a server says whose Raft has ended, before the rest of it has.
+const STOPPED: &[u8] = b"raft has stopped";
+
+impl ClientApi {
+    /// Has a server answer.
+    ///
+    /// # Errors
+    /// None could; 500 in Consul's words.
+    pub async fn by_server(&self, request: &Request) -> Result<Response, ApiError> {
+        let servers = &self.servers;
+        let options = match request.method {
+            Method::GET => ReadOptions::parse(self, request).ok(),
+            _ => None,
+        };
+        let is_cached = may_be_kept(request) && self.access.settings.serves_cached();
+        let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
+        let patience = patience(servers, request, options.as_ref(), question.as_deref());
+        let head = Head::Http(HttpHead::of(request, &self.identity.node_name));
+        let is_elsewhere = elsewhere(self, request).is_some();
+        let answered = servers.ask(patience, |to| {
+            let (head, body) = (&head, request.body.clone());
+            async move {
+                let response = servers.pool.forward_http(to, head, body).await?;
+                // What another data centre complains of is no fault of the server that asked it.
+                match complaint(&response).filter(|_| !is_elsewhere) {
+                    Some(STOPPED) if patience.repeatable => Err(CallError::Lost("raft has stopped".to_owned())),
+                    Some(_) => {
+                        servers.fail(to);
+                        Ok(response)
+                    }
+                    None => Ok(response),
+                }
+            }
+        });
+        match (answered.await, question) {
+            (Ok(response), question) => {
+                // A server that is behind after a power cut refuses even stale reads.
+                if may_be_old(options.as_ref())
+                    && complaint(&response) == Some(NO_LEADER)
+                    && let Some((seen, age_ms)) = question.as_ref().and_then(|question| servers.seen.recall(question))
+                {
+                    return Ok(seen.response(age_ms));
+                }
+                if rejects_token(request, &response) && !is_elsewhere {
+                    self.evict(request.authorizer.token());
+                }
+                if let Some(question) = question {
+                    servers.seen.remember(&question, &response);
+                }
+                Ok(response)
+            }
+            (Err(failure), Some(question)) if may_be_old(options.as_ref()) => servers
+                .seen
+                .recall(&question)
+                .map(|(seen, age_ms)| seen.response(age_ms))
+                .ok_or_else(|| refused(&failure)),
+            (Err(failure), _) => Err(refused(&failure)),
+        }
+    }
+}
+
+impl ClientApi {
+    /// Has a server open a connection to a proxy that is not in this data centre.
+    ///
+    /// # Errors
+    /// None could.
+    pub async fn proxy(&self, to: Far<'_>, proxy: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, String> {
+        let place = &match to {
+            Far::Site(name) => Place::Datacenter(name.to_owned()),
+            Far::Peer(name) => Place::Peer(name.to_owned()),
+        };
+        let patience = Patience { until: Instant::now(), repeatable: true, limit: None };
+        let open = |server| async move {
+            match self.servers.pool.tunnel(server, place, proxy).await {
+                Err(error @ CallError::NotSent(_)) => Err(error),
+                // That a proxy can't be reached says nothing of the server.
+                other => Ok(other.map_err(|error| error.to_string())),
+            }
+        };
+        self.servers.ask(patience, open).await.map_err(|failure| failure.to_string())?
+    }
+}
+
+/// How long a server may take to say what a token may do that was seen before.
+const RIGHTS_TIME: Duration = Duration::from_secs(2);
+
+impl ClientApi {
+    /// What a token may do, as a server says, or as one said last.
+    ///
+    /// # Errors
+    /// There is no such token.
+    pub async fn rights(&self, secret: &str) -> Result<Rights, UnknownToken> {
+        let last = match self.access.fresh_or_last(secret) {
+            Ok(fresh) => return self.access.permissions(fresh),
+            Err(last) => last,
+        };
+        let uri = "/v1/internal/acl/rights?stale".into();
+        let agent = &self.identity.node_name;
+        let head = Head::Http(HttpHead { method: "GET", uri, token: secret, agent, peer: None });
+        let now = Instant::now();
+        let (until, limit) = match &last {
+            Some(_) => (now, RIGHTS_TIME),
+            None => (now + self.servers.hold_time, self.servers.hold_time),
+        };
+        let patience = Patience { until, repeatable: true, limit: Some(limit) };
+        let answered = self.servers.ask(patience, |to| self.servers.pool.forward_http(to, &head, Bytes::new())).await;
+        let lookup = match answered {
+            Ok(response) if response.status == StatusCode::OK => {
+                match postcard::from_bytes::<Option<Resolved>>(response.whole()) {
+                    Ok(None) => return Ok(None),
+                    Ok(Some(token)) if token.is_by_down_policy() => Lookup::Unreachable,
+                    Ok(Some(token)) => Lookup::Found(Arc::new(token)),
+                    Err(error) => {
+                        tracing::warn!(%error, "could not decode the token permissions that a server sent");
+                        Lookup::Unknown
+                    }
+                }
+            }
+            Ok(response) if is_unknown_token(&response) => {
+                self.evict(secret);
+                return Err(UnknownToken);
+            }
+            // Servers without access control have no such endpoint.
+            Ok(response) if response.status == StatusCode::NOT_FOUND => return Ok(None),
+            Ok(_) | Err(_) => Lookup::Unreachable,
+        };
+        self.access.record(secret, lookup)
+    }
+
+    /// Drops everything that is cached for a token that the servers no longer know.
+    fn evict(&self, secret: &str) {
+        self.servers.seen.evict_ending_with(&token_suffix(secret));
+        // The result is always "unknown token".
+        let _ = self.access.record(secret, Lookup::Unknown);
+    }
+}
+
+fn is_unknown_token(response: &Response) -> bool {
+    response.status == StatusCode::FORBIDDEN && response.whole() == UnknownToken.to_string().as_bytes()
+}
+
+/// Whether a response says that the request's own token is unknown. The ACL API uses the same words for a missing record.
+fn rejects_token(request: &Request, response: &Response) -> bool {
+    is_unknown_token(response) && (!request.path.starts_with("/v1/acl/") || request.path == "/v1/acl/token/self")
+}
+
+impl ServerApi {
+    /// Has another data centre answer. While none of its servers can be reached, a `?stale` query gets what was answered last.
+    ///
+    /// # Errors
+    /// It is not known, or can't be reached; 500 in Consul's words.
+    pub async fn by_site(&self, datacenter: &str, request: &Request) -> Result<Response, ApiError> {
+        self.by_far(Far::Site(datacenter), request).await
+    }
+
+    /// The same for whoever is far away.
+    ///
+    /// # Errors
+    /// As [`ServerApi::by_site`].
+    pub async fn by_far(&self, to: Far<'_>, request: &Request) -> Result<Response, ApiError> {
+        let options = match request.method {
+            Method::GET => ReadOptions::parse(self, request).ok(),
+            _ => None,
+        };
+        // A request for a peer was authorized here; one for another datacenter is authorized there.
+        let is_cached = may_be_kept(request) && (!matches!(to, Far::Site(_)) || self.access.settings.serves_cached());
+        let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
+        let may_be_old = may_be_old(options.as_ref());
+        let has_older =
+            may_be_old && question.as_ref().is_some_and(|question| self.wan.seen.recall(question).is_some());
+        match (self.wan.http(to, request, has_older).await, question) {
+            (Ok(response), question) => {
+                if rejects_token(request, &response) {
+                    self.wan.seen.evict_ending_with(&token_suffix(request.authorizer.token()));
+                }
+                if let Some(question) = question {
+                    self.wan.seen.remember(&question, &response);
+                }
+                Ok(response)
+            }
+            (Err(failure @ FarError::Unanswered(_)), Some(question)) if may_be_old => {
+                let seen = self.wan.seen.recall(&question);
+                seen.map(|(seen, age_ms)| seen.response(age_ms)).ok_or_else(|| ApiError::internal(failure.to_string()))
+            }
+            (Err(failure), _) => Err(ApiError::internal(failure.to_string())),
+        }
+    }
+
+    /// Has the leader answer, where it is another server. `None` when it is this one, or nobody.
+    ///
+    /// # Errors
+    /// The leader could not be reached.
+    pub async fn by_leader(&self, request: &Request) -> Option<Result<Response, ApiError>> {
+        let leadership = self.consensus.leadership();
+        let leader = leadership.leader.filter(|_| !leadership.is_self)?;
+        let head = Head::Http(HttpHead::of(request, &self.identity.node_name));
+        let answer = self.servers.forward_http(leader.address, &head, request.body.clone()).await;
+        Some(answer.map_err(|error| ApiError::internal(format!("rpc error making call: {error}"))))
+    }
+}
+
+fn refused(failure: &Unanswered) -> ApiError {
+    ApiError::internal(failure.to_string())
+}
+
+/// Whether the answer is worth keeping: what changed since an index is never asked for again.
+fn may_be_kept(request: &Request) -> bool {
+    !request.has("since")
+}
+
+fn may_be_old(options: Option<&ReadOptions>) -> bool {
+    options.is_some_and(|options| options.consistency == Consistency::Stale)
+}
+
+/// What a server that can't answer complains of.
+fn complaint(response: &Response) -> Option<&'static [u8]> {
+    let is_failure = response.status == StatusCode::INTERNAL_SERVER_ERROR;
+    [NO_LEADER, STOPPED].into_iter().find(|complaint| is_failure && response.whole().starts_with(complaint))
+}
+
+/// How long servers may take and are tried. A query that may be answered with what is kept does not wait for servers to
+/// come back, unless it waits for something newer anyway.
+fn patience(servers: &Servers, request: &Request, options: Option<&ReadOptions>, question: Option<&str>) -> Patience {
+    let (now, hold_time) = (Instant::now(), servers.hold_time);
+    let kept = question.filter(|_| may_be_old(options)).and_then(|question| servers.seen.recall(question));
+    let waits = options.filter(|options| options.index > 0);
+    let until = match (kept, waits) {
+        (Some((seen, _)), Some(options)) if seen.index() == Some(options.index) => now + options.wait,
+        (Some(_), _) => now,
+        (None, _) => now + hold_time,
+    };
+    let repeatable = matches!(request.method, Method::GET | Method::HEAD);
+    // A server holds a question itself while it has no leader.
+    let limit = (repeatable && waits.is_none()).then(|| hold_time + hold_time / 2);
+    Patience { until, repeatable, limit }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::header::HeaderMap;
+
+    use super::*;
+    use agent_cluster::acl::AccessControl;
+    use agent_cluster::rpc::{PeerIdentity, Pool};
+    use agent_http::message::response::names;
+    use agent_runtime::env::Env;
+    use agent_runtime::telemetry::{Metrics, Naming};
+
+    const HOLD: Duration = Duration::from_secs(7);
+
+    fn nobody() -> Arc<Servers> {
+        let env = Env::real();
+        let identity = PeerIdentity {
+            datacenter: "dc1".into(),
+            node: "c1".into(),
+            cluster: Arc::new(|| None),
+            tls: Arc::default(),
+        };
+        let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), &[]));
+        Servers::new(env.clone(), Pool::new(env.clone(), identity), metrics, AccessControl::off(env), HOLD, 1 << 20)
+    }
+
+    fn request(uri: &str) -> Request {
+        let uri = uri.parse().expect("a URI");
+        Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).expect("a good request")
+    }
+
+    fn options(consistency: Consistency, index: u64) -> ReadOptions {
+        let wait = Duration::from_secs(300);
+        ReadOptions { consistency, index, index_min: 0, wait, node_meta: [].into(), filter: String::new() }
+    }
+
+    fn answer(index: u64) -> Response {
+        let mut response = Response::text(StatusCode::OK, "value");
+        response.header(&names::INDEX, index.into());
+        response
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stale_query_is_answered_with_what_was_seen_and_its_age() {
+        let servers = nobody();
+        let question = question_of(&request("/v1/kv/a"));
+        servers.seen.remember(&question, &answer(5));
+        tokio::time::advance(Duration::from_millis(2_500)).await;
+
+        let asked = question_of(&request("/v1/kv/a?stale&index=3&wait=1s"));
+        let (seen, age_ms) = servers.seen.recall(&asked).expect("it was seen");
+        let response = seen.response(age_ms);
+
+        let header = |name: &str| response.headers[name].to_str().expect("text").to_owned();
+        assert_eq!(response.whole(), b"value");
+        assert_eq!((header("x-consul-lastcontact"), header("age")), ("2500".into(), "2".into()));
+        assert_eq!((header("x-consul-knownleader"), header("x-consul-index")), ("false".into(), "5".into()));
+        assert!(servers.seen.recall(&question_of(&request("/v1/kv/b?stale"))).is_none());
+    }
+
+    #[tokio::test]
+    async fn a_cached_response_is_not_served_after_its_token_expires() {
+        let servers = nobody();
+        for (expires_ms, is_served) in [(1, false), (u64::MAX, true)] {
+            let mut response = answer(5);
+            response.header(&names::TOKEN_EXPIRES, expires_ms.into());
+            servers.seen.remember("question", &response);
+            assert_eq!(servers.seen.recall("question").is_some(), is_served);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stale_query_waits_for_servers_only_for_news() {
+        let servers = nobody();
+        let request = request("/v1/kv/a?stale");
+        let question = question_of(&request);
+        let held = |options: &ReadOptions| {
+            let patience = patience(&servers, &request, Some(options), Some(&question));
+            patience.until - Instant::now()
+        };
+        // Nothing was seen yet, so there is nothing to answer with.
+        assert_eq!(held(&options(Consistency::Stale, 0)), HOLD);
+        servers.seen.remember(&question, &answer(5));
+        assert_eq!(held(&options(Consistency::Stale, 0)), Duration::ZERO);
+        assert_eq!(held(&options(Consistency::Stale, 4)), Duration::ZERO);
+        assert_eq!(held(&options(Consistency::Stale, 5)), Duration::from_secs(300));
+        assert_eq!(held(&options(Consistency::Default, 0)), HOLD);
+    }
+}

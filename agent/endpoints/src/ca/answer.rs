@@ -1,0 +1,194 @@
+//! The server's side: authorizes a request for a certificate, and signs it.
+//!
+//! | credential | certificate |
+//! |---|---|
+//! | an invitation | the role that the invitation names, for one node |
+//! | the signature of an invited client's certificate | the same client |
+//! | `auto_encrypt`, with `node:write` if ACLs are enabled | a client, and optionally an HTTPS certificate |
+
+use agent_cluster::acl::DENIED;
+use agent_cluster::ca::{EnrolAnswer, EnrolRequest, Invited, Renewed, names, validity};
+use agent_cluster::gossip::encode_key;
+use agent_core::acl::{Access, Resource};
+use agent_core::ca::enrollment::{AlternativeNames, Refusal, check_node_name, invite, readmit};
+use agent_core::ca::identity::{Name, Principal};
+use agent_core::plugin::digest::Digest;
+use agent_core::state::document::Content;
+use agent_core::state::{Command, Reply, State};
+use agent_tls::issue::{Authority, Names};
+use agent_tls::names_of_signer;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::ServerApi;
+use crate::read::{Consistency, barrier};
+
+/// Marks certificates from `auto_encrypt`. They cannot renew themselves, or they would outlive the token.
+const AUTO_ENCRYPT_URI: &str = "lictor:auto-encrypt";
+
+/// The credential that authorized a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Credential {
+    Invitation,
+    Certificate,
+    AutoEncrypt,
+}
+
+/// Answers an [`EnrolRequest`] with an [`EnrolAnswer`].
+///
+/// # Errors
+/// Why there is no certificate, for the log of the applicant.
+pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> {
+    let request: EnrolRequest = serde_json::from_slice(request)
+        .map_err(|error| format!("the request for a certificate is damaged: {error}"))?;
+    let public_key = STANDARD.decode(&request.public_key).map_err(|error| format!("the key is damaged: {error}"))?;
+    check_request(api, &request)?;
+    // The invitation or token may be a moment old, and this server a moment behind.
+    barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?;
+    let authority =
+        api.store.read(|state| issuer(state, &request)).ok_or("this data centre has no authority of its own")?;
+    let credential = authorize(api, &authority.certificate, &request, &public_key).await?;
+
+    let signer = Authority::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
+    let mut names = names(&request.node, request.server, &api.identity.datacenter, &api.identity.domain);
+    let (mut gossip_keys, mut https_chain) = (Vec::new(), None);
+    match credential {
+        Credential::Invitation => {
+            let keys = api.gossip.look(|machine| machine.keys().keys().map(encode_key).collect()).await;
+            gossip_keys = keys.map_err(|error| error.to_string())?;
+        }
+        Credential::Certificate => {}
+        Credential::AutoEncrypt => {
+            names.uris.push(AUTO_ENCRYPT_URI.to_owned());
+            if let Some(alternative) = &request.https {
+                // A failure of the mesh CA must not cut the client off from the servers.
+                let signed = sign_for_https(api, &signer, &public_key, names.clone(), alternative).await;
+                let warn =
+                    |error: &String| tracing::warn!(node = request.node, error, "could not issue an HTTPS certificate");
+                https_chain = signed.inspect_err(warn).ok();
+            }
+        }
+    }
+    let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
+    let certificate = signer.sign(&public_key, &names, validity)?;
+    tracing::info!(node = request.node, server = request.server, ?credential, "issued a certificate");
+    let answer = EnrolAnswer { certificate, authority: authority.certificate, gossip_keys, https_chain };
+    serde_json::to_vec(&answer).map_err(|error| error.to_string())
+}
+
+/// The CA for a request. A client pins its CA, so it renews with that one even after a restore has replaced it.
+fn issuer(state: &State, request: &EnrolRequest) -> Option<agent_core::ca::enrollment::Authority> {
+    let chain = request.renewal.as_ref().map_or("", |renewed| &renewed.certificate);
+    let former = state.former_authorities().into_iter().find(|former| chain.ends_with(&former.certificate));
+    former.or_else(|| state.authority())
+}
+
+/// Rejects roles and names that the applicant may not have, before an invitation is used up.
+fn check_request(api: &ServerApi, request: &EnrolRequest) -> Result<(), String> {
+    let EnrolRequest { node, server, invitation, https, .. } = request;
+    check_node_name(node)?;
+    // Servers renew their certificates themselves.
+    if *server && invitation.is_none() {
+        return Err("a server certificate requires an invitation: run `lictor invite -server`".to_owned());
+    }
+    if !server && api.consensus.servers().iter().any(|known| known.node.eq_ignore_ascii_case(node)) {
+        return Err(format!("node {node} is a server: choose another node name"));
+    }
+    https.as_ref().map_or(Ok(()), |names| names.check(&api.identity.datacenter, &api.identity.domain))
+}
+
+async fn authorize(
+    api: &ServerApi,
+    authority: &str,
+    request: &EnrolRequest,
+    public_key: &[u8],
+) -> Result<Credential, String> {
+    if let Some(invited) = &request.invitation {
+        return redeem(api, invited, request, Digest::of(public_key)).await.map(|()| Credential::Invitation);
+    }
+    let credential = match &request.renewal {
+        Some(renewed) if is_invited_client(api, authority, renewed, &request.node, public_key)? => {
+            Credential::Certificate
+        }
+        _ => authorize_auto_encrypt(api, request).await.map(|()| Credential::AutoEncrypt)?,
+    };
+    check_not_revoked(api, &request.node).map(|()| credential)
+}
+
+async fn authorize_auto_encrypt(api: &ServerApi, request: &EnrolRequest) -> Result<(), String> {
+    if !api.servers.tls().settings().gives_certificates {
+        return Err("an agent needs an invitation: run `lictor invite` on a member".to_owned());
+    }
+    let resolved = api.access.resolve(&api.store, &request.token).await.map_err(|unknown| unknown.to_string())?;
+    match resolved.is_none_or(|resolved| resolved.rights.allows(Access::Write, Resource::Node(&request.node))) {
+        true => Ok(()),
+        false => Err(format!("{DENIED}: auto_encrypt requires node:write on {:?}: set acl.tokens.agent", request.node)),
+    }
+}
+
+fn check_not_revoked(api: &ServerApi, node: &str) -> Result<(), String> {
+    if api.store.read(|state| state.is_revoked(node)) { Err(Refusal::Revoked.to_string()) } else { Ok(()) }
+}
+
+/// Uses an invitation up.
+async fn redeem(api: &ServerApi, invited: &Invited, request: &EnrolRequest, key: Digest) -> Result<(), String> {
+    loop {
+        let known = api.store.read(|state| state.invitation(invited.id)).ok_or(Refusal::Unknown.to_string())?;
+        let now_ms = api.env.clock.wall_ms();
+        let used = known.content.known.redeem(&invited.secret, (&request.node, key), request.server, now_ms);
+        // Only the first use lifts a revocation.
+        let Some(used) = used.map_err(|refusal| refusal.to_string())? else {
+            return check_not_revoked(api, &request.node);
+        };
+        let content = Content { known: used, ..known.content };
+        let ops = vec![invite(invited.id, &content, known.index), readmit(&request.node)];
+        let applied = api.write(Command::Documents(ops)).await.map_err(|error| error.to_string())?;
+        match applied.reply {
+            Reply::Bool(false) => barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?,
+            _ => return Ok(()),
+        }
+    }
+}
+
+/// Verifies that an earlier certificate belongs to this client. Returns whether it goes back to an invitation.
+fn is_invited_client(
+    api: &ServerApi,
+    authority: &str,
+    renewed: &Renewed,
+    node: &str,
+    public_key: &[u8],
+) -> Result<bool, String> {
+    let signature =
+        STANDARD.decode(&renewed.signature).map_err(|error| format!("the signature is damaged: {error}"))?;
+    let names = names_of_signer(authority, &renewed.certificate, public_key, &signature)?;
+    let (datacenter, domain) = (&api.identity.datacenter, &api.identity.domain);
+    let owner = Principal::of(names.iter().map(|name| Name::from(&**name)), domain, datacenter);
+    if owner != (Principal::Client { datacenter: datacenter.to_ascii_lowercase(), node: Some(node.to_owned()) }) {
+        return Err(format!("the certificate is not one of node {node}: invite it again"));
+    }
+    // Certificates from 0.6 have no marker, but servers with a cert_file invite no agents.
+    Ok(api.servers.tls().settings().cert_file.is_empty() && !names.iter().any(|name| name == AUTO_ENCRYPT_URI))
+}
+
+/// Signs with the mesh CA if there is a mesh, so that `/v1/connect/ca/roots` verifies the certificate as in Consul.
+async fn sign_for_https(
+    api: &ServerApi,
+    agent_ca: &Authority,
+    public_key: &[u8],
+    mut names: Names,
+    alternative: &AlternativeNames,
+) -> Result<String, String> {
+    names.dns_names.extend_from_slice(&alternative.dns_names);
+    names.addresses.push(std::net::Ipv6Addr::LOCALHOST.into());
+    names.addresses.extend(&alternative.addresses);
+    let (now_ms, lifetime) = (api.env.clock.wall_ms(), api.limits.certificate_lifetime);
+    if api.mesh_authority.is_some() {
+        let mesh = crate::mesh::authority::authority(api).await.map_err(|error| error.to_string())?.content.known;
+        let root = mesh.active().ok_or("the mesh has no root")?;
+        // A replaced root stays trusted for one leaf TTL.
+        let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
+        let signer = Authority::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
+        return Ok(signer.sign(public_key, &names, validity(now_ms, lifetime))? + root.vouched.as_str());
+    }
+    agent_ca.sign(public_key, &names, validity(now_ms, lifetime))
+}

@@ -1,0 +1,5 @@
+//! Server-side handling of enrollment and certificate renewal.
+
+pub mod answer;
+pub mod server;
+pub mod site;

@@ -1,0 +1,139 @@
+//! A server issues its own certificate as soon as the built-in CA exists, and the next one at half its lifetime.
+//!
+//! After a power cut the CA may be missing from the state until a leader is elected, and the election needs
+//! certificates. The server then takes the CA from the part of its Raft log that is not applied yet. A server whose
+//! log was damaged has no CA at all, and uses its stored certificate until it has caught up.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::ca::kept::KeptCertificate;
+use agent_cluster::ca::{half_of, names, validity};
+use agent_core::ca::enrollment::{AUTHORITY_ID, Authority};
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use agent_raft::disk::Disk;
+use agent_raft::recover::Survivor;
+use agent_tls::{AgentTls, Holders, IssuedCertificate, issue};
+use tokio::time::{Instant, sleep};
+
+use crate::ServerApi;
+use crate::invitation::authority;
+
+/// The pause after the CA could not be written to the log.
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a server may lack a certificate before it logs an error. A single server has one sooner.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// How often that error is repeated.
+const REPORT_EVERY: Duration = Duration::from_secs(60);
+
+/// The CA in this server's Raft log, including entries that it does not know to be committed.
+pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<Authority> {
+    let examined = Survivor::examine(disk, node_id).await;
+    examined
+        .inspect_err(|error| tracing::debug!(%error, "found no built-in CA in the Raft log"))
+        .ok()?
+        .state
+        .authority()
+}
+
+/// Runs for as long as it is polled. `logged` comes from [`logged_ca`], and is used until the state has a CA.
+pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<Authority>) {
+    // An entry that was never committed must not override a later invitation.
+    let logged = logged.filter(|logged| tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
+    if api.store.is_behind()
+        && api.store.read(State::authority).is_none()
+        && let Some(file) = certificate_file(&api)
+        && let Some(stored) = file.recall().await
+        && let Err(error) = tls.hold(IssuedCertificate { holders: Holders::MostServers, ..stored }).await
+    {
+        tracing::error!(%error, "could not use this server's stored certificate");
+    }
+    loop {
+        let changed = api.store.watch(&[Topic::document(Collection::Authority, AUTHORITY_ID)]);
+        let replicated = api.store.read(State::authority);
+        let known = replicated.as_ref().or(logged.as_ref());
+        if let Some(authority) = known
+            && let Err(error) = certify(&api, &tls, authority).await
+        {
+            tracing::error!(%error, "this server could not issue a certificate for itself");
+        }
+        let renewal = known.map(|_| half_of(api.limits.certificate_lifetime, &api.env));
+        tokio::select! {
+            biased;
+            () = changed => {}
+            () = create_when_needed(&api, &tls), if replicated.is_none() => {}
+            () = sleep(renewal.unwrap_or_default()), if renewal.is_some() => {}
+        }
+    }
+}
+
+/// Creates the built-in CA and this server's certificate now. A reload does so before it starts to require
+/// certificates, while the other servers can still replicate the CA.
+///
+/// # Errors
+/// There is no leader, or the certificate cannot be issued.
+pub async fn prepare(api: &ServerApi, tls: &AgentTls) -> Result<(), String> {
+    let authority = authority(api).await.map_err(|error| format!("could not create the built-in CA: {error}"))?;
+    certify(api, tls, &authority).await
+}
+
+/// Returns once the settings need the CA and it exists.
+async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
+    let mut changes = tls.changes();
+    let mut report_at = Instant::now() + GRACE;
+    loop {
+        if !tls.settings().needs_built_in_ca() {
+            changes.next().await;
+            continue;
+        }
+        if api.consensus.has_leader() {
+            match authority(api).await {
+                Ok(_) => return,
+                Err(error) => tracing::debug!(%error, "could not create the built-in CA yet"),
+            }
+        }
+        if Instant::now() >= report_at && tls.settings().relies_on_built_in_ca() && tls.built_in_ca().is_none() {
+            report_at = Instant::now() + REPORT_EVERY;
+            tracing::error!(
+                "this server must verify TLS but has no certificate, so it cannot talk to other servers: join it with \
+                 `lictor invite -server` (start the first server with -bootstrap), or set ca_file, cert_file and key_file"
+            );
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+async fn certify(api: &ServerApi, tls: &AgentTls, authority: &Authority) -> Result<(), String> {
+    let signer = issue::Authority::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
+    let identity = &api.identity;
+    let names = names(&identity.node_name, true, &identity.datacenter, &identity.domain);
+    let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
+    let made = signer.issue(&names, validity)?;
+    let current_ca = &authority.certificate;
+    let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
+    // After a restore, some agents know only the CA that it replaced. So does a follower that has not applied it yet.
+    for former in api.store.read(State::former_authorities) {
+        let cross_signer = issue::Authority::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
+        chain.push_str(&cross_signer.cross_sign(&signer, validity)?);
+        chain.push_str(&former.certificate);
+        authority.push_str(&former.certificate);
+    }
+    let mut issued = IssuedCertificate { chain, key: made.key, authority, holders: Holders::MostServers };
+    tls.hold(issued.clone()).await?;
+    if let Some(file) = certificate_file(api) {
+        // The last certificate in the file is the one that is trusted.
+        if !issued.chain.ends_with(current_ca) {
+            issued.chain.push_str(current_ca);
+        }
+        file.save(issued).await;
+    }
+    Ok(())
+}
+
+fn certificate_file(api: &ServerApi) -> Option<KeptCertificate> {
+    api.access.settings.data_dir.as_deref().map(KeptCertificate::for_server)
+}

@@ -1,0 +1,98 @@
+//! Lets other data centres in: each has an authority of its own, which is trusted in its name alone.
+
+use std::sync::Arc;
+
+use agent_cluster::gossip::roster;
+use agent_core::ca::enrollment::{Refusal, invite, trust_site};
+use agent_core::plugin::digest::Digest;
+use agent_core::state::document::Content;
+use agent_core::state::tables::Collection;
+use agent_core::state::{Command, Reply};
+use agent_core::watch::Topic;
+use agent_tls::AgentTls;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::ServerApi;
+use crate::invitation::authority;
+use crate::read::{Consistency, barrier};
+
+/// Lets a data centre in that comes with an invitation.
+///
+/// # Errors
+/// Why it has to stay out.
+pub async fn admit(
+    api: &ServerApi,
+    datacenter: &str,
+    invitation: u64,
+    secret: [u8; 16],
+    authority: &[u8],
+) -> Result<(), String> {
+    let ours = &api.identity.datacenter;
+    if datacenter.eq_ignore_ascii_case(ours) {
+        return Err(format!("both data centres are called {ours}: give one of them another name"));
+    }
+    barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?;
+    loop {
+        let known = api.store.read(|state| state.invitation(invitation)).ok_or(Refusal::Unknown.to_string())?;
+        let now_ms = api.env.clock.wall_ms();
+        let used = known.content.known.redeem_for_site(&secret, Digest::of(authority), now_ms);
+        let encoded = STANDARD.encode(authority);
+        let Some(used) = used.map_err(|refusal| refusal.to_string())? else {
+            // A used invitation admits only further servers of the same datacenter, not the same CA under another name.
+            let is_same = api.store.read(|state| state.site_authorities().get(datacenter) == Some(&encoded));
+            return if is_same { Ok(()) } else { Err(Refusal::Used.to_string()) };
+        };
+        let used = invite(invitation, &Content { known: used, ..known.content }, known.index);
+        let ops = vec![trust_site(datacenter, encoded), used];
+        let applied = api.write(Command::Documents(ops)).await.map_err(|error| error.to_string())?;
+        match applied.reply {
+            Reply::Bool(false) => barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?,
+            _ => {
+                tracing::warn!(
+                    datacenter,
+                    "let another data centre in: without access control it may read and write everything here"
+                );
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Has links opened as soon as other data centres may come, and an authority made if this server can prove nothing yet.
+pub async fn prepare(api: Arc<ServerApi>, tls: Arc<AgentTls>) {
+    if api.wan.port() == 0 {
+        return;
+    }
+    tokio::select! {
+        biased;
+        () = api.wan.wanted() => {}
+        () = until_invited(&api) => api.wan.want(),
+        () = until_sibling_is_linked(&api) => api.wan.want(),
+    }
+    while !tls.has_files() && authority(&api).await.is_err() {
+        tokio::time::sleep(super::server::PAUSE).await;
+    }
+}
+
+/// What one server is linked with, all of its data centre reach through it.
+async fn until_sibling_is_linked(api: &ServerApi) {
+    loop {
+        let roster = api.gossip.roster();
+        if !roster::linked_servers(&roster, &api.identity.datacenter).is_empty() {
+            return;
+        }
+        api.gossip.roster_changed(roster.version).await;
+    }
+}
+
+async fn until_invited(api: &ServerApi) {
+    loop {
+        let changed =
+            api.store.watch(&[Topic::documents(Collection::Authority), Topic::documents(Collection::Invitation)]);
+        if api.store.read(|state| state.has_sites(api.env.clock.wall_ms())) {
+            return;
+        }
+        changed.await;
+    }
+}

@@ -1,0 +1,45 @@
+//! `/v1/catalog/register` and `/v1/catalog/deregister`: changes by hand, without an agent.
+
+use agent_http::message::decode::request_body;
+use agent_http::message::{ApiError, Request, Response};
+
+use super::body::{BodyError, CatalogWrite, decode_deregister, decode_register};
+use crate::ServerApi;
+use crate::read::check_namespace;
+use crate::routes::{Reach, Route, no_path_to_datacenter, route};
+
+/// Their bodies name the data centre, which decides by its own tokens: so it is asked here what a token may do.
+pub(crate) const ROUTES: &[Route] = &[
+    route!(PUT "/v1/catalog/register" => register).reaching(Reach::Here).open(),
+    route!(PUT "/v1/catalog/deregister" => deregister).reaching(Reach::Here).open(),
+];
+
+impl From<BodyError> for ApiError {
+    fn from(error: BodyError) -> Self {
+        match error {
+            BodyError::Malformed(text) => ApiError::bad_request(text),
+            BodyError::Refused(text) => ApiError::internal(text),
+        }
+    }
+}
+
+async fn register(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    write(api, request, decode_register(&request_body(&request.body)?)?).await
+}
+
+async fn deregister(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    write(api, request, decode_deregister(&request_body(&request.body)?)?).await
+}
+
+async fn write(api: &ServerApi, request: &Request, write: CatalogWrite) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    let CatalogWrite { command, datacenter } = write;
+    if !datacenter.is_empty() && !datacenter.eq_ignore_ascii_case(&api.identity.datacenter) {
+        if request.is_from_site {
+            return Err(no_path_to_datacenter());
+        }
+        return api.by_site(&datacenter, request).await;
+    }
+    api.write_as(request, command).await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
+}

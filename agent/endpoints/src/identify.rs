@@ -1,0 +1,136 @@
+//! Resolves the token of a request before its handler runs. A blocking query is authorized again before it returns.
+
+use agent_cluster::acl::{DENIED, Rights, UnknownToken};
+use agent_core::acl::resolve::topics;
+use agent_core::plugin::digest::Digest;
+use agent_http::message::{ApiError, Request, Response};
+use hyper::{Method, StatusCode};
+
+use super::read::{Consistency, barrier};
+use super::routes::{Handler, LocalHandler, Reach, Right, Route, ServerHandler, check, elsewhere};
+use super::{Api, ServerApi};
+
+/// The parameters that make a read wait for a change.
+const BLOCKING: [&str; 2] = ["index", "hash"];
+
+/// Resolves the token of a request that this agent answers itself.
+pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Route) -> Result<(), ApiError> {
+    if !api.access.settings.enabled {
+        return Ok(());
+    }
+    let found = match (api.access.recovery(request.authorizer.token()), api) {
+        (Some(recovery), _) => Ok(Some(recovery)),
+        (None, Api::Server(server)) => return identify(server, request, route).await,
+        (None, Api::Client(client)) => Box::pin(client.rights(request.authorizer.token())).await,
+    };
+    limit(request, route, found)
+}
+
+/// Resolves the token of a request on a server. A request for another datacenter is authorized there.
+pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
+    if api.store.is_behind() && needs_state(api, request, route) {
+        // A deleted token or an empty catalog must not reappear after a power cut.
+        Box::pin(barrier(api, if request.has("stale") { Consistency::Stale } else { Consistency::Default })).await?;
+    }
+    if !api.access.settings.enabled || route.reach != Reach::Here && elsewhere(api, request).is_some() {
+        return Ok(());
+    }
+    if request.path.starts_with("/v1/status/") {
+        // Health probes need no permission and must not wait for the primary datacenter.
+        return limit(request, route, Err(UnknownToken));
+    }
+    let mut found = api.access.resolve(&api.store, request.authorizer.token()).await;
+    if found.is_err() && (route.right != Right::Nothing || request.method == Method::PUT) {
+        // The token may be newer than this server's state.
+        Box::pin(barrier(api, Consistency::Default)).await?;
+        if request.authorizer.token() == api.access.settings.first_secret.0 {
+            // A request right after the first election must not race with the installation of its token.
+            Box::pin(super::acl::make_configured(api)).await?;
+        }
+        found = api.access.cached(&api.store, request.authorizer.token());
+    }
+    let is_unresolved = matches!(&found, Ok(Some(token)) if token.is_unresolved());
+    if is_unresolved && route.right != Right::Nothing {
+        // An error, because a filtered list would look as if every service were gone.
+        let primary = &api.access.settings.primary;
+        let why = format!("{DENIED}: the token cannot be resolved while primary datacenter {primary} is unreachable");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, why));
+    }
+    limit(request, route, found)
+}
+
+/// Whether the response or its authorization depends on this server's replicated state.
+fn needs_state(api: &ServerApi, request: &Request, route: &Route) -> bool {
+    let is_remote = route.reach != Reach::Here && elsewhere(api, request).is_some();
+    let reads_state = matches!(route.handler, Handler::Server(_)) && !request.path.starts_with("/v1/operator/");
+    let needs_token = api.access.settings.enabled && route.right != Right::Nothing;
+    !is_remote && !request.path.starts_with("/v1/status/") && (reads_state || needs_token)
+}
+
+fn limit(request: &mut Request, route: &Route, found: Result<Rights, UnknownToken>) -> Result<(), ApiError> {
+    let is_accepted = found.is_ok() || route.right == Right::Nothing;
+    request.authorizer.limit(found);
+    if is_accepted { Ok(()) } else { Err(request.refusal()) }
+}
+
+/// Whether the request may wait for a change.
+pub(super) fn may_block(request: &Request) -> bool {
+    request.method == Method::GET && BLOCKING.iter().any(|name| request.has(name))
+}
+
+/// Runs a blocking query of the replicated state. It returns as soon as its token's permissions change.
+pub(super) async fn blocking_at_server(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+    handler: ServerHandler,
+) -> Result<Response, ApiError> {
+    let before = fingerprint(request);
+    let result = tokio::select! {
+        biased;
+        result = handler(api, request) => Some(result),
+        () = permissions_changed(api, request) => None,
+    };
+    Box::pin(identify(api, request, route)).await?;
+    if let Some(result) = result.filter(|_| fingerprint(request) == before) {
+        return result;
+    }
+    stop_blocking(request);
+    check(api, request, route)?;
+    handler(api, request).await
+}
+
+/// Runs a blocking query of this agent's own state.
+pub(super) async fn blocking_here(
+    api: &Api,
+    request: &mut Request,
+    route: &Route,
+    handler: LocalHandler,
+) -> Result<Response, ApiError> {
+    let before = fingerprint(request);
+    let result = handler(api, request).await;
+    Box::pin(identify_here(api, request, route)).await?;
+    if fingerprint(request) == before {
+        return result;
+    }
+    stop_blocking(request);
+    check(api, request, route)?;
+    handler(api, request).await
+}
+
+async fn permissions_changed(api: &ServerApi, request: &Request) {
+    let Some(before) = request.authorizer.resolved() else { return std::future::pending().await };
+    let mut changed = api.store.watch(&topics(Some(&before.accessor)));
+    while matches!(api.access.cached(&api.store, request.authorizer.token()), Ok(Some(now)) if now.mark == before.mark)
+    {
+        (&mut changed).await;
+    }
+}
+
+fn fingerprint(request: &Request) -> Option<Digest> {
+    request.authorizer.resolved().map(|token| token.mark)
+}
+
+fn stop_blocking(request: &mut Request) {
+    request.query.retain(|(name, _)| !BLOCKING.contains(&name.as_str()));
+}

@@ -1,0 +1,23 @@
+//! `?import-id=`: lets `import-consul` create a record with the ID that it had in Consul.
+
+use agent_compat::go::uuid_fault;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request};
+
+/// The requested ID, if any. It needs `acl:write`, because the ID of a deleted record may still be referenced.
+pub(super) fn import_id(request: &Request) -> Result<Option<String>, ApiError> {
+    let Some(id) = request.parameter("import-id") else { return Ok(None) };
+    request.require(Access::Write, Resource::Acl)?;
+    match uuid_fault(id) {
+        None => Ok(Some(id.to_ascii_lowercase())),
+        Some(_) => Err(ApiError::bad_request("import-id is not a valid UUID")),
+    }
+}
+
+/// The ID for a new record: the requested one, or `generated`.
+pub(super) fn new_id(request: &Request, generated: String, exists: impl Fn(&str) -> bool) -> Result<String, ApiError> {
+    match import_id(request)? {
+        Some(id) if exists(&id) => Err(ApiError::bad_request(format!("import-id {id} is already in use"))),
+        requested => Ok(requested.unwrap_or(generated)),
+    }
+}

@@ -1,0 +1,190 @@
+//! Invites new agents, and revokes those that are to stay away. The data centre's authority is made with the first
+//! invitation.
+
+use std::time::Duration;
+
+use agent_cluster::gossip::roster;
+use agent_cluster::wan::PORT_IS_OFF;
+use agent_compat::duration;
+use agent_core::ca::enrollment::{Authority, Invited, found, invite, revoke};
+use agent_core::ca::invitation::{Entrance, Invitation, SERVERS_MAX};
+use agent_core::plugin::digest::Digest;
+use agent_core::state::document::Content;
+use agent_core::state::{Command, State};
+use agent_core::wan::Server;
+use agent_core::wan::pool::Status;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use agent_tls::issue::{self, Validity};
+use hyper::StatusCode;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde::{Deserialize, Serialize};
+
+use super::read::{Consistency, barrier};
+use super::routes::{Reach, Route, route};
+use super::{AgentIdentity, ServerApi};
+
+pub(super) const ROUTES: &[Route] = &[
+    route!(PUT "/v1/operator/invitation" => create).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
+    route!(PUT "/v1/operator/revocation/" => revoke_node)
+        .needs(Access::Write, Resource::Operator)
+        .reaching(Reach::Ours),
+];
+
+/// How long an invitation is good that does not say.
+const TTL_DEFAULT: Duration = Duration::from_secs(3600);
+
+/// The longest it may be good.
+const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// How long the authority holds.
+const AUTHORITY_LIFE_MS: u64 = 20 * 365 * 24 * 3600 * 1000;
+
+/// Clocks of small hosts are slow sometimes, by years when they have no battery. That an authority is older than they
+/// think does no harm.
+const AUTHORITY_EARLIER_MS: u64 = 2 * 365 * 24 * 3600 * 1000;
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
+struct Wanted {
+    server: bool,
+    /// For another data centre.
+    wan: bool,
+    #[serde(rename = "TTL")]
+    ttl: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct View {
+    invitation: String,
+    server: bool,
+    #[serde(rename = "TTL")]
+    ttl: String,
+}
+
+async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let bad = |why: String| ApiError::bad_request(format!("Bad request: {why}"));
+    let wanted = if request.body.is_empty() { Wanted::default() } else { decode(&request.body).map_err(bad)? };
+    if wanted.server || wanted.wan {
+        // A server holds every token, and another datacenter sees those that are sent to it.
+        request.require(Access::Write, Resource::Acl)?;
+    }
+    let ttl = match wanted.ttl.as_str() {
+        "" => TTL_DEFAULT,
+        text => duration::parse(text)
+            .ok()
+            .and_then(|nanoseconds| u64::try_from(nanoseconds).ok())
+            .map(Duration::from_nanos)
+            .filter(|ttl| (Duration::from_secs(1)..=TTL_MAX).contains(ttl))
+            .ok_or_else(|| bad(format!("TTL {text:?} must be a duration from 1s to 720h")))?,
+    };
+    if wanted.wan && wanted.server {
+        return Err(bad("an invitation is for a server or for a data centre, not for both".to_owned()));
+    }
+    if wanted.wan && api.wan.port() == 0 {
+        return Err(ApiError::new(StatusCode::CONFLICT, PORT_IS_OFF));
+    }
+    if api.servers.tls().has_files() && !wanted.wan {
+        let why = "the certificates of this data centre come from files: make one for the new agent with `lictor tls cert create`";
+        return Err(ApiError::new(StatusCode::CONFLICT, why));
+    }
+    let authority = Digest::of(&proving(api).await?);
+    let random = || api.env.random.u64();
+    let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
+    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+    let invited = Invited {
+        secret: Digest::of(&secret),
+        server: wanted.server,
+        site: wanted.wan,
+        until_ms: api.env.clock.wall_ms().saturating_add(ttl_ms),
+        used_by: None,
+        used_for: None,
+    };
+    api.write(Command::Documents(vec![invite(id, &Content::new(invited), 0)])).await?;
+    let datacenter = api.identity.datacenter.clone();
+    let servers = match wanted.wan {
+        true => far_entrances(api),
+        false => roster::entrances(&api.gossip.roster(), &datacenter),
+    };
+    let invitation = Invitation { datacenter, servers, authority, id, secret };
+    let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));
+    if wanted.wan {
+        api.wan.want();
+    }
+    let view = View { invitation: invitation.to_string(), server: wanted.server, ttl };
+    Ok(Response::json(request, api.limits.pretty, &view))
+}
+
+/// Where another data centre may come in, in place of gossip's port that of data centres. Siblings that are not linked yet stand there by
+/// the addresses that they have here.
+pub(crate) fn far_entrances(api: &ServerApi) -> Vec<Entrance> {
+    let AgentIdentity { datacenter, address, rpc_port, .. } = &api.identity;
+    let known = api
+        .wan
+        .members()
+        .into_iter()
+        .filter(|(server, status)| *status == Status::Alive && *server.datacenter == **datacenter);
+    let entrance = |server: Server| Entrance {
+        address: server.address.ip(),
+        server_port: *rpc_port,
+        gossip_port: server.address.port(),
+    };
+    let mut entrances: Vec<Entrance> = known.map(|(server, _)| entrance(server)).collect();
+    if entrances.len() == 1 {
+        let siblings = roster::entrances(&api.gossip.roster(), datacenter).into_iter();
+        let siblings = siblings.filter(|sibling| sibling.address.to_string() != *address);
+        entrances.extend(siblings.map(|sibling| Entrance { gossip_port: api.wan.port(), ..sibling }));
+    }
+    entrances.truncate(SERVERS_MAX);
+    entrances
+}
+
+/// The authority that proves the servers of this data centre.
+///
+/// # Errors
+/// There is none and none can be made, or its file can't be read.
+pub(crate) async fn proving(api: &ServerApi) -> Result<CertificateDer<'static>, ApiError> {
+    if let Some(authority) = api.servers.tls().authority_from_file().await.map_err(ApiError::internal)? {
+        return Ok(authority);
+    }
+    let authority = authority(api).await?;
+    let certificate = CertificateDer::from_pem_slice(authority.certificate.as_bytes());
+    certificate.map_err(|error| ApiError::internal(format!("the authority is damaged: {error}")))
+}
+
+fn decode(body: &[u8]) -> Result<Wanted, String> {
+    serde_json::from_slice(body).map_err(|error| error.to_string())
+}
+
+/// The authority of the data centre, made now if there is none.
+///
+/// # Errors
+/// It can't be written down.
+pub async fn authority(api: &ServerApi) -> Result<Authority, ApiError> {
+    if let Some(authority) = api.store.read(State::authority) {
+        return Ok(authority);
+    }
+    let now_ms = api.env.clock.wall_ms();
+    let validity = Validity {
+        from_ms: now_ms.saturating_sub(AUTHORITY_EARLIER_MS),
+        until_ms: now_ms.saturating_add(AUTHORITY_LIFE_MS),
+    };
+    let name = format!("lictor {} {:016x}", api.identity.datacenter, api.env.random.u64());
+    let made = issue::authority(&name, &[], validity).map_err(ApiError::internal)?;
+    let made = Authority { certificate: made.certificate, private_key: made.key };
+    // Another server may have been quicker.
+    api.write(Command::Documents(vec![found(made)])).await?;
+    barrier(api, Consistency::Default).await?;
+    api.store.read(State::authority).ok_or_else(|| ApiError::internal("the authority is gone again"))
+}
+
+async fn revoke_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let node = request.rest();
+    if node.is_empty() {
+        return Err(ApiError::bad_request("Bad request: name a node"));
+    }
+    api.write(Command::Documents(vec![revoke(node)])).await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
+}

@@ -1,0 +1,140 @@
+//! The HTTP API, on hyper, in Consul's manner.
+//!
+//! [`routes`] is the table of every endpoint; [`server`] reads requests off
+//! sockets; [`read`] holds what reads have in common (consistency, blocking);
+//! the families are one file or folder each. [`handle`] is the whole API without sockets.
+
+pub mod acl;
+mod admission;
+pub mod agent;
+pub mod agent_requests;
+mod api;
+mod autopilot;
+mod by_server;
+pub mod ca;
+pub mod catalog;
+mod coordinate;
+mod encoded;
+mod event;
+pub mod gauges;
+mod health;
+mod identify;
+mod import_id;
+pub mod invitation;
+mod keyring;
+pub mod kv;
+mod limits;
+pub mod mesh;
+mod operator;
+pub mod own_api;
+pub mod plugin;
+mod query;
+pub mod read;
+pub mod routes;
+pub mod server;
+mod session;
+pub mod snapshot;
+mod status;
+#[cfg(test)]
+mod story_tests;
+mod stream;
+#[cfg(test)]
+mod stream_tests;
+pub mod txn;
+mod ui;
+mod usage;
+pub mod view;
+#[cfg(test)]
+mod waiting_tests;
+mod wan;
+mod wan_addresses;
+mod write;
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use agent_http::message::{Request, Response};
+use agent_runtime::env::BoxFuture;
+use hyper::Method;
+use tracing::field::Empty;
+use tracing::{Instrument, Span};
+
+pub use agent::process::gauges_now;
+pub use api::{Adjustable, AgentApi, AgentIdentity, Api, ClientApi, ServerApi};
+pub use encoded::{Encoded, key as question_of};
+pub use limits::{Limits, MeshSwitches};
+pub use stream::shared::NextEvents;
+pub use ui::Ui;
+pub use ui::sessions::Sessions;
+
+/// Answers one request.
+pub async fn handle(api: &Api, mut request: Request) -> Response {
+    respond(api, &mut request).await
+}
+
+/// Answers one request that the caller keeps: the future of a query that waits stays small.
+pub async fn respond(api: &Api, request: &mut Request) -> Response {
+    match request.method {
+        Method::GET | Method::HEAD => finish(api, request).await,
+        _ => finish(api, request).instrument(write_span()).await,
+    }
+}
+
+/// Adds the settings of a client agent that a server needs in order to answer on its behalf.
+pub fn for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
+    mesh::settings::forward_default_policy(api, request);
+    request
+}
+
+/// The span of a request that may write: it has the write's id once there is one, and so has every line within.
+fn write_span() -> Span {
+    tracing::trace_span!("request", trace_id = Empty)
+}
+
+async fn finish(api: &Api, request: &mut Request) -> Response {
+    let started = tokio::time::Instant::now();
+    let (mut response, route) = routes::dispatch(api, request).await;
+    ui::scope::hide_secret(request, &mut response);
+    for (name, value) in &api.limits.response_headers {
+        response.set_header(name, value);
+    }
+    let ms = started.elapsed().as_secs_f64() * 1000.0;
+    api.metrics.http(&request.method, route, ms);
+    tracing::debug!(method = %request.method, url = %request.shown_url(), from = %request.shown_peer(), latency = %format!("{ms:.3}ms"), "Request finished");
+    response
+}
+
+/// Answers a request that another agent passed on, which did already what an agent does to requests that come in.
+///
+/// Thousands of queries may wait here, so each way to answer has a future of its own, which is no larger than it needs.
+pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<'static, Response> {
+    if let Err(error) = api.shedding.admit(&request) {
+        return Box::pin(std::future::ready(error.last_response()));
+    }
+    api.shedding.came_in(request.body.len() as u64);
+    if api.shedding.may_let_go(&request) {
+        return Box::pin(
+            async move { api.shedding.or_let_go(pin!(routes::dispatch_for_agent(&api, &mut request))).await },
+        );
+    }
+    if matches!(request.method, Method::GET | Method::HEAD) {
+        return Box::pin(async move {
+            let response = routes::dispatch_for_agent(&api, &mut request).await;
+            note_finished(&request);
+            response
+        });
+    }
+    let span = write_span();
+    Box::pin(async move {
+        let response = routes::dispatch_for_agent(&api, &mut request).instrument(span.clone()).await;
+        span.in_scope(|| note_finished(&request));
+        response
+    })
+}
+
+fn note_finished(request: &Request) {
+    tracing::trace!(method = %request.method, url = %request.shown_url(), from = %request.shown_peer(), agent = request.agent.as_deref(), "Request of another agent finished");
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,86 @@
+//! Bounds and habits of the API that configuration sets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::load_shedding::rate::RateLimiter;
+use agent_compat::cidr::Cidr;
+use agent_core::acl;
+use agent_core::plugin::signature::PublicKey;
+
+use super::Ui;
+
+/// Settings that restrict the mesh and peering.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MeshSwitches {
+    /// The decision when no intention matches; `None` uses the default ACL policy.
+    pub default_intention_policy: Option<acl::Default>,
+    /// Whether `peering.enabled` is set to false.
+    pub peering_disabled: bool,
+    /// Whether `connect.enabled` is set to false, which also disables an existing CA.
+    pub connect_disabled: bool,
+}
+
+/// Bounds and habits that configuration sets.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// The largest value of a key, in bytes.
+    pub kv_value_bytes_max: usize,
+    /// The largest body of a transaction, in bytes.
+    pub txn_bytes_max: usize,
+    /// The largest buffer of a connection, which bounds a request's line and headers, in bytes.
+    pub buffer_bytes_max: usize,
+    /// How long a blocking query waits when it does not say, in milliseconds.
+    pub wait_default_ms: u64,
+    /// The longest a blocking query may wait, in milliseconds.
+    pub wait_max_ms: u64,
+    /// The shortest session TTL, in milliseconds.
+    pub session_ttl_min_ms: u64,
+    /// Print JSON with indentation even when not asked to (`-dev`).
+    pub pretty: bool,
+    /// Headers added to every response (`http_config.response_headers`).
+    pub response_headers: BTreeMap<String, String>,
+    /// Whether answers of other data centres name the addresses that are tagged `wan` (`translate_wan_addrs`).
+    pub wan_addresses: bool,
+    /// Path prefixes that answer 403 (`http_config.block_endpoints`).
+    pub blocked: Vec<String>,
+    /// Where requests that may change something come from (`http_config.allow_write_http_from`); empty for anywhere.
+    pub writers: Vec<Cidr>,
+    /// How long certificates of the data centre's own authority hold.
+    pub certificate_lifetime: Duration,
+    /// Whose plugins are published (`plugin_trust`); empty for anybody's.
+    pub plugin_trust: Vec<PublicKey>,
+    /// How much memory the agent may take (`limits.memory`); zero for no limit.
+    pub memory_bytes_max: u64,
+    /// The web UI; `None` where there is none.
+    pub ui: Option<Ui>,
+    /// Settings that restrict the mesh and peering.
+    pub mesh: MeshSwitches,
+    /// Request rate limits, shared by everything that counts against them.
+    pub rates: Arc<RateLimiter>,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits {
+            kv_value_bytes_max: agent_core::state::kv::VALUE_BYTES_MAX,
+            txn_bytes_max: agent_core::state::kv::VALUE_BYTES_MAX,
+            buffer_bytes_max: 16 << 10,
+            wait_default_ms: 300_000,
+            wait_max_ms: 600_000,
+            session_ttl_min_ms: 10_000,
+            pretty: false,
+            response_headers: BTreeMap::new(),
+            wan_addresses: false,
+            blocked: Vec::new(),
+            writers: Vec::new(),
+            certificate_lifetime: Duration::from_secs(72 * 3600),
+            plugin_trust: Vec::new(),
+            memory_bytes_max: 0,
+            ui: None,
+            mesh: MeshSwitches::default(),
+            rates: Arc::default(),
+        }
+    }
+}

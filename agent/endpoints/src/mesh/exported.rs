@@ -1,0 +1,91 @@
+//! What is exported to peers, and what they export to this cluster.
+
+use std::sync::Arc;
+
+use agent_cluster::wan::PEER_PARAMETERS;
+use agent_core::mesh::Entry;
+use agent_core::state::tables::{Collection, Index};
+use agent_core::wan::target::Far;
+use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::response::{Content, names};
+use agent_http::message::{ApiError, Request, Response};
+use serde_json::{Map, Value};
+
+use crate::ServerApi;
+use crate::identify::identify;
+use crate::routes::{Route, ServerHandler};
+
+/// Has a peer answer. What it exports may be seen by whoever may see services of that name here.
+///
+/// # Errors
+/// There is no such peer, or none of its servers answers.
+pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
+    let authorize = |request: &Request| match route.pattern {
+        "/v1/connect/ca/roots" => Ok(()),
+        "/v1/catalog/services" => request.require(Access::Read, Resource::Peering),
+        _ => request.require(Access::Read, Resource::Service(request.rest())),
+    };
+    authorize(request)?;
+    if api.store.read(|state| state.peer(peer).is_none()) {
+        return Err(ApiError::internal(format!(
+            "there is no peer {peer:?}: `lictor peering list` shows those there are"
+        )));
+    }
+    let mut response = api.by_far(Far::Peer(peer), request).await?;
+    // The token may have lost permissions while the peer held a blocking query.
+    identify(api, request, route).await?;
+    authorize(request)?;
+    if route.pattern == "/v1/catalog/services" && response.status.is_success() {
+        let mut services: Map<String, Value> = serde_json::from_slice(response.whole())
+            .map_err(|error| ApiError::internal(format!("could not decode the services of peer {peer:?}: {error}")))?;
+        services.retain(|name, _| request.authorizer.allows(Access::Read, Resource::Service(name)));
+        response.body = Content::Whole(Response::json_body(request, api.limits.pretty, &services).into());
+    }
+    Ok(response)
+}
+
+fn index_of(response: &Response) -> Index {
+    response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok()).unwrap_or(0)
+}
+
+/// Answers a peer with what is exported to it. A change of that wakes its queries, and their indexes cover it.
+///
+/// # Errors
+/// Those of the handler.
+pub async fn answer(
+    api: &ServerApi,
+    request: &mut Request,
+    handler: ServerHandler,
+    peer: &str,
+) -> Result<Response, ApiError> {
+    request.query.retain(|(name, _)| PEER_PARAMETERS.contains(&name.as_str()));
+    let seen: Index = request.parameter("index").and_then(|index| index.parse().ok()).unwrap_or(0);
+    let topics = [Topic::document(Collection::ConfigEntry, &Entry::id("exported-services", "default"))];
+    loop {
+        let changed = api.store.watch(&topics);
+        let (exports, rights) = api.store.read(|state| (state.exports_changed(), state.rights_of_peer(peer)));
+        let mark = rights.mark;
+        request.authorizer.limit(Ok(Some(Arc::new(rights))));
+        if exports > seen {
+            request.query.retain(|(name, _)| name != "index");
+        }
+        let answered = tokio::select! {
+            biased;
+            answered = handler(api, request) => Some(answered?),
+            () = changed => None,
+        };
+        let is_same = api.store.read(|state| state.rights_of_peer(peer)).mark == mark;
+        match answered {
+            Some(mut response) if is_same => {
+                let index = index_of(&response).max(exports);
+                response.headers.remove(&names::INDEX);
+                response.header(&names::INDEX, index.into());
+                return Ok(response);
+            }
+            // An instance may have come with what speaks for it.
+            Some(_) => request.query.retain(|(name, _)| name != "index"),
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,310 @@
+//! `/v1/connect/intentions`: who may talk to whom.
+
+use agent_api::definition::{Fields, Source};
+use agent_core::filter::{Family, Filter};
+use agent_core::mesh::Entry;
+use agent_core::mesh::intention::{Intention, KIND, decide};
+use agent_core::mesh::namespaced::Namespaced;
+use agent_core::plugin::digest::Digest;
+use agent_core::state::tables::Collection;
+use agent_core::state::{Answer, State};
+use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::first_value;
+use agent_http::message::{ApiError, Request, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper::StatusCode;
+use serde_json::{Map, Value, json};
+
+use super::settings::default_decision;
+use super::{overtaken, require_write, write};
+use crate::ServerApi;
+use crate::import_id::new_id;
+use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
+use crate::routes::{Reach, Route, route};
+use crate::view::time;
+
+pub(super) const ROUTES: &[Route] = &[
+    route!(GET "/v1/connect/intentions" => list),
+    route!(POST "/v1/connect/intentions" => create).reaching(Reach::Primary),
+    route!(GET "/v1/connect/intentions/match" => matching),
+    route!(GET "/v1/connect/intentions/check" => check),
+    route!(GET "/v1/connect/intentions/exact" => show_exact),
+    route!(PUT "/v1/connect/intentions/exact" => put_exact).reaching(Reach::Primary),
+    route!(DELETE "/v1/connect/intentions/exact" => delete_exact).reaching(Reach::Primary),
+    route!(GET "/v1/connect/intentions/" => show),
+    route!(PUT "/v1/connect/intentions/" => update).reaching(Reach::Primary),
+    route!(DELETE "/v1/connect/intentions/" => delete).reaching(Reach::Primary),
+];
+
+const MEMBERS: &[&str] = &[
+    "ID",
+    "Description",
+    "SourceNS",
+    "SourceName",
+    "SourcePartition",
+    "SourcePeer",
+    "DestinationNS",
+    "DestinationName",
+    "DestinationPartition",
+    "SourceType",
+    "Action",
+    "Permissions",
+    "DefaultAddr",
+    "DefaultPort",
+    "Meta",
+    "Precedence",
+    "CreatedAt",
+    "UpdatedAt",
+    "Hash",
+    "CreateIndex",
+    "ModifyIndex",
+];
+
+fn topics() -> Vec<Topic> {
+    vec![Topic::documents(Collection::ConfigEntry)]
+}
+
+fn view(one: &Intention) -> Value {
+    let mut view = json!({
+        "ID": one.id, "Description": one.description, "SourceNS": one.source.namespace, "SourceName": one.source.name,
+        "DestinationNS": one.destination.namespace, "DestinationName": one.destination.name, "SourceType": "consul", "Action": one.action,
+        "DefaultAddr": "", "DefaultPort": 0, "Meta": one.meta, "Precedence": one.precedence(),
+        "CreatedAt": one.created_at, "UpdatedAt": one.updated_at,
+    });
+    let hash = Digest::of(view.to_string().as_bytes());
+    view["Hash"] = STANDARD.encode(hash.as_bytes()).into();
+    view["CreateIndex"] = one.create_index.into();
+    view["ModifyIndex"] = one.modify_index.into();
+    if !one.peer.is_empty() {
+        view["SourcePeer"] = one.peer.as_str().into();
+    }
+    view
+}
+
+/// Who may see either service's intentions sees what is between them.
+fn is_seen(request: &Request, one: &Intention) -> bool {
+    [&one.source.name, &one.destination.name]
+        .iter()
+        .any(|name| request.authorizer.allows(Access::Read, Resource::Intention(name)))
+}
+
+async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    let options = ReadOptions::parse(api, request)?;
+    let filter =
+        Filter::compile(Family::Intentions, &options.filter).map_err(|error| ApiError::internal(error.to_string()))?;
+    let ask = |state: &State| Answer {
+        index: state.documents_changed(Collection::ConfigEntry).max(1),
+        value: Intention::all(state),
+    };
+    let found = read(api, &options, topics, ask).await?;
+    let seen = found.value.iter().filter(|one| is_seen(request, one) && filter.matches(*one));
+    let views: Vec<Value> = seen.map(view).collect();
+    Ok(found.json(api, request, &views))
+}
+
+/// What a client has written.
+fn written(request: &Request) -> Result<Intention, ApiError> {
+    let undecoded = |why: String| ApiError::internal(format!("Failed to decode request body: {why}"));
+    let body = first_value(&request.body).map_err(undecoded)?;
+    let known =
+        Fields::open(&body, MEMBERS, Source::Http, "api.Intention").map_err(|error| undecoded(error.to_string()))?;
+    let known = known.of("Intention");
+    let text = |name: &str| known.string(name).map_err(|error| undecoded(error.to_string()));
+    let kind = text("SourceType")?;
+    if !matches!(kind.as_str(), "" | "consul") {
+        return Err(ApiError::internal("1 error occurred:\n\t* SourceType must be set to 'consul'\n\n"));
+    }
+    if known.get("Permissions").is_some_and(|given| given.as_array().is_none_or(|given| !given.is_empty())) {
+        return Err(ApiError::internal(
+            "Permissions depend on the request: write them into a service-intentions entry",
+        ));
+    }
+    for field in ["SourcePartition", "DestinationPartition"] {
+        if !matches!(text(field)?.as_str(), "" | "default") {
+            return Err(ApiError::bad_request(format!("{field} is not supported: remove it or use \"default\"")));
+        }
+    }
+    let one = Intention {
+        id: text("ID")?,
+        source: Namespaced::new(&text("SourceNS")?, &text("SourceName")?),
+        peer: text("SourcePeer")?,
+        destination: Namespaced::new(&text("DestinationNS")?, &text("DestinationName")?),
+        action: text("Action")?,
+        description: text("Description")?,
+        meta: known.string_map("Meta").map_err(|error| undecoded(error.to_string()))?,
+        ..Intention::default()
+    };
+    Ok(one)
+}
+
+fn require(api: &ServerApi, request: &Request, destination: &Namespaced) -> Result<(), ApiError> {
+    require_write(api, request, &Entry::new(KIND, &destination.entry()))
+}
+
+/// Writes an intention in the place of the one before.
+async fn store(api: &ServerApi, mut one: Intention, before: Option<&Intention>) -> Result<(), ApiError> {
+    one.check().map_err(ApiError::internal)?;
+    one.updated_at = time(api.env.clock.wall_ms());
+    one.created_at = before.map_or_else(|| one.updated_at.clone(), |before| before.created_at.clone());
+    let ops = api.store.read(|state| one.write(state, before)).map_err(ApiError::internal)?;
+    if write(api, ops).await? { Ok(()) } else { Err(overtaken()) }
+}
+
+async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let one = written(request)?;
+    if !one.id.is_empty() {
+        return Err(ApiError::internal("ID must be empty when creating a new intention"));
+    }
+    require(api, request, &one.destination)?;
+    let id = api.env.uuid();
+    store(api, Intention { id: id.clone(), ..one }, None).await?;
+    Ok(Response::json(request, api.limits.pretty, &json!({"ID": id})))
+}
+
+fn check_id(id: &str) -> Result<(), String> {
+    match id.len() {
+        36 => Ok(()),
+        _ => Err("failed intention lookup: index error: UUID must be 36 characters".to_owned()),
+    }
+}
+
+async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let id = request.rest();
+    check_id(id).map_err(|why| ApiError::bad_request(format!("Bad request: {why}")))?;
+    let options = ReadOptions::parse(api, request)?;
+    let ask = |state: &State| Answer {
+        index: state.documents_changed(Collection::ConfigEntry).max(1),
+        value: Intention::by_id(state, id),
+    };
+    let found = read(api, &options, topics, ask).await?;
+    match &found.value {
+        None => Ok(found.with_headers(Response::text(StatusCode::NOT_FOUND, "Intention not found"))),
+        Some(one) if !is_seen(request, one) => Err(request.refusal()),
+        Some(one) => Ok(found.json(api, request, &view(one))),
+    }
+}
+
+async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let id = request.rest();
+    let one = written(request)?;
+    require(api, request, &one.destination)?;
+    let before = api.store.read(|state| Intention::by_id(state, id));
+    let before = before.ok_or_else(|| ApiError::internal(format!("Cannot modify non-existent intention: '{id}'")))?;
+    require(api, request, &before.destination)?;
+    store(api, Intention { id: before.id.clone(), ..one }, Some(&before)).await?;
+    Ok(Response::json(request, api.limits.pretty, &json!({"ID": before.id})))
+}
+
+async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let id = request.rest();
+    check_id(id).map_err(|why| ApiError::internal(format!("Intention lookup failed: {why}")))?;
+    let before = api.store.read(|state| Intention::by_id(state, id));
+    let before = before.ok_or_else(|| ApiError::internal(format!("Cannot delete non-existent intention: '{id}'")))?;
+    remove(api, request, &before).await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+async fn remove(api: &ServerApi, request: &Request, before: &Intention) -> Result<(), ApiError> {
+    require(api, request, &before.destination)?;
+    let ops = api.store.read(|state| before.delete(state));
+    if ops.is_empty() || write(api, ops).await? { Ok(()) } else { Err(overtaken()) }
+}
+
+/// A name that a query has to give.
+fn parameter<'a>(request: &'a Request, name: &str) -> Result<&'a str, ApiError> {
+    let given = request.parameter(name).filter(|given| !given.is_empty());
+    given.ok_or_else(|| ApiError::internal(format!("required query parameter '{name}' not set")))
+}
+
+/// The same; a namespace may stand before it.
+fn named(request: &Request, name: &str) -> Result<Namespaced, ApiError> {
+    Namespaced::parse(parameter(request, name)?).map_err(|why| ApiError::bad_request(format!("{name} {why}")))
+}
+
+/// The intention for exactly the names that a query gives.
+fn exact(api: &ServerApi, request: &Request) -> Result<(Namespaced, Namespaced, Option<Intention>), ApiError> {
+    let (source, destination) = (named(request, "source")?, named(request, "destination")?);
+    let found = api.store.read(|state| Intention::exact(state, &source, &destination));
+    Ok((source, destination, found))
+}
+
+async fn show_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    barrier(api, Consistency::Default).await?;
+    let (source, destination, found) = exact(api, request)?;
+    // Otherwise the status would reveal whether the intention exists.
+    if !is_seen(request, &Intention { source, destination, ..Intention::default() }) {
+        return Err(request.refusal());
+    }
+    match found {
+        None => Err(ApiError::not_found("Intention not found")),
+        Some(one) if !is_seen(request, &one) => Err(request.refusal()),
+        Some(one) => Ok(Response::json(request, api.limits.pretty, &view(&one))),
+    }
+}
+
+async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (source, destination) = (named(request, "source")?, named(request, "destination")?);
+    let one = written(request)?;
+    let before = api.store.read(|state| Intention::exact_for_peer(state, &source, &one.peer, &destination));
+    for (given, wanted) in [(&one.source, &source), (&one.destination, &destination)] {
+        if !given.name.is_empty() && !given.is(wanted) {
+            return Err(ApiError::bad_request(format!(
+                "Bad request: the body is about {given}, the query about {wanted}"
+            )));
+        }
+    }
+    require(api, request, &destination)?;
+    let exists = |id: &str| api.store.read(|state| Intention::by_id(state, id).is_some());
+    let id = before.as_ref().map_or_else(|| new_id(request, api.env.uuid(), exists), |before| Ok(before.id.clone()))?;
+    store(api, Intention { id, source, destination, ..one }, before.as_ref()).await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+async fn delete_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (_, destination, before) = exact(api, request)?;
+    match before {
+        Some(before) => remove(api, request, &before).await?,
+        None => require(api, request, &destination)?,
+    }
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+async fn matching(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let by_source = match parameter(request, "by")? {
+        "source" => true,
+        "destination" => false,
+        _ => return Err(ApiError::internal("'by' parameter must be one of 'source' or 'destination'")),
+    };
+    parameter(request, "name")?;
+    let read_name = |name| Ok((name, Namespaced::parse(name).map_err(ApiError::bad_request)?));
+    let names: Vec<(&str, Namespaced)> = request.parameters("name").map(read_name).collect::<Result<_, ApiError>>()?;
+    for (_, service) in &names {
+        request.require(Access::Read, Resource::Intention(&service.name))?;
+    }
+    let options = ReadOptions::parse(api, request)?;
+    let ask = |state: &State| {
+        let of = |(name, service): &(&str, Namespaced)| {
+            let found = Intention::matching(state, service, by_source);
+            ((*name).to_owned(), found.iter().map(view).collect())
+        };
+        let value: Map<String, Value> = names.iter().map(of).collect();
+        Answer { index: state.documents_changed(Collection::ConfigEntry).max(1), value }
+    };
+    let found = read(api, &options, topics, ask).await?;
+    Ok(found.json(api, request, &found.value))
+}
+
+async fn check(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (source, destination) = (named(request, "source")?, named(request, "destination")?);
+    if let Some(kind) = request.parameter("source-type").filter(|kind| !matches!(*kind, "" | "consul")) {
+        return Err(ApiError::internal(format!("unsupported SourceType: {kind:?}")));
+    }
+    request.require(Access::Read, Resource::Service(&destination.name))?;
+    barrier(api, Consistency::Default).await?;
+    let (by_default, _) = default_decision(api, request);
+    let verdict = api.store.read(|state| decide(state, &source, "", &destination, by_default));
+    Ok(Response::json(request, api.limits.pretty, &json!({"Allowed": verdict.allowed})))
+}

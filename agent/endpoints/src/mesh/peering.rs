@@ -1,0 +1,289 @@
+//! `/v1/peering`: other clusters that may ask about the services exported to them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use agent_cluster::wan::PORT_IS_OFF;
+use agent_core::peering::{
+    About, Admitted, DELETED, Introduction, Kept, PROTOCOL, Peer, Remote, Token, check_name, delete, put,
+};
+use agent_core::plugin::digest::Digest;
+use agent_core::state::document::Content;
+use agent_core::state::tables::Collection;
+use agent_core::state::{Answer, State};
+use agent_core::wan::target::Far;
+use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::{first_value, member_of, text_of};
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::dial::joined;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper::{HeaderMap, Method, StatusCode};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde_json::{Value, json};
+
+use super::authority::trust_domain;
+use super::settings::PEERING_DISABLED;
+use super::write;
+use crate::ServerApi;
+use crate::invitation::{far_entrances, proving};
+use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
+use crate::routes::{Reach, Route, route};
+
+pub(super) const ROUTES: &[Route] = &[
+    route!(POST "/v1/peering/token" => generate).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),
+    route!(POST "/v1/peering/establish" => establish).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),
+    route!(GET "/v1/peering/" => show).needs(Access::Read, Resource::Peering),
+    route!(DELETE "/v1/peering/" => remove).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),
+    route!(GET "/v1/peerings" => list).needs(Access::Read, Resource::Peering),
+    route!(GET "/v1/internal/connect/peer" => of_trust_domain).open().reaching(Reach::Ours),
+];
+
+/// How long the first link with a new peer may take before the answer goes out.
+const LINK_TIME: Duration = Duration::from_secs(5);
+
+/// How long a peer may take to say what it exports.
+const EXPORTS_TIME: Duration = Duration::from_secs(2);
+
+/// A certificate as people pass it on.
+fn certificate_text(certificate: &[u8]) -> String {
+    let mut text = "-----BEGIN CERTIFICATE-----\n".to_owned();
+    for line in STANDARD.encode(certificate).as_bytes().chunks(64) {
+        text.push_str(&String::from_utf8_lossy(line));
+        text.push('\n');
+    }
+    text + "-----END CERTIFICATE-----\n"
+}
+
+/// The authority that a token names, as DER.
+fn authority_of(token: &Token) -> Result<Vec<u8>, String> {
+    let text = token.authorities.first().map(String::as_str).unwrap_or_default();
+    let certificate = CertificateDer::from_pem_slice(text.as_bytes());
+    certificate.map(|certificate| certificate.to_vec()).map_err(|error| format!("the token's CA is damaged: {error}"))
+}
+
+fn refused(why: impl Into<String>) -> ApiError {
+    ApiError::bad_request(why)
+}
+
+/// The body of a request that is about a peer, with the name in it.
+fn about_peer(request: &Request) -> Result<(Value, String), ApiError> {
+    let undecoded = |why: String| refused(format!("Body decoding failed: {why}"));
+    let body = first_value(&request.body).map_err(undecoded)?;
+    if !matches!(text_of(&body, "Partition"), "" | "default") {
+        return Err(refused("there is one partition, \"default\""));
+    }
+    let name = text_of(&body, "PeerName").to_owned();
+    if name.is_empty() {
+        return Err(refused("PeerName is required in the payload: what this cluster will call the other one"));
+    }
+    check_name(&name).map_err(refused)?;
+    Ok((body, name))
+}
+
+/// What people noted about a peer, if they said anything.
+fn meta(body: &Value) -> Result<Option<BTreeMap<String, String>>, ApiError> {
+    let meta = member_of(body, "Meta").map(|meta| serde_json::from_value(meta.clone()));
+    meta.transpose().map_err(|_| refused("Meta is an object with texts"))
+}
+
+/// What is known of a peer, with the index to change it at.
+fn known(api: &ServerApi, name: &str) -> (Content<Peer>, u64) {
+    let kept = api.store.read(|state| state.peer(name));
+    kept.map_or_else(|| (Content::new(Peer::default()), 0), |kept| (kept.content, kept.modify_index))
+}
+
+/// Makes the token by which another cluster becomes a peer. One that is a peer already stays it until somebody comes with the new token.
+async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (body, name) = about_peer(request)?;
+    if api.wan.port() == 0 {
+        return Err(ApiError::new(StatusCode::CONFLICT, PORT_IS_OFF));
+    }
+    let external = member_of(&body, "ServerExternalAddresses").map(|list| serde_json::from_value(list.clone()));
+    let external: Vec<String> =
+        external.transpose().map_err(|_| refused("ServerExternalAddresses is a list of texts"))?.unwrap_or_default();
+    let meta = meta(&body)?;
+    let authority = proving(api).await?;
+    // Where there is a mesh, its authority is made now: peers are told how its names end.
+    let _ = trust_domain(api).await;
+    let secret = api.env.uuid();
+    let (mut content, index) = known(api, &name);
+    if content.known.id.is_empty() {
+        content.known.id = api.env.uuid();
+    }
+    content.known.secret = Some(Digest::of(secret.as_bytes()));
+    content.known.meta = meta.unwrap_or(content.known.meta);
+    let peer_id = content.known.id.clone();
+    if !write(api, vec![put(&name, &content, index)]).await? {
+        return Err(super::overtaken());
+    }
+    api.wan.want();
+    let servers = far_entrances(api);
+    let own = servers.iter().map(|server| joined(&server.address.to_string(), server.gossip_port)).collect();
+    let token = Token {
+        authorities: vec![certificate_text(&authority)],
+        server_addresses: if external.is_empty() { own } else { external },
+        server_name: api.wan.server_name(),
+        peer_id,
+        establishment_secret: secret,
+        remote: Remote { datacenter: api.identity.datacenter.clone() },
+        protocol: PROTOCOL.to_owned(),
+    };
+    Ok(Response::json(request, api.limits.pretty, &json!({"PeeringToken": token.text()})))
+}
+
+/// Comes to another cluster with its token.
+async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (body, name) = about_peer(request)?;
+    let token = text_of(&body, "PeeringToken");
+    if token.is_empty() {
+        return Err(refused("PeeringToken is required in the payload: make one in the other cluster"));
+    }
+    let token = Token::parse(token).map_err(refused)?;
+    let authority = authority_of(&token).map_err(refused)?;
+    if api.store.read(State::peers).iter().any(|peer| peer.content.known.id == token.peer_id) {
+        return Err(refused("the token was made by this very cluster: take it to the other one"));
+    }
+    let meta = meta(&body)?;
+    let _ = trust_domain(api).await;
+    let (mut content, index) = known(api, &name);
+    let id = if content.known.id.is_empty() { api.env.uuid() } else { content.known.id };
+    let about = api.wan.come_to_peer(&token, &authority, &id).await;
+    let about = about.map_err(ApiError::internal)?;
+    content.known = Peer {
+        id,
+        peer_id: token.peer_id,
+        authority: STANDARD.encode(&authority),
+        server_name: token.server_name,
+        addresses: token.server_addresses,
+        secret: None,
+        meta: meta.unwrap_or(content.known.meta),
+        ..api.store.read(|state| state.peer_by_its_words(&name, about)).map_err(ApiError::internal)?
+    };
+    if !write(api, vec![put(&name, &content, index)]).await? {
+        return Err(super::overtaken());
+    }
+    api.wan.until_linked(&name, LINK_TIME).await;
+    Ok(Response::json(request, api.limits.pretty, &json!({})))
+}
+
+/// Lets a cluster in whose servers have proven to be those of the authority that they bring. Returns what it is called here.
+///
+/// # Errors
+/// Why it has to stay out.
+pub async fn admit(api: &ServerApi, who: &Introduction) -> Result<String, String> {
+    if api.limits.mesh.peering_disabled {
+        return Err(PEERING_DISABLED.to_owned());
+    }
+    barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?;
+    let Admitted { name, change } = api.store.read(|state| state.admit_peer(who))?;
+    if let Some(change) = change
+        && !write(api, vec![change]).await.map_err(|error| error.to_string())?
+    {
+        return Err("another server of the peer has come at the same moment: try again".to_owned());
+    }
+    Ok(name)
+}
+
+/// Takes what a peer has said of itself.
+///
+/// # Errors
+/// It can't be written down, or is another cluster's.
+pub async fn learn(api: &ServerApi, name: &str, about: About) -> Result<(), String> {
+    if let Some(change) = api.store.read(|state| state.learn_of_peer(name, about))? {
+        // Where another server was quicker, it has written the same.
+        write(api, vec![change]).await.map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}
+
+/// How it stands with a peer, by Consul's words.
+fn state_of(api: &ServerApi, peer: &Kept) -> &'static str {
+    let links = api.wan.peer_links(&peer.name);
+    match &peer.content.known {
+        _ if links.open > 0 => "ACTIVE",
+        _ if links.failure == DELETED => "TERMINATED",
+        known if known.authority.is_empty() => "PENDING",
+        _ if links.failure.is_empty() => "ESTABLISHING",
+        _ => "FAILING",
+    }
+}
+
+fn view(api: &ServerApi, peer: &Kept, imported: &[String]) -> Value {
+    let known = &peer.content.known;
+    let exported = api.store.read(|state| state.exported(&peer.name));
+    let mut view = json!({
+        "ID": known.id, "Name": peer.name, "State": state_of(api, peer), "Meta": known.meta, "PeerID": known.peer_id,
+        "PeerServerName": known.server_name, "PeerServerAddresses": known.addresses,
+        "StreamStatus": {"ImportedServices": imported, "ExportedServices": exported},
+        "CreateIndex": peer.create_index, "ModifyIndex": peer.modify_index,
+        "Remote": {"Partition": "", "Datacenter": known.datacenter},
+    });
+    let failure = api.wan.peer_links(&peer.name).failure;
+    if view["State"] != "ACTIVE" && !failure.is_empty() {
+        view["LastError"] = failure.into();
+    }
+    view
+}
+
+/// The services that a peer exports to this cluster; none while it does not answer.
+async fn imported(api: &ServerApi, name: &str) -> Vec<String> {
+    let asked = async {
+        let uri = hyper::Uri::from_static("/v1/catalog/services?stale");
+        let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).ok()?;
+        let response = api.wan.http(Far::Peer(name), &request, false).await.ok()?;
+        let names: BTreeMap<String, Value> = serde_json::from_slice(response.whole()).ok()?;
+        Some(names.into_keys().collect())
+    };
+    match api.wan.peer_links(name).open {
+        0 => Vec::new(),
+        _ => tokio::time::timeout(EXPORTS_TIME, asked).await.ok().flatten().unwrap_or_default(),
+    }
+}
+
+async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    let name = request.rest();
+    let options = ReadOptions::parse(api, request)?;
+    let topics = || vec![Topic::documents(Collection::Authority)];
+    let ask = |state: &State| Answer {
+        index: state.documents_changed(Collection::Authority).max(1),
+        value: state.peer(name),
+    };
+    let found = read(api, &options, topics, ask).await?;
+    match &found.value {
+        Some(peer) => Ok(found.json(api, request, &view(api, peer, &imported(api, &peer.name).await))),
+        None => {
+            Ok(found.with_headers(Response::text(StatusCode::NOT_FOUND, format!("Peering not found for {name:?}"))))
+        }
+    }
+}
+
+async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    let options = ReadOptions::parse(api, request)?;
+    let topics = || vec![Topic::documents(Collection::Authority)];
+    let ask =
+        |state: &State| Answer { index: state.documents_changed(Collection::Authority).max(1), value: state.peers() };
+    let found = read(api, &options, topics, ask).await?;
+    let mut views = Vec::new();
+    for peer in &found.value {
+        views.push(view(api, peer, &imported(api, &peer.name).await));
+    }
+    Ok(found.json(api, request, &views))
+}
+
+/// The peer whose services have certificates of a trust domain: proxies ask, who may not see all peers.
+async fn of_trust_domain(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let wanted = request.parameter("trust-domain").unwrap_or_default();
+    let peer = api.store.read(|state| state.peer_of(wanted));
+    let peer = peer.ok_or_else(|| ApiError::not_found("no peer has this trust domain"))?;
+    Ok(Response::json(request, api.limits.pretty, &json!({"Peer": peer.name})))
+}
+
+async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    write(api, vec![delete(&request.rest().to_lowercase())]).await?;
+    Ok(Response::empty(StatusCode::OK))
+}

@@ -1,0 +1,65 @@
+//! Configuration entries and intentions in several data centres: the primary one has them, and the others copy them from there.
+
+use agent_core::mesh::entry::{Entry, kind};
+use agent_core::mesh::intention::{self, Intention};
+use agent_core::mesh::namespaced::Namespaced;
+use agent_core::replication::records::ENTRIES;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::{ApiError, Request, Response};
+use serde_json::Value;
+
+use super::may_read;
+use crate::ServerApi;
+use crate::acl::news_of;
+use crate::routes::{Route, route};
+
+pub(super) const ROUTES: &[Route] =
+    &[route!(GET "/v1/internal/config/records" => records).needs(Access::Read, Resource::Operator)];
+
+/// The changes since an index, for other datacenters. The result is all or nothing: a filtered copy would lack denies.
+async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let response = news_of(api, request, ENTRIES).await?;
+    let reads_all = || {
+        let entries = api.store.read(|state| Entry::list(state, None));
+        entries.iter().all(|entry| may_read(request, entry.kind, &entry.name))
+    };
+    // A token with `acl = "write"`, such as the replication token, can grant itself anything.
+    if request.authorizer.allows(Access::Write, Resource::Acl) || reads_all() {
+        Ok(response)
+    } else {
+        Err(request.refusal())
+    }
+}
+
+/// The data centre that a written entry or intention belongs to, if that is another one: the primary one has all but those that were made here
+/// before there was one.
+pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
+    let primary = api.replication.entries_from().filter(|_| !request.is_from_site)?;
+    let is_ours = about(api, request).is_some_and(|(kind, name)| {
+        api.store.read(|state| Entry::find(state, kind, &name)).is_some_and(|entry| entry.source.is_empty())
+    });
+    (!is_ours).then(|| primary.to_owned())
+}
+
+/// The entry that a request would change.
+fn about(api: &ServerApi, request: &Request) -> Option<(&'static str, String)> {
+    let body = || first_value(&request.body).unwrap_or_default();
+    let Some(intention) = request.path.strip_prefix("/v1/connect/intentions") else {
+        return match request.rest().split_once('/') {
+            Some((wanted, name)) => Some((kind(wanted).ok()?, name.to_owned())),
+            None => Entry::read(&body()).ok().map(|entry| (entry.kind, entry.name)),
+        };
+    };
+    let destination = match intention.trim_start_matches('/') {
+        "exact" => Namespaced::parse(request.parameter("destination")?).ok()?,
+        "" => in_body(&body()),
+        id => api.store.read(|state| Intention::by_id(state, id))?.destination,
+    };
+    Some((intention::KIND, destination.entry()))
+}
+
+/// The destination of a new intention.
+fn in_body(body: &Value) -> Namespaced {
+    Namespaced::new(text_of(body, "DestinationNS"), text_of(body, "DestinationName"))
+}

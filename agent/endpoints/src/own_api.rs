@@ -1,0 +1,173 @@
+//! The agent's own API, asked in process: no socket, no parsing of what was just written.
+//!
+//! Watches and plugins ask this way. Nothing here is bound to a connection: to drop the future is to hang up.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::call::{Answer, Call, Caller};
+use agent_api::template_state::TemplateStates;
+use agent_cluster::acl::TokenUse;
+use agent_cluster::rpc::frame::ProxyAddress;
+use agent_core::store::Watch;
+use agent_core::wan::target::Far;
+use agent_core::watch::Topic;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::response::{Content, names};
+use agent_http::message::{ApiError, Request, Response};
+use agent_local::plugin::Plugins;
+use agent_runtime::env::{BoxFuture, Stream};
+use bytes::Bytes;
+use hyper::Method;
+use hyper::header::{HeaderMap, HeaderName};
+
+use crate::{Api, respond_to_agent};
+
+/// Asks the API of this agent. Cheap to clone.
+#[derive(Clone)]
+pub struct OwnApi {
+    api: Arc<Api>,
+    /// What its calls are made with; empty for the agent's own token.
+    token: String,
+}
+
+impl OwnApi {
+    /// A way to ask this API.
+    pub fn new(api: Arc<Api>) -> OwnApi {
+        OwnApi { api, token: String::new() }
+    }
+
+    /// The same for calls with this token; empty for the agent's own.
+    #[must_use]
+    pub fn with_token(&self, token: &str) -> OwnApi {
+        OwnApi { token: token.to_owned(), ..self.clone() }
+    }
+
+    /// What a client of this agent would get: what its configuration blocks is blocked.
+    ///
+    /// # Errors
+    /// The path and query are no URI, or a parameter is written wrongly.
+    pub async fn get(&self, path_and_query: &str, token: &str) -> Result<Response, ApiError> {
+        Ok(crate::handle(&self.api, request(Method::GET, path_and_query, token, Bytes::new())?).await)
+    }
+
+    /// Waits for changes of the replicated state and of the token's permissions, from this call on. `None` if this agent
+    /// cannot observe both: the caller uses blocking queries instead.
+    pub fn watch(&self, topics: &[Topic]) -> Option<Watch> {
+        let Api::Server(server) = &*self.api else { return None };
+        if !server.access.settings.enabled {
+            return Some(server.store.watch(topics));
+        }
+        let secret = if self.token.is_empty() { server.access.token(TokenUse::Default) } else { self.token.clone() };
+        if server.access.is_of_primary(&server.store, &secret) {
+            return None;
+        }
+        let token = server.access.cached(&server.store, &secret).ok().flatten();
+        let permissions = agent_core::acl::resolve::topics(token.as_ref().map(|token| token.accessor.as_str()));
+        Some(server.store.watch(&[topics, &permissions].concat()))
+    }
+
+    /// Resolves when the agent's default token is replaced, if calls use it.
+    pub fn default_token_changed(&self) -> BoxFuture<'_, ()> {
+        match self.api.access.settings.enabled && self.token.is_empty() {
+            true => Box::pin(self.api.access.token_changed(TokenUse::Default)),
+            false => Box::pin(std::future::pending()),
+        }
+    }
+
+    /// The agent's own data centre and the name of its node.
+    pub fn identity(&self) -> (&str, &str) {
+        (&self.api.identity.datacenter, &self.api.identity.node_name)
+    }
+
+    /// The plugins of the agent, where there can be any.
+    pub fn plugins(&self) -> Option<&Arc<Plugins>> {
+        self.api.plugins.as_ref()
+    }
+
+    /// How the agent's templates do, for who asks.
+    pub fn templates(&self) -> &Arc<TemplateStates> {
+        &self.api.templates
+    }
+
+    /// What a server answers to agents: the configuration of this agent's own API does not matter.
+    ///
+    /// # Errors
+    /// As [`OwnApi::get`]; on a client also when no server can be reached.
+    pub async fn get_as_agent(&self, path_and_query: &str) -> Result<Response, ApiError> {
+        let token = self.api.access.token(TokenUse::Agent);
+        self.as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?).await
+    }
+
+    async fn as_agent(&self, mut request: Request) -> Result<Response, ApiError> {
+        match &*self.api {
+            Api::Server(server) => Ok(respond_to_agent(Arc::clone(server), request).await),
+            Api::Client(client) => client.by_server(crate::for_server(client, &mut request)).await,
+        }
+    }
+
+    async fn respond(&self, call: Call) -> Result<Response, ApiError> {
+        let target = call.target();
+        match call.method {
+            "GET" => self.get(&target, &self.token).await,
+            method => {
+                let method = method.parse().map_err(|_| ApiError::bad_request("invalid method"))?;
+                // From where clients may write does not concern the agent itself.
+                let token = match self.token.as_str() {
+                    "" => self.api.access.token(TokenUse::Default),
+                    token => token.to_owned(),
+                };
+                self.as_agent(request(method, &target, &token, Bytes::from(call.body))?).await
+            }
+        }
+    }
+}
+
+impl Caller for OwnApi {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, String>> {
+        Box::pin(async move {
+            let response = self.respond(call).await.map_err(|error| error.to_string())?;
+            let number = |name: &HeaderName| -> u64 {
+                response.headers.get(name).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0)
+            };
+            let (index, last_contact) = (number(&names::INDEX), Duration::from_millis(number(&names::LAST_CONTACT)));
+            let status = response.status.as_u16();
+            let Content::Whole(body) = response.body else { return Err("the answer never ends".to_owned()) };
+            Ok(Answer { status, index, last_contact, body })
+        })
+    }
+
+    fn proxy_elsewhere<'a>(
+        &'a self,
+        to: Far<'a>,
+        service: &'a str,
+        (host, port): (&'a str, u16),
+    ) -> Option<BoxFuture<'a, Result<Box<dyn Stream>, String>>> {
+        if matches!(to, Far::Site(name) if name == self.api.identity.datacenter) {
+            return None;
+        }
+        if matches!((&*self.api, to), (Api::Server(server), Far::Site(name)) if !server.wan.knows(name)) {
+            return None;
+        }
+        Some(Box::pin(async move {
+            let token = match self.token.as_str() {
+                "" => self.api.access.token(TokenUse::Default),
+                token => token.to_owned(),
+            };
+            let proxy = ProxyAddress { service: service.into(), host: host.into(), port, token: token.into() };
+            match &*self.api {
+                Api::Server(server) => crate::mesh::proxy::open_far(server, to, &proxy).await,
+                Api::Client(client) => client.proxy(to, &proxy).await,
+            }
+        }))
+    }
+}
+
+fn request(method: Method, path_and_query: &str, token: &str, body: Bytes) -> Result<Request, ApiError> {
+    let uri = path_and_query.parse().map_err(|_| ApiError::bad_request("invalid URL escape"))?;
+    let request = Request::new(method, &uri, &HeaderMap::new(), body, None)?;
+    match token {
+        "" => Ok(request),
+        token => Ok(Request { authorizer: Authorizer::new(token.to_owned()), ..request }),
+    }
+}

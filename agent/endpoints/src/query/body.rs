@@ -1,0 +1,156 @@
+//! Prepared queries as clients write them. Owns names and types of members; what makes sense is for [`Query::check`].
+
+use agent_api::definition::{DecodeError, Fields, Source};
+use agent_core::query::{Dns, Failover, Query, Template, Wanted};
+use serde_json::Value;
+
+/// A part of a query: its Go type, how errors name its members, and what these are.
+struct Part(&'static str, &'static str, &'static [&'static str]);
+
+const QUERY: Part = Part(
+    "structs.PreparedQuery",
+    "PreparedQuery",
+    &[
+        "ID",
+        "Name",
+        "Session",
+        "Token",
+        "Template",
+        "Service",
+        "DNS",
+        "CreateIndex",
+        "ModifyIndex",
+        "Namespace",
+        "Partition",
+    ],
+);
+
+const TEMPLATE: Part =
+    Part("structs.QueryTemplateOptions", "QueryTemplateOptions.Template", &["Type", "Regexp", "RemoveEmptyTags"]);
+
+const WANTED: Part = Part(
+    "structs.ServiceQuery",
+    "ServiceQuery.Service",
+    &[
+        "Service",
+        "Failover",
+        "OnlyPassing",
+        "IgnoreCheckIDs",
+        "Near",
+        "Tags",
+        "NodeMeta",
+        "ServiceMeta",
+        "Connect",
+        "Namespace",
+        "Partition",
+    ],
+);
+
+const FAILOVER: Part = Part(
+    "structs.QueryDatacenterOptions",
+    "QueryDatacenterOptions.Service.Failover",
+    &["NearestN", "Datacenters", "Targets"],
+);
+
+const TARGET: Part =
+    Part("structs.QueryFailoverTarget", "QueryFailoverTarget.Service.Failover.Targets", &["Datacenter"]);
+
+const DNS: Part = Part("structs.QueryDNSOptions", "QueryDNSOptions.DNS", &["TTL"]);
+
+impl Part {
+    fn open<'a>(&self, value: &'a Value) -> Result<Fields<'a>, DecodeError> {
+        let Part(go_type, owner, members) = self;
+        Ok(Fields::open(value, members, Source::Http, go_type)?.of(owner))
+    }
+
+    /// This part of a whole; empty where it is missing.
+    fn of<'a>(&self, whole: &Fields<'a>, name: &str) -> Result<Fields<'a>, DecodeError> {
+        match whole.get(name) {
+            Some(value) if !value.is_object() => Err(whole.mismatch(value, name, self.0)),
+            part => self.open(part.unwrap_or(&Value::Null)),
+        }
+    }
+}
+
+/// Decodes a query. Its indexes are not the client's to say.
+///
+/// # Errors
+/// A member that is not known, or of another type.
+pub(super) fn decode(body: &Value) -> Result<Query, DecodeError> {
+    let fields = QUERY.open(body)?;
+    let template = TEMPLATE.of(&fields, "Template")?;
+    Ok(Query {
+        id: fields.string("ID")?,
+        name: fields.string("Name")?,
+        session: fields.string("Session")?,
+        token: fields.string("Token")?,
+        template: Template {
+            kind: template.string("Type")?,
+            regexp: template.string("Regexp")?,
+            remove_empty_tags: template.flag("RemoveEmptyTags")?.unwrap_or(false),
+        },
+        service: wanted(&WANTED.of(&fields, "Service")?)?,
+        dns: Dns { ttl: DNS.of(&fields, "DNS")?.string("TTL")? },
+        ..Query::default()
+    })
+}
+
+fn wanted(fields: &Fields<'_>) -> Result<Wanted, DecodeError> {
+    let failover = FAILOVER.of(fields, "Failover")?;
+    let map = |name: &str| fields.get(name).map(|_| fields.string_map(name)).transpose();
+    Ok(Wanted {
+        service: fields.string("Service")?,
+        failover: Failover {
+            nearest_n: failover.integer("NearestN")?,
+            datacenters: datacenters(&failover)?,
+            ..Failover::default()
+        },
+        only_passing: fields.flag("OnlyPassing")?.unwrap_or(false),
+        ignore_check_ids: strings(fields, "IgnoreCheckIDs")?,
+        near: fields.string("Near")?,
+        tags: strings(fields, "Tags")?,
+        node_meta: map("NodeMeta")?,
+        service_meta: map("ServiceMeta")?,
+        connect: fields.flag("Connect")?.unwrap_or(false),
+    })
+}
+
+/// Where else to ask. Newer clients name each data centre as a target.
+fn datacenters(failover: &Fields<'_>) -> Result<Option<Vec<String>>, DecodeError> {
+    let named = strings(failover, "Datacenters")?;
+    let targets = match failover.get("Targets") {
+        None => return Ok(named),
+        Some(Value::Array(targets)) => targets,
+        Some(other) => return Err(failover.mismatch(other, "Targets", "[]structs.QueryFailoverTarget")),
+    };
+    let targets: Vec<String> =
+        targets.iter().map(|target| TARGET.open(target)?.string("Datacenter")).collect::<Result<_, _>>()?;
+    Ok(if targets.is_empty() { named } else { Some(named.into_iter().flatten().chain(targets).collect()) })
+}
+
+/// A list, if there is one: what was empty stays so, and what was not there, too.
+fn strings(fields: &Fields<'_>, name: &str) -> Result<Option<Vec<String>>, DecodeError> {
+    fields.get(name).map(|_| fields.strings(name)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn targets_are_data_centres_in_their_order() {
+        let datacenters = |failover: Value| {
+            let query = decode(&json!({"Service": {"Service": "web", "Failover": failover}}));
+            query.map(|query| query.service.failover.datacenters).map_err(|error| error.http_text())
+        };
+        let named = |names: &[&str]| Ok(Some(names.iter().map(ToString::to_string).collect()));
+        let targets = json!([{"Peer": "", "Datacenter": "dc3"}, {"Datacenter": "dc2"}]);
+        assert_eq!(datacenters(json!({"Datacenters": null, "Targets": targets})), named(&["dc3", "dc2"]));
+        assert_eq!(datacenters(json!({"Datacenters": ["dc4"], "Targets": null})), named(&["dc4"]));
+        assert_eq!(datacenters(json!({"Targets": []})), Ok(None));
+        let peer = datacenters(json!({"Targets": [{"Peer": "shop"}]}));
+        assert_eq!(peer, Err("Request decode failed: json: unknown field \"Peer\"".into()));
+    }
+}

@@ -1,0 +1,263 @@
+//! `/v1/query`: prepared queries, and what they find: here, or in the data centres that they name.
+
+mod body;
+
+use agent_compat::go::{Fault, strconv_error, uuid_fault};
+use agent_core::query::{Dns, HIDDEN, Query};
+use agent_core::split_mix::shuffle;
+use agent_core::state::tables::{Collection, DocumentOp};
+use agent_core::state::{Answer, Command, Reply, State};
+use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_http::message::decode::request_body;
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::ServerApi;
+use super::catalog::listing::Near;
+use super::import_id::new_id;
+use super::read::{ReadOptions, read};
+use super::routes::{Route, route};
+use super::view::HealthView;
+use super::wan_addresses::translate;
+
+pub(super) const ROUTES: &[Route] = &[
+    route!(GET "/v1/query" => list),
+    route!(POST "/v1/query" => create),
+    route!(GET "/v1/query/" => show),
+    route!(PUT "/v1/query/" => update),
+    route!(DELETE "/v1/query/" => delete),
+    route!(POST "/v1/internal/query" => for_another),
+];
+
+/// What a query came to. The members stand in Consul's order.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Found<'a> {
+    service: &'a str,
+    nodes: Vec<Value>,
+    #[serde(rename = "DNS")]
+    dns: &'a Dns,
+    datacenter: &'a str,
+    failovers: usize,
+    // What Consul says here beside its headers.
+    index: u64,
+    last_contact: u64,
+    known_leader: bool,
+    consistency_level: &'static str,
+}
+
+fn not_found() -> ApiError {
+    ApiError::not_found("Query not found")
+}
+
+/// Whether somebody may do something with a query. One without a name is everybody's who knows its id.
+fn allows(request: &Request, access: Access, query: &Query) -> bool {
+    let is_named = !query.name.is_empty() || query.is_template();
+    !is_named || request.authorizer.allows(access, Resource::Query(&query.name))
+}
+
+/// The query without its token, which only those see who may change tokens.
+fn shown(request: &Request, query: &Query) -> Query {
+    let hides = !query.token.is_empty() && !request.authorizer.allows(Access::Write, Resource::Acl);
+    Query { token: if hides { HIDDEN.to_owned() } else { query.token.clone() }, ..query.clone() }
+}
+
+async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    let topics = || vec![Topic::documents(Collection::Query)];
+    let ask =
+        |state: &State| Answer { index: state.documents_changed(Collection::Query).max(1), value: Query::all(state) };
+    let found = read(api, &options, topics, ask).await?;
+    let is_seen = |query: &&Query| match query.name.is_empty() && !query.is_template() {
+        true => request.authorizer.allows(Access::Write, Resource::Acl),
+        false => allows(request, Access::Read, query),
+    };
+    let seen: Vec<Query> = found.value.iter().filter(is_seen).map(|query| shown(request, query)).collect();
+    Ok(found.json(api, request, &seen))
+}
+
+async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    if let Some(asked) = request.rest().strip_suffix("/execute") {
+        return execute(api, request, asked).await;
+    }
+    if let Some(asked) = request.rest().strip_suffix("/explain") {
+        let query = asked_for(api, asked)?;
+        request.require(Access::Read, Resource::Query(&query.name))?;
+        let view = json!({
+            "Query": shown(request, &query),
+            "Index": 0, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
+        });
+        return Ok(Response::json(request, api.limits.pretty, &view));
+    }
+    let id = request.rest();
+    check_id(id).map_err(ApiError::internal)?;
+    let options = ReadOptions::parse(api, request)?;
+    let topics = || vec![Topic::document(Collection::Query, id)];
+    let ask =
+        |state: &State| Answer { index: state.document(Collection::Query, id).index, value: Query::by_id(state, id) };
+    let found = read(api, &options, topics, ask).await?;
+    let query = found.value.as_ref().ok_or_else(not_found)?;
+    if !allows(request, Access::Read, query) {
+        return Err(ApiError::denied());
+    }
+    Ok(found.json(api, request, &[shown(request, query)]))
+}
+
+fn check_id(id: &str) -> Result<(), String> {
+    match id.len() {
+        36 => Ok(()),
+        _ => Err("failed prepared query lookup: index error: UUID must be 36 characters".to_owned()),
+    }
+}
+
+async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let query = written(request)?;
+    if !query.id.is_empty() {
+        return Err(ApiError::internal("ID must be empty when creating a new prepared query"));
+    }
+    let exists = |id: &str| api.store.read(|state| Query::by_id(state, id).is_some());
+    let query = Query { id: new_id(request, api.env.uuid(), exists)?, ..query };
+    write(api, request, &query, 0).await?;
+    Ok(Response::json(request, api.limits.pretty, &json!({"ID": query.id})))
+}
+
+async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let before = known(api, request)?;
+    let query = Query { id: before.id, ..written(request)? };
+    write(api, request, &query, before.modify_index).await?;
+    Ok(Response::empty(StatusCode::OK))
+}
+
+async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let Query { id, .. } = known(api, request)?;
+    api.write(Command::Documents(vec![DocumentOp::Delete { collection: Collection::Query, id, cas: None }])).await?;
+    Ok(Response::empty(StatusCode::OK))
+}
+
+/// The query that a client has written.
+fn written(request: &Request) -> Result<Query, ApiError> {
+    Ok(body::decode(&request_body(&request.body)?)?)
+}
+
+/// The query for an id or a name.
+fn asked_for(api: &ServerApi, asked: &str) -> Result<Query, ApiError> {
+    api.store.read(|state| Query::find(state, asked)).map_err(ApiError::internal)?.ok_or_else(not_found)
+}
+
+/// The query that the path names, which the token may change.
+fn known(api: &ServerApi, request: &Request) -> Result<Query, ApiError> {
+    let id = request.rest();
+    check_id(id).map_err(|why| ApiError::internal(format!("Prepared Query lookup failed: {why}")))?;
+    let query = api.store.read(|state| Query::by_id(state, id));
+    let query =
+        query.ok_or_else(|| ApiError::internal(format!("Cannot modify non-existent prepared query: '{id}'")))?;
+    if allows(request, Access::Write, &query) { Ok(query) } else { Err(ApiError::denied()) }
+}
+
+/// Writes a query if it is still what `cas` says.
+async fn write(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> Result<(), ApiError> {
+    if !allows(request, Access::Write, query) {
+        return Err(ApiError::denied());
+    }
+    if !query.session.is_empty() {
+        if uuid_fault(&query.session).is_some() {
+            return Err(ApiError::internal("invalid session: index error: UUID must be 36 characters"));
+        }
+        if !api.store.read(|state| state.sessions.contains_key(&query.session)) {
+            return Err(ApiError::internal(format!("invalid session {:?}", query.session)));
+        }
+    }
+    query.check().map_err(ApiError::internal)?;
+    let document = Box::new(query.document());
+    let holder = document.names.first().and_then(|name| {
+        api.store.read(|state| state.document_named(Collection::Query, name).value.map(|other| other.id.clone()))
+    });
+    if holder.is_some_and(|holder| holder != query.id) {
+        return Err(ApiError::internal(match query.name.as_str() {
+            "" => "a query template with an empty name already exists".to_owned(),
+            name => format!("name '{name}' aliases an existing query name"),
+        }));
+    }
+    let applied = api.write(Command::Documents(vec![DocumentOp::Put { document, cas: Some(cas) }])).await?;
+    match applied.reply {
+        Reply::Bool(false) => Err(ApiError::new(StatusCode::CONFLICT, "somebody has changed it meanwhile: try again")),
+        _ => Ok(()),
+    }
+}
+
+/// How many instances are wanted; zero for all.
+fn limit(request: &Request) -> Result<usize, ApiError> {
+    let Some(text) = request.parameter("limit").filter(|text| !text.is_empty()) else { return Ok(0) };
+    let limit: i64 = text
+        .parse()
+        .map_err(|_| ApiError::internal(format!("Bad limit: {}", strconv_error("Atoi", text, Fault::Syntax))))?;
+    Ok(usize::try_from(limit).unwrap_or(0))
+}
+
+/// Carries a query out, here and then elsewhere until something is found.
+async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Response, ApiError> {
+    let mut query = asked_for(api, asked)?;
+    if let Some(near) = request.parameter("near").filter(|near| !near.is_empty()) {
+        near.clone_into(&mut query.service.near);
+    }
+    let limit = limit(request)?;
+    let found = here(api, request, &query).await?;
+    let mut found: Vec<Value> =
+        serde_json::from_slice(&found).map_err(|error| ApiError::internal(error.to_string()))?;
+    let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
+    if found.is_empty() && query.names_others() {
+        let elsewhere = api.wan.carry_out(&query, request.authorizer.token()).await;
+        (found, failovers) = (elsewhere.instances, elsewhere.failovers);
+        datacenter = elsewhere.datacenter.unwrap_or(datacenter);
+        if api.limits.wan_addresses {
+            found.iter_mut().for_each(translate);
+        }
+    }
+    if limit > 0 {
+        found.truncate(limit);
+    }
+    let view = Found {
+        service: &query.service.service,
+        nodes: found,
+        dns: &query.dns,
+        datacenter: &datacenter,
+        failovers,
+        index: 0,
+        last_contact: 0,
+        known_leader: true,
+        consistency_level: "leader",
+    };
+    Ok(Response::json(request, api.limits.pretty, &view))
+}
+
+/// The list of what a query finds in this data centre, as clients see it.
+async fn here(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u8>, ApiError> {
+    let mut instances = api.store.read(|state| query.instances(state));
+    let own = match query.token.is_empty() {
+        true => None,
+        false => {
+            let mut authorizer = Authorizer::new(query.token.clone());
+            authorizer.limit(Ok(api.access.resolve(&api.store, &query.token).await?));
+            Some(authorizer)
+        }
+    };
+    let authorizer = own.as_ref().unwrap_or(&request.authorizer);
+    instances.retain(|one| {
+        authorizer.allows(Access::Read, Resource::Node(&one.node.name))
+            && authorizer.allows(Access::Read, Resource::Service(&one.service.name))
+    });
+    shuffle(&mut instances, api.env.random.u64());
+    let near = Near::asked(api, request, &query.service.near).await?;
+    near.nearest_first(&mut instances, |one| &one.node.name);
+    let views: Vec<_> = instances.iter().map(|one| HealthView::new(one, &api.identity.datacenter)).collect();
+    Ok(Response::json_body(request, false, &views))
+}
+
+/// Carries out a query of another data centre.
+async fn for_another(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let query = written(request)?;
+    Ok(Response::encoded_json(here(api, request, &query).await?))
+}

@@ -1,0 +1,556 @@
+//! Every endpoint in one table.
+//!
+//! A pattern that ends in `/` takes everything below it, as Go's router does:
+//! what follows is [`Request::rest`]. `/` alone takes only itself. The longest
+//! pattern wins. An endpoint that does not speak a method answers 405 with
+//! `Allow`; `OPTIONS` lists the methods.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use agent_cluster::acl::TokenUse;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::response::names;
+use agent_http::message::{ApiError, Request, Response, path};
+use agent_runtime::env::BoxFuture;
+use hyper::header::HeaderValue;
+use hyper::{Method, StatusCode};
+
+use super::identify::{self, identify, identify_here};
+use super::read::{ReadOptions, check_namespace};
+use super::{
+    AgentApi, Api, ServerApi, acl, agent, autopilot, catalog, coordinate, event, health, invitation, keyring, kv,
+    operator, plugin, query, session, snapshot, status, txn, ui, wan, wan_addresses,
+};
+
+/// What a handler comes to.
+pub type Answering<'a> = BoxFuture<'a, Result<Response, ApiError>>;
+
+/// Answers a request.
+#[derive(Clone, Copy)]
+pub enum Handler {
+    /// Whatever agent is asked: it is about the agent itself, or its pool.
+    Here(LocalHandler),
+    /// Any member of the data centre that is asked: it is about its pool.
+    Member(MemberHandler),
+    /// A server: it is about the replicated state. A client has one answer.
+    Server(ServerHandler),
+}
+
+/// Answers a request about the agent itself.
+pub type LocalHandler = for<'a> fn(&'a Api, &'a Request) -> Answering<'a>;
+
+/// Answers a request with what every agent has.
+pub type MemberHandler = for<'a> fn(&'a AgentApi, &'a Request) -> Answering<'a>;
+
+/// Answers a request from the replicated state.
+pub type ServerHandler = for<'a> fn(&'a ServerApi, &'a Request) -> Answering<'a>;
+
+/// The largest body a route takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BodyLimit {
+    /// `limits.kv_max_value_size`.
+    KvValue,
+    /// `limits.txn_max_req_len`.
+    Txn,
+    /// A snapshot archive. A large one is streamed.
+    Snapshot,
+    /// [`OTHER_BYTES_MAX`].
+    Other,
+}
+
+/// The largest snapshot archive that one agent forwards to another in a single request, in bytes.
+pub const SNAPSHOT_BYTES_MAX: usize = 63 << 20;
+
+/// The largest body of anything but a key or a transaction, in bytes.
+pub const OTHER_BYTES_MAX: usize = 1024 * 1024;
+
+/// What a request must be allowed to do before its handler sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Right {
+    /// Nothing: even who has a token that does not exist may ask.
+    Nothing,
+    /// The handler asks: it depends on names in the request or in the answer, or nothing is needed.
+    AskedByHandler,
+    /// The same for every request.
+    Fixed(Access, Resource<'static>),
+    /// That of the agent which answers.
+    OwnAgent(Access),
+}
+
+/// Who answers a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// The agent that is asked. `?dc=` has no meaning: the request is about that agent, or its body names the data centre.
+    Here,
+    /// This data centre alone: nobody elsewhere may ask for it.
+    Ours,
+    /// The data centre that `?dc=` names.
+    Datacenter,
+    /// The leader of that data centre, which alone knows the answer.
+    Leader,
+    /// That data centre, or the primary one if the record comes from there.
+    Primary,
+    /// That data centre, or the peer that `?peer=` names. Peers may ask for it, too: it is about services that may be exported to them.
+    Peers,
+}
+
+/// One method of one endpoint.
+pub struct Route {
+    /// The method.
+    pub method: Method,
+    /// The path, or a prefix when it ends in `/` and is longer.
+    pub pattern: &'static str,
+    /// The largest body it takes.
+    pub body: BodyLimit,
+    /// What a request must be allowed to do.
+    pub right: Right,
+    /// Who answers.
+    pub reach: Reach,
+    /// What answers it.
+    pub handler: Handler,
+}
+
+impl Route {
+    /// The same, for those who are allowed this.
+    pub const fn needs(mut self, access: Access, resource: Resource<'static>) -> Route {
+        self.right = Right::Fixed(access, resource);
+        self
+    }
+
+    /// The same, for those who are allowed this of the agent that answers.
+    pub const fn needs_agent(mut self, access: Access) -> Route {
+        self.right = Right::OwnAgent(access);
+        self
+    }
+
+    /// The same, for everybody.
+    pub const fn open(mut self) -> Route {
+        self.right = Right::Nothing;
+        self
+    }
+
+    /// The same, answered by others.
+    pub const fn reaching(mut self, reach: Reach) -> Route {
+        self.reach = reach;
+        self
+    }
+}
+
+/// A [`Route`] from a method, a pattern and an `async fn(&ServerApi, &Request) -> Result<Response, ApiError>`; after
+/// the word `here`, one of `&Api` that any agent answers itself; after `member`, one of `&AgentApi`.
+macro_rules! route {
+    (here $method:ident $pattern:literal => $handler:path) => {
+        route!(@ Here Here $method $pattern => $handler, Other)
+    };
+    (member $method:ident $pattern:literal => $handler:path) => {
+        route!(@ Member Datacenter $method $pattern => $handler, Other)
+    };
+    ($method:ident $pattern:literal => $handler:path) => {
+        route!(@ Server Datacenter $method $pattern => $handler, Other)
+    };
+    ($method:ident $pattern:literal => $handler:path, $body:ident) => {
+        route!(@ Server Datacenter $method $pattern => $handler, $body)
+    };
+    (@ $by:ident $reach:ident $method:ident $pattern:literal => $handler:path, $body:ident) => {
+        $crate::routes::Route {
+            method: hyper::Method::$method,
+            pattern: $pattern,
+            body: $crate::routes::BodyLimit::$body,
+            right: $crate::routes::Right::AskedByHandler,
+            reach: $crate::routes::Reach::$reach,
+            handler: $crate::routes::Handler::$by(|api, request| Box::pin($handler(api, request))),
+        }
+    };
+}
+pub(crate) use route;
+
+/// The families.
+const FAMILIES: &[&[Route]] = &[
+    acl::ROUTES,
+    acl::MANAGED,
+    agent::check::ROUTES,
+    agent::health::ROUTES,
+    agent::pool::ROUTES,
+    agent::plugin::ROUTES,
+    agent::template::ROUTES,
+    agent::process::ROUTES,
+    agent::host::ROUTES,
+    agent::identity::ROUTES,
+    agent::service::ROUTES,
+    autopilot::ROUTES,
+    catalog::ROUTES,
+    catalog::write::ROUTES,
+    coordinate::ROUTES,
+    event::ROUTES,
+    health::ROUTES,
+    invitation::ROUTES,
+    wan::ROUTES,
+    keyring::ROUTES,
+    kv::ROUTES,
+    operator::ROUTES,
+    plugin::ROUTES,
+    query::ROUTES,
+    session::ROUTES,
+    snapshot::ROUTES,
+    status::ROUTES,
+    txn::ROUTES,
+    ui::ROUTES,
+    super::usage::ROUTES,
+];
+
+/// Those of the service mesh.
+const MESH: &[&[Route]] = super::mesh::ROUTES;
+
+/// The methods of one pattern.
+#[derive(Default)]
+struct Endpoint {
+    /// The place of its name among [`names`].
+    place: usize,
+    routes: Vec<&'static Route>,
+}
+
+/// What requests that reach no endpoint are called in metrics, before the patterns.
+const NOWHERE: [&str; 4] = ["blocked", "redirect", "unknown", "ui"];
+const BLOCKED: usize = 0;
+const REDIRECT: usize = 1;
+const UNKNOWN: usize = 2;
+const UI: usize = 3;
+
+struct Table {
+    names: Vec<&'static str>,
+    exact: BTreeMap<&'static str, Endpoint>,
+    /// [`BUSIEST`] first, then the longest first.
+    prefixes: Vec<(&'static str, Endpoint)>,
+    /// How many of `prefixes` are [`BUSIEST`].
+    busy: usize,
+}
+
+/// The prefixes that most requests go to, tried before everything else. No other pattern begins with one of them.
+const BUSIEST: [&str; 3] = ["/v1/kv/", "/v1/health/service/", "/v1/catalog/service/"];
+
+static TABLE: LazyLock<Table> = LazyLock::new(|| {
+    let mut by_pattern: BTreeMap<&'static str, Endpoint> = BTreeMap::new();
+    for route in FAMILIES.iter().chain(MESH).copied().flatten() {
+        by_pattern.entry(route.pattern).or_default().routes.push(route);
+    }
+    let mut names = NOWHERE.to_vec();
+    for (pattern, endpoint) in &mut by_pattern {
+        endpoint.place = names.len();
+        names.push(pattern);
+    }
+    let is_prefix = |pattern: &str| pattern.len() > 1 && pattern.ends_with('/');
+    let (prefixes, exact): (Vec<_>, Vec<_>) = by_pattern.into_iter().partition(|(pattern, _)| is_prefix(pattern));
+    let mut prefixes = prefixes;
+    prefixes.sort_by_key(|(pattern, _)| {
+        (BUSIEST.iter().position(|busy| busy == pattern).unwrap_or(BUSIEST.len()), std::cmp::Reverse(pattern.len()))
+    });
+    Table { names, exact: exact.into_iter().collect(), prefixes, busy: BUSIEST.len() }
+});
+
+/// What routes are called in metrics, by the places that [`dispatch`] returns.
+pub fn names() -> &'static [&'static str] {
+    &TABLE.names
+}
+
+/// Every method of every endpoint.
+#[cfg(test)]
+pub fn all() -> impl Iterator<Item = &'static Route> {
+    FAMILIES.iter().chain(MESH).copied().flatten()
+}
+
+fn find(path: &str) -> Option<(&'static str, &'static Endpoint)> {
+    let table = &*TABLE;
+    let (busy, others) = table.prefixes.split_at(table.busy);
+    let below = |prefixes: &'static [(&'static str, Endpoint)]| {
+        let found = prefixes.iter().find(|(prefix, _)| path.starts_with(prefix));
+        found.map(|(pattern, endpoint)| (*pattern, endpoint))
+    };
+    let exact = || table.exact.get_key_value(path).map(|(pattern, endpoint)| (*pattern, endpoint));
+    below(busy).or_else(exact).or_else(|| below(others))
+}
+
+/// The route for a method and decoded path.
+pub fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
+    find(path)?.1.routes.iter().copied().find(|route| route.method == *method)
+}
+
+/// Finds the endpoint and answers the request. Also returns the place of the route's name among [`names`].
+pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
+    if api.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
+        return (
+            ApiError::new(StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration").response(),
+            BLOCKED,
+        );
+    }
+    if let Some(clean) = path::cleaned(&request.path) {
+        return (path::moved(request, &clean), REDIRECT);
+    }
+    let Some((pattern, endpoint)) = find(&request.path) else {
+        if let Some(prefix) = TABLE.prefixes.iter().find(|(prefix, _)| prefix.strip_suffix('/') == Some(&request.path))
+        {
+            return (path::moved(request, prefix.0), REDIRECT);
+        }
+        return match Box::pin(ui::answer(api, request)).await {
+            Some(response) => (response, UI),
+            None => (Response::empty(StatusCode::NOT_FOUND), UNKNOWN),
+        };
+    };
+    request.rest_at = pattern.len();
+    let response = match endpoint.routes.iter().find(|route| route.method == request.method) {
+        Some(_) if !may_come_from_there(api, request) => {
+            ApiError::new(StatusCode::FORBIDDEN, "Access is restricted").response()
+        }
+        Some(route) => {
+            if let Err(error) = super::admission::direct(api, request, route) {
+                return (error.response(), endpoint.place);
+            }
+            if let Api::Client(client) = api {
+                super::for_server(client, request);
+            }
+            let answered = answer(api, request, route).await;
+            shown(request, answered)
+        }
+        None => other_method(&request.method, endpoint),
+    };
+    (response, endpoint.place)
+}
+
+/// Whether a request that may change something comes from where those may come from.
+fn may_come_from_there(api: &Api, request: &Request) -> bool {
+    let writers = &api.limits.writers;
+    let from = request.peer.map(|peer| peer.ip());
+    writers.is_empty()
+        || matches!(request.method, Method::GET | Method::HEAD)
+        || from.is_some_and(|from| writers.iter().any(|network| network.contains(from)))
+}
+
+/// Finds the endpoint of a request that another agent passed on, and answers it. Where requests may come from and which
+/// endpoints are blocked was that agent's to say.
+pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Response {
+    let Some((pattern, endpoint)) = find(&request.path) else { return Response::empty(StatusCode::NOT_FOUND) };
+    request.rest_at = pattern.len();
+    let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
+        return other_method(&request.method, endpoint);
+    };
+    if let Err(error) = super::admission::forwarded(api, request, route) {
+        return error.response();
+    }
+    if let Some(peer) = request.of_peer.clone() {
+        let answered = Box::pin(answer_peer(api, request, route, &peer)).await;
+        return shown(request, answered);
+    }
+    if request.is_from_site && route.reach == Reach::Ours {
+        return ApiError::denied().response();
+    }
+    match route.handler {
+        Handler::Server(handler) => {
+            let answered = answer_at_server(api, request, route, handler).await;
+            shown(request, answered)
+        }
+        Handler::Member(handler) => {
+            let answered = answer_as_member(api, request, route, handler).await;
+            shown(request, answered)
+        }
+        Handler::Here(_) => ApiError::bad_request("this is answered by the agent that is asked").response(),
+    }
+}
+
+/// Answers a peer about what is exported to it.
+async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
+    match (route.reach, route.handler) {
+        (Reach::Peers, Handler::Server(handler)) => super::mesh::exported::answer(api, request, handler, peer).await,
+        _ => Err(ApiError::denied()),
+    }
+}
+
+/// Decides who answers: this agent, a server, or the leader.
+async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Response, ApiError> {
+    request.authorizer.or_token(|| api.access.token(TokenUse::Default));
+    if let Some(body) = request.upload.take() {
+        return Box::pin(snapshot::restore_upload(api, request, *body)).await;
+    }
+    match (route.handler, api) {
+        (Handler::Here(handler), api) => {
+            identify_here(api, request, route).await?;
+            match check(api, request, route)? {
+                None if api.access.settings.enabled && identify::may_block(request) => {
+                    Box::pin(identify::blocking_here(api, request, route, handler)).await
+                }
+                None => handler(api, request).await,
+                Some(_) => Err(no_path_to_datacenter()),
+            }
+        }
+        (Handler::Member(handler), Api::Server(server)) => answer_as_member(server, request, route, handler).await,
+        (Handler::Member(handler), Api::Client(client)) => {
+            identify_here(api, request, route).await?;
+            match check(api, request, route)? {
+                None => handler(api, request).await,
+                Some(_) => Box::pin(client.by_server(request)).await,
+            }
+        }
+        (Handler::Server(handler), Api::Server(server)) => {
+            let answered = answer_at_server(server, request, route, handler).await;
+            as_wanted(api, request, answered).await
+        }
+        (Handler::Server(_), Api::Client(client)) => {
+            let answered = Box::pin(client.by_server(request)).await;
+            as_wanted(api, request, answered).await
+        }
+    }
+}
+
+/// Completes a response that another agent may have sent: verifies a snapshot, or translates WAN addresses.
+async fn as_wanted(
+    api: &AgentApi,
+    request: &Request,
+    answered: Result<Response, ApiError>,
+) -> Result<Response, ApiError> {
+    match answered {
+        Ok(response) if request.path == snapshot::PATH => {
+            Box::pin(snapshot::verify_relayed(api, request, response)).await
+        }
+        Ok(response)
+            if api.limits.wan_addresses && (elsewhere(api, request).is_some() || named_peer(request).is_some()) =>
+        {
+            Box::pin(wan_addresses::translated(request, api.limits.pretty, response)).await
+        }
+        other => other,
+    }
+}
+
+async fn answer_as_member(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+    handler: MemberHandler,
+) -> Result<Response, ApiError> {
+    identify(api, request, route).await?;
+    match check(api, request, route)? {
+        None => handler(api, request).await,
+        Some(datacenter) => Box::pin(api.by_site(datacenter, request)).await,
+    }
+}
+
+async fn answer_at_server(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+    handler: ServerHandler,
+) -> Result<Response, ApiError> {
+    identify(api, request, route).await?;
+    if let Some(datacenter) = check(api, request, route)? {
+        return Box::pin(api.by_site(datacenter, request)).await;
+    }
+    if let Some(peer) = named_peer(request).map(str::to_owned) {
+        return Box::pin(super::mesh::exported::of_peer(api, request, route, &peer)).await;
+    }
+    if let Some(primary) = acl::delegated_to(api, request)? {
+        return Box::pin(api.by_site(primary, request)).await;
+    }
+    if route.reach == Reach::Primary
+        && let Some(primary) = belongs_to(api, request)
+    {
+        return Box::pin(api.by_site(&primary, request)).await;
+    }
+    if route.reach == Reach::Leader
+        && let Some(answer) = Box::pin(api.by_leader(request)).await
+    {
+        return answer;
+    }
+    match api.access.settings.enabled && identify::may_block(request) {
+        true => Box::pin(identify::blocking_at_server(api, request, route, handler)).await,
+        false => handler(api, request).await,
+    }
+}
+
+/// The data centre that a written record belongs to, if that is another one.
+fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
+    if !request.path.starts_with("/v1/acl/") {
+        return super::mesh::replication::belongs_to(api, request);
+    }
+    acl::belongs_to(api, request)
+}
+
+/// The other data centre that a request is for, if it is for one. Fails where the token lacks the right.
+pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> Result<Option<&'a str>, ApiError> {
+    if named_peer(request).is_some() && route.reach != Reach::Peers {
+        let why = format!("{} is never about a peer: leave ?peer= out", route.pattern);
+        return Err(ApiError::bad_request(why));
+    }
+    let elsewhere = elsewhere(api, request).filter(|_| route.reach != Reach::Here);
+    match route.right {
+        // That one decides by its own tokens.
+        _ if elsewhere.is_some() => {}
+        Right::Nothing | Right::AskedByHandler => {}
+        Right::Fixed(access, resource) => request.require(access, resource)?,
+        Right::OwnAgent(access) => request.require(access, Resource::Agent(&api.identity.node_name))?,
+    }
+    if route.reach == Reach::Here {
+        return Ok(None);
+    }
+    check_namespace(request)?;
+    // Whoever passed a request on has sent it here: if it went on, it could go round in circles.
+    if elsewhere.is_some() && (route.reach == Reach::Ours || request.is_from_site) {
+        return Err(no_path_to_datacenter());
+    }
+    if elsewhere.is_some() && request.method == Method::GET {
+        // A mistake in the request is one in every data centre.
+        ReadOptions::parse(api, request)?;
+    }
+    Ok(elsewhere)
+}
+
+/// The other data centre that a request names, if it names one.
+pub(crate) fn elsewhere<'a>(api: &AgentApi, request: &'a Request) -> Option<&'a str> {
+    request.parameter("dc").filter(|dc| !dc.is_empty() && *dc != api.identity.datacenter)
+}
+
+/// The peer that a request names, if it names one.
+pub(crate) fn named_peer(request: &Request) -> Option<&str> {
+    request.parameter("peer").filter(|peer| !peer.is_empty())
+}
+
+/// What is said of a data centre that can't be reached.
+pub(crate) fn no_path_to_datacenter() -> ApiError {
+    ApiError::internal("No path to datacenter")
+}
+
+/// The response, an error logged and in Consul's form.
+fn shown(request: &Request, answered: Result<Response, ApiError>) -> Response {
+    match answered {
+        Ok(mut response) => {
+            if request.method == Method::GET && request.authorizer.has_refused() && response.status.is_success() {
+                response.header(&names::FILTERED, HeaderValue::from_static("true"));
+            }
+            if let Some(token) = request.authorizer.resolved().filter(|token| token.expires_ms > 0) {
+                response.header(&names::TOKEN_EXPIRES, token.expires_ms.into());
+            }
+            response
+        }
+        Err(error) => {
+            let (url, from) = (request.shown_url(), request.shown_peer());
+            let message = request.without_secrets(error.to_string());
+            if error.status().is_server_error() {
+                tracing::warn!(method = %request.method, url = %url, from = %from, error = %message, "Request error");
+            } else {
+                tracing::debug!(method = %request.method, url = %url, from = %from, error = %message, "Request refused");
+            }
+            error.response()
+        }
+    }
+}
+
+fn other_method(method: &Method, endpoint: &Endpoint) -> Response {
+    let allowed: Vec<&str> =
+        std::iter::once("OPTIONS").chain(endpoint.routes.iter().map(|route| route.method.as_str())).collect();
+    let mut response = match *method == Method::OPTIONS {
+        true => Response::empty(StatusCode::OK),
+        false => Response::text(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed")),
+    };
+    response.set_header("allow", &allowed.join(","));
+    response
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,70 @@
+//! What holds for every route: who may ask for it, and what it says where it does not answer.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::header::HeaderMap;
+
+use super::*;
+use crate::handle;
+use crate::tests::synced_api;
+
+#[test]
+fn what_is_tried_first_hides_nothing() {
+    for busy in BUSIEST {
+        let below: Vec<_> = names().iter().filter(|name| name.starts_with(busy)).collect();
+        assert_eq!(below, [&busy], "a pattern that begins with another one");
+    }
+}
+
+#[tokio::test]
+async fn another_data_centre_is_asked_by_no_handler() {
+    let api = synced_api().await;
+    let routes = FAMILIES.iter().copied().flatten().filter(|route| route.reach != Reach::Here);
+    for Route { method, pattern, .. } in routes {
+        let uri = format!("{pattern}?dc=elsewhere").parse().expect("patterns are paths");
+        let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
+        let response = handle(&api, request.expect("a good request")).await;
+        let said = String::from_utf8_lossy(response.whole()).into_owned();
+        assert_eq!((response.status.as_u16(), said.as_str()), (500, "No path to datacenter"), "{method} {pattern}");
+    }
+}
+
+#[tokio::test]
+async fn a_peer_may_ask_for_nothing_but_what_is_exported_to_it() {
+    let Api::Server(server) = &*synced_api().await else { panic!("it is a server's") };
+    let mut open = Vec::new();
+    for Route { method, pattern, reach, .. } in all() {
+        let uri = format!("{pattern}?dc=dc1&peer=other&token=x").parse().expect("patterns are paths");
+        let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
+        let of_peer = Some("east".into());
+        let request = Request { of_peer, is_from_site: true, ..request.expect("a good request") };
+        let response = crate::respond_to_agent(Arc::clone(server), request).await;
+        match reach {
+            Reach::Peers => open.push(*pattern),
+            _ => assert_eq!(response.status, StatusCode::FORBIDDEN, "{method} {pattern}"),
+        }
+    }
+    open.sort_unstable();
+    let expected = [
+        "/v1/catalog/connect/",
+        "/v1/catalog/service/",
+        "/v1/catalog/services",
+        "/v1/connect/ca/roots",
+        "/v1/health/connect/",
+        "/v1/health/service/",
+    ];
+    assert_eq!(open, expected);
+}
+
+#[tokio::test]
+async fn what_is_never_about_a_peer_says_so() {
+    let api = synced_api().await;
+    for Route { method, pattern, .. } in all().filter(|route| route.reach != Reach::Peers) {
+        let uri = format!("{pattern}?peer=east").parse().expect("patterns are paths");
+        let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
+        let response = handle(&api, request.expect("a good request")).await;
+        let said = String::from_utf8_lossy(response.whole()).into_owned();
+        assert!(response.status == StatusCode::BAD_REQUEST && said.contains("peer"), "{method} {pattern}: {said}");
+    }
+}

@@ -1,0 +1,105 @@
+//! The end of a connection whose client may still be sending.
+//!
+//! The system resets a connection that is closed while bytes are unread or still on their way, and then the client can lose
+//! the answer that came before. So after the last answer only the agent's own side is closed. What still comes is read and
+//! thrown away until the client closes too: within bounds of bytes and time, and without memory for it.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use agent_runtime::env::Stream;
+use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
+use tokio::time::{Instant, timeout_at};
+
+/// The most that is thrown away of one connection, in bytes.
+const BYTES_MAX: usize = 256 << 20;
+
+/// How long a client may go on sending.
+const TIME_MAX: Duration = Duration::from_secs(60);
+
+/// How long a client may be silent before the connection is closed all the same.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// What is read at a time, in bytes.
+const PIECE_BYTES: usize = 16 << 10;
+
+/// Closes a connection so that the answer which was written to it arrives.
+pub async fn close(mut stream: Box<dyn Stream>) {
+    let end = Instant::now() + TIME_MAX;
+    let mut left = BYTES_MAX;
+    // A client that is gone can't be told.
+    let _ = timeout_at(end, stream.shutdown()).await;
+    while left > 0 {
+        let patience = end.min(Instant::now() + SILENCE_MAX);
+        match timeout_at(patience, poll_fn(|context| poll_discard(&mut stream, context))).await {
+            Ok(Ok(count)) if count > 0 => left = left.saturating_sub(count),
+            Ok(_) | Err(_) => return,
+        }
+    }
+}
+
+/// Reads a piece and forgets it. Room for it is on the stack, and only while there is something to read.
+fn poll_discard(stream: &mut Box<dyn Stream>, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    let mut room = [MaybeUninit::uninit(); PIECE_BYTES];
+    let mut piece = ReadBuf::uninit(&mut room);
+    ready!(Pin::new(stream).poll_read(context, &mut piece))?;
+    Poll::Ready(Ok(piece.filled().len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, DuplexStream, duplex};
+
+    use super::*;
+
+    /// A client's side of a connection that is being closed, and how long that takes in the end.
+    fn closing() -> (DuplexStream, impl Future<Output = Duration>) {
+        let (client, server) = duplex(PIECE_BYTES);
+        let closed = tokio::spawn(async {
+            let started = Instant::now();
+            close(Box::new(server)).await;
+            started.elapsed()
+        });
+        (client, async { closed.await.unwrap() })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn it_lasts_until_the_client_closes() {
+        let (mut client, closed) = closing();
+        for _ in 0..10 {
+            client.write_all(&[0; 3 * PIECE_BYTES]).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(client.read(&mut [0]).await.unwrap(), 0, "the agent's side is closed at once");
+        drop(client);
+        assert_eq!(closed.await.as_secs(), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_neither_sends_nor_closes_is_left() {
+        let (client, closed) = closing();
+        assert_eq!(closed.await, SILENCE_MAX);
+        drop(client);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_never_ends_is_cut_off() {
+        let (mut client, closed) = closing();
+        while client.write_all(b"x").await.is_ok() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(closed.await, TIME_MAX);
+
+        let (mut client, closed) = closing();
+        let mut sent = 0;
+        while client.write_all(&[0; PIECE_BYTES]).await.is_ok() {
+            sent += PIECE_BYTES;
+        }
+        assert_eq!(closed.await, Duration::ZERO);
+        assert!((BYTES_MAX..=BYTES_MAX + 2 * PIECE_BYTES).contains(&sent), "{sent}");
+    }
+}

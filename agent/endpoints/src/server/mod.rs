@@ -1,0 +1,227 @@
+//! Reads requests off sockets and writes responses, within bounds.
+//!
+//! One task a connection. A client that goes away drops the task, and with it
+//! whatever the handler was waiting for. Knows nothing of endpoints.
+
+mod linger;
+mod origin;
+mod upload;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use agent_cluster::load_shedding::BODY_TIMEOUT;
+use agent_compat::go::unescape_path;
+use agent_http::Answer;
+use agent_http::message::response::Content;
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::accept;
+use agent_runtime::env::{Listener, Stream};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::{Body, Incoming};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::routes::{BodyLimit, OTHER_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
+use super::snapshot::BUFFERED_BYTES_MAX;
+use super::{Api, respond, stream};
+
+/// How long connections may go on after the agent was told to stop.
+const DRAIN: Duration = Duration::from_millis(500);
+
+/// How many connections that were turned away may be waited for at a time, so that their clients read why.
+const TURNED_AWAY_MAX: usize = 256;
+
+/// What Consul says to an address with too many connections.
+const TOO_MANY: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
+
+/// Serves connections of `listener` until `stop` resolves, then lets running requests finish for a moment.
+pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future<Output = ()>) {
+    let peers = Peers::default();
+    let turned_away = Arc::new(Semaphore::new(TURNED_AWAY_MAX));
+    let admit = |open: &mut JoinSet<()>, stream, peer| {
+        let max = api.adjustable.load().connections_per_client_max;
+        match peers.admit(peer, max) {
+            Some(place) => drop(open.spawn(connection(stream, peer, Arc::clone(&api), place))),
+            None => drop(open.spawn(turn_away(stream, Arc::clone(&turned_away).try_acquire_owned().ok()))),
+        }
+    };
+    accept::connections(listener, "a connection", admit, stop, DRAIN).await;
+}
+
+async fn connection(stream: Box<dyn Stream>, peer: Option<SocketAddr>, api: Arc<Api>, place: Option<Place>) {
+    let service = |message: hyper::Request<Incoming>| -> Answer<'_> {
+        let api = &api;
+        let (head, body) = message.into_parts();
+        let request = origin::check(&head.method, &head.headers, &api.limits).and_then(|()| {
+            let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
+            request.follows = stream::wanted(&request, &head.headers).map(Box::new);
+            api.sessions.recognise(&mut request, &head.headers)?;
+            Ok(request)
+        });
+        Box::pin(answer(api, request, body))
+    };
+    let (stream, ended) = agent_http::serve(stream, api.limits.buffer_bytes_max, &service).await;
+    if let Err(error) = ended {
+        tracing::debug!(error = %error, "connection ended");
+    }
+    // Whatever ended it, its last answer has to arrive. In a box, so that the connection carries no room for that.
+    Box::pin(linger::close(stream)).await;
+    drop(place);
+}
+
+/// Says why a connection is not served. Its client is waited for while there is `room` for that.
+async fn turn_away(mut stream: Box<dyn Stream>, room: Option<OwnedSemaphorePermit>) {
+    let head = format!(
+        "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+        TOO_MANY.len()
+    );
+    // Whoever opens too many connections may also be gone already.
+    let _ = timeout(Duration::from_secs(1), stream.write_all(format!("{head}{TOO_MANY}").as_bytes())).await;
+    if room.is_some() {
+        linger::close(stream).await;
+    }
+}
+
+async fn answer(api: &Arc<Api>, request: Result<Request, ApiError>, body: Incoming) -> hyper::Response<Content> {
+    let response = match request {
+        Ok(mut request) => match api.shedding.admit(&request) {
+            Ok(()) => match read_body(api, &mut request, body).await {
+                Ok(_room) => match request.follows.take() {
+                    Some(last) => Box::pin(stream::follow(Arc::clone(api), &request, &last)).await,
+                    None => respond_within_memory(api, &mut request).await,
+                },
+                Err(error) => error.last_response(),
+            },
+            Err(error) => error.last_response(),
+        },
+        Err(error) if body.is_end_stream() => error.response(),
+        Err(error) => error.last_response(),
+    };
+    let Response { status, headers, body } = response;
+    let mut message = hyper::Response::new(body);
+    *message.status_mut() = status;
+    *message.headers_mut() = headers;
+    message
+}
+
+/// Answers a request; one that waits is let go of when memory runs out.
+pub(super) async fn respond_within_memory(api: &Api, request: &mut Request) -> Response {
+    match api.shedding.may_let_go(request) {
+        // In a box, so that the many requests that never wait don't carry room for it.
+        true => Box::pin(async { api.shedding.or_let_go(pin!(respond(api, request))).await }).await,
+        false => respond(api, request).await,
+    }
+}
+
+/// Takes the body in. Returns its room among those of other requests, where memory is limited.
+async fn read_body<'a>(
+    api: &'a Api,
+    request: &mut Request,
+    body: Incoming,
+) -> Result<[Option<SemaphorePermit<'a>>; 2], ApiError> {
+    if body.is_end_stream() {
+        return Ok([None, None]);
+    }
+    let route = route_of(&request.method, &request.path);
+    let (max, setting) = match route.map_or(BodyLimit::Other, |route| route.body) {
+        BodyLimit::KvValue => (api.limits.kv_value_bytes_max, "kv_max_value_size"),
+        BodyLimit::Txn => (api.limits.txn_bytes_max, "txn_max_req_len"),
+        BodyLimit::Snapshot if body.size_hint().exact().is_none_or(|bytes| bytes > BUFFERED_BYTES_MAX) => {
+            return Box::pin(defer_body(api, request, route, body)).await;
+        }
+        BodyLimit::Snapshot => (SNAPSHOT_BYTES_MAX, "snapshot"),
+        BodyLimit::Other => (OTHER_BYTES_MAX, "http_config"),
+    };
+    let announced = body.size_hint().lower();
+    if announced > max as u64 {
+        return Err(ApiError::too_large(announced, max, setting));
+    }
+    let bytes = body.size_hint().exact().unwrap_or(max as u64);
+    let unverified = match bytes > upload::UNCHECKED_BYTES_MAX {
+        true => Box::pin(upload::admit(api, request, route, bytes)).await?,
+        false => None,
+    };
+    let room = [api.shedding.room_for(bytes)?, unverified];
+    // In a box, so that the many requests without a body don't carry room for reading one.
+    let read = Box::pin(async {
+        let body = Limited::new(body, max).collect();
+        match room {
+            [None, None] => body.await,
+            _ => timeout(BODY_TIMEOUT, body).await.unwrap_or_else(|_| Err("timed out".into())),
+        }
+    });
+    match read.await {
+        Ok(body) => {
+            request.body = body.to_bytes();
+            Ok(room)
+        }
+        Err(error) if error.is::<http_body_util::LengthLimitError>() => {
+            Err(ApiError::too_large(max as u64 + 1, max, setting))
+        }
+        Err(error) => Err(ApiError::bad_request(format!("could not read the request body: {error}"))),
+    }
+}
+
+/// Checks the token, and leaves the body for the handler to stream.
+async fn defer_body<'a>(
+    api: &'a Api,
+    request: &mut Request,
+    route: Option<&Route>,
+    body: Incoming,
+) -> Result<[Option<SemaphorePermit<'a>>; 2], ApiError> {
+    let unverified = upload::admit(api, request, route, BUFFERED_BYTES_MAX).await?;
+    request.upload = Some(Box::new(body));
+    Ok([api.shedding.room_for(BUFFERED_BYTES_MAX)?, unverified])
+}
+
+/// Open connections by client address.
+#[derive(Clone, Default)]
+struct Peers {
+    open: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+}
+
+/// A connection's place among those of its client; given back when dropped.
+struct Place {
+    peers: Peers,
+    address: IpAddr,
+}
+
+impl Peers {
+    /// A place for a connection, or `None` when its address has `max` already. Unix sockets need none.
+    #[expect(clippy::option_option, reason = "outer: admitted, inner: counted")]
+    fn admit(&self, peer: Option<SocketAddr>, max: usize) -> Option<Option<Place>> {
+        let Some(peer) = peer else { return Some(None) };
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = open.entry(peer.ip()).or_default();
+        if *count >= max {
+            return None;
+        }
+        *count += 1;
+        Some(Some(Place { peers: self.clone(), address: peer.ip() }))
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut open = self.peers.open.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = open.get_mut(&self.address) {
+            *count -= 1;
+            if *count == 0 {
+                open.remove(&self.address);
+            }
+        }
+    }
+}
+
+/// Decodes the key out of a KV path, as the router would: for the fuzzer.
+pub fn kv_key(raw_path: &str) -> Option<String> {
+    unescape_path(raw_path)?.strip_prefix("/v1/kv/").map(str::to_owned)
+}

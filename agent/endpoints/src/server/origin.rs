@@ -1,0 +1,80 @@
+//! Pages of other sites, in a browser that reaches this agent, change nothing here.
+//!
+//! A browser sends some requests for any page and only keeps the answer from it. It says which page that is in `Origin`.
+
+use agent_http::message::ApiError;
+use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, HeaderMap, HeaderName, ORIGIN};
+use hyper::{Method, StatusCode};
+
+use crate::Limits;
+
+/// What a proxy says it was asked for. No page can send it without asking first.
+const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+
+/// What a browser says of a page and the site that it asks.
+const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+
+/// Refuses a request that may change something and comes from a page of another site. Those that may read answers, by
+/// `http_config.response_headers`, may do this too.
+///
+/// # Errors
+/// 403.
+pub(super) fn check(method: &Method, headers: &HeaderMap, limits: &Limits) -> Result<(), ApiError> {
+    let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+    let Some(origin) = headers.get(ORIGIN).filter(|_| !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS))
+    else {
+        return Ok(());
+    };
+    let origin = origin.to_str().unwrap_or_default();
+    let site = origin.split_once("://").map_or("", |(_, site)| site);
+    let is_own = |host: Option<&str>| host.is_some_and(|host| !site.is_empty() && host.eq_ignore_ascii_case(site));
+    let mut named = limits.response_headers.iter().filter(|(name, _)| ACCESS_CONTROL_ALLOW_ORIGIN == name.as_str());
+    if text(&FETCH_SITE) == Some("same-origin")
+        || is_own(text(&HOST))
+        || is_own(text(&FORWARDED_HOST))
+        || named.any(|(_, value)| value == "*" || value.eq_ignore_ascii_case(origin))
+    {
+        return Ok(());
+    }
+    let refusal = format!(
+        "a page of another site may change nothing here: to let {origin:?}, set Access-Control-Allow-Origin to it in http_config.response_headers"
+    );
+    Err(ApiError::new(StatusCode::FORBIDDEN, refusal))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pages_of_this_site_and_named_ones_may_change_something() {
+        let limits = |allowed: &str| {
+            let mut limits = Limits::default();
+            limits.response_headers.insert("access-control-allow-origin".to_owned(), allowed.to_owned());
+            limits
+        };
+        let (own, evil) = ("http://consul.example:8500", "https://evil.example");
+        for (method, sent, limits, expected) in [
+            (Method::PUT, vec![], Limits::default(), true),
+            (Method::PUT, vec![("origin", own)], Limits::default(), true),
+            (Method::PUT, vec![("origin", "http://CONSUL.example:8500")], Limits::default(), true),
+            (Method::PUT, vec![("origin", "http://consul.example")], Limits::default(), false),
+            (Method::POST, vec![("origin", evil)], Limits::default(), false),
+            (Method::POST, vec![("origin", "null")], Limits::default(), false),
+            (Method::GET, vec![("origin", evil)], Limits::default(), true),
+            (Method::PUT, vec![("origin", evil), ("x-forwarded-host", "evil.example")], Limits::default(), true),
+            (Method::PUT, vec![("origin", evil), ("sec-fetch-site", "same-origin")], Limits::default(), true),
+            (Method::PUT, vec![("origin", evil), ("sec-fetch-site", "cross-site")], Limits::default(), false),
+            (Method::DELETE, vec![("origin", evil)], limits(evil), true),
+            (Method::DELETE, vec![("origin", evil)], limits("*"), true),
+            (Method::DELETE, vec![("origin", evil)], limits(own), false),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(HOST, "consul.example:8500".parse().expect("a header value"));
+            for (name, value) in &sent {
+                headers.insert(*name, value.parse().expect("a header value"));
+            }
+            assert_eq!(check(&method, &headers, &limits).is_ok(), expected, "{method} {sent:?}");
+        }
+    }
+}

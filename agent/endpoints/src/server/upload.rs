@@ -1,0 +1,71 @@
+//! Checks the token of a request before a large body is read, so that a caller without permission cannot fill memory.
+//!
+//! This only rejects early. An admitted request is still authorized by its route and handler.
+
+use agent_cluster::acl::TokenUse;
+use agent_compat::go::encode_query;
+use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_http::message::{ApiError, Request};
+use bytes::Bytes;
+use hyper::header::HeaderMap;
+use hyper::{Method, StatusCode};
+use serde_json::Value;
+use tokio::sync::SemaphorePermit;
+
+use crate::identify::identify_here;
+use crate::routes::{BodyLimit, Route, check, elsewhere};
+use crate::{Api, respond_to_agent};
+
+/// A body up to this size costs no more than the buffers of its connection, in bytes.
+pub(super) const UNCHECKED_BYTES_MAX: u64 = 16 << 10;
+
+/// Admits a body of up to `bytes`. If the token is not known to have any write permission, the body takes a share of
+/// a small budget, which is returned.
+pub(super) async fn admit<'a>(
+    api: &'a Api,
+    request: &mut Request,
+    route: Option<&Route>,
+    bytes: u64,
+) -> Result<Option<SemaphorePermit<'a>>, ApiError> {
+    request.authorizer.or_token(|| api.access.token(TokenUse::Default));
+    let is_verified = match route {
+        Some(route) if route.body == BodyLimit::Snapshot => may_restore(api, request).await.map(|()| true)?,
+        _ if !api.access.settings.enabled => true,
+        Some(route) if elsewhere(api, request).is_none() => may_write(api, request, route).await?,
+        Some(_) | None => false,
+    };
+    if is_verified { Ok(None) } else { api.shedding.room_for_unverified(bytes).await.map(Some) }
+}
+
+async fn may_write(api: &Api, request: &mut Request, route: &Route) -> Result<bool, ApiError> {
+    identify_here(api, request, route).await?;
+    // A client agent may have cached older permissions, so only a server rejects.
+    if matches!(api, Api::Server(_)) {
+        check(api, request, route)?;
+        if route.body == BodyLimit::KvValue {
+            request.require(Access::Write, Resource::Key(&request.path[route.pattern.len()..]))?;
+        }
+    }
+    Ok(request.limits().is_ok_and(|token| token.is_none_or(|token| !token.rights.are_read_only())))
+}
+
+/// Checks `acl:write` with the servers that would restore the snapshot, which may be in another datacenter.
+async fn may_restore(api: &Api, request: &Request) -> Result<(), ApiError> {
+    let query = encode_query(&[("dc".to_owned(), request.parameter("dc").unwrap_or_default().to_owned())]);
+    let uri = format!("/v1/internal/acl/authorize?{query}").parse().map_err(|_| ApiError::bad_request("Invalid dc"))?;
+    let body = Bytes::from_static(br#"[{"Resource": "acl", "Access": "write"}]"#);
+    let probe = Request::new(Method::POST, &uri, &HeaderMap::new(), body, request.peer)?;
+    let probe = Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..probe };
+    let response = match api {
+        Api::Server(server) => respond_to_agent(server.clone(), probe).await,
+        Api::Client(client) => client.by_server(&probe).await?,
+    };
+    let is_allowed = || serde_json::from_slice::<Value>(response.whole()).is_ok_and(|list| list[0]["Allow"] == true);
+    match response.status {
+        StatusCode::OK if is_allowed() => Ok(()),
+        StatusCode::OK => Err(ApiError::denied()),
+        // ACLs are disabled.
+        StatusCode::UNAUTHORIZED => Ok(()),
+        status => Err(ApiError::new(status, String::from_utf8_lossy(response.whole()).into_owned())),
+    }
+}

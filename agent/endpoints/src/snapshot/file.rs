@@ -1,0 +1,105 @@
+//! The anonymous spool file of a snapshot transfer.
+
+use std::io::{self, Read, Seek, Write};
+use std::path::PathBuf;
+
+use agent_http::message::ApiError;
+use agent_runtime::draft_file::check_space;
+use bytes::Bytes;
+use tempfile::{SpooledTempFile, spooled_tempfile_in};
+
+use super::blocking;
+use crate::AgentApi;
+
+/// A spool up to this size stays in memory, in bytes.
+const MEMORY_BYTES_MAX: usize = 1 << 20;
+
+/// The size of a spool's writes, in bytes.
+pub(super) const BATCH_BYTES: usize = 256 << 10;
+
+/// The size of the frames of a response body, in bytes.
+pub(super) const SEND_BYTES: usize = 64 << 10;
+
+/// An archive in transit. Its file has no name, so it disappears with the request or the process.
+pub(super) struct Spool {
+    file: SpooledTempFile,
+    directory: PathBuf,
+    size: u64,
+    /// Appended but not yet written.
+    batch: Vec<u8>,
+    last_read: Vec<u8>,
+}
+
+impl Spool {
+    /// An empty spool in the data directory. The system's temporary directory is often in memory.
+    pub fn new(api: &AgentApi) -> Spool {
+        let directory = api.access.settings.data_dir.clone().unwrap_or_else(std::env::temp_dir);
+        Spool {
+            file: spooled_tempfile_in(MEMORY_BYTES_MAX, &directory),
+            directory,
+            size: 0,
+            batch: Vec::new(),
+            last_read: Vec::new(),
+        }
+    }
+
+    /// The bytes written.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Appends without blocking the runtime.
+    pub async fn append(mut self, bytes: &[u8]) -> Result<Spool, ApiError> {
+        self.batch.extend_from_slice(bytes);
+        if self.batch.len() < BATCH_BYTES {
+            return Ok(self);
+        }
+        blocking(move || self.flush().map(|()| self).map_err(|error| failed(&error))).await
+    }
+
+    /// Prepares for reading from the start. Blocks.
+    pub fn rewound(mut self) -> Result<Spool, String> {
+        self.flush().and_then(|()| self.file.rewind()).map(|()| self).map_err(|error| failed(&error))
+    }
+
+    /// Reads up to `bytes_max`; nothing at the end. The result is valid until the next call. Blocks.
+    pub fn read_up_to(&mut self, bytes_max: usize) -> Result<&[u8], String> {
+        self.last_read.clear();
+        (&mut self.file).take(bytes_max as u64).read_to_end(&mut self.last_read).map_err(|error| failed(&error))?;
+        Ok(&self.last_read)
+    }
+
+    /// Reads the next batch without blocking the runtime.
+    pub async fn next_batch(mut self) -> Result<(Bytes, Spool), ApiError> {
+        let spool = blocking(move || self.read_up_to(SEND_BYTES).map(|_| ()).map(|()| self)).await?;
+        // The copy is allocated on the thread that frees it. Otherwise every blocking thread would retain dozens.
+        Ok((Bytes::copy_from_slice(&spool.last_read), spool))
+    }
+}
+
+fn failed(error: &io::Error) -> String {
+    format!("could not buffer the snapshot in the agent's data directory: {error}")
+}
+
+impl Read for Spool {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.file.read(buffer)
+    }
+}
+
+impl Write for Spool {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.size + bytes.len() as u64 > MEMORY_BYTES_MAX as u64 {
+            check_space(&self.directory, bytes.len() as u64)?;
+        }
+        self.file.write(bytes).inspect(|count| self.size += *count as u64)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let mut batch = std::mem::take(&mut self.batch);
+        self.write_all(&batch)?;
+        batch.clear();
+        self.batch = batch;
+        Ok(())
+    }
+}

@@ -1,0 +1,39 @@
+//! `/v1/snapshot`: saves and restores the whole state, without ever holding an archive in memory.
+//!
+//! ```text
+//! save.rs      server packs ──stream──▶ the caller's agent spools and verifies ──▶ caller
+//! restore.rs   caller ──▶ its agent spools and verifies ──parts──▶ any server (stage.rs) ──chunks──▶ Raft log
+//! ```
+//!
+//! Each part is an ordinary request, so it is authorized and routed like any other, also to another datacenter.
+
+pub mod file;
+mod restore;
+mod save;
+mod stage;
+pub mod status;
+
+pub(super) use restore::{BUFFERED_BYTES_MAX, restore_upload};
+pub(super) use save::verify_relayed;
+
+use agent_http::message::ApiError;
+use agent_http::message::authorize::{Access, Resource};
+
+use super::routes::{Route, route};
+
+/// The public endpoint.
+pub(super) const PATH: &str = "/v1/snapshot";
+
+// The internal routes are below the public one, so that `block_endpoints` covers them.
+pub(super) const ROUTES: &[Route] = &[
+    route!(GET "/v1/snapshot" => save::save).needs(Access::Write, Resource::Acl),
+    route!(PUT "/v1/snapshot" => restore::restore, Snapshot).needs(Access::Write, Resource::Acl),
+    route!(PUT "/v1/snapshot/part" => stage::receive).needs(Access::Write, Resource::Acl),
+    route!(DELETE "/v1/snapshot/part" => stage::cancel).needs(Access::Write, Resource::Acl),
+];
+
+/// Runs work on a blocking thread. Its error becomes a 500.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, ApiError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| error.to_string()).and_then(|result| result).map_err(ApiError::internal)
+}

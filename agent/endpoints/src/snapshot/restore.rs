@@ -1,0 +1,136 @@
+//! Restores an archive: verifies all of it, then sends its state to the servers in parts.
+//!
+//! Only the last part changes anything, so an interrupted restore leaves the state as it was.
+
+use std::io::{Cursor, Read};
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::snapshot::archive::{self, Tar};
+use agent_api::snapshot::compress::compress;
+use agent_core::state::restore::SIZE_BYTES_MAX;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request, Response};
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::header::HeaderMap;
+use hyper::{Method, StatusCode};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+use super::file::Spool;
+use super::stage::{self, PART_BYTES, Position};
+use super::{PATH, blocking};
+use crate::routes::SNAPSHOT_BYTES_MAX;
+use crate::{AgentApi, Api, ServerApi, respond_to_agent};
+
+/// An archive up to this size is read and forwarded like any other request body, in bytes.
+pub const BUFFERED_BYTES_MAX: u64 = 1 << 20;
+
+/// How long the caller may pause during an upload.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Restores an archive that is in memory: a small one, or one that a 0.6 agent forwarded.
+pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let body = request.body.clone();
+    let opened = blocking(move || Ok((archive::verify(&body[..])?, Tar::at_state(Cursor::new(body))?)));
+    let (records, mut tar) = opened.await?;
+    let mut position = first_position(api, &tar, records);
+    while position.offset < position.size {
+        let part;
+        (part, tar) = blocking(move || Ok((tar.next_part(PART_BYTES)?, tar))).await?;
+        stage::propose(api, position, &part).await?;
+        position.offset += PART_BYTES;
+    }
+    Ok(Response::empty(StatusCode::OK))
+}
+
+/// Restores an archive that is still arriving, on any agent. The caller's token has been checked.
+pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Result<Response, ApiError> {
+    let spool = receive(api, body).await?;
+    let opened = blocking(move || {
+        let mut spool = spool.rewound()?;
+        Ok((archive::verify(&mut spool)?, Tar::at_state(spool.rewound()?)?))
+    });
+    let (records, mut tar) = opened.await?;
+    let mut position = first_position(api, &tar, records);
+    let query = request.raw_query.as_deref().unwrap_or_default();
+    let cancellation = derived(request, Method::DELETE, &position.target(query), Vec::new())?;
+    let mut guard = CancelOnDrop { api, request: Some(cancellation) };
+    while position.offset < position.size {
+        let mut part = stage::part_buffer();
+        (part, tar) = blocking(move || {
+            Ok((compress(&tar.next_part(PART_BYTES)?, part).map_err(|error| error.to_string())?, tar))
+        })
+        .await?;
+        let response = send(api, derived(request, Method::PUT, &position.target(query), part)?).await?;
+        match response.status {
+            StatusCode::OK => position.offset += PART_BYTES,
+            StatusCode::NOT_FOUND => return send_whole(api, request, query, tar.into_inner()).await,
+            _ => return Ok(response),
+        }
+    }
+    guard.request = None;
+    Ok(Response::empty(StatusCode::OK))
+}
+
+fn first_position(api: &AgentApi, tar: &Tar<impl Read>, records: u64) -> Position {
+    Position { id: api.env.random.u64(), size: tar.remaining(), records, offset: 0 }
+}
+
+async fn receive(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiError> {
+    let failed = |why: &str| ApiError::bad_request(format!("could not read the request body: {why}"));
+    let mut spool = Spool::new(api);
+    while let Some(frame) = timeout(UPLOAD_TIMEOUT, body.frame()).await.map_err(|_| failed("timed out"))? {
+        if let Some(bytes) = frame.map_err(|error| failed(&error.to_string()))?.data_ref() {
+            spool = spool.append(bytes).await?;
+        }
+        if spool.size() > SIZE_BYTES_MAX {
+            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the snapshot is larger than 64 GiB"));
+        }
+    }
+    Ok(spool)
+}
+
+/// Sends the archive in one request, for 0.6 servers.
+async fn send_whole(api: &Api, request: &Request, query: &str, spool: Spool) -> Result<Response, ApiError> {
+    if spool.size() > SNAPSHOT_BYTES_MAX as u64 {
+        let why = "an older server accepts at most 63 MiB: upgrade it, or send the snapshot to an upgraded server";
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, why));
+    }
+    let archive = blocking(move || spool.rewound()?.read_up_to(SNAPSHOT_BYTES_MAX).map(<[u8]>::to_vec)).await?;
+    send(api, derived(request, Method::PUT, &format!("{PATH}?{query}"), archive)?).await
+}
+
+/// Another request on behalf of the same caller.
+fn derived(request: &Request, method: Method, target: &str, body: Vec<u8>) -> Result<Request, ApiError> {
+    let uri = target.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
+    let derived = Request::new(method, &uri, &HeaderMap::new(), Bytes::from(body), request.peer)?;
+    Ok(Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..derived })
+}
+
+async fn send(api: &Api, request: Request) -> Result<Response, ApiError> {
+    match api {
+        Api::Server(server) => Ok(respond_to_agent(Arc::clone(server), request).await),
+        Api::Client(client) => client.by_server(&request).await,
+    }
+}
+
+/// Cancels the restore on the servers if it fails or the caller disconnects.
+struct CancelOnDrop<'a> {
+    api: &'a Api,
+    request: Option<Request>,
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        let (Some(request), Ok(runtime)) = (self.request.take(), Handle::try_current()) else { return };
+        let api = match self.api {
+            Api::Server(server) => Api::Server(Arc::clone(server)),
+            Api::Client(client) => Api::Client(Arc::clone(client)),
+        };
+        // If this fails, the staged chunks expire.
+        runtime.spawn(async move { drop(send(&api, request).await) });
+    }
+}

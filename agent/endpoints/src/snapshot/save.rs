@@ -1,0 +1,121 @@
+//! Saves a snapshot.
+//!
+//! A stream between agents cannot report that it broke off. So the caller's agent spools and verifies the archive, and
+//! then sends it with its length: a caller cannot mistake part of an archive for a backup.
+
+use std::io::{self, BufWriter, Write};
+use std::time::Duration;
+
+use agent_api::snapshot::archive;
+use agent_core::state::Answer;
+use agent_http::message::response::{Content, Pieces};
+use agent_http::message::{ApiError, Request, Response};
+use bytes::Bytes;
+use futures_util::stream::unfold;
+use hyper::header::CONTENT_LENGTH;
+use hyper::{Method, StatusCode};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::blocking;
+use super::file::{BATCH_BYTES, SEND_BYTES, Spool};
+use crate::read::{ReadOptions, read};
+use crate::routes::elsewhere;
+use crate::{AgentApi, ServerApi};
+
+/// How long either end of a stream waits for the other.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions { index: 0, ..ReadOptions::parse(api, request)? };
+    let found = read(api, &options, Vec::new, |state| Answer { index: state.index, value: state.clone() }).await?;
+    let (state, term, now_ms) = (found.value.clone(), api.consensus.stats().term, api.env.clock.wall_ms());
+    let pack = move |out: &mut dyn Write| archive::pack(&state, term, now_ms, out);
+    let mut response = found.with_headers(Response::empty(StatusCode::OK));
+    response.set_header("content-type", "application/x-gzip");
+    // Another agent would time out while this one spools.
+    if request.agent.is_none() {
+        let (mut spool, pack) = (Spool::new(api), pack.clone());
+        match blocking(move || pack(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
+            Ok(spool) => return with_body(response, spool).await,
+            // A server with a full or failing disk needs its backup most.
+            Err(error) => tracing::warn!(%error, "could not buffer the snapshot on disk; streaming it directly"),
+        }
+    }
+    Ok(Response { body: piped(pack), ..response })
+}
+
+/// Verifies an archive that another agent streams, before any of it reaches the caller.
+pub async fn verify_relayed(api: &AgentApi, request: &Request, mut response: Response) -> Result<Response, ApiError> {
+    let is_relayed = !api.identity.server || elsewhere(api, request).is_some();
+    if !is_relayed || request.method != Method::GET || response.status != StatusCode::OK {
+        return Ok(response);
+    }
+    let mut spool = Spool::new(api);
+    match &mut response.body {
+        Content::Whole(bytes) => spool = spool.append(bytes).await?,
+        Content::Stream(pieces) => {
+            while let Ok(Some(piece)) = timeout(STALL_TIMEOUT, pieces.recv()).await {
+                spool = spool.append(&piece).await?;
+            }
+        }
+    }
+    let verified = blocking(move || {
+        let mut spool = spool.rewound()?;
+        archive::verify_checksums(&mut spool).map_err(|why| format!("the transfer from the server failed: {why}"))?;
+        Ok(spool)
+    });
+    with_body(response, verified.await?).await
+}
+
+async fn with_body(mut response: Response, spool: Spool) -> Result<Response, ApiError> {
+    if spool.size() <= BATCH_BYTES as u64 {
+        let bytes = blocking(move || spool.rewound()?.read_up_to(BATCH_BYTES).map(<[u8]>::to_vec)).await?;
+        return Ok(Response { body: Content::Whole(bytes.into()), ..response });
+    }
+    response.headers.insert(CONTENT_LENGTH, spool.size().into());
+    let batches = unfold(blocking(move || spool.rewound()).await?, |spool| async move {
+        let read = spool.next_batch().await;
+        let read = read.inspect_err(|error| tracing::warn!(%error, "could not send the snapshot"));
+        read.ok().filter(|(batch, _)| !batch.is_empty())
+    });
+    Ok(Response { body: Content::Stream(Pieces::new(batches)), ..response })
+}
+
+/// A body that a blocking thread writes as fast as it is read.
+fn piped(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
+    let (tx, rx) = mpsc::channel(16);
+    let pipe = Pipe { tx, runtime: Handle::current() };
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = write(&mut BufWriter::with_capacity(BATCH_BYTES, pipe)) {
+            tracing::warn!(%error, "could not send the snapshot");
+        }
+    });
+    Content::Stream(rx.into())
+}
+
+struct Pipe {
+    tx: mpsc::Sender<Bytes>,
+    runtime: Handle,
+}
+
+impl Write for Pipe {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let bytes = &bytes[..bytes.len().min(SEND_BYTES)];
+        // A task owns the timer, because polling one from here would panic while the runtime shuts down.
+        let batch = match self.tx.try_send(Bytes::copy_from_slice(bytes)) {
+            Ok(()) => return Ok(bytes.len()),
+            Err(error) => error.into_inner(),
+        };
+        let tx = self.tx.clone();
+        match self.runtime.block_on(self.runtime.spawn(async move { tx.send_timeout(batch, STALL_TIMEOUT).await })) {
+            Ok(Ok(())) => Ok(bytes.len()),
+            Ok(Err(_)) | Err(_) => Err(io::Error::other("the receiver stopped reading")),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

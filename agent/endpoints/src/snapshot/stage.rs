@@ -1,0 +1,149 @@
+//! The server's side of a restore: proposes the parts of a verified state to Raft.
+//!
+//! Keeps nothing between parts, so each may arrive at a different server.
+
+use std::io::Read;
+use std::time::Duration;
+
+use agent_cluster::leader::levels::Older;
+use agent_core::level::{MESH, RECOVERY};
+use agent_core::state::restore::{CHUNK_LENGTH, ORIGINAL_SIZE_BYTES_MAX, PIECE_BYTES, RestorePiece};
+use agent_core::state::{Command, snapshot};
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::draft_file::check_space;
+use flate2::bufread::GzDecoder;
+use hyper::StatusCode;
+use tokio::time::timeout;
+
+use super::blocking;
+use crate::ServerApi;
+use crate::routes::OTHER_BYTES_MAX;
+
+/// The uncompressed size of a part, in bytes. Incompressible data stays below the limit for ordinary request bodies.
+pub(super) const PART_BYTES: u64 = 3 * PIECE_BYTES;
+
+/// A state up to a quarter of `limits.memory` is always accepted.
+const MEMORY_SHARE: u64 = 4;
+
+/// How long the leader may take to raise the feature level.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The position of a part in its restore.
+#[derive(Clone, Copy)]
+pub(super) struct Position {
+    /// Random, the same for all parts.
+    pub id: u64,
+    /// The size of the whole state, in bytes.
+    pub size: u64,
+    /// The number of records in it.
+    pub records: u64,
+    /// The bytes before this part.
+    pub offset: u64,
+}
+
+impl Position {
+    /// The request target for this part. `query` is the caller's, which may name a datacenter.
+    pub fn target(self, query: &str) -> String {
+        let Position { id, size, records, offset } = self;
+        format!("/v1/snapshot/part?id={id}&size={size}&records={records}&offset={offset}&{query}")
+    }
+
+    fn of(request: &Request) -> Result<Position, ApiError> {
+        let number = |name: &str| {
+            let parsed = request.parameter(name).and_then(|text| text.parse().ok());
+            parsed.ok_or_else(|| ApiError::bad_request(format!("parameter {name} must be a number")))
+        };
+        Ok(Position {
+            id: number("id")?,
+            size: number("size")?,
+            records: number("records")?,
+            offset: number("offset")?,
+        })
+    }
+}
+
+/// A buffer for a blocking thread to fill. The caller allocates it, since it also frees it.
+pub(super) fn part_buffer() -> Vec<u8> {
+    Vec::with_capacity(OTHER_BYTES_MAX)
+}
+
+/// Receives a gzipped part from the agent that holds the archive.
+pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (position, body) = (Position::of(request)?, request.body.clone());
+    let mut part = part_buffer();
+    let part = blocking(move || match GzDecoder::new(&body[..]).take(PART_BYTES + 1).read_to_end(&mut part) {
+        Ok(length) if (1..=PART_BYTES).contains(&(length as u64)) => Ok(part),
+        Ok(_) => Err(format!("a snapshot part must have 1 to {PART_BYTES} bytes")),
+        Err(error) => Err(format!("could not decompress a snapshot part: {error}")),
+    });
+    propose(api, position, &part.await?).await?;
+    Ok(Response::empty(StatusCode::OK))
+}
+
+/// Frees the staged chunks of an interrupted restore, which would otherwise stay until they expire.
+pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let empty = RestorePiece { id: Position::of(request)?.id.into(), size: 0, offset: 1, bytes: [].into() };
+    let command = if api.levels.reached(RECOVERY) { Command::Recover } else { Command::Restore };
+    // The state machine rejects an empty chunk, and drops its restore.
+    let _ = api.write(command(empty)).await;
+    Ok(Response::empty(StatusCode::OK))
+}
+
+/// Proposes a part. The last one replaces the state.
+pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) -> Result<(), ApiError> {
+    let Position { id, size, mut offset, .. } = position;
+    if offset == 0 {
+        check_capacity(api, position).await?;
+    }
+    let older = raise_level(api).await?;
+    if let Some(older) = older.as_ref().filter(|_| size > ORIGINAL_SIZE_BYTES_MAX) {
+        return Err(ApiError::internal(format!("cannot restore more than 1 GiB: {older}")));
+    }
+    let command = if older.is_none() { Command::Recover } else { Command::Restore };
+    for chunk in part.chunks(CHUNK_LENGTH) {
+        api.write(command(RestorePiece { id: id.into(), size, offset, bytes: chunk.into() })).await?;
+        offset += chunk.len() as u64;
+    }
+    if offset == size {
+        tracing::info!(bytes = size, "restored a snapshot");
+        if let Some(Older { agents, .. }) = older {
+            tracing::warn!(?agents, "because of older agents, the restore kept an existing CA and replaced all tokens");
+        }
+    }
+    Ok(())
+}
+
+/// Raises the feature level as far as possible, since a new cluster starts below that of its backup. Returns the agents
+/// that prevent [`RECOVERY`].
+async fn raise_level(api: &ServerApi) -> Result<Option<Older>, ApiError> {
+    let raised = async {
+        let older = api.levels.reach(RECOVERY).await.err()?;
+        // If this fails too, the state machine rejects a snapshot that needs it.
+        let _ = api.levels.reach(MESH).await;
+        Some(older)
+    };
+    timeout(LEVEL_TIMEOUT, raised).await.map_err(|_| ApiError::internal("No cluster leader"))
+}
+
+/// Rejects a state that would exhaust this server's disk or memory limit.
+async fn check_capacity(api: &ServerApi, Position { size, records, .. }: Position) -> Result<(), ApiError> {
+    let (state, limit) = (api.store.snapshot(), api.limits.memory_bytes_max);
+    let data_dir = api.access.settings.data_dir.clone().filter(|_| size > PART_BYTES);
+    blocking(move || {
+        if let Some(data_dir) = data_dir {
+            // The state is written to the log, where it takes twice its size, and then to a Raft snapshot.
+            check_space(&data_dir, size.saturating_mul(3)).map_err(|error| format!("cannot restore: {error}"))?;
+        }
+        if limit == 0 || size <= limit / MEMORY_SHARE {
+            return Ok(());
+        }
+        match snapshot::memory_estimate(size, records).saturating_add(snapshot::memory_estimate_of(&state)) {
+            needed if needed <= limit => Ok(()),
+            needed => Err(format!(
+                "cannot restore: the old and the new state need about {needed} bytes of memory; \
+                 raise limits.memory from {limit} bytes, or restore onto empty servers"
+            )),
+        }
+    })
+    .await
+}

@@ -1,0 +1,31 @@
+//! The outcome of scheduled backups, as metrics.
+
+use std::time::Duration;
+
+use agent_runtime::telemetry::exposition::Gauge;
+use tokio::time::Instant;
+
+/// Published by the backup loop after each run.
+#[derive(Clone, Copy, Debug)]
+pub struct BackupStatus {
+    /// When `age` was measured.
+    pub measured_at: Instant,
+    /// The time since a good backup last matched the state.
+    pub age: Duration,
+    /// The Raft index of that backup; zero if there is none.
+    pub index: u64,
+    /// Consecutive failed runs.
+    pub failures: u32,
+}
+
+impl BackupStatus {
+    /// The current values.
+    pub fn gauges(&self) -> [Gauge; 3] {
+        [
+            ("backup.age", (self.age + self.measured_at.elapsed()).as_secs()),
+            ("backup.index", self.index),
+            ("backup.failures", self.failures.into()),
+        ]
+        .map(|(name, value)| Gauge { name: name.into(), labels: Vec::new(), value: value as f64 })
+    }
+}

@@ -1,0 +1,404 @@
+//! The whole API without sockets: requests in, responses out, over a server of one.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use agent_cluster::acl::AccessControl;
+use agent_cluster::catalog::Catalog;
+use agent_cluster::gossip::{self, GossipHandle};
+use agent_cluster::leader::levels::Levels;
+use agent_cluster::leader::servers::ServerHealth;
+use agent_cluster::load_shedding::LoadShedding;
+use agent_cluster::wan::Wan;
+use agent_core::health::spec::{CheckSpec, Outcome};
+use agent_core::local::anti_entropy::Remote;
+use agent_core::local::{Definitions, Settings};
+use agent_core::state::command::Register;
+use agent_core::state::tables::{AutopilotConfig, Check, Index, Node, SessionId, Status};
+use agent_core::state::{Command, Reply, State};
+use agent_core::store::Store;
+use agent_local::checks::Prober;
+use agent_local::sync::{self, RaftCatalog};
+use agent_raft::disk::memory::MemoryDisk;
+use agent_raft::network::Alone;
+use agent_raft::{Config, Consensus, ReadError, Server, Timing, WriteError};
+use agent_runtime::control;
+use agent_runtime::env::{BoxFuture, Env, ListenAddress};
+use agent_runtime::telemetry::{Metrics, Naming};
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use hyper::Method;
+use hyper::header::HeaderMap;
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::*;
+
+#[tokio::test]
+async fn a_client_that_hangs_up_releases_its_query() {
+    let World { api, .. } = world().await;
+    let index = put(&api, "a", "1").await;
+    let (mut client, server) = connect(&api).await;
+    client.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    let read = client.read(&mut [0; 1024]).await.unwrap();
+    assert!(read > 0);
+    // The listening task and this test hold one each, the connection another.
+    assert_eq!(Arc::strong_count(&api), 3);
+
+    let query = format!("GET /v1/kv/a?index={index} HTTP/1.1\r\nHost: x\r\n\r\n");
+    client.write_all(query.as_bytes()).await.unwrap();
+    drop(client);
+
+    while Arc::strong_count(&api) > 2 {
+        tokio::task::yield_now().await;
+    }
+    server.abort();
+}
+
+#[tokio::test]
+async fn a_body_that_is_too_large_is_refused_and_the_connection_closed() {
+    let World { api, .. } = world().await;
+    let (mut client, server) = connect(&api).await;
+    client.write_all(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600000\r\n\r\n").await.unwrap();
+
+    let mut answer = String::new();
+    client.read_to_string(&mut answer).await.unwrap();
+
+    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+    assert!(answer.contains("\r\nConnection: close\r\n"), "{answer}");
+    server.abort();
+}
+
+#[tokio::test]
+async fn requests_are_answered_whatever_their_lines_hold() {
+    let World { api, .. } = world().await;
+    put(&api, "a%23%22", "it").await;
+    let (mut client, server) = connect(&api).await;
+    for _ in 0..2 {
+        client.write_all(b"GET /v1/kv/a#\"?raw&x=<> HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        let mut room = [0; 1024];
+        let count = client.read(&mut room).await.unwrap();
+        let answer = std::str::from_utf8(&room[..count]).unwrap();
+        assert!(answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("\r\n\r\nit"), "{answer}");
+    }
+    server.abort();
+}
+
+#[tokio::test]
+async fn renewing_a_session_with_a_ttl_tells_the_timers() {
+    let World { api, mut renewals } = world().await;
+    let created = send(&api, Method::PUT, "/v1/session/create", &[], br#"{"TTL":"10s"}"#).await;
+    let created: Value = serde_json::from_slice(created.whole()).unwrap();
+    let id = created["ID"].as_str().unwrap();
+
+    let renewed = send(&api, Method::PUT, &format!("/v1/session/renew/{id}"), &[], b"").await;
+
+    assert_eq!(renewed.status.as_u16(), 200);
+    assert_eq!(renewals.try_recv().unwrap(), id);
+}
+
+#[tokio::test]
+async fn a_key_is_found_where_consul_leads_from_an_unclean_path() {
+    let World { api, .. } = world().await;
+    put(&api, "config/app/data", "clean").await;
+    let get = async |path: &str| {
+        let response = get(Arc::clone(&api), format!("/v1/kv/{path}")).await;
+        String::from_utf8_lossy(response.whole()).into_owned()
+    };
+    for path in ["/config/app/data?raw", "config//app/data?raw", "config/./app/x/../data?raw"] {
+        assert_eq!(get(path).await, "clean", "{path}");
+    }
+    assert!(get("/config/app/?recurse").await.contains(r#""Key":"config/app/data""#));
+    assert_eq!(get("//config/?keys").await, r#"["config/app/data"]"#);
+
+    put(&api, "/config/app/data", "as written").await;
+    assert_eq!(get("/config/app/data?raw").await, "as written");
+    assert_eq!(get("config/app/data?raw").await, "clean");
+}
+
+#[tokio::test]
+async fn a_write_arrives_though_the_base_address_ends_in_a_slash() {
+    let World { api, .. } = world().await;
+    let written = send(&api, Method::PUT, "//v1/kv/a//b", &[], b"1").await;
+    assert_eq!(written.whole(), b"true");
+    assert_eq!(get(api, "/v1/kv/a//b?raw".to_owned()).await.whole(), b"1");
+}
+
+#[tokio::test]
+async fn bodies_are_read_as_windows_saves_them_and_values_stay_as_they_are() {
+    let World { api, .. } = world().await;
+    let bodies = [
+        ("/v1/agent/service/register", r#"{"Name": "web"}"#),
+        ("/v1/agent/check/register", r#"{"Name": "c", "TTL": "10s"}"#),
+        ("/v1/catalog/register", r#"{"Node": "x", "Address": "1.1.1.1"}"#),
+        ("/v1/session/create", r#"{"Name": "s"}"#),
+        ("/v1/txn", r#"[{"KV": {"Verb": "get-or-empty", "Key": "a"}}]"#),
+    ];
+    for (path, body) in bodies {
+        let marked = format!("\u{feff}{body}");
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for body in [marked.as_bytes(), &utf16] {
+            let answer = send(&api, Method::PUT, path, &[], body).await;
+            assert_eq!(answer.status.as_u16(), 200, "{path}: {}", String::from_utf8_lossy(answer.whole()));
+        }
+    }
+    put(&api, "a", "\u{feff}{}").await;
+    assert_eq!(get(api, "/v1/kv/a?raw".to_owned()).await.whole(), "\u{feff}{}".as_bytes());
+}
+
+#[tokio::test]
+async fn load_balancers_see_that_the_agent_lives() {
+    let World { api, .. } = world().await;
+    for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
+        assert_eq!(send(&api, method.clone(), "/", &[], b"").await.status.as_u16(), 200, "{method}");
+    }
+    assert_eq!(get(Arc::clone(&api), "/?x".to_owned()).await.whole(), b"Consul Agent");
+    assert_eq!(get(api, "/x".to_owned()).await.status.as_u16(), 404);
+}
+
+/// A client's connection to a server of its own, and that server.
+pub(super) async fn connect(api: &Arc<Api>) -> (TcpStream, JoinHandle<()>) {
+    let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
+    let listener = api.env.network.listen(&any).await.unwrap();
+    let ListenAddress::Tcp(address) = listener.local_address() else { unreachable!("it is TCP") };
+    let server = tokio::spawn(server::serve(listener, Arc::clone(api), std::future::pending()));
+    (TcpStream::connect(address).await.unwrap(), server)
+}
+
+pub(super) async fn send(api: &Api, method: Method, path: &str, headers: &[(String, String)], body: &[u8]) -> Response {
+    let mut map = HeaderMap::new();
+    for (name, value) in headers {
+        map.insert(hyper::header::HeaderName::from_bytes(name.as_bytes()).unwrap(), value.parse().unwrap());
+    }
+    match Request::new(method, &path.parse().unwrap(), &map, Bytes::copy_from_slice(body), None) {
+        Ok(request) => handle(api, request).await,
+        Err(error) => error.response(),
+    }
+}
+
+pub(super) async fn get(api: Arc<Api>, path: String) -> Response {
+    send(&api, Method::GET, &path, &[], b"").await
+}
+
+/// Writes a key and returns its index.
+pub(super) async fn put(api: &Arc<Api>, key: &str, value: &str) -> u64 {
+    let written = send(api, Method::PUT, &format!("/v1/kv/{key}"), &[], value.as_bytes()).await;
+    assert_eq!(written.whole(), b"true");
+    index_of(&get(Arc::clone(api), format!("/v1/kv/{key}")).await)
+}
+
+pub(super) fn index_of(response: &Response) -> u64 {
+    response.headers["x-consul-index"].to_str().unwrap().parse().unwrap()
+}
+
+/// An API over a data centre of one, and where its renewals go.
+pub(super) struct World {
+    pub(super) api: Arc<Api>,
+    renewals: mpsc::Receiver<SessionId>,
+}
+
+/// Only requests move its indexes: local state never gets to the catalog.
+pub(super) async fn world() -> World {
+    world_with(&AccessControl::off(Env::real()), |_, _, _| Arc::new(NoCatalog)).await
+}
+
+/// The same with local state in the catalog, as in a whole agent.
+pub(super) async fn synced_api() -> Arc<Api> {
+    api_with(AccessControl::off(Env::real())).await
+}
+
+/// The same where rights may be limited.
+pub(super) async fn api_with(access: Arc<AccessControl>) -> Arc<Api> {
+    let catalog = |consensus: &Consensus, store: &Arc<Store>, metrics: &Arc<Metrics>| -> Arc<dyn Catalog> {
+        let levels = Arc::new(Levels::new(store.clone()));
+        let (consensus, store, metrics) = (consensus.clone(), store.clone(), metrics.clone());
+        let (access, node) = (access.clone(), "n1".to_owned());
+        Arc::new(RaftCatalog { consensus, levels, store, metrics, access, node })
+    };
+    let World { api, mut renewals } = world_with(&access, catalog).await;
+    tokio::spawn(async move { while renewals.recv().await.is_some() {} });
+    api
+}
+
+async fn world_with(
+    access: &Arc<AccessControl>,
+    catalog: impl FnOnce(&Consensus, &Arc<Store>, &Arc<Metrics>) -> Arc<dyn Catalog>,
+) -> World {
+    let (server, renewals) = server(true, access, catalog).await;
+    let alive =
+        Check { node: "n1".to_owned(), id: "serfHealth".to_owned(), status: Status::Passing, ..Check::default() };
+    let register = Register { node: node(), checks: vec![alive], ..Register::default() };
+    server.write(Command::Register(Box::new(register))).await.unwrap();
+    World { api: Arc::new(Api::Server(server)), renewals }
+}
+
+/// The same of a server that waits for others, so that nobody leads.
+pub(super) async fn leaderless_api() -> Arc<Api> {
+    Arc::new(Api::Server(server(false, &AccessControl::off(Env::real()), |_, _, _| Arc::new(NoCatalog)).await.0))
+}
+
+fn node() -> Node {
+    Node { id: NODE_ID.to_owned(), name: "n1".to_owned(), address: "127.0.0.1".to_owned(), ..Node::default() }
+}
+
+async fn server(
+    leads: bool,
+    access: &Arc<AccessControl>,
+    catalog: impl FnOnce(&Consensus, &Arc<Store>, &Arc<Metrics>) -> Arc<dyn Catalog>,
+) -> (Arc<ServerApi>, mpsc::Receiver<SessionId>) {
+    let env = Env::real();
+    let store = Arc::new(Store::new(State::default()));
+    let consensus = consensus(&store, leads).await;
+    let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), routes::names()));
+    let (local, _) = sync::start(sync::Deps {
+        env: env.clone(),
+        catalog: catalog(&consensus, &store, &metrics),
+        prober: Arc::new(NoProber),
+        persist: None,
+        settings: Settings::new(node(), 1),
+        config: Definitions::default(),
+    })
+    .await
+    .expect("no file defines anything");
+    let (renewed, renewals) = mpsc::channel(16);
+    let (control, limits) = (control::channel().0, Limits::default());
+    let gossip = pool().await;
+    let agent = AgentApi {
+        agent_tls: Arc::default(),
+        https_tls: Arc::default(),
+        metrics,
+        env,
+        identity: identity(),
+        limits,
+        adjustable: ArcSwap::default(),
+        local,
+        gossip,
+        control,
+        plugins: None,
+        templates: Arc::default(),
+        log: None,
+        access: Arc::clone(access),
+        shedding: LoadShedding::default(),
+        sessions: Sessions::new(Env::real(), NODE_ID),
+        next_events: NextEvents::default(),
+        backup: arc_swap::ArcSwapOption::empty(),
+        leaves: Default::default(),
+    };
+    let server = Arc::new(ServerApi {
+        levels: Arc::new(Levels::new(Arc::clone(&store))),
+        agent,
+        store,
+        consensus,
+        servers: agent_cluster::rpc::Pool::new(Env::real(), nobody()),
+        encoded: Encoded::default(),
+        renewed,
+        server_health: Arc::new(ServerHealth::new(AutopilotConfig::default(), Timing::default().heartbeat)),
+        wan: Wan::alone(Env::real()),
+        replication: Arc::default(),
+        mesh_authority: Some(Default::default()),
+    });
+    (server, renewals)
+}
+
+/// Who this server is to others; there are none.
+fn nobody() -> agent_cluster::rpc::PeerIdentity {
+    agent_cluster::rpc::PeerIdentity {
+        datacenter: "dc1".to_owned(),
+        node: "n1".to_owned(),
+        cluster: Arc::new(|| None),
+        tls: Arc::default(),
+    }
+}
+
+const NODE_ID: &str = "40e4a748-2192-161a-0510-9bf59fe950b5";
+
+fn identity() -> AgentIdentity {
+    AgentIdentity {
+        datacenter: "dc1".to_owned(),
+        node_name: "n1".to_owned(),
+        node_id: NODE_ID.to_owned(),
+        address: "127.0.0.1".to_owned(),
+        rpc_port: 8300,
+        serf_port: 8301,
+        server: true,
+        ..AgentIdentity::default()
+    }
+}
+
+/// A pool with nobody else in it, for as long as the test runs.
+async fn pool() -> GossipHandle {
+    let env = Env::real();
+    let identity = gossip::MemberIdentity {
+        name: "n1".to_owned(),
+        id: NODE_ID.to_owned(),
+        datacenter: "dc1".to_owned(),
+        server_port: Some(8300),
+        ..gossip::MemberIdentity::default()
+    };
+    let bound = gossip::bind(&env, "127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let settings = gossip::PoolSettings::lan(identity, "127.0.0.1:8301".parse().unwrap());
+    let (stop, stopped) = watch::channel(false);
+    let local = Box::new(|| Arc::new(agent_core::local::LocalView::default()));
+    let mut tasks = JoinSet::new();
+    let deps = gossip::Deps { env, settings, bound, local };
+    let handle = gossip::start(deps, &mut tasks, &stopped).await.unwrap();
+    tasks.spawn(async move { stop.closed().await });
+    tasks.detach_all();
+    handle
+}
+
+/// Raft alone, with ids that count.
+async fn consensus(store: &Arc<Store>, leads: bool) -> Consensus {
+    let counter = AtomicU64::new(1);
+    Consensus::start(Config {
+        server: Server {
+            id: NODE_ID.to_owned(),
+            node: "n1".to_owned(),
+            address: "127.0.0.1:8300".parse().unwrap(),
+            voter: true,
+        },
+        bootstrap: leads,
+        timing: Timing::default(),
+        hold_time: Duration::from_secs(7),
+        disk: Arc::new(MemoryDisk::new()),
+        transport: Arc::new(Alone),
+        store: Arc::clone(store),
+        stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
+    })
+    .await
+    .unwrap()
+}
+
+/// Runs no check: tales tell of TTL checks and of checks that have not run yet.
+struct NoProber;
+
+impl Prober for NoProber {
+    fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
+        Box::pin(std::future::pending())
+    }
+}
+
+/// Local state that never gets to the catalog, so that only requests move its indexes.
+struct NoCatalog;
+
+impl Catalog for NoCatalog {
+    fn write<'a>(&'a self, _: Command, _: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>> {
+        Box::pin(std::future::pending())
+    }
+
+    fn read<'a>(&'a self, _: &'a str, _: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
+        Box::pin(std::future::pending())
+    }
+
+    fn members(&self) -> usize {
+        1
+    }
+
+    fn servers_changed<'a>(&'a self, _: &'a mut u64) -> BoxFuture<'a, ()> {
+        Box::pin(std::future::pending())
+    }
+}

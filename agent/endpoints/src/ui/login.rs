@@ -1,0 +1,74 @@
+//! `/v1/internal/ui/login`: signing in to the pages with a token, and out.
+
+use std::time::Duration;
+
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::decode::{member_of, request_body, text_of};
+use agent_http::message::{ApiError, Request, Response};
+use bytes::Bytes;
+use hyper::header::HeaderMap;
+use hyper::{Method, StatusCode, Uri};
+use serde_json::json;
+
+use super::sessions::ENDED;
+use crate::{Api, respond};
+
+/// What a wrong token costs, so that nobody tries many.
+const WRONG_TOKEN_PAUSE: Duration = Duration::from_secs(1);
+
+/// Who asks. Whoever may see nothing at all is told to sign in, and nothing else.
+pub(super) async fn who(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let authorizer = &request.authorizer;
+    if authorizer.token() == ENDED {
+        // The browser forgets it, and hears who asks without.
+        let mut response = asked_by(api, request, "/v1/internal/ui/login", "").await?;
+        response.set_header("set-cookie", &api.sessions.end(""));
+        return Ok(response);
+    }
+    let sees_nothing = || authorizer.resolved().is_some_and(|resolved| resolved.rights.are_none());
+    if authorizer.is_unknown() || request.session.is_none() && sees_nothing() {
+        return Err(ApiError::new(StatusCode::UNAUTHORIZED, "sign in first"));
+    }
+    let view = json!({"AccessControl": api.access.settings.enabled, "SignedIn": request.session.is_some()});
+    Ok(Response::json(request, false, &view))
+}
+
+/// What this agent answers to whoever has a token.
+async fn asked_by(api: &Api, request: &Request, path: &'static str, token: &str) -> Result<Response, ApiError> {
+    let uri = Uri::from_static(path);
+    let asked = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.peer)?;
+    let mut asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };
+    Ok(Box::pin(respond(api, &mut asked)).await)
+}
+
+/// Keeps the token and gives the browser a cookie for it.
+pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let body = request_body(&request.body)?;
+    let token = text_of(&body, "Token").trim();
+    if token.is_empty() {
+        return Err(ApiError::bad_request("Token is missing: give the secret ID of an ACL token"));
+    }
+    if api.access.recovery(token).is_none() {
+        let answer = asked_by(api, request, "/v1/acl/token/self", token).await?;
+        if answer.status == StatusCode::FORBIDDEN {
+            tokio::time::sleep(WRONG_TOKEN_PAUSE).await;
+        }
+        if !answer.status.is_success() {
+            return Ok(answer);
+        }
+    }
+    let is_encrypted = member_of(&body, "Encrypted").is_some_and(|value| *value == true);
+    let page_key = api.env.uuid();
+    let mut response = Response::json(request, false, &json!({"PageKey": page_key}));
+    response.set_header("set-cookie", &api.sessions.begin(token, &page_key, is_encrypted));
+    Ok(response)
+}
+
+/// Ends the session of whoever asks.
+pub(super) async fn sign_out(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let mut response = Response::json(request, false, &json!({}));
+    if let Some(name) = &request.session {
+        response.set_header("set-cookie", &api.sessions.end(name));
+    }
+    Ok(response)
+}

@@ -1,0 +1,58 @@
+//! WAN federation: its status for operators, and DNS queries of other datacenters.
+
+use std::sync::Arc;
+
+use agent_cluster::wan::{FailureView, LinkView};
+use agent_dns::DnsResponder;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+use serde::Serialize;
+
+use super::ServerApi;
+use super::routes::{Reach, Route, route};
+
+pub(super) const ROUTES: &[Route] = &[
+    route!(GET "/v1/operator/links" => links).needs(Access::Read, Resource::Operator).reaching(Reach::Here),
+    route!(GET "/v1/operator/replication" => replication)
+        .needs(Access::Read, Resource::Operator)
+        .reaching(Reach::Leader),
+    route!(GET "/v1/internal/dns" => dns).open().reaching(Reach::Here),
+];
+
+/// What is known of a server that this one is linked with, or tries to be.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum View {
+    Open(LinkView),
+    Failed(FailureView),
+}
+
+/// How far the leader is with what it copies from other data centres.
+async fn replication(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    Ok(Response::json(request, api.limits.pretty, &api.replication.progress()))
+}
+
+/// Those of this server, and after them the addresses where none could be opened.
+async fn links(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let open = api.wan.links().into_iter().map(View::Open);
+    let views: Vec<View> = open.chain(api.wan.failures().into_iter().map(View::Failed)).collect();
+    Ok(Response::json(request, api.limits.pretty, &views))
+}
+
+/// Answers a DNS query that another datacenter forwards with its DNS token.
+async fn dns(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    if !request.is_from_site {
+        return Err(ApiError::denied());
+    }
+    let query = postcard::from_bytes(&request.body);
+    let (head, wan_addresses, packet) =
+        query.map_err(|error| ApiError::bad_request(format!("invalid DNS query: {error}")))?;
+    let token = request.authorizer.token();
+    api.access.prepare_dns(&api.store, token).await;
+    let responder =
+        DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), Arc::clone(&api.access));
+    let answer = responder.answer(token, &head, packet, wan_addresses).map_err(ApiError::bad_request)?;
+    let body = postcard::to_allocvec(&(answer.head, &answer.packet[..]));
+    Ok(Response::text(StatusCode::OK, body.map_err(|error| ApiError::internal(error.to_string()))?))
+}

@@ -1,0 +1,235 @@
+//! HTTP checks: 2xx passes, 429 warns, anything else is critical.
+//!
+//! One connection per request, HTTP/1.1, up to ten redirects. Requests are written
+//! as Go's client writes them, names of headers in the check's own letters:
+//! some devices take no others. [`url`] reads addresses, [`answer`] what comes back.
+
+mod answer;
+#[cfg(test)]
+mod tests;
+mod url;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use agent_core::health::spec::{Outcome, TlsOptions};
+use agent_core::state::tables::Status;
+use agent_runtime::env::Stream;
+use agent_tls::TlsConnector;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use tokio::io::{AsyncWriteExt, BufReader};
+use tokio::time::{Instant, timeout_at};
+
+use super::critical;
+use super::dial::dial;
+use super::tail::Tail;
+use answer::{Head, read_body, read_head};
+use url::Url;
+
+/// The most redirects that are followed.
+const REDIRECTS_MAX: usize = 10;
+
+const TIMED_OUT: &str = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
+
+/// What says who asks. A redirect to another host does not take it along.
+const CREDENTIALS: [&str; 3] = ["authorization", "cookie", "www-authenticate"];
+
+/// What to ask for.
+pub(super) struct Request<'a> {
+    pub(super) url: &'a str,
+    pub(super) method: &'a str,
+    pub(super) header: &'a BTreeMap<String, Vec<String>>,
+    pub(super) body: &'a str,
+    pub(super) follow_redirects: bool,
+    pub(super) tls_options: &'a TlsOptions,
+    pub(super) output_bytes_max: usize,
+}
+
+/// One request on the way, of which redirects may make several.
+struct Hop<'a> {
+    method: &'a str,
+    url: Url,
+    body: &'a str,
+    referer: Option<String>,
+    /// It goes to the host that the check names.
+    at_home: bool,
+}
+
+pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Duration) -> Outcome {
+    let deadline = Instant::now() + timeout;
+    let method = if request.method.is_empty() { "GET" } else { request.method };
+    let url = match Url::parse(request.url) {
+        Ok(url) => url,
+        Err(error) => return critical(format!("parse {:?}: {error}", request.url)),
+    };
+    match follow(request, method, url, tls, deadline).await {
+        Err((url, error)) => critical(format!("{} {url:?}: {error}", go_verb(method))),
+        Ok((head, body)) => {
+            let result = match head.code {
+                200..=299 => Status::Passing,
+                429 => Status::Warning,
+                _ => Status::Critical,
+            };
+            let output = format!("HTTP {method} {}: {} Output: {body}", request.url, head.status);
+            Outcome { status: result, output }
+        }
+    }
+}
+
+/// The verb as Go's client writes it in errors: `Get`, `Post`.
+fn go_verb(method: &str) -> String {
+    let lower = method.to_ascii_lowercase();
+    let mut letters = lower.chars();
+    letters.next().map(|first| first.to_ascii_uppercase().to_string() + letters.as_str()).unwrap_or_default()
+}
+
+/// Asks and follows redirects. An error comes with the URL it happened at.
+async fn follow(
+    request: &Request<'_>,
+    method: &str,
+    url: Url,
+    tls: &TlsConnector,
+    deadline: Instant,
+) -> Result<(Head, String), (String, String)> {
+    let home = url.host_name().to_owned();
+    let mut hop = Hop { method, url, body: request.body, referer: None, at_home: true };
+    let mut at = request.url.to_owned();
+    for _ in 0..REDIRECTS_MAX {
+        let asked = timeout_at(deadline, ask(request, &hop, tls, deadline)).await;
+        let (head, mut stream) =
+            asked.unwrap_or_else(|_| Err(TIMED_OUT.to_owned())).map_err(|error| (at.clone(), error))?;
+        let location = head.location.clone().filter(|_| request.follow_redirects && is_redirect(head.code));
+        let Some(location) = location else {
+            let mut tail = Tail::new(request.output_bytes_max);
+            if hop.method != "HEAD" {
+                // What goes wrong from here on is no failure: the status was already told.
+                let _ = timeout_at(deadline, read_body(&mut stream, &head, &mut tail)).await;
+            }
+            return Ok((head, tail.text()));
+        };
+        hop = redirect(hop, head.code, &location, &home).map_err(|error| (at, error))?;
+        at = location;
+    }
+    Err((at, format!("stopped after {REDIRECTS_MAX} redirects")))
+}
+
+async fn ask(
+    request: &Request<'_>,
+    hop: &Hop<'_>,
+    tls: &TlsConnector,
+    deadline: Instant,
+) -> Result<(Head, BufReader<Box<dyn Stream>>), String> {
+    let default_port = match hop.url.scheme.as_str() {
+        "http" => "80",
+        "https" => "443",
+        other => return Err(format!("unsupported protocol scheme {other:?}")),
+    };
+    let host = hop.url.host_name();
+    if host.is_empty() {
+        return Err("http: no Host in request URL".to_owned());
+    }
+    let message = compose(request, hop)?;
+    let stream = dial(&format!("{host}:{}", hop.url.port().unwrap_or(default_port)), deadline).await?;
+    let stream: Box<dyn Stream> = match hop.url.scheme.as_str() {
+        "https" => {
+            let bare = host.trim_start_matches('[').trim_end_matches(']');
+            Box::new(tls.connect(stream, bare, request.tls_options, &[b"http/1.1"]).await?)
+        }
+        _ => Box::new(stream),
+    };
+    let mut stream = BufReader::new(stream);
+    // Whoever answers before the end of a body may not take the rest of it.
+    if stream.write_all(&message).await.is_ok() {
+        let _ = stream.flush().await;
+    }
+    Ok((read_head(&mut stream).await?, stream))
+}
+
+/// The request as bytes.
+fn compose(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
+    if !is_token(hop.method) {
+        return Err(format!("net/http: invalid method {:?}", hop.method));
+    }
+    for (name, values) in request.header {
+        if !is_token(name) {
+            return Err(format!("net/http: invalid header field name {name:?}"));
+        }
+        if values.iter().flat_map(|value| value.bytes()).any(|byte| byte.is_ascii_control() && byte != b'\t') {
+            return Err(format!("net/http: invalid header field value for {name:?}"));
+        }
+    }
+    let own = |wanted: &str| request.header.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
+    let mut lines = vec![format!("{} {} HTTP/1.1", hop.method, hop.url.target)];
+    let host = own("host").and_then(|(_, values)| values.first()).filter(|_| hop.at_home);
+    lines.push(format!("Host: {}", host.map_or(hop.url.host.trim_end_matches(':'), String::as_str)));
+    let credentials = hop.url.user.as_deref().map(|user| format!("Basic {}", STANDARD.encode(percent_decoded(user))));
+    for (name, value) in [
+        ("User-Agent", Some("Consul Health Check")),
+        ("Accept", Some("text/plain, text/*, */*")),
+        ("Connection", Some("close")),
+        ("Referer", hop.referer.as_deref()),
+        ("Authorization", credentials.as_deref()),
+    ] {
+        if let (Some(value), None) = (value, own(name)) {
+            lines.push(format!("{name}: {value}"));
+        }
+    }
+    if !hop.body.is_empty() || matches!(hop.method, "POST" | "PUT" | "PATCH") {
+        lines.push(format!("Content-Length: {}", hop.body.len()));
+    }
+    for (name, values) in request.header {
+        let lower = name.to_ascii_lowercase();
+        let is_ours = ["host", "content-length", "transfer-encoding"].contains(&lower.as_str());
+        if is_ours || !hop.at_home && CREDENTIALS.contains(&lower.as_str()) {
+            continue;
+        }
+        lines.extend(values.iter().map(|value| format!("{name}: {value}")));
+    }
+    Ok(format!("{}\r\n\r\n{}", lines.join("\r\n"), hop.body).into_bytes())
+}
+
+/// What methods and names of headers are made of (RFC 9110, section 5.6.2).
+fn is_token(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
+}
+
+/// `user:password` of a URL with its escapes undone. Where Go refuses a percent sign that begins none, here it stays:
+/// passwords have them.
+fn percent_decoded(text: &str) -> Vec<u8> {
+    let mut decoded = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((&byte, after)) = rest.split_first() {
+        let hex = after.get(..2).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+        let hex = hex.and_then(|digits| std::str::from_utf8(digits).ok());
+        match hex.and_then(|digits| u8::from_str_radix(digits, 16).ok()).filter(|_| byte == b'%') {
+            Some(escaped) => {
+                decoded.push(escaped);
+                rest = &after[2..];
+            }
+            None => {
+                decoded.push(byte);
+                rest = after;
+            }
+        }
+    }
+    decoded
+}
+
+fn is_redirect(code: u16) -> bool {
+    matches!(code, 301 | 302 | 303 | 307 | 308)
+}
+
+/// The request after a redirect: 307 and 308 repeat it, the others ask again with GET and without a body.
+fn redirect<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<Hop<'a>, String> {
+    let url = hop.url.join(location);
+    let url =
+        url.map_err(|error| format!("failed to parse Location header {location:?}: parse {location:?}: {error}"))?;
+    let repeats = matches!(code, 307 | 308);
+    let method = if repeats || matches!(hop.method, "GET" | "HEAD") { hop.method } else { "GET" };
+    let body = if repeats { hop.body } else { "" };
+    let leaves_https = hop.url.scheme == "https" && url.scheme == "http";
+    let referer = (!leaves_https).then(|| hop.url.referer());
+    let at_home = url.host_name().eq_ignore_ascii_case(home);
+    Ok(Hop { method, url, body, referer, at_home })
+}

@@ -1,0 +1,279 @@
+//! Checks over TLS: certificates that are old, weak or trusted by themselves, and servers that can't be spoken to.
+
+use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+
+use agent_core::health::spec::{CheckKind, CheckSpec, Outcome, TlsOptions};
+use agent_core::state::tables::Status;
+use agent_tls::{TlsConnector, TrustedRoots};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
+use rustls::ServerConfig;
+use rustls::crypto::ring;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+use super::{Prober, SystemProber};
+
+/// Any certificate will do.
+fn blind() -> TlsOptions {
+    TlsOptions { server_name: String::new(), skip_verify: true }
+}
+
+fn https(address: SocketAddr, tls: TlsOptions) -> CheckKind {
+    let url = format!("https://{address}/");
+    let (method, header, body) = Default::default();
+    CheckKind::Http { url, method, header, body, disable_redirects: false, tls }
+}
+
+fn tcp(address: SocketAddr, tls: TlsOptions) -> CheckKind {
+    CheckKind::Tcp { address: address.to_string(), use_tls: true, tls }
+}
+
+fn grpc(address: SocketAddr, tls: TlsOptions) -> CheckKind {
+    CheckKind::Grpc { target: address.to_string(), use_tls: true, tls }
+}
+
+fn h2ping(address: SocketAddr, tls: TlsOptions) -> CheckKind {
+    CheckKind::H2ping { address: address.to_string(), use_tls: true, tls }
+}
+
+async fn run(kind: CheckKind, trusted: &[CertificateDer<'_>]) -> Outcome {
+    let mut roots = TrustedRoots::none();
+    for certificate in trusted {
+        roots.add(certificate).unwrap();
+    }
+    SystemProber::new(TlsConnector::trusting(roots)).probe(&CheckSpec::new("c", kind)).await
+}
+
+/// Runs `openssl` in a folder.
+fn openssl(folder: &Path, words: &str) {
+    let made =
+        Command::new("openssl").args(words.split(' ')).current_dir(folder).output().expect("openssl is installed");
+    assert!(made.status.success(), "openssl {words}: {}", String::from_utf8_lossy(&made.stderr));
+}
+
+/// A web server of OpenSSL's, which serves what others refuse to.
+struct OpensslServer {
+    process: Child,
+    address: SocketAddr,
+}
+
+impl OpensslServer {
+    /// Starts one with `server.pem` and `server.key`.
+    fn start(folder: &Path, flags: &[&str]) -> OpensslServer {
+        let mut command = Command::new("openssl");
+        command.args("s_server -accept 127.0.0.1:0 -cert server.pem -key server.key -www".split(' ')).args(flags);
+        let mut process = command.current_dir(folder).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+        let lines = BufReader::new(process.stdout.take().unwrap()).lines();
+        let address = lines.map_while(Result::ok).find_map(|line| line.strip_prefix("ACCEPT ")?.parse().ok());
+        OpensslServer { process, address: address.expect("it says where it listens") }
+    }
+}
+
+impl Drop for OpensslServer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// Makes `server.key` and `server.pem`, of X.509 version 1, in a new folder.
+fn version_1() -> (tempfile::TempDir, PathBuf) {
+    let folder = tempfile::tempdir().unwrap();
+    openssl(folder.path(), "req -new -newkey rsa:2048 -nodes -keyout server.key -subj /CN=127.0.0.1 -out server.csr");
+    openssl(folder.path(), "x509 -req -in server.csr -signkey server.key -days 30 -out server.pem");
+    let certificate = folder.path().join("server.pem");
+    (folder, certificate)
+}
+
+/// Makes `server.key` and `server.pem` for 127.0.0.1, with a key of this kind, in a new folder.
+fn self_signed(key: &str) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    let words = format!("req -x509 -newkey {key} -nodes -keyout server.key -subj /CN=x -days 30 -out server.pem");
+    openssl(folder.path(), &format!("{words} -addext subjectAltName=IP:127.0.0.1"));
+    folder
+}
+
+#[tokio::test]
+async fn any_certificate_passes_where_none_is_verified() {
+    let (old, _) = version_1();
+    let (small, large) = (self_signed("rsa:1024"), self_signed("ec -pkeyopt ec_paramgen_curve:secp521r1"));
+    // Without this OpenSSL itself refuses small keys.
+    let any = ["-cipher", "DEFAULT@SECLEVEL=0"];
+    for (folder, version) in
+        [(&old, "-tls1_3"), (&old, "-tls1_2"), (&small, "-tls1_3"), (&small, "-tls1_2"), (&large, "-tls1_3")]
+    {
+        let server = OpensslServer::start(folder.path(), &[&any[..], &[version]].concat());
+        for kind in [https(server.address, blind()), tcp(server.address, blind())] {
+            let outcome = run(kind, &[]).await;
+            assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
+        }
+    }
+}
+
+/// Shows a certificate as it is: rustls itself would not take one of version 1.
+#[derive(Debug)]
+struct Shown(Arc<CertifiedKey>);
+
+impl ResolvesServerCert for Shown {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::clone(&self.0))
+    }
+}
+
+/// Answers whatever an HTTPS, gRPC or ping check asks for, with this certificate.
+async fn serve(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>) -> SocketAddr {
+    let key = ring::sign::any_supported_type(&key).unwrap();
+    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(Shown(Arc::new(CertifiedKey::new(vec![certificate], key)))));
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            if let Ok(stream) = acceptor.accept(stream).await {
+                tokio::spawn(answer(stream));
+            }
+        }
+    });
+    address
+}
+
+async fn answer(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStream>) {
+    if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+        // A check of a connection alone sends nothing.
+        if stream.read(&mut [0; 1024]).await.is_ok_and(|read| read > 0) {
+            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        }
+        return;
+    }
+    let mut connection = h2::server::handshake(stream).await.unwrap();
+    while let Some(Ok((_, mut respond))) = connection.accept().await {
+        let head = hyper::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+        let mut body = respond.send_response(head, false).unwrap();
+        body.send_data(bytes::Bytes::from_static(b"\0\0\0\0\x02\x08\x01"), false).unwrap();
+        let trailers = [("grpc-status", "0")].map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+        body.send_trailers(trailers.into_iter().collect()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn every_kind_of_check_takes_an_old_certificate_where_none_is_verified() {
+    let (folder, certificate) = version_1();
+    let key = PrivateKeyDer::from_pem_file(folder.path().join("server.key")).unwrap();
+    let address = serve(CertificateDer::from_pem_file(certificate).unwrap(), key).await;
+    for kind in [https, tcp, grpc, h2ping] {
+        let outcome = run(kind(address, blind()), &[]).await;
+        assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
+    }
+}
+
+/// A certificate for 127.0.0.1 that is marked as an authority's, as `openssl req -x509` makes them.
+fn authority_of_itself(last_year: i32) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
+    let key = KeyPair::generate().unwrap();
+    let mut wanted = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+    wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    wanted.not_after = date_time_ymd(last_year, 1, 1);
+    let certificate = wanted.self_signed(&key).unwrap();
+    (certificate.der().clone(), PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der())))
+}
+
+#[tokio::test]
+async fn a_server_whose_own_certificate_is_trusted_passes() {
+    let (certificate, key) = authority_of_itself(9999);
+    let address = serve(certificate.clone(), key).await;
+    for kind in [https, tcp, grpc, h2ping] {
+        let outcome = run(kind(address, TlsOptions::default()), std::slice::from_ref(&certificate)).await;
+        assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_is_trusted_itself_has_to_prove_its_name_within_its_dates() {
+    let refusal =
+        async |last_year, server_name: &str, trusted: fn(&CertificateDer<'static>) -> Vec<CertificateDer<'static>>| {
+            let (certificate, key) = authority_of_itself(last_year);
+            let address = serve(certificate.clone(), key).await;
+            let options = TlsOptions { server_name: server_name.to_owned(), skip_verify: false };
+            let outcome = run(tcp(address, options), &trusted(&certificate)).await;
+            assert_eq!(outcome.status, Status::Critical, "{}", outcome.output);
+            outcome.output
+        };
+    let itself = |certificate: &CertificateDer<'static>| vec![certificate.clone()];
+    let another = |_: &CertificateDer<'static>| vec![authority_of_itself(9999).0];
+    assert_eq!(refusal(2020, "", itself).await, "x509: certificate has expired or is not yet valid");
+    assert_eq!(refusal(9999, "b.test", itself).await, "x509: certificate is not valid for b.test");
+    let stranger = refusal(9999, "", another).await;
+    assert_eq!(
+        stranger,
+        "x509: the certificate is an authority's: lictor takes it from a server only if it is trusted itself"
+    );
+}
+
+#[tokio::test]
+async fn what_can_not_be_verified_is_named() {
+    let (old, certificate) = version_1();
+    let small = self_signed("rsa:1024");
+    for (folder, certificate, expected) in [
+        (&old, certificate, "x509: the certificate is of version 1, which names no host"),
+        (
+            &small,
+            small.path().join("server.pem"),
+            "x509: the server's RSA key has 1024 bits, and lictor verifies none of less than 2048",
+        ),
+    ] {
+        let server = OpensslServer::start(folder.path(), &["-cipher", "DEFAULT@SECLEVEL=0"]);
+        let trusted = CertificateDer::from_pem_file(certificate).unwrap();
+        let outcome = run(tcp(server.address, TlsOptions::default()), &[trusted]).await;
+        assert_eq!(outcome, super::critical(expected.to_owned()));
+    }
+}
+
+#[tokio::test]
+async fn what_lictor_does_not_speak_is_named() {
+    let folder = self_signed("rsa:2048");
+    let versions =
+        "remote error: tls: protocol version not supported: lictor speaks TLS 1.2 and 1.3, the server neither";
+    let suites = "remote error: tls: handshake failure: the server wants something that lictor does not speak, such as \
+        cipher suites with CBC or without ECDHE, or a client certificate";
+    for (flags, expected) in [
+        (["-tls1_1", "-cipher", "DEFAULT@SECLEVEL=0"], versions),
+        (["-tls1_2", "-cipher", "ECDHE-RSA-AES128-SHA"], suites),
+        (["-tls1_2", "-cipher", "AES128-GCM-SHA256"], suites),
+    ] {
+        let server = OpensslServer::start(folder.path(), &flags);
+        assert_eq!(run(tcp(server.address, blind()), &[]).await, super::critical(expected.to_owned()));
+    }
+}
+
+#[tokio::test]
+async fn the_only_version_of_an_old_server_is_named() {
+    for (version, name) in [([3, 0], "SSL 3.0"), ([3, 1], "TLS 1.0"), ([3, 2], "TLS 1.1")] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        // It knows nothing of newer ways to offer versions, and greets with its best (RFC 2246, section 7.4.1.3): a head of a
+        // record and of a message, the version, 32 random bytes, no session, a cipher suite, no compression.
+        let greeting = [&[22, 3, 1, 0, 42, 2, 0, 0, 38], &version[..], &[7; 32], &[0, 0, 47, 0]].concat();
+        let server = tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
+            stream.write_all(&greeting).await.unwrap();
+            // Until the client has gone.
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        });
+        let expected = format!("tls: the server offers only {name}, which lictor does not speak");
+        assert_eq!(run(tcp(address, blind()), &[]).await, super::critical(expected));
+        server.await.unwrap();
+    }
+}

@@ -1,0 +1,240 @@
+//! The program that runs containers, Docker or Podman, asked by its API on a Unix socket.
+//!
+//! Each question has a connection of its own, which ends with its answer.
+
+use std::path::PathBuf;
+
+use agent_compat::go::encode_query;
+use agent_core::container::Container;
+use agent_runtime::env::Stream;
+use bytes::{Buf, Bytes};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::{Method, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::net::UnixStream;
+
+/// Where Docker listens.
+const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+
+/// The largest answer, in bytes: a list of thousands of containers fits.
+const ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// The longest event, in bytes: each has the labels of its container.
+const EVENT_BYTES_MAX: usize = 1 << 20;
+
+/// What changes which containers run, and what they are called.
+const CHANGES: [&str; 6] = ["start", "die", "died", "rename", "destroy", "remove"];
+
+/// A way to ask the engine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Engine {
+    socket: PathBuf,
+}
+
+/// What a command in a container printed, and how it ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ran {
+    /// What it printed, both streams in their order.
+    pub output: Vec<u8>,
+    /// Its exit code.
+    pub code: i64,
+}
+
+/// Which containers have changed, as it happens.
+pub struct Changes {
+    body: Incoming,
+    read: Vec<u8>,
+}
+
+impl Default for Engine {
+    /// The one that `DOCKER_HOST` names, or Docker's.
+    fn default() -> Self {
+        let named = std::env::var("DOCKER_HOST").ok().and_then(|host| Some(host.strip_prefix("unix://")?.into()));
+        Engine { socket: named.unwrap_or_else(|| DOCKER_SOCKET.into()) }
+    }
+}
+
+impl Engine {
+    /// The engine behind this socket.
+    pub fn at(socket: PathBuf) -> Self {
+        Engine { socket }
+    }
+
+    /// The ids of all containers that run.
+    ///
+    /// # Errors
+    /// The engine can't be reached or refuses.
+    pub async fn running(&self) -> Result<Vec<String>, String> {
+        #[derive(Deserialize)]
+        struct Listed {
+            #[serde(rename = "Id")]
+            id: String,
+        }
+        let listed: Vec<Listed> = self.answer(Method::GET, "/containers/json", None).await?;
+        Ok(listed.into_iter().map(|listed| listed.id).collect())
+    }
+
+    /// What the engine knows of a container, `None` when it has gone.
+    ///
+    /// # Errors
+    /// The engine can't be reached or refuses.
+    pub async fn container(&self, id: &str) -> Result<Option<Container>, String> {
+        let response = self.ask(Method::GET, &format!("/containers/{id}/json"), None).await?;
+        match response.status() {
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => decoded(response).await.map(Some),
+        }
+    }
+
+    /// Begins to tell which containers change.
+    ///
+    /// # Errors
+    /// The engine can't be reached or refuses.
+    pub async fn changes(&self) -> Result<Changes, String> {
+        let filters = json!({"type": ["container"]}).to_string();
+        let path = format!("/events?{}", encode_query(&[("filters".to_owned(), filters)]));
+        let response = self.ask(Method::GET, &path, None).await?;
+        match response.status().is_success() {
+            true => Ok(Changes { body: response.into_body(), read: Vec::new() }),
+            false => Err(refusal(response).await),
+        }
+    }
+
+    /// Runs a command in a container.
+    ///
+    /// # Errors
+    /// The engine can't be reached or refuses.
+    pub async fn run(&self, container: &str, command: &[String], output_bytes_max: usize) -> Result<Ran, String> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Made {
+            id: String,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Ended {
+            exit_code: Option<i64>,
+        }
+        let wanted = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": command});
+        let Made { id } = self.answer(Method::POST, &format!("/containers/{container}/exec"), Some(wanted)).await?;
+        let how = json!({"Detach": false, "Tty": false});
+        let started = self.ask(Method::POST, &format!("/exec/{id}/start"), Some(how)).await?;
+        if !started.status().is_success() {
+            return Err(refusal(started).await);
+        }
+        let output = printed(started.into_body(), output_bytes_max).await?;
+        let Ended { exit_code } = self.answer(Method::GET, &format!("/exec/{id}/json"), None).await?;
+        Ok(Ran { output, code: exit_code.ok_or("the command has not ended")? })
+    }
+
+    async fn answer<T: for<'a> Deserialize<'a>>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<T, String> {
+        decoded(self.ask(method, path, body).await?).await
+    }
+
+    async fn ask(&self, method: Method, path: &str, body: Option<Value>) -> Result<Response<Incoming>, String> {
+        let explain = |error: &dyn std::fmt::Display| format!("{}: {error}", self.socket.display());
+        let stream = UnixStream::connect(&self.socket).await.map_err(|error| explain(&error))?;
+        // The same kind of connection as all clients have: one more would be as much code.
+        let stream: Box<dyn Stream> = Box::new(stream);
+        let connected = http1::handshake(TokioIo::new(stream)).await;
+        let (mut sender, connection) = connected.map_err(|error| explain(&error))?;
+        // Ends with the answer, or when nobody waits for that any more.
+        tokio::spawn(async move { drop(connection.await) });
+        let body = body.map(|body| body.to_string()).unwrap_or_default();
+        let request = hyper::Request::builder().method(method).uri(path).header(HOST, "localhost");
+        let request = request.header(CONTENT_TYPE, "application/json").body(Full::new(Bytes::from(body)));
+        sender.send_request(request.map_err(|error| explain(&error))?).await.map_err(|error| explain(&error))
+    }
+}
+
+async fn whole(response: Response<Incoming>) -> Result<Bytes, String> {
+    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+    Ok(body.map_err(|error| error.to_string())?.to_bytes())
+}
+
+async fn decoded<T: for<'a> Deserialize<'a>>(response: Response<Incoming>) -> Result<T, String> {
+    if !response.status().is_success() {
+        return Err(refusal(response).await);
+    }
+    serde_json::from_slice(&whole(response).await?).map_err(|error| format!("the engine's answer: {error}"))
+}
+
+/// In the engine's words: `{"message": "..."}`.
+async fn refusal(response: Response<Incoming>) -> String {
+    let status = response.status();
+    let body = whole(response).await.unwrap_or_default();
+    let message =
+        serde_json::from_slice::<Value>(&body).ok().and_then(|body| Some(body["message"].as_str()?.to_owned()));
+    message.unwrap_or_else(|| format!("the engine answered {status}"))
+}
+
+/// The end of what a command prints: each piece has eight bytes in front, whose last four are its length.
+async fn printed(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8>, String> {
+    let (mut output, mut read, mut left) = (Vec::new(), Vec::new(), 0);
+    while let Some(frame) = body.frame().await {
+        let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() else { continue };
+        read.extend(data);
+        loop {
+            if left == 0 {
+                let Some(head) = read.first_chunk::<8>() else { break };
+                left = (&head[4..]).get_u32() as usize;
+                read.drain(..8);
+            }
+            let here = left.min(read.len());
+            output.extend(read.drain(..here));
+            left -= here;
+            output.drain(..output.len().saturating_sub(bytes_max));
+            if here == 0 && left > 0 {
+                break;
+            }
+        }
+    }
+    Ok(output)
+}
+
+impl Changes {
+    /// The id of the next container that has started, ended or got another name.
+    ///
+    /// # Errors
+    /// The engine has ended, or says what can't be understood.
+    pub async fn next(&mut self) -> Result<String, String> {
+        loop {
+            if let Some(event) = self.event()? {
+                let (action, id) = (event["Action"].as_str(), event["Actor"]["ID"].as_str());
+                match (action, id) {
+                    (Some(action), Some(id)) if CHANGES.contains(&action) => return Ok(id.to_owned()),
+                    _ => continue,
+                }
+            }
+            let frame = self.body.frame().await.ok_or("the engine has ended")?;
+            if let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() {
+                self.read.extend(data);
+            }
+        }
+    }
+
+    /// The next event that has arrived whole.
+    fn event(&mut self) -> Result<Option<Value>, String> {
+        let mut events = serde_json::Deserializer::from_slice(&self.read).into_iter();
+        match events.next() {
+            Some(Ok(event)) => {
+                let end = events.byte_offset();
+                self.read.drain(..end);
+                Ok(Some(event))
+            }
+            Some(Err(error)) if error.is_eof() && self.read.len() <= EVENT_BYTES_MAX => Ok(None),
+            Some(Err(error)) => Err(format!("the engine's events: {error}")),
+            None => Ok(None),
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Services that appear with their containers: what registrator does, in the agent.
+//!
+//! Follows the engine's events and keeps what is registered here equal to what runs. Which services a container has is
+//! [`agent_core::container`]'s business. They are kept on disk like those that clients register, so that a restart of the agent loses none;
+//! what has ended meanwhile is removed once the engine answers.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use agent_api::definition::{Defaults, decode_meta, decode_service};
+use agent_cluster::acl::Secret;
+use agent_core::container::{Rules, container_of, mark};
+use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use agent_core::local::{self, Input, Refusal};
+use agent_core::state::tables::{Service, ServiceId, Status};
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use crate::container_engine::Engine;
+use crate::sync::{LocalError, LocalHandle};
+
+/// The pauses before the engine is asked again.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// Registers the services of containers for as long as it is polled.
+pub struct Source {
+    /// What runs them.
+    pub engine: Engine,
+    /// What is said of all of them.
+    pub rules: Rules,
+    /// Where services are registered.
+    pub local: LocalHandle,
+    /// The ACL token for the registrations; empty for the default token.
+    pub token: Secret,
+}
+
+impl Source {
+    /// Follows the engine, also across its restarts.
+    pub async fn follow(self) {
+        let (mut pause, mut is_lost) = (PAUSE_MIN, false);
+        loop {
+            let begun = Instant::now();
+            let Err(error) = self.until_lost(&mut is_lost).await;
+            if begun.elapsed() > PAUSE_MAX {
+                pause = PAUSE_MIN;
+            }
+            if !is_lost {
+                tracing::warn!(%error, "could not follow containers: their services stay as they are until the engine is back");
+            }
+            is_lost = true;
+            sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    async fn until_lost(&self, is_lost: &mut bool) -> Result<Infallible, String> {
+        // Before the list, so that nothing happens between.
+        let mut changes = self.engine.changes().await?;
+        let running = self.engine.running().await?;
+        self.forget_all_but(&running).await;
+        for id in &running {
+            self.look_at(id).await;
+        }
+        tracing::info!(containers = running.len(), "services follow containers");
+        *is_lost = false;
+        loop {
+            let id = changes.next().await?;
+            self.look_at(&id).await;
+        }
+    }
+
+    /// Removes the services of containers that ended while nobody looked.
+    async fn forget_all_but(&self, running: &[String]) {
+        let running: BTreeSet<&str> = running.iter().map(|id| mark(id)).collect();
+        for (id, of) in self.registered() {
+            if !running.contains(of.as_str()) {
+                self.remove(id).await;
+            }
+        }
+    }
+
+    /// Has the services of a container that it has now, and no others.
+    async fn look_at(&self, id: &str) {
+        let container = match self.engine.container(id).await {
+            Ok(container) => container,
+            // The others are looked at all the same.
+            Err(error) => {
+                tracing::warn!(container = mark(id), %error, "could not look at a container: its services stay as they are");
+                return;
+            }
+        };
+        let mut found = container.map(|container| container.services(&self.rules)).unwrap_or_default();
+        found.iter_mut().for_each(leave_out_odd_meta);
+        let mut specs = Vec::new();
+        for service in &found {
+            match decode_service(service, &Defaults::http()) {
+                Ok(spec) => specs.push(ServiceSpec { token: self.token.0.clone(), ..spec }),
+                Err(error) => tracing::warn!(container = mark(id), %error, "could not register a container's service"),
+            }
+        }
+        for (service, of) in self.registered() {
+            if of == mark(id) && !specs.iter().any(|spec| spec.service.id == service) {
+                self.remove(service).await;
+            }
+        }
+        for spec in specs {
+            self.register(spec).await;
+        }
+    }
+
+    /// The services of containers that are registered, with the mark of each one's container.
+    fn registered(&self) -> Vec<(ServiceId, String)> {
+        let view = self.local.view();
+        let marked = view
+            .services
+            .iter()
+            .filter_map(|(id, local)| Some((id.clone(), container_of(&local.service.meta)?.to_owned())));
+        marked.collect()
+    }
+
+    async fn remove(&self, id: ServiceId) {
+        // An agent that is shutting down registers nothing any more.
+        let _ = self.local.send(Input::RemoveService { id }).await;
+    }
+
+    async fn register(&self, spec: ServiceSpec) {
+        // What has not changed is not written to disk again.
+        if self
+            .local
+            .view()
+            .services
+            .get(&spec.service.id)
+            .is_some_and(|known| known.token == spec.token && is_same(&known.service, &spec.service))
+        {
+            return;
+        }
+        let add = |spec: ServiceSpec| {
+            let (spec, source) = (Box::new(spec), local::Source::Api);
+            self.local.send(Input::AddService { spec, source, replace_existing_checks: true })
+        };
+        let mut added = add(spec.clone()).await;
+        if let Err(LocalError::Refused(refusal @ Refusal::ScriptsDisabled(_))) = &added {
+            let why = refusal.to_string();
+            added = add(ServiceSpec {
+                checks: spec.checks.into_iter().map(|check| not_run(check, &why)).collect(),
+                ..spec
+            })
+            .await;
+        }
+        if let Err(error) = added {
+            tracing::warn!(%error, "could not register a container's service");
+        }
+    }
+}
+
+/// Leaves out what can't be metadata: one odd label must not cost the service.
+fn leave_out_odd_meta(service: &mut Value) {
+    if let Some(Value::Object(meta)) = service.get_mut("Meta") {
+        let pair = |key: &str, value: &Value| (key.to_owned(), value.as_str().unwrap_or_default().to_owned());
+        meta.retain(|key, value| decode_meta([pair(key, value)].into()).is_ok());
+    }
+}
+
+/// Whether a definition says what is registered already.
+fn is_same(known: &Service, defined: &Service) -> bool {
+    let Service { node, create_index, modify_index, .. } = known;
+    *known
+        == Service { node: node.clone(), create_index: *create_index, modify_index: *modify_index, ..defined.clone() }
+}
+
+/// A check that may not run, in its place one that says why: nobody knows that the service is well.
+fn not_run(check: CheckSpec, why: &str) -> CheckSpec {
+    match check.kind {
+        CheckKind::Script { .. } | CheckKind::Docker { .. } => CheckSpec {
+            kind: CheckKind::Fixed,
+            initial_status: Some(Status::Critical),
+            notes: why.to_owned(),
+            interval_ms: 0,
+            ..check
+        },
+        _ => check,
+    }
+}

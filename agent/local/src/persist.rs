@@ -1,0 +1,444 @@
+//! What the agent keeps on its own disk beside Raft: registered services and checks, TTL states, its node id.
+//!
+//! One small JSON file with a checksum per record, named by a hash of its id, under
+//! `services/`, `checks/` and `checks/state/` of the data directory. Files are
+//! replaced atomically (write beside, sync, rename), so a crash leaves the old
+//! one or the new one. A file that cannot be read is kept aside with a warning
+//! and costs nothing but itself. Everything here blocks: call it on a thread
+//! that may.
+
+mod consul;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use agent_core::health::spec::{CheckSpec, ServiceSpec};
+use agent_core::local::{Persisted, Record, TtlState};
+use agent_core::state::tables::{CheckId, UnixMs};
+use agent_raft::disk::open::has_log;
+use agent_runtime::durable_file::{Durability, checksum, named, read_bounded, remove, remove_durably, replace};
+use agent_runtime::mirrored;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+/// The format of the files. A file with a newer one is kept aside.
+const VERSION: u32 = 1;
+
+/// A clock that shows less was not set yet (1 January 2020): devices without a battery start with 1970 or the time of a build.
+const CLOCK_SET_FROM_MS: UnixMs = 1_577_836_800_000;
+
+/// Starts the last field of a record: the CRC-32 of everything before it. Earlier versions ignore the field.
+const CHECKSUM_FIELD: &str = ",\"crc32\":";
+
+/// The agent's records in its data directory. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Persist {
+    /// `data_dir`.
+    pub data_dir: PathBuf,
+}
+
+#[derive(Serialize, Deserialize)]
+// A damaged field name must not make the checksum look absent.
+#[serde(deny_unknown_fields)]
+struct Stored<T> {
+    version: u32,
+    record: T,
+    /// Absent in files of 0.6 and earlier.
+    #[serde(skip_serializing)]
+    crc32: Option<u32>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredTtl {
+    id: CheckId,
+    state: TtlState,
+    expires_ms: UnixMs,
+}
+
+impl Persist {
+    /// Keeps records under `data_dir`, which is created when first needed.
+    pub fn new(data_dir: impl Into<PathBuf>) -> Self {
+        Persist { data_dir: data_dir.into() }
+    }
+
+    /// Everything that was kept. TTL states that have expired by `now_ms` are removed; of those that were kept before the
+    /// clock was set nobody knows how old they are, and they get their time again.
+    pub fn load(&self, now_ms: UnixMs) -> Persisted {
+        self.take_over_from_consul(now_ms);
+        let services = read_all::<ServiceSpec>(&self.services()).into_iter().map(|(_, spec)| spec).collect();
+        let checks = read_all::<CheckSpec>(&self.checks()).into_iter().map(|(_, spec)| spec).collect();
+        let mut ttl = BTreeMap::new();
+        for (path, stored) in read_all::<StoredTtl>(&self.states()) {
+            let has_no_age = stored.expires_ms < CLOCK_SET_FROM_MS && now_ms >= CLOCK_SET_FROM_MS;
+            if stored.expires_ms > now_ms || has_no_age {
+                ttl.insert(stored.id, stored.state);
+            } else if let Err(error) = remove(&path) {
+                warn!("could not remove {}: {error}", path.display());
+            }
+        }
+        Persisted { services, checks, ttl }
+    }
+
+    /// Keeps what a Consul agent had registered under this data folder. Its files stay beside, in case it comes back.
+    fn take_over_from_consul(&self, now_ms: UnixMs) {
+        let taken: [(PathBuf, consul::Read, UnixMs); 3] = [
+            (self.services(), consul::service, now_ms),
+            (self.checks(), consul::check, now_ms),
+            (self.states(), consul::state, 0),
+        ];
+        for (folder, read, since_ms) in taken {
+            // Those that were taken over have an extension.
+            for path in files(&folder).into_iter().filter(|path| path.extension().is_none()) {
+                let bytes = read_bounded(&path).inspect_err(|error| warn!("skipping {}: {error}", path.display()));
+                let Some(record) = bytes.ok().and_then(|bytes| read(&bytes)) else { continue };
+                let aside = path.with_extension("consul");
+                let kept = record.and_then(|record| self.store(&record, since_ms).map_err(|error| error.to_string()));
+                match kept.and_then(|()| fs::rename(&path, &aside).map_err(|error| error.to_string())) {
+                    Ok(()) => tracing::info!(
+                        "{} was registered with Consul; its file is now {}",
+                        path.display(),
+                        aside.display()
+                    ),
+                    Err(error) => warn!("could not take over {}, which Consul has written: {error}", path.display()),
+                }
+            }
+        }
+    }
+
+    /// Keeps a record. TTL states are not synced to disk: they change often, and losing the latest costs a critical check.
+    ///
+    /// # Errors
+    /// As the operating system says, with the file's name. The previous record of the same id is still there.
+    pub fn store(&self, record: &Record, now_ms: UnixMs) -> io::Result<()> {
+        match record {
+            Record::Service(spec) => write(&self.services(), &spec.service.id, &**spec, Durability::Synced),
+            Record::Check(spec) => write(&self.checks(), &spec.id, &**spec, Durability::Synced),
+            Record::Ttl { id, state, ttl_ms } => {
+                let stored =
+                    StoredTtl { id: id.clone(), state: state.clone(), expires_ms: now_ms.saturating_add(*ttl_ms) };
+                write(&self.states(), id, &stored, Durability::Lazy)
+            }
+        }
+    }
+
+    /// Removes a service. One that is not there is no error.
+    ///
+    /// # Errors
+    /// As the operating system says, with the file's name.
+    pub fn forget_service(&self, id: &str) -> io::Result<()> {
+        remove_durably(&self.services().join(file_name(id)))
+    }
+
+    /// Removes a check and its TTL state. Those that are not there are no error.
+    ///
+    /// # Errors
+    /// As the operating system says, with the file's name.
+    pub fn forget_check(&self, id: &str) -> io::Result<()> {
+        remove(&self.states().join(file_name(id)))?;
+        remove_durably(&self.checks().join(file_name(id)))
+    }
+
+    /// The node id of a server: as [`Persist::node_id`], but another one where its Raft log is gone.
+    ///
+    /// It has voted under the id that went with the log, and no longer knows for whom: it must not vote again.
+    ///
+    /// # Errors
+    /// When a file cannot be read or written, or does not hold a UUID; or the folder is that of a Consul server, which needs its id.
+    pub fn server_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
+        if !has_log(&self.data_dir).map_err(|error| named(&self.data_dir, &error))? {
+            if self.data_dir.join("raft/raft.db").exists() {
+                let why = format!(
+                    "data_dir {} has the data of a Consul server: set another one, and bring the data with `lictor import-consul`",
+                    self.data_dir.display()
+                );
+                return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
+            }
+            mirrored::remove(&self.data_dir.join("node-id"))?;
+        }
+        self.node_id(fresh)
+    }
+
+    /// The node id: read from the file `node-id`, or `fresh` written there when there is no such file.
+    ///
+    /// # Errors
+    /// When the file cannot be read or written, or does not hold a UUID.
+    pub fn node_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
+        let path = self.data_dir.join("node-id");
+        match mirrored::read_to_string(&path) {
+            Ok(text) => {
+                let id = text.trim();
+                let invalid = |_| {
+                    let why = format!(
+                        "{} does not hold a UUID ({id:?}): restore it, or remove it to get a new id",
+                        path.display()
+                    );
+                    io::Error::new(io::ErrorKind::InvalidData, why)
+                };
+                uuid::Uuid::parse_str(id).map_err(invalid)?;
+                Ok(id.to_lowercase())
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let id = fresh();
+                mirrored::write_public(&path, id.as_bytes()).map_err(|error| named(&path, &error))?;
+                Ok(id)
+            }
+            Err(error) => Err(named(&path, &error)),
+        }
+    }
+
+    fn services(&self) -> PathBuf {
+        self.data_dir.join("services")
+    }
+
+    fn checks(&self) -> PathBuf {
+        self.data_dir.join("checks")
+    }
+
+    fn states(&self) -> PathBuf {
+        self.data_dir.join("checks/state")
+    }
+}
+
+/// 128 bits of FNV-1a in hex: an id may hold anything, a file name may not.
+fn file_name(id: &str) -> String {
+    let basis = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
+    let prime = 0x0000_0000_0100_0000_0000_0000_0000_013b_u128;
+    let hash = id.bytes().fold(basis, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(prime));
+    format!("{hash:032x}")
+}
+
+fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durability) -> io::Result<()> {
+    let path = folder.join(file_name(id));
+    let mut bytes = serde_json::to_vec(&Stored { version: VERSION, record, crc32: None }).map_err(io::Error::other)?;
+    bytes.pop();
+    bytes.extend_from_slice(ending(checksum(&bytes)).as_bytes());
+    // Clients register the same again and again; that must not wear the disk out.
+    if fs::read(&path).is_ok_and(|known| known == bytes) {
+        return Ok(());
+    }
+    replace(&path, &bytes, durability).map_err(|error| named(&path, &error))
+}
+
+/// The files of a folder in the order of their names.
+fn files(folder: &Path) -> Vec<PathBuf> {
+    let entries = match fs::read_dir(folder) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
+        Err(error) => {
+            warn!("could not read {}: {error}", folder.display());
+            return Vec::new();
+        }
+    };
+    let mut paths: Vec<_> =
+        entries.flatten().filter(|e| e.file_type().is_ok_and(|t| t.is_file())).map(|e| e.path()).collect();
+    paths.sort();
+    paths
+}
+
+/// The records of a folder in the order of their file names. Leftovers of interrupted writes are removed.
+fn read_all<T: DeserializeOwned>(folder: &Path) -> Vec<(PathBuf, T)> {
+    let mut records = Vec::new();
+    for path in files(folder) {
+        match path.extension().and_then(|e| e.to_str()) {
+            Some("corrupt" | "consul") => {}
+            Some("tmp") => {
+                // An interrupted write was never acknowledged.
+                let _ = fs::remove_file(&path);
+            }
+            _ => match read(&path) {
+                Ok(record) => records.push((path, record)),
+                Err(error) => keep_aside(&path, &error),
+            },
+        }
+    }
+    records
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    let bytes = read_bounded(path)?;
+    let stored: Stored<T> = serde_json::from_slice(&bytes)?;
+    if stored.version > VERSION {
+        return Err(io::Error::other(format!("format {} is newer than this agent's {VERSION}", stored.version)));
+    }
+    if let Some(expected) = stored.crc32
+        && bytes.trim_ascii_end().strip_suffix(ending(expected).as_bytes()).map(checksum) != Some(expected)
+    {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
+    }
+    Ok(stored.record)
+}
+
+/// The end of a record's JSON.
+fn ending(checksum: u32) -> String {
+    format!("{CHECKSUM_FIELD}{checksum}}}")
+}
+
+fn keep_aside(path: &Path, error: &io::Error) {
+    let aside = path.with_extension("corrupt");
+    warn!("could not read {}: {error}; moved to {}", path.display(), aside.display());
+    if let Err(error) = fs::rename(path, &aside) {
+        warn!("could not move {} aside: {error}", path.display());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::health::spec::CheckKind;
+    use agent_core::state::tables::{Service, Status};
+
+    fn service(id: &str) -> ServiceSpec {
+        let service = Service { id: id.into(), name: "web".into(), ..Service::default() };
+        ServiceSpec { service, checks: Vec::new(), token: String::new() }
+    }
+
+    fn ttl(id: &str) -> Record {
+        let state = TtlState { status: Status::Passing, output: "fine".into() };
+        Record::Ttl { id: id.into(), state, ttl_ms: 1_000 }
+    }
+
+    #[test]
+    fn what_was_stored_is_loaded_and_what_was_forgotten_is_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let persist = Persist::new(folder.path());
+        let check = CheckSpec::new("disk/../é", CheckKind::Ttl { ttl_ms: 1_000 });
+        for id in ["web-1", "web-2"] {
+            persist.store(&Record::Service(Box::new(service(id))), 0).unwrap();
+        }
+        persist.store(&Record::Check(Box::new(check.clone())), 0).unwrap();
+        persist.store(&ttl("disk/../é"), 5_000).unwrap();
+        persist.forget_service("web-2").unwrap();
+        persist.forget_service("never there").unwrap();
+
+        let loaded = Persist::new(folder.path()).load(5_500);
+
+        assert_eq!(loaded.services, vec![service("web-1")]);
+        assert_eq!(loaded.checks, vec![check]);
+        assert_eq!(loaded.ttl["disk/../é"].output, "fine");
+    }
+
+    #[test]
+    fn what_was_registered_with_consul_is_taken_over_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let persist = Persist::new(folder.path());
+        fs::create_dir_all(persist.checks()).unwrap();
+        fs::create_dir_all(persist.services()).unwrap();
+        let service = r#"{"Token":"t","Service":{"ID":"b1","Service":"db","Tags":["x"],"Address":"10.0.0.9","TaggedAddresses":{"lan_ipv4":
+            {"Address":"10.0.0.9","Port":99}},"Meta":{"a":"b"},"Port":99,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":true,
+            "Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":0,"ModifyIndex":0},"Source":"remote"}"#;
+        let check = r#"{"Check":{"Node":"vm","CheckID":"service:b1","Name":"Service 'db' check","Status":"critical","Notes":"n","Output":"",
+            "ServiceID":"b1","ServiceName":"db","ServiceTags":["x"],"Type":"http","Definition":{},"CreateIndex":0,"ModifyIndex":0},"ChkType":
+            {"CheckID":"","Name":"","Status":"","Notes":"","ScriptArgs":null,"HTTP":"http://127.0.0.1:9/","Header":{"X":["y"]},"Method":"",
+            "Body":"","TCP":"","Interval":15000000000,"AliasNode":"","AliasService":"","DockerContainerID":"","Shell":"","GRPC":"",
+            "GRPCUseTLS":false,"TLSSkipVerify":false,"Timeout":3000000000,"TTL":0,"SuccessBeforePassing":0,"FailuresBeforeCritical":0,
+            "ProxyHTTP":"","ProxyGRPC":"","DeregisterCriticalServiceAfter":0,"OutputMaxSize":0},"Token":"t","Source":"remote"}"#;
+        fs::write(persist.services().join("edbab455"), service).unwrap();
+        fs::write(persist.checks().join("b639d58b"), check).unwrap();
+        fs::create_dir(persist.states()).unwrap();
+        let state = r#"{"CheckID":"service:b1","Output":"fine","Status":"passing","Expires":1798108375}"#;
+        fs::write(persist.states().join("1d67a99c"), state).unwrap();
+
+        let Persisted { services, checks, ttl } = persist.load(0);
+
+        let [found] = &services[..] else { panic!("{services:?}") };
+        assert_eq!((found.service.name.as_str(), found.service.port, found.token.as_str()), ("db", 99, "t"));
+        assert!(found.service.enable_tag_override && found.service.meta["a"] == "b" && found.checks.is_empty());
+        let [found] = &checks[..] else { panic!("{checks:?}") };
+        assert_eq!((found.id.as_str(), found.service_id.as_str(), found.token.as_str()), ("service:b1", "b1", "t"));
+        assert!(matches!(&found.kind, CheckKind::Http { .. }), "{found:?}");
+        assert_eq!((ttl["service:b1"].status, ttl["service:b1"].output.as_str()), (Status::Passing, "fine"));
+        assert!(persist.services().join("edbab455.consul").exists(), "it may come back");
+        persist.forget_service("b1").unwrap();
+        assert_eq!(persist.load(0).services, [], "what was removed since stays so");
+    }
+
+    #[test]
+    fn the_data_of_a_consul_server_are_left_alone() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("raft")).unwrap();
+        fs::write(folder.path().join("raft/raft.db"), "").unwrap();
+        let refused = Persist::new(folder.path()).server_id(|| unreachable!()).unwrap_err();
+        assert!(refused.to_string().contains("import-consul"), "{refused}");
+    }
+
+    #[test]
+    fn an_expired_ttl_state_is_not_loaded() {
+        let folder = tempfile::tempdir().unwrap();
+        let persist = Persist::new(folder.path());
+        persist.store(&ttl("c"), 5_000).unwrap();
+        assert_eq!(persist.load(6_000).ttl, BTreeMap::new());
+        assert_eq!(fs::read_dir(persist.states()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_ttl_state_of_a_time_before_the_clock_was_set_is_loaded() {
+        let folder = tempfile::tempdir().unwrap();
+        let persist = Persist::new(folder.path());
+        persist.store(&ttl("c"), 5_000).unwrap();
+        assert_eq!(persist.load(CLOCK_SET_FROM_MS + 1).ttl["c"].status, Status::Passing);
+    }
+
+    #[test]
+    fn a_torn_file_is_kept_aside_and_costs_only_itself() {
+        let folder = tempfile::tempdir().unwrap();
+        let persist = Persist::new(folder.path());
+        for id in ["a", "b"] {
+            persist.store(&Record::Service(Box::new(service(id))), 0).unwrap();
+        }
+        let torn = persist.services().join(file_name("a"));
+        let bytes = fs::read(&torn).unwrap();
+        fs::write(&torn, &bytes[..bytes.len() / 2]).unwrap();
+        fs::write(persist.services().join("interrupted.tmp"), "half").unwrap();
+
+        assert_eq!(persist.load(0).services, vec![service("b")]);
+        assert!(torn.with_extension("corrupt").exists());
+        assert!(!persist.services().join("interrupted.tmp").exists());
+        persist.store(&Record::Service(Box::new(service("a"))), 0).unwrap();
+        assert_eq!(persist.load(0).services.len(), 2, "it can be registered again");
+    }
+
+    #[test]
+    fn no_bit_flip_changes_a_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(file_name("a"));
+        write(directory.path(), "a", &("web", 8080), Durability::Lazy).unwrap();
+        let intact = fs::read(&path).unwrap();
+        for bit in 0..8 * intact.len() {
+            let mut bytes = intact.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, bytes).unwrap();
+            assert!(read::<(String, u16)>(&path).is_err(), "bit {bit}");
+        }
+        fs::write(&path, r#"{"version":1,"record":7}"#).unwrap();
+        assert_eq!(read::<u16>(&path).unwrap(), 7, "earlier versions wrote no checksum");
+    }
+
+    #[test]
+    fn a_server_whose_log_is_gone_is_another_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let persist = Persist::new(folder.path());
+        let ids = ["adf4238a-882b-9ddc-4a9d-5b6758e4159e", "40e4a748-2192-161a-0510-9bf59fe950b9"].map(str::to_owned);
+        assert_eq!(persist.server_id(|| ids[0].clone()).unwrap(), ids[0]);
+        let log = folder.path().join("raft/raft.redb");
+        fs::create_dir(log.parent().unwrap()).unwrap();
+        fs::write(&log, "").unwrap();
+        assert_eq!(persist.server_id(|| unreachable!()).unwrap(), ids[0]);
+
+        fs::remove_file(&log).unwrap();
+
+        assert_eq!(persist.server_id(|| ids[1].clone()).unwrap(), ids[1]);
+    }
+
+    #[test]
+    fn the_node_id_is_chosen_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let persist = Persist::new(folder.path().join("deep/data"));
+        let id = "0B6B2F4C-0000-4000-8000-000000000001";
+        assert_eq!(persist.node_id(|| id.to_lowercase()).unwrap(), id.to_lowercase());
+        assert_eq!(persist.node_id(|| unreachable!()).unwrap(), id.to_lowercase());
+        fs::write(persist.data_dir.join("node-id"), "nonsense").unwrap();
+        assert!(persist.node_id(|| unreachable!()).unwrap_err().to_string().contains("does not hold a UUID"));
+    }
+}

@@ -1,0 +1,62 @@
+//! The files in which a Consul agent keeps what was registered with it.
+
+use agent_api::definition::{Defaults, decode_check, decode_service};
+use agent_core::local::{Record, TtlState};
+use agent_core::state::tables::Status;
+use serde_json::{Map, Value};
+
+/// What a file says: nothing where it is not Consul's, else the record or why it is none.
+pub(super) type Read = fn(&[u8]) -> Option<Result<Record, String>>;
+
+/// A service.
+pub(super) fn service(file: &[u8]) -> Option<Result<Record, String>> {
+    let (mut written, token) = parts(file, "Service")?;
+    rename(&mut written, "Service", "Name");
+    // Without a proxy they say nothing, and stand there all the same.
+    let is_proxy = written.get("Kind").is_some();
+    written.retain(|name, _| {
+        !matches!(name.as_str(), "CreateIndex" | "ModifyIndex")
+            && (is_proxy || !matches!(name.as_str(), "Proxy" | "Connect"))
+    });
+    written.insert("Token".to_owned(), token);
+    let decoded = decode_service(&written.into(), &Defaults::http());
+    Some(decoded.map(|spec| Record::Service(Box::new(spec))).map_err(|error| error.to_string()))
+}
+
+/// A check.
+pub(super) fn check(file: &[u8]) -> Option<Result<Record, String>> {
+    let (known, token) = parts(file, "Check")?;
+    let Value::Object(mut written) = serde_json::from_slice::<Value>(file).ok()?["ChkType"].take() else { return None };
+    // What is empty was not written.
+    written.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)) && *value != 0 && *value != "");
+    written.remove("CheckID");
+    for (name, ours) in [("CheckID", "ID"), ("Name", "Name"), ("ServiceID", "ServiceID"), ("Notes", "Notes")] {
+        written.insert(ours.to_owned(), known.get(name).cloned().unwrap_or_default());
+    }
+    written.insert("Token".to_owned(), token);
+    let decoded = decode_check(&written.into(), &Defaults::http());
+    Some(decoded.map(|spec| Record::Check(Box::new(spec))).map_err(|error| error.to_string()))
+}
+
+/// The state of a TTL check. Its time is that at which it ends, in milliseconds.
+pub(super) fn state(file: &[u8]) -> Option<Result<Record, String>> {
+    let written: Value = serde_json::from_slice(file).ok()?;
+    let text = |name: &str| written[name].as_str().map(str::to_owned);
+    let (id, status, ends) = (text("CheckID")?, Status::parse(&text("Status")?)?, written["Expires"].as_u64()?);
+    let state = TtlState { status, output: text("Output")? };
+    Some(Ok(Record::Ttl { id, state, ttl_ms: ends.saturating_mul(1_000) }))
+}
+
+/// The record in a file, and its token. Our own files have a version.
+fn parts(file: &[u8], record: &str) -> Option<(Map<String, Value>, Value)> {
+    let Value::Object(mut members) = serde_json::from_slice(file).ok()? else { return None };
+    let is_ours = members.contains_key("version");
+    let Some(Value::Object(found)) = members.remove(record).filter(|_| !is_ours) else { return None };
+    Some((found, members.remove("Token").unwrap_or_default()))
+}
+
+fn rename(members: &mut Map<String, Value>, from: &str, to: &str) {
+    if let Some(value) = members.remove(from) {
+        members.insert(to.to_owned(), value);
+    }
+}

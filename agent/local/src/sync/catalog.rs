@@ -1,0 +1,224 @@
+//! The catalog as the loop needs it: read one node, write commands, know when either may work again.
+
+use std::sync::Arc;
+
+use agent_cluster::acl::{AccessControl, DENIED, UnknownToken};
+use agent_cluster::catalog::Catalog;
+use agent_cluster::leader::levels::Levels;
+use agent_cluster::leader::propose::propose;
+use agent_core::acl::effect::Writer;
+use agent_core::acl::{Access, Resource};
+use agent_core::local::anti_entropy::Remote;
+use agent_core::local::{Input, SyncId, SyncResult};
+use agent_core::state::tables::{Index, fold};
+use agent_core::state::{Command, Refusal, Reply};
+use agent_core::store::Store;
+use agent_core::watch::Topic;
+use agent_raft::consensus::{Consensus, ReadError, ReadMode, WriteError};
+use agent_runtime::env::BoxFuture;
+use agent_runtime::telemetry::{Counter, Metrics};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tracing::Instrument;
+use tracing::field::Empty;
+
+/// How many commands of one batch are on the way at once: enough that one sync to disk serves many.
+const WRITES_MAX: usize = 32;
+
+/// The catalog of a server.
+pub struct RaftCatalog {
+    /// Writes go here.
+    pub consensus: Consensus,
+    /// What the agents of the data centre understand.
+    pub levels: Arc<Levels>,
+    /// Reads come from here.
+    pub store: Arc<Store>,
+    /// Both are counted here.
+    pub metrics: Arc<Metrics>,
+    /// Who may write what.
+    pub access: Arc<AccessControl>,
+    /// This server's own node.
+    pub node: String,
+}
+
+impl RaftCatalog {
+    /// Writes for an agent, which has proved that it is that of `own_node` if there is one.
+    ///
+    /// # Errors
+    /// [`WriteError`].
+    pub async fn write_as(&self, command: Command, token: &str, own_node: Option<&str>) -> Result<Reply, WriteError> {
+        if let Some(why) = self.refusal(&command, token, own_node).await? {
+            return Ok(Reply::Refused(Refusal::Other(why)));
+        }
+        Ok(propose(&self.consensus, &self.levels, &self.metrics, command).await?.reply)
+    }
+
+    /// Why a token may not write that, if it may not.
+    async fn refusal(
+        &self,
+        command: &Command,
+        token: &str,
+        own_node: Option<&str>,
+    ) -> Result<Option<String>, WriteError> {
+        if !self.access.settings.enabled {
+            return Ok(None);
+        }
+        // A follower that lags behind knows neither a new token nor the current owner of a record.
+        self.consensus.barrier(ReadMode::Lease).await.map_err(|_| WriteError::NoLeader)?;
+        let found = self.access.resolve(&self.store, token).await;
+        let resolved = match found {
+            Ok(None) => return Ok(None),
+            Ok(Some(resolved)) => resolved,
+            Err(UnknownToken) => return Ok(Some(UnknownToken.to_string())),
+        };
+        let decision = Writer { rights: &resolved.rights, own_node }.command(&self.store.snapshot(), command);
+        Ok(decision.err().map(|missing| missing.to_string()))
+    }
+
+    /// The records of a node as [`Catalog::read`] has them, for an agent that may not see everything.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub async fn read_as(
+        &self,
+        name: &str,
+        past: Index,
+        token: &str,
+        own_node: Option<&str>,
+    ) -> Result<(Index, Remote), ReadError> {
+        let (index, mut remote) = self.read(name, past).await?;
+        let owns = own_node.is_some_and(|own| own.eq_ignore_ascii_case(name));
+        let rights = self.access.resolve(&self.store, token).await;
+        if !owns && rights != Ok(None) {
+            let sees = |resource: Resource<'_>| {
+                let resolved = rights.as_ref().ok().and_then(Option::as_ref);
+                resolved.is_some_and(|resolved| resolved.rights.allows(Access::Read, resource))
+            };
+            let sees_node = sees(Resource::Node(name));
+            remote.node = remote.node.filter(|_| sees_node);
+            remote.services.retain(|_, service| sees_node && sees(Resource::Service(&service.name)));
+            remote.checks.retain(|_, check| match check.service_name.as_str() {
+                "" => sees_node,
+                service => sees_node && sees(Resource::Service(service)),
+            });
+        }
+        Ok((index, remote))
+    }
+}
+
+impl Catalog for RaftCatalog {
+    fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>> {
+        Box::pin(self.write_as(command, token, Some(&self.node)))
+    }
+
+    fn tokens(&self, command: &Command, given: &str) -> Vec<String> {
+        self.access.tokens_for(command, given)
+    }
+
+    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
+        Box::pin(async move {
+            self.metrics.count(Counter::Rpc);
+            loop {
+                let changed = self.store.watch(&[Topic::Node(fold(name))]);
+                self.consensus.barrier(ReadMode::Lease).await?;
+                let state = self.store.snapshot();
+                let index = state.node(name).index.max(1);
+                if index > past || state.index < past {
+                    return Ok((index, Remote::of(&state, name)));
+                }
+                drop(state);
+                changed.await;
+            }
+        })
+    }
+
+    fn members(&self) -> usize {
+        self.store.read(|state| state.nodes.len())
+    }
+
+    fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut leadership = self.consensus.leadership();
+            // A term has one leader, and the terms of leaders are never zero.
+            while leadership.leader.is_none() || leadership.term == *seen {
+                leadership = self.consensus.leadership_changed(&leadership).await;
+            }
+            *seen = leadership.term;
+        })
+    }
+}
+
+/// Writes a batch, the first command alone and the others side by side, and reports what came of each.
+pub(super) async fn write_all(
+    catalog: Arc<dyn Catalog>,
+    id: SyncId,
+    writes: Vec<(Command, String)>,
+    reports: mpsc::Sender<Input>,
+) {
+    let mut results = vec![SyncResult::Failed("not written".to_owned()); writes.len()];
+    let permits = Arc::new(Semaphore::new(WRITES_MAX));
+    let mut running = JoinSet::new();
+    for (place, (command, token)) in writes.into_iter().enumerate() {
+        if place == 0 {
+            results[0] = write_one(&*catalog, command, &token).await;
+            continue;
+        }
+        let (catalog, permits) = (catalog.clone(), permits.clone());
+        running.spawn(async move {
+            let _permit = permits.acquire_owned().await;
+            (place, write_one(&*catalog, command, &token).await)
+        });
+    }
+    while let Some(written) = running.join_next().await {
+        if let Ok((place, result)) = written {
+            results[place] = result;
+        }
+    }
+    // The loop that asked may have ended.
+    let _ = reports.send(Input::SyncDone { id, results }).await;
+}
+
+/// Writes a command with the first token that is authorized for it.
+async fn write_one(catalog: &dyn Catalog, command: Command, given: &str) -> SyncResult {
+    let mut result = SyncResult::Blocked(DENIED.to_owned());
+    for token in catalog.tokens(&command, given) {
+        result = write_with(catalog, command.clone(), &token).await;
+        if !matches!(result, SyncResult::Blocked(_)) {
+            break;
+        }
+    }
+    result
+}
+
+async fn write_with(catalog: &dyn Catalog, command: Command, token: &str) -> SyncResult {
+    let span = tracing::trace_span!("sync", trace_id = Empty, check = check_ids(&command));
+    match catalog.write(command, token).instrument(span).await {
+        // Servers say it in words, since older agents know no other refusal.
+        Ok(Reply::Refused(Refusal::Other(why))) if why.starts_with(DENIED) || why == UnknownToken.to_string() => {
+            SyncResult::Blocked(why)
+        }
+        Ok(Reply::Refused(refusal)) => SyncResult::Failed(refusal.to_string()),
+        Ok(Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_)) => SyncResult::Done,
+        Err(error) => SyncResult::Failed(error.to_string()),
+    }
+}
+
+/// The checks that a registration brings, for the log.
+fn check_ids(command: &Command) -> Option<String> {
+    let Command::Register(register) = command else { return None };
+    let ids: Vec<&str> = register.checks.iter().map(|check| &*check.id).collect();
+    (!ids.is_empty()).then(|| ids.join(","))
+}
+
+/// Tells the loop whenever there is a server it may not have written to yet.
+pub(super) async fn report_servers(catalog: Arc<dyn Catalog>, reports: mpsc::Sender<Input>) {
+    let mut seen = 0;
+    loop {
+        catalog.servers_changed(&mut seen).await;
+        for input in [Input::ClusterSize(catalog.members()), Input::ServersChanged] {
+            if reports.send(input).await.is_err() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! How what a template reads is asked of the HTTP API, and what the answers are to templates.
+//!
+//! The same questions go to lictor and to Consul. What one answer can't give (the name of the agent, which data centres
+//! answer) is asked by whoever sends them.
+
+use std::collections::BTreeMap;
+
+use agent_compat::go::{self, escape_path};
+use serde_json::Value as Json;
+
+use super::dependency::{Dependency, Instances};
+use super::language::{Key, Record, Shape, Value};
+use super::notation::json::value_of;
+
+/// A key with its value, as `ls` and `tree` give it.
+pub static PAIR: Shape = Shape {
+    name: "*dependency.KeyPair",
+    fields: &["Path", "Key", "Value", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Session"],
+};
+
+/// An instance of a service.
+pub static INSTANCE: Shape = Shape {
+    name: "*dependency.HealthService",
+    fields: &[
+        "Node",
+        "NodeID",
+        "NodeAddress",
+        "NodeTaggedAddresses",
+        "NodeMeta",
+        "ServiceMeta",
+        "Address",
+        "ServiceTaggedAddresses",
+        "ID",
+        "Name",
+        "Tags",
+        "Checks",
+        "Status",
+        "Port",
+        "Weights",
+    ],
+};
+
+static CHECK: Shape = Shape {
+    name: "*api.HealthCheck",
+    fields: &[
+        "Node",
+        "CheckID",
+        "Name",
+        "Status",
+        "Notes",
+        "Output",
+        "ServiceID",
+        "ServiceName",
+        "ServiceTags",
+        "Definition",
+        "CreateIndex",
+        "ModifyIndex",
+    ],
+};
+
+static ADDRESS: Shape = Shape { name: "api.ServiceAddress", fields: &["Address", "Port"] };
+
+static WEIGHTS: Shape = Shape { name: "api.AgentWeights", fields: &["Passing", "Warning"] };
+
+/// The name and tags of a service.
+pub static SNIPPET: Shape = Shape { name: "*dependency.CatalogSnippet", fields: &["Name", "Tags"] };
+
+static NODE: Shape =
+    Shape { name: "*dependency.Node", fields: &["ID", "Node", "Address", "Datacenter", "TaggedAddresses", "Meta"] };
+
+static NODE_SERVICE: Shape = Shape {
+    name: "*dependency.CatalogNodeService",
+    fields: &["ID", "Service", "Tags", "Meta", "Port", "Address", "EnableTagOverride"],
+};
+
+static NODE_WITH_SERVICES: Shape = Shape { name: "*dependency.CatalogNode", fields: &["Node", "Services"] };
+
+static ROOT: Shape =
+    Shape { name: "*api.CARoot", fields: &["ID", "Name", "RootCertPEM", "Active", "CreateIndex", "ModifyIndex"] };
+
+static LEAF: Shape = Shape {
+    name: "*api.LeafCert",
+    fields: &[
+        "SerialNumber",
+        "CertPEM",
+        "PrivateKeyPEM",
+        "Service",
+        "ServiceURI",
+        "ValidAfter",
+        "ValidBefore",
+        "CreateIndex",
+        "ModifyIndex",
+    ],
+};
+
+/// A question to the HTTP API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Question {
+    /// The path, escaped.
+    pub path: String,
+    /// The parameters of the query.
+    pub query: Vec<(String, String)>,
+}
+
+/// What is asked for a dependency; nothing for a file. `node` is the name of the agent's node.
+#[must_use]
+pub fn question(dependency: &Dependency, node: &str) -> Option<Question> {
+    let mut query = Vec::new();
+    let mut add = |name: &str, value: &str| {
+        if !value.is_empty() {
+            query.push((name.to_owned(), value.to_owned()));
+        }
+    };
+    let path = match dependency {
+        Dependency::File { .. } => return None,
+        Dependency::Key { path, datacenter } => {
+            add("dc", datacenter);
+            format!("/v1/kv/{}", escape_path(path))
+        }
+        Dependency::Keys { prefix, datacenter } => {
+            add("dc", datacenter);
+            add("recurse", "true");
+            format!("/v1/kv/{}", escape_path(prefix))
+        }
+        Dependency::Service(asked) => {
+            add("dc", &asked.datacenter);
+            add("near", &asked.near);
+            add("tag", &asked.tag);
+            add("passing", if asked.are_passing() { "1" } else { "" });
+            let family = if asked.is_mesh { "connect" } else { "service" };
+            format!("/v1/health/{family}/{}", escape_path(&asked.name))
+        }
+        Dependency::Services { datacenter } => {
+            add("dc", datacenter);
+            "/v1/catalog/services".to_owned()
+        }
+        Dependency::Nodes { datacenter, near } => {
+            add("dc", datacenter);
+            add("near", near);
+            "/v1/catalog/nodes".to_owned()
+        }
+        Dependency::Node { name, datacenter } => {
+            add("dc", datacenter);
+            format!("/v1/catalog/node/{}", escape_path(if name.is_empty() { node } else { name }))
+        }
+        Dependency::Datacenters { .. } => "/v1/catalog/datacenters".to_owned(),
+        Dependency::Roots => "/v1/agent/connect/ca/roots".to_owned(),
+        Dependency::Leaf { service } => format!("/v1/agent/connect/ca/leaf/{}", escape_path(service)),
+    };
+    Some(Question { path, query })
+}
+
+/// The value of an answer. A key that is not there is [`Value::Nil`].
+///
+/// # Errors
+/// The agent refused, or answered something else.
+pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, String> {
+    match (status, dependency) {
+        (200, _) => {}
+        (404, Dependency::Key { .. }) => return Ok(Value::Nil),
+        (404, Dependency::Keys { .. }) => return Ok(Value::list([])),
+        _ => {
+            let text = String::from_utf8_lossy(body);
+            return Err(format!("Unexpected response code: {status} ({})", text.trim_end()));
+        }
+    }
+    let json: Json = serde_json::from_slice(body).map_err(|error| format!("the answer is not JSON: {error}"))?;
+    let items = || json.as_array().map(Vec::as_slice).unwrap_or_default();
+    Ok(match dependency {
+        Dependency::Key { .. } => match items().first() {
+            Some(pair) => value_bytes(pair)?,
+            None => Value::Nil,
+        },
+        Dependency::Keys { prefix, .. } => {
+            let pairs: Result<Vec<Value>, String> = items().iter().map(|pair| pair_of(pair, prefix)).collect();
+            Value::list(pairs?)
+        }
+        Dependency::Service(asked) => instances(asked, items()),
+        Dependency::Services { .. } => {
+            let services = json.as_object().into_iter().flatten();
+            Value::list(services.map(|(name, tags)| Value::record(&SNIPPET, vec![Value::from(name), sorted(tags)])))
+        }
+        Dependency::Nodes { near, .. } => {
+            let mut nodes: Vec<Value> = items().iter().map(node_of).collect();
+            if near.is_empty() {
+                nodes.sort_by_cached_key(|node| (field_text(node, "Node"), field_text(node, "Address")));
+            }
+            Value::list(nodes)
+        }
+        Dependency::Node { .. } => {
+            let mut services: Vec<Value> =
+                json["Services"].as_object().into_iter().flatten().map(|(_, service)| node_service(service)).collect();
+            services.sort_by_cached_key(|service| (field_text(service, "Service"), field_text(service, "ID")));
+            let node = if json["Node"].is_object() { node_of(&json["Node"]) } else { Value::Nil };
+            Value::record(&NODE_WITH_SERVICES, vec![node, Value::list(services)])
+        }
+        Dependency::Datacenters { .. } => {
+            let mut names: Vec<&str> = items().iter().filter_map(Json::as_str).collect();
+            names.sort();
+            Value::texts(names)
+        }
+        Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(root)),
+        Dependency::Leaf { .. } => leaf(&json),
+        Dependency::File { .. } => value_of(&json),
+    })
+}
+
+fn value_bytes(pair: &Json) -> Result<Value, String> {
+    let encoded = pair["Value"].as_str().unwrap_or_default();
+    Ok(Value::from(go::base64::decode(encoded.as_bytes())?))
+}
+
+/// A key below a prefix is named by what follows that.
+fn pair_of(pair: &Json, prefix: &str) -> Result<Value, String> {
+    let path = pair["Key"].as_str().unwrap_or_default();
+    let key = path.strip_prefix(prefix).unwrap_or(path).trim_start_matches('/');
+    let index = |name: &str| Value::Uint(pair[name].as_u64().unwrap_or(0));
+    let fields = vec![
+        Value::from(path),
+        Value::from(key),
+        value_bytes(pair)?,
+        index("CreateIndex"),
+        index("ModifyIndex"),
+        index("LockIndex"),
+        index("Flags"),
+        text(&pair["Session"]),
+    ];
+    Ok(Value::record(&PAIR, fields))
+}
+
+fn instances(asked: &Instances, entries: &[Json]) -> Value {
+    let accepts = |status: &str| asked.statuses.iter().any(|accepted| accepted == status || accepted == "any");
+    let mut found: Vec<Value> = Vec::with_capacity(entries.len());
+    for entry in entries {
+        let (node, service, checks) = (&entry["Node"], &entry["Service"], &entry["Checks"]);
+        let status = status_of(checks);
+        if !accepts(status) {
+            continue;
+        }
+        let own = service["Address"].as_str().unwrap_or_default();
+        let address = if own.is_empty() { text(&node["Address"]) } else { Value::from(own) };
+        found.push(Value::record(
+            &INSTANCE,
+            vec![
+                text(&node["Node"]),
+                text(&node["ID"]),
+                text(&node["Address"]),
+                texts_by_name(&node["TaggedAddresses"]),
+                texts_by_name(&node["Meta"]),
+                texts_by_name(&service["Meta"]),
+                address,
+                addresses(&service["TaggedAddresses"]),
+                text(&service["ID"]),
+                text(&service["Service"]),
+                sorted(&service["Tags"]),
+                Value::list(checks.as_array().into_iter().flatten().map(check)),
+                Value::from(status),
+                int(&service["Port"]),
+                Value::record(&WEIGHTS, vec![int(&service["Weights"]["Passing"]), int(&service["Weights"]["Warning"])]),
+            ],
+        ));
+    }
+    if asked.near.is_empty() {
+        found.sort_by_cached_key(|instance| (field_text(instance, "Node"), field_text(instance, "ID")));
+    }
+    Value::list(found)
+}
+
+fn status_of(checks: &Json) -> &'static str {
+    let text = |value: &Json| value.as_str().unwrap_or_default().to_owned();
+    let checks = checks.as_array().into_iter().flatten();
+    worst_status(checks.map(|check| (text(&check["CheckID"]), text(&check["Status"]))))
+}
+
+/// The worst status of several checks, given by their names and statuses. Maintenance is known by the names.
+pub fn worst_status(checks: impl Iterator<Item = (String, String)>) -> &'static str {
+    let mut worst = "passing";
+    for (id, status) in checks {
+        if id == "_node_maintenance" || id.starts_with("_service_maintenance:") {
+            return "maintenance";
+        }
+        match status.as_str() {
+            "critical" => worst = "critical",
+            "warning" if worst == "passing" => worst = "warning",
+            _ => {}
+        }
+    }
+    worst
+}
+
+fn check(check: &Json) -> Value {
+    let fields = CHECK.fields.iter().map(|name| match *name {
+        "ServiceTags" => sorted(&check[*name]),
+        "Definition" => value_of(&check[*name]),
+        "CreateIndex" | "ModifyIndex" => Value::Uint(check[*name].as_u64().unwrap_or(0)),
+        name => text(&check[name]),
+    });
+    Value::record(&CHECK, fields.collect())
+}
+
+/// An authority for the certificates of services.
+fn root(root: &Json) -> Value {
+    let fields = ROOT.fields.iter().map(|name| match *name {
+        "RootCertPEM" => text(&root["RootCert"]),
+        "Active" => Value::Bool(root["Active"].as_bool().unwrap_or(false)),
+        "CreateIndex" | "ModifyIndex" => Value::Uint(root[*name].as_u64().unwrap_or(0)),
+        name => text(&root[name]),
+    });
+    Value::record(&ROOT, fields.collect())
+}
+
+/// The certificate of a service.
+fn leaf(leaf: &Json) -> Value {
+    let fields = LEAF.fields.iter().map(|name| match *name {
+        "ValidAfter" | "ValidBefore" => Value::Time(go::parse_time(leaf[*name].as_str().unwrap_or_default())),
+        "CreateIndex" | "ModifyIndex" => Value::Uint(leaf[*name].as_u64().unwrap_or(0)),
+        name => text(&leaf[name]),
+    });
+    Value::record(&LEAF, fields.collect())
+}
+
+fn node_of(node: &Json) -> Value {
+    let fields = vec![
+        text(&node["ID"]),
+        text(&node["Node"]),
+        text(&node["Address"]),
+        text(&node["Datacenter"]),
+        texts_by_name(&node["TaggedAddresses"]),
+        texts_by_name(&node["Meta"]),
+    ];
+    Value::record(&NODE, fields)
+}
+
+fn node_service(service: &Json) -> Value {
+    let fields = vec![
+        text(&service["ID"]),
+        text(&service["Service"]),
+        sorted(&service["Tags"]),
+        texts_by_name(&service["Meta"]),
+        int(&service["Port"]),
+        text(&service["Address"]),
+        Value::Bool(service["EnableTagOverride"].as_bool().unwrap_or(false)),
+    ];
+    Value::record(&NODE_SERVICE, fields)
+}
+
+fn text(json: &Json) -> Value {
+    Value::from(json.as_str().unwrap_or_default())
+}
+
+fn int(json: &Json) -> Value {
+    Value::Int(json.as_i64().unwrap_or(0))
+}
+
+/// Tags in the order of the alphabet.
+fn sorted(tags: &Json) -> Value {
+    let mut tags: Vec<&str> = tags.as_array().into_iter().flatten().filter_map(Json::as_str).collect();
+    tags.sort();
+    Value::texts(tags)
+}
+
+fn texts_by_name(json: &Json) -> Value {
+    let members = json.as_object().into_iter().flatten();
+    let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), text(item))).collect();
+    Value::map_of(entries, Value::from(""))
+}
+
+fn addresses(json: &Json) -> Value {
+    let address = |item: &Json| Value::record(&ADDRESS, vec![text(&item["Address"]), int(&item["Port"])]);
+    let members = json.as_object().into_iter().flatten();
+    let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), address(item))).collect();
+    Value::map_of(entries, Value::record(&ADDRESS, vec![Value::from(""), Value::Int(0)]))
+}
+
+/// A field of a struct as text; empty when it has none.
+#[must_use]
+pub fn field_text(value: &Value, name: &str) -> String {
+    let field = |record: &Record| match record.get(name) {
+        Some(Value::Text(text)) => text.chars().into_owned(),
+        _ => String::new(),
+    };
+    if let Value::Record(record) = value { field(record) } else { String::new() }
+}

@@ -1,0 +1,318 @@
+//! What a template reads from outside: keys, services, nodes, files.
+//!
+//! Owns how templates write it (`tag.web@dc2~_agent|passing`) and how messages do. Sends nothing.
+
+use std::fmt;
+
+use agent_compat::go;
+
+use super::language::Refusal;
+
+/// Something that a template reads.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Dependency {
+    /// The value of a key.
+    Key {
+        /// The key.
+        path: String,
+        /// The data centre; empty for the agent's own, here and below.
+        datacenter: String,
+    },
+    /// All keys with a prefix.
+    Keys {
+        /// The prefix.
+        prefix: String,
+        /// The data centre.
+        datacenter: String,
+    },
+    /// The instances of a service.
+    Service(Box<Instances>),
+    /// The names and tags of all services.
+    Services {
+        /// The data centre.
+        datacenter: String,
+    },
+    /// All nodes.
+    Nodes {
+        /// The data centre.
+        datacenter: String,
+        /// The node that the nearest are to be listed first for; empty for an order by name.
+        near: String,
+    },
+    /// A node and its services.
+    Node {
+        /// Its name; empty for that of the agent.
+        name: String,
+        /// The data centre.
+        datacenter: String,
+    },
+    /// The names of all data centres.
+    Datacenters {
+        /// Leaves out those that do not answer.
+        only_reachable: bool,
+    },
+    /// What is in a file.
+    File {
+        /// Its path.
+        path: String,
+        /// The folder that it has to be in; empty for any.
+        sandbox: String,
+    },
+    /// The roots of the service mesh.
+    Roots,
+    /// The certificate of a service in the mesh.
+    Leaf {
+        /// The service.
+        service: String,
+    },
+}
+
+/// Which instances of a service are asked for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Instances {
+    /// The service.
+    pub name: String,
+    /// A tag that they have; empty for any.
+    pub tag: String,
+    /// The data centre.
+    pub datacenter: String,
+    /// As in [`Dependency::Nodes`].
+    pub near: String,
+    /// The statuses that they may have, sorted.
+    pub statuses: Vec<String>,
+    /// Those that the service is reached by within the mesh.
+    pub is_mesh: bool,
+}
+
+impl Instances {
+    /// Whether the healthy ones alone are wanted, which the server can tell by itself.
+    #[must_use]
+    pub fn are_passing(&self) -> bool {
+        self.statuses == ["passing"]
+    }
+}
+
+/// What instances may be asked for by.
+const STATUSES: [&str; 5] = ["any", "critical", "maintenance", "passing", "warning"];
+
+impl Dependency {
+    /// Reads `path@datacenter`.
+    ///
+    /// # Errors
+    /// In the words of consul-template, here and below.
+    pub fn key(written: &str) -> Result<Dependency, Refusal> {
+        let parts = Parts::read("kv.get", written, "", is_key)?;
+        Ok(Dependency::Key { path: parts.name, datacenter: parts.datacenter })
+    }
+
+    /// Reads `prefix@datacenter`.
+    ///
+    /// # Errors
+    /// As [`Dependency::key`].
+    pub fn keys(written: &str) -> Result<Dependency, Refusal> {
+        let parts = Parts::read("kv.list", written, "", is_key)?;
+        Ok(Dependency::Keys { prefix: parts.name, datacenter: parts.datacenter })
+    }
+
+    /// Reads `tag.name@datacenter~near|status,status`.
+    ///
+    /// # Errors
+    /// As [`Dependency::key`]; a status that there is not.
+    pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, Refusal> {
+        let what = "health.service";
+        let parts = Parts::read(what, written, "~|", |letter| is_word(letter) || matches!(letter, '.' | '=' | ':'))?;
+        let (tag, name) = parts.name.rsplit_once('.').unwrap_or(("", &parts.name));
+        if name.is_empty() || name.contains(['=', ':']) {
+            return Err(invalid(what, written));
+        }
+        let mut statuses: Vec<String> = parts.filter.split(',').map(str::trim).map(str::to_owned).collect();
+        statuses.retain(|status| !status.is_empty());
+        if let Some(unknown) = statuses.iter().find(|status| !STATUSES.contains(&status.as_str())) {
+            let (unknown, written) = (go::quote(unknown), go::quote(written));
+            return Err(format!("{what}: invalid filter: {unknown} in {written}").into());
+        }
+        if statuses.is_empty() {
+            statuses.push("passing".to_owned());
+        }
+        statuses.sort();
+        Ok(Dependency::Service(Box::new(Instances {
+            name: name.to_owned(),
+            tag: tag.to_owned(),
+            datacenter: parts.datacenter,
+            near: parts.near,
+            statuses,
+            is_mesh,
+        })))
+    }
+
+    /// Reads `@datacenter`.
+    ///
+    /// # Errors
+    /// As [`Dependency::key`].
+    pub fn services(written: &str) -> Result<Dependency, Refusal> {
+        let parts = Parts::read("catalog.services", written, "", |_| false)?;
+        Ok(Dependency::Services { datacenter: parts.datacenter })
+    }
+
+    /// Reads `@datacenter~near`.
+    ///
+    /// # Errors
+    /// As [`Dependency::key`].
+    pub fn nodes(written: &str) -> Result<Dependency, Refusal> {
+        let parts = Parts::read("catalog.nodes", written, "~", |_| false)?;
+        Ok(Dependency::Nodes { datacenter: parts.datacenter, near: parts.near })
+    }
+
+    /// Reads `name@datacenter`.
+    ///
+    /// # Errors
+    /// As [`Dependency::key`].
+    pub fn node(written: &str) -> Result<Dependency, Refusal> {
+        let parts = Parts::read("catalog.node", written, "", |letter| is_word(letter) || letter == '.')?;
+        Ok(Dependency::Node { name: parts.name, datacenter: parts.datacenter })
+    }
+}
+
+impl fmt::Display for Dependency {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let at = |datacenter: &str| if datacenter.is_empty() { String::new() } else { format!("@{datacenter}") };
+        let within =
+            |what: &str, inner: String| if inner.is_empty() { what.to_owned() } else { format!("{what}({inner})") };
+        let text = match self {
+            Dependency::Key { path, datacenter } => format!("kv.get({path}{})", at(datacenter)),
+            Dependency::Keys { prefix, datacenter } => format!("kv.list({prefix}{})", at(datacenter)),
+            Dependency::Service(asked) => {
+                let what = if asked.is_mesh { "health.connect" } else { "health.service" };
+                let tag = if asked.tag.is_empty() { String::new() } else { format!("{}.", asked.tag) };
+                let near = if asked.near.is_empty() { String::new() } else { format!("~{}", asked.near) };
+                let (name, datacenter, statuses) = (&asked.name, at(&asked.datacenter), asked.statuses.join(","));
+                format!("{what}({tag}{name}{datacenter}{near}|{statuses})")
+            }
+            Dependency::Services { datacenter } => within("catalog.services", at(datacenter)),
+            Dependency::Nodes { datacenter, near } => {
+                let near = if near.is_empty() { String::new() } else { format!("~{near}") };
+                within("catalog.nodes", at(datacenter) + &near)
+            }
+            Dependency::Node { name, datacenter } => within("catalog.node", format!("{name}{}", at(datacenter))),
+            Dependency::Datacenters { .. } => "catalog.datacenters".to_owned(),
+            Dependency::File { path, .. } => format!("file({path})"),
+            Dependency::Roots => "connect.caroots".to_owned(),
+            Dependency::Leaf { service } => format!("connect.caleaf({service})"),
+        };
+        out.write_str(&text)
+    }
+}
+
+/// What a text in consul-template's notation says: `name?query@datacenter~near|filter`.
+#[derive(Debug, Default)]
+struct Parts {
+    name: String,
+    datacenter: String,
+    near: String,
+    filter: String,
+}
+
+impl Parts {
+    /// `signs` are those of `~` and `|` that have a meaning here.
+    fn read(what: &str, written: &str, signs: &str, may_be_in_name: fn(char) -> bool) -> Result<Parts, Refusal> {
+        let mut parts = Parts::default();
+        let mut rest = written;
+        if signs.contains('|')
+            && let Some((before, filter)) = rest.split_once('|')
+        {
+            (rest, parts.filter) = (before, filter.to_owned());
+        }
+        if signs.contains('~')
+            && let Some((before, near)) = rest.split_once('~')
+        {
+            (rest, parts.near) = (before, near.to_owned());
+        }
+        if let Some((before, datacenter)) = rest.split_once('@') {
+            (rest, parts.datacenter) = (before, datacenter.to_owned());
+            if datacenter.is_empty() {
+                return Err(invalid(what, written));
+            }
+        }
+        if let Some((before, query)) = rest.split_once('?') {
+            rest = before;
+            tenancy(what, query)?;
+        }
+        parts.name = rest.strip_prefix('/').filter(|rest| !rest.is_empty()).unwrap_or(rest).to_owned();
+        let is_place = |text: &str| text.chars().all(|letter| is_word(letter) || letter == '.');
+        let is_filter = |text: &str| text.chars().all(|letter| is_word(letter) || matches!(letter, ',' | ' '));
+        let fits = parts.name.chars().all(may_be_in_name)
+            && is_place(&parts.datacenter)
+            && is_place(&parts.near)
+            && is_filter(&parts.filter);
+        if fits { Ok(parts) } else { Err(invalid(what, written)) }
+    }
+}
+
+/// There is one namespace and one partition: another one must not be read in their place.
+fn tenancy(what: &str, query: &str) -> Result<(), Refusal> {
+    for (name, value) in go::parse_query(query).unwrap_or_default() {
+        match (name.as_str(), value.as_str()) {
+            ("ns" | "partition", "" | "default") => {}
+            ("ns" | "partition", _) => {
+                return Err(format!("{what}: there is no {name} {}, only \"default\"", go::quote(&value)).into());
+            }
+            ("peer" | "sameness-group", _) => return Err(format!("{what}: {name} is not supported yet").into()),
+            _ => {
+                return Err(format!(
+                    "{what}: invalid query parameter key {} in query {}",
+                    go::quote(&name),
+                    go::quote(query)
+                )
+                .into());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn invalid(what: &str, written: &str) -> Refusal {
+    format!("{what}: invalid format: {}", go::quote(written)).into()
+}
+
+fn is_word(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-')
+}
+
+fn is_key(letter: char) -> bool {
+    !matches!(letter, '@' | '?')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_notation_is_read_and_written() {
+        for (given, expected) in [
+            (Dependency::key("a/b"), "kv.get(a/b)"),
+            (Dependency::key("/a b/c@dc-2?"), "kv.get: invalid format: \"/a b/c@dc-2?\""),
+            (Dependency::key("a?ns=default@dc2"), "kv.get(a@dc2)"),
+            (Dependency::key("a?ns=team"), "kv.get: there is no ns \"team\", only \"default\""),
+            (Dependency::keys("/app/@dc2"), "kv.list(app/@dc2)"),
+            (Dependency::service("web", false), "health.service(web|passing)"),
+            (
+                Dependency::service("a.b.web@dc2~_agent|warning,any", false),
+                "health.service(a.b.web@dc2~_agent|any,warning)",
+            ),
+            (Dependency::service("web|fine", false), "health.service: invalid filter: \"fine\" in \"web|fine\""),
+            (Dependency::service("web@", false), "health.service: invalid format: \"web@\""),
+            (Dependency::service("web", true), "health.connect(web|passing)"),
+            (Dependency::services(""), "catalog.services"),
+            (Dependency::services("web"), "catalog.services: invalid format: \"web\""),
+            (Dependency::nodes("@dc2~_agent"), "catalog.nodes(@dc2~_agent)"),
+            (Dependency::node("n1.x@dc2"), "catalog.node(n1.x@dc2)"),
+            (Dependency::node(""), "catalog.node"),
+        ] {
+            let said = match given {
+                Ok(dependency) => dependency.to_string(),
+                Err(Refusal::Failed(reason) | Refusal::Call(reason)) => reason,
+            };
+            assert_eq!(said, expected);
+        }
+    }
+}

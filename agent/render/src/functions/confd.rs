@@ -1,0 +1,248 @@
+//! The functions of confd's templates. They read keys that were all fetched before.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use agent_compat::go::{self, clean_path, matches, parse_bool};
+
+use super::arguments::{Arguments, wrong_type};
+use super::sprig::convert::{base, dir};
+use super::sprig::list::steps;
+use super::text::{joined, replaced};
+use super::{ANY, Function, Scope, function, variadic};
+use crate::answer::field_text;
+use crate::language::{Key, Refusal, Shape, Text, Value, record_matches};
+use crate::notation::json::value_of;
+
+/// The keys that a template may read, with their values. Each begins with a slash.
+pub type Keys = BTreeMap<String, Text>;
+
+static PAIR: Shape = Shape { name: "memkv.KVPair", fields: &["Key", "Value"] };
+
+static SERVICE: Shape = Shape { name: "*net.SRV", fields: &["Target", "Port", "Priority", "Weight"] };
+
+pub const FUNCTIONS: &[Function] = &[
+    function("add", 2, |_, given| calculate(given, i64::wrapping_add)),
+    function("atoi", 1, |_, given| Ok(Value::Int(go::atoi(&given.text(0)?)?))),
+    function("base", 1, |_, given| Ok(Value::from(base(&given.text(0)?)))),
+    function("base64Decode", 1, |_, given| Ok(Value::from(go::base64::decode(given.bytes(0)?.bytes())?))),
+    function("contains", 2, |_, given| Ok(Value::Bool(given.text(0)?.contains(&*given.text(1)?)))),
+    function("datetime", 0, |scope, _| Ok(Value::Time(scope.host.now_ms()))),
+    function("dir", 1, |_, given| Ok(Value::from(dir(&given.text(0)?)))),
+    function("div", 2, |_, given| divide(given, i64::wrapping_div)),
+    function("exists", 1, |scope, given| Ok(Value::Bool(scope.keys.contains_key(&*given.text(0)?)))),
+    function("fileExists", 1, |scope, given| Ok(Value::Bool(scope.host.file_exists(&given.text(0)?)))),
+    function("get", 1, |scope, given| {
+        let key = given.text(0)?;
+        match scope.keys.get(&*key) {
+            Some(value) => Ok(pair(&key, value)),
+            None => Err(format!("key does not exist: {key}").into()),
+        }
+    }),
+    variadic("getenv", 1, 2, |scope, given| {
+        let value = scope.host.variable(&given.text(0)?).filter(|value| !value.is_empty());
+        match value {
+            Some(value) => Ok(Value::from(value)),
+            None if given.count() == 2 => Ok(Value::from(&*given.text(1)?)),
+            None => Ok(Value::from("")),
+        }
+    }),
+    function("gets", 1, |scope, given| {
+        let pattern = given.text(0)?;
+        Ok(Value::list(
+            scope.keys.iter().filter(|(key, _)| matches(&pattern, key)).map(|(key, value)| pair(key, value)),
+        ))
+    }),
+    variadic("getv", 1, 2, |scope, given| {
+        let key = given.text(0)?;
+        match scope.keys.get(&*key) {
+            Some(value) => Ok(Value::Text(value.clone())),
+            None if given.count() == 2 => Ok(Value::Text(given.bytes(1)?.clone())),
+            None => Err(format!("key does not exist: {key}").into()),
+        }
+    }),
+    function("getvs", 1, |scope, given| {
+        let pattern = given.text(0)?;
+        let mut values: Vec<Text> =
+            scope.keys.iter().filter(|(key, _)| matches(&pattern, key)).map(|(_, value)| value.clone()).collect();
+        values.sort();
+        Ok(Value::list(values.into_iter().map(Value::Text)))
+    }),
+    function("hostname", 0, |scope, _| Ok(Value::from(scope.host.name()))),
+    function("join", 2, |_, given| Ok(Value::from(joined(given.list(0)?, given.bytes(1)?.bytes())?))),
+    function("json", 1, |_, given| json_of(&given.text(0)?, "map[string]interface {}", serde_json::Value::is_object)),
+    function("jsonArray", 1, |_, given| json_of(&given.text(0)?, "[]interface {}", serde_json::Value::is_array)),
+    function("lookupIP", 1, |scope, given| Ok(Value::texts(scope.host.resolve(&given.text(0)?)))),
+    function("lookupIPV4", 1, |scope, given| {
+        Ok(Value::texts(scope.host.resolve(&given.text(0)?).into_iter().filter(|address| address.contains('.'))))
+    }),
+    function("lookupIPV6", 1, |scope, given| {
+        Ok(Value::texts(scope.host.resolve(&given.text(0)?).into_iter().filter(|address| address.contains(':'))))
+    }),
+    function("lookupIfaceIPV4", 1, |scope, given| address_of_interface(scope, &given.text(0)?, "IPv4")),
+    function("lookupIfaceIPV6", 1, |scope, given| address_of_interface(scope, &given.text(0)?, "IPv6")),
+    function("lookupSRV", 3, |scope, given| {
+        let name = format!("_{}._{}.{}", given.text(0)?, given.text(1)?, given.text(2)?);
+        let found = scope.host.resolve_service(&name).into_iter().map(|(target, [port, priority, weight])| {
+            let numbers = [port, priority, weight].map(|number| Value::Int(i64::from(number)));
+            Value::record(&SERVICE, [Value::from(target)].into_iter().chain(numbers).collect())
+        });
+        Ok(Value::list(found))
+    }),
+    function("ls", 1, |scope, given| Ok(Value::texts(below(scope, &given.text(0)?, false)))),
+    function("lsdir", 1, |scope, given| Ok(Value::texts(below(scope, &given.text(0)?, true)))),
+    variadic("map", 0, ANY, |_, given| {
+        if !given.count().is_multiple_of(2) {
+            return Err("invalid map call".into());
+        }
+        let mut entries = BTreeMap::new();
+        for pair in given.0.chunks(2) {
+            let Value::Text(key) = &pair[0] else { return Err("map keys must be strings".into()) };
+            entries.insert(Key::Text(key.clone()), pair[1].clone());
+        }
+        Ok(Value::map(entries))
+    }),
+    function("mod", 2, |_, given| divide(given, i64::wrapping_rem)),
+    function("mul", 2, |_, given| calculate(given, i64::wrapping_mul)),
+    function("parseBool", 1, |_, given| {
+        let text = given.text(0)?;
+        match parse_bool(&text) {
+            Some(on) => Ok(Value::Bool(on)),
+            None => Err(go::strconv_error("ParseBool", &text, go::Fault::Syntax).into()),
+        }
+    }),
+    function("replace", 4, |_, given| {
+        let count = usize::try_from(given.integer(3)?).unwrap_or(usize::MAX);
+        Ok(Value::from(replaced(&given.text(0)?, &given.text(1)?, &given.text(2)?, count)?))
+    }),
+    // Lists of pairs stay as they are in confd, whatever its documentation says.
+    function("reverse", 1, |_, given| match given.list(0)? {
+        [Value::Record(_), ..] => Ok(given.value(0).clone()),
+        items => Ok(Value::list(items.iter().rev().cloned())),
+    }),
+    function("seq", 2, |_, given| Ok(Value::list(steps(given.integer(0)?, given.integer(1)?.saturating_add(1), 1)?))),
+    function("sortByLength", 1, |_, given| {
+        let length = |item: &Value| if let Value::Text(text) = item { text.bytes().len() } else { 0 };
+        let mut items = given.list(0)?.to_vec();
+        items.sort_by_key(length);
+        Ok(Value::list(items))
+    }),
+    function("sortKVByLength", 1, |_, given| {
+        let mut items = given.list(0)?.to_vec();
+        if items.iter().any(|item| !record_matches(item, &PAIR)) {
+            return Err(wrong_type("[]memkv.KVPair", given.value(0)));
+        }
+        items.sort_by_cached_key(|item| field_text(item, "Key").len());
+        Ok(Value::list(items))
+    }),
+    function("split", 2, |_, given| {
+        let (text, separator) = (given.text(0)?, given.text(1)?);
+        Ok(match separator.is_empty() {
+            true => Value::texts(text.chars().map(String::from)),
+            false => Value::texts(text.split(&*separator)),
+        })
+    }),
+    function("sub", 2, |_, given| calculate(given, i64::wrapping_sub)),
+    function("trimSuffix", 2, |_, given| {
+        let text = given.text(0)?;
+        Ok(Value::from(text.strip_suffix(&*given.text(1)?).unwrap_or(&text)))
+    }),
+    variadic("cget", 0, ANY, |_, _| encrypted()),
+    variadic("cgets", 0, ANY, |_, _| encrypted()),
+    variadic("cgetv", 0, ANY, |_, _| encrypted()),
+    variadic("cgetvs", 0, ANY, |_, _| encrypted()),
+];
+
+/// Functions that newer versions of confd took over from Sprig.
+pub const FROM_SPRIG: &[&str] = &[
+    "append",
+    "camelcase",
+    "coalesce",
+    "default",
+    "dict",
+    "empty",
+    "fromJson",
+    "hasKey",
+    "indent",
+    "kebabcase",
+    "keys",
+    "list",
+    "nindent",
+    "nospace",
+    "pluck",
+    "quote",
+    "regexFind",
+    "regexMatch",
+    "regexReplaceAll",
+    "repeat",
+    "sha256sum",
+    "snakecase",
+    "squote",
+    "ternary",
+    "toJson",
+    "toPrettyJson",
+    "trimPrefix",
+    "values",
+];
+
+/// Functions that confd has under the names of consul-template, and that do the same.
+pub const AS_IN_CONSUL_TEMPLATE: &[&str] = &["base64Encode", "toLower", "toUpper"];
+
+/// JSON that has to be of a type, as messages call it.
+fn json_of(text: &str, go_type: &str, is_of_type: fn(&serde_json::Value) -> bool) -> Result<Value, Refusal> {
+    let json: serde_json::Value = serde_json::from_str(text).map_err(|error| go::json_error(text, &error))?;
+    match is_of_type(&json) {
+        true => Ok(value_of(&json)),
+        false => Err(go::json_type_error(&json, go_type).into()),
+    }
+}
+
+/// The first address that a network interface has of a type.
+fn address_of_interface(scope: &Scope<'_>, name: &str, address_type: &str) -> Result<Value, Refusal> {
+    let pattern = go::quote(&format!("^{}$", regex::escape(name)));
+    let expression = format!(
+        "GetAllInterfaces | include \"name\" {pattern} | include \"type\" \"{address_type}\" | limit 1 | attr \"address\""
+    );
+    match scope.host.addresses(&expression)? {
+        none if none.is_empty() => Err(format!("network interface {name} has no {address_type} address").into()),
+        address => Ok(Value::from(address)),
+    }
+}
+
+fn encrypted() -> Result<Value, Refusal> {
+    Err("values encrypted with OpenPGP are not supported".into())
+}
+
+fn pair(key: &str, value: &Text) -> Value {
+    Value::record(&PAIR, vec![Value::from(key), Value::Text(value.clone())])
+}
+
+fn calculate(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, Refusal> {
+    Ok(Value::Int(with(given.integer(0)?, given.integer(1)?)))
+}
+
+fn divide(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, Refusal> {
+    match given.integer(1)? {
+        0 => Err("runtime error: integer divide by zero".into()),
+        _ => calculate(given, with),
+    }
+}
+
+/// The names right below a folder; `only_folders` leaves out those that have nothing below them. At the root there are no
+/// folders, as in confd.
+fn below(scope: &Scope<'_>, folder: &str, only_folders: bool) -> BTreeSet<String> {
+    let folder = clean_path(folder);
+    let start = if folder == "/" { folder.clone() } else { format!("{folder}/") };
+    let mut found = BTreeSet::new();
+    for key in scope.keys.keys() {
+        if *key == folder && !only_folders {
+            found.insert(base(key));
+        } else if let Some(rest) = key.strip_prefix(&start) {
+            match rest.split_once('/') {
+                Some((name, _)) if folder != "/" => _ = found.insert(name.to_owned()),
+                None if !only_folders => _ = found.insert(rest.to_owned()),
+                _ => {}
+            }
+        }
+    }
+    found
+}

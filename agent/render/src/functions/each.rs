@@ -1,0 +1,158 @@
+//! `for_each`: a template that makes a file for each element of a list or a map.
+
+use std::collections::BTreeSet;
+
+use agent_compat::go::quote;
+
+use super::arguments::wrong_type;
+use super::{Dialect, Scope};
+use crate::language::{Delimiters, Functions, Key, MissingKey, Refusal, Shape, Template, TemplateError, Value};
+
+/// The function that takes the elements. Only the expression of `for_each` has it.
+const ELEMENTS: &str = "for_each";
+
+/// The elements, and where the file of each goes.
+#[derive(Debug)]
+pub struct ForEach {
+    elements: Template,
+    destination: Template,
+}
+
+impl ForEach {
+    /// Reads an expression that gives a list or a map, and a path with actions in it, which see the element as `.`
+    ///
+    /// # Errors
+    /// What is wrong with either.
+    pub fn parse(expression: &str, destination: &str) -> Result<ForEach, TemplateError> {
+        let expression = expression.trim();
+        let bare = expression.strip_prefix("{{").and_then(|rest| rest.strip_suffix("}}")).unwrap_or(expression);
+        let parse = |name: &str, text: String| Template::parse(name, text, &Delimiters::default(), &WithElements);
+        Ok(ForEach {
+            elements: parse("for_each", format!("{{{{ {ELEMENTS} ({bare}) }}}}"))?,
+            destination: parse("destination", destination.to_owned())?,
+        })
+    }
+
+    /// The path and the text of each file.
+    ///
+    /// # Errors
+    /// What is wrong with the expression, a path or the template; two files with the same path are, too.
+    pub(super) fn run(
+        &self,
+        template: &Template,
+        missing_key: MissingKey,
+        scope: &mut Scope<'_>,
+    ) -> Result<Vec<(String, Vec<u8>)>, TemplateError> {
+        let mut taken = Taken { scope, elements: Vec::new() };
+        self.elements.run(&Value::Absent, missing_key, &mut taken)?;
+        let elements = taken.elements;
+        let wrong = |reason: String| Err(TemplateError(format!("template: destination: {reason}")));
+        let (mut files, mut paths) = (Vec::new(), BTreeSet::new());
+        for element in elements {
+            // No file depends on those before it.
+            scope.scratch.clear();
+            let path = self.destination.run(&element, missing_key, scope)?;
+            let path = String::from_utf8_lossy(&path).into_owned();
+            if path.is_empty() || path.ends_with('/') {
+                return wrong(format!("{} names no file", quote(&path)));
+            }
+            if !paths.insert(path.clone()) {
+                return wrong(format!("two elements of for_each go to {}", quote(&path)));
+            }
+            files.push((path, template.run(&element, missing_key, scope)?));
+        }
+        Ok(files)
+    }
+}
+
+/// The functions of consul-template and the one that takes the elements.
+struct WithElements;
+
+impl Functions for WithElements {
+    fn knows(&self, name: &str) -> bool {
+        name == ELEMENTS || Dialect::ConsulTemplate.knows(name)
+    }
+
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+        Dialect::ConsulTemplate.call(name, arguments)
+    }
+}
+
+/// A run that takes the elements.
+struct Taken<'s, 'a> {
+    scope: &'s mut Scope<'a>,
+    elements: Vec<Value>,
+}
+
+impl Functions for Taken<'_, '_> {
+    fn knows(&self, name: &str) -> bool {
+        WithElements.knows(name)
+    }
+
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+        match arguments {
+            [given] if name == ELEMENTS => {
+                self.elements = elements(given)?;
+                Ok(Value::from(""))
+            }
+            _ => self.scope.call(name, arguments),
+        }
+    }
+}
+
+static ELEMENT: Shape = Shape { name: "element", fields: &["Key", "Value"] };
+
+/// The elements of a list as they are; those of a map with their keys.
+fn elements(given: &Value) -> Result<Vec<Value>, Refusal> {
+    let of_map = |(key, value): (&Key, &Value)| Value::record(&ELEMENT, vec![key.value(), value.clone()]);
+    match given {
+        Value::Absent | Value::Nil => Ok(Vec::new()),
+        Value::List(items) => Ok(items.to_vec()),
+        Value::Map(map) => Ok(map.entries.iter().map(of_map).collect()),
+        other => Err(wrong_type("a list or a map", other)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::functions::{Facts, Options, render};
+    use crate::tests::Machine;
+
+    /// The files of a template, or why there are none.
+    fn files(expression: &str, destination: &str, text: &str) -> Result<Vec<(String, String)>, String> {
+        let for_each = ForEach::parse(expression, destination).map_err(|error| error.to_string())?;
+        let template = Template::parse("t", text, &Delimiters::default(), &Dialect::ConsulTemplate)
+            .map_err(|error| error.to_string())?;
+        let rendering = render(&template, Some(&for_each), &Facts::new(), &Machine, &Options::default());
+        let files = rendering.map_err(|(error, _)| error.to_string())?.each.expect("it has for_each");
+        Ok(files.into_iter().map(|(path, text)| (path, String::from_utf8_lossy(&text).into_owned())).collect())
+    }
+
+    #[test]
+    fn each_element_has_a_file() {
+        let owned =
+            |all: &[(&str, &str)]| Ok(all.iter().map(|(path, text)| ((*path).into(), (*text).into())).collect());
+        let of_list = files("\"a,b\" | split \",\"", "/x/{{ . }}.conf", "name {{ . }}{{ scratch.SetX \"n\" . }}");
+        assert_eq!(of_list, owned(&[("/x/a.conf", "name a"), ("/x/b.conf", "name b")]));
+        let of_map = files("{{ \"k=v\" | splitToMap \",\" \"=\" }}", "{{ .Key }}", "{{ .Value }}");
+        assert_eq!(of_map, owned(&[("k", "v")]));
+        assert_eq!(files("parseJSON \"[]\"", "{{ . }}", ""), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn mistakes_are_told() {
+        let error = |expression, destination| files(expression, destination, "").expect_err("it is wrong");
+        assert_eq!(
+            error("\"a,a\" | split \",\"", "/x"),
+            "template: destination: two elements of for_each go to \"/x\""
+        );
+        assert_eq!(error("\"a\" | split \",\"", "/x/"), "template: destination: \"/x/\" names no file");
+        assert!(
+            error("5", "/x").ends_with("wrong type for value; expected a list or a map; got int"),
+            "{}",
+            error("5", "/x")
+        );
+        assert!(error("nope", "/x").contains("function \"nope\" not defined"), "{}", error("nope", "/x"));
+    }
+}

@@ -1,0 +1,99 @@
+//! What turns values into notations and back, and makes digests.
+
+use agent_compat::go::{self, Fault, parse_bool, strconv_error};
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use md5::{Digest, Md5};
+use ring::{digest, hmac};
+
+use super::{Function, function};
+use crate::language::{Refusal, Value};
+use crate::notation::{json, toml, yaml};
+
+pub const FUNCTIONS: &[Function] = &[
+    function("base64Decode", 1, |_, given| {
+        let decoded = go::base64::decode(given.bytes(0)?.bytes());
+        Ok(Value::from(decoded.map_err(|reason| format!("base64Decode: {reason}"))?))
+    }),
+    function("base64Encode", 1, |_, given| Ok(Value::from(STANDARD.encode(given.bytes(0)?.bytes())))),
+    function("base64URLDecode", 1, |_, given| {
+        // The two alphabets differ in two signs, and neither has the other's.
+        let swapped = |byte: &u8| match byte {
+            b'-' => b'+',
+            b'_' => b'/',
+            b'+' | b'/' => b'!',
+            other => *other,
+        };
+        let text: Vec<u8> = given.bytes(0)?.bytes().iter().map(swapped).collect();
+        Ok(Value::from(go::base64::decode(&text).map_err(|reason| format!("base64URLDecode: {reason}"))?))
+    }),
+    function("base64URLEncode", 1, |_, given| Ok(Value::from(URL_SAFE.encode(given.bytes(0)?.bytes())))),
+    function("hmacSHA256Hex", 2, |_, given| {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, given.bytes(1)?.bytes());
+        Ok(hexadecimal(hmac::sign(&key, given.bytes(0)?.bytes()).as_ref()))
+    }),
+    function("md5sum", 1, |_, given| Ok(hexadecimal(&Md5::digest(given.bytes(0)?.bytes())))),
+    function("parseBool", 1, |_, given| {
+        parsed(&given.text(0)?, Value::Bool(false), "parseBool", |text| {
+            parse_bool(text).map(Value::Bool).ok_or_else(|| strconv_error("ParseBool", text, Fault::Syntax))
+        })
+    }),
+    function("parseFloat", 1, |_, given| {
+        parsed(&given.text(0)?, Value::Float(0.0), "parseFloat", |text| {
+            text.parse().map(Value::Float).map_err(|_| strconv_error("ParseFloat", text, Fault::Syntax))
+        })
+    }),
+    function("parseInt", 1, |_, given| parsed(&given.text(0)?, Value::Int(0), "parseInt", integer)),
+    function("parseJSON", 1, |_, given| match &*given.text(0)? {
+        "" => Ok(Value::map(std::collections::BTreeMap::new())),
+        text => Ok(json::read(text)?),
+    }),
+    function("parseUint", 1, |_, given| {
+        parsed(&given.text(0)?, Value::Uint(0), "parseUint", |text| go::parse_uint(text).map(Value::Uint))
+    }),
+    function("parseYAML", 1, |_, given| match &*given.text(0)? {
+        "" => Ok(Value::map(std::collections::BTreeMap::new())),
+        text => Ok(yaml::read(text)?),
+    }),
+    function("sha256Hex", 1, |_, given| {
+        Ok(hexadecimal(digest::digest(&digest::SHA256, given.bytes(0)?.bytes()).as_ref()))
+    }),
+    function("toJSON", 1, |_, given| written(json::write(given.value(0), json::Style::COMPACT), "toJSON")),
+    function("toJSONPretty", 1, |_, given| written(json::write(given.value(0), json::Style::PRETTY), "toJSONPretty")),
+    function("toTOML", 1, |_, given| written(toml::write(given.value(0)), "toTOML")),
+    function("toUnescapedJSON", 1, |_, given| {
+        written(json::write(given.value(0), json::Style::default()), "toUnescapedJSON")
+    }),
+    function("toUnescapedJSONPretty", 1, |_, given| {
+        let style = json::Style { escapes_html: false, ..json::Style::PRETTY };
+        written(json::write(given.value(0), style), "toUnescapedJSONPretty")
+    }),
+    function("toYAML", 1, |_, given| Ok(Value::from(yaml::write(given.value(0)).trim()))),
+];
+
+/// Bytes as the digits of hexadecimal numbers.
+pub fn hexadecimal(bytes: &[u8]) -> Value {
+    Value::from(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+}
+
+/// What a text stands for. An empty one, as there is before data has arrived, is `empty`.
+fn parsed(
+    text: &str,
+    empty: Value,
+    name: &str,
+    read: impl Fn(&str) -> Result<Value, String>,
+) -> Result<Value, Refusal> {
+    if text.is_empty() {
+        return Ok(empty);
+    }
+    read(text).map_err(|reason| format!("{name}: {reason}").into())
+}
+
+/// A decimal number that may have a sign.
+pub fn integer(text: &str) -> Result<Value, String> {
+    go::atoi(text).map(Value::Int).map_err(|reason| reason.replacen("Atoi", "ParseInt", 1))
+}
+
+fn written(text: Result<String, String>, name: &str) -> Result<Value, Refusal> {
+    text.map(Value::from).map_err(|reason| format!("{name}: {reason}").into())
+}

@@ -1,0 +1,225 @@
+//! What looks into lists and maps, and makes others of them.
+
+use std::collections::BTreeMap;
+
+use agent_compat::go::{self, atoi};
+
+use super::arguments::{Arguments, wrong_type};
+use super::text::split;
+use super::{Function, function};
+use crate::answer::{field_text, worst_status};
+use crate::language::{Key, Map, Record, Refusal, Value, shown};
+
+pub const FUNCTIONS: &[Function] = &[
+    // Of the checks that an instance has.
+    function("[].AggregatedStatus", 1, |_, given| {
+        let checks = given.list(0)?.iter().map(|check| (field_text(check, "CheckID"), field_text(check, "Status")));
+        Ok(Value::from(worst_status(checks)))
+    }),
+    function("byKey", 1, |_, given| by_key(given.list(0)?)),
+    function("byMeta", 2, |_, given| by_meta(&given.text(0)?, given.list(1)?)),
+    function("byPort", 1, |_, given| {
+        grouped(given.list(0)?, |record| match record.get("Port").or(record.get("ServicePort")) {
+            Some(Value::Int(port)) => vec![Key::Int(*port)],
+            _ => Vec::new(),
+        })
+    }),
+    function("byTag", 1, |_, given| {
+        grouped(given.list(0)?, |record| match record.get("Tags").or(record.get("ServiceTags")) {
+            Some(Value::List(tags)) => tags.iter().filter_map(text_key).collect(),
+            _ => Vec::new(),
+        })
+    }),
+    function("contains", 2, |_, given| Ok(Value::Bool(is_in(given.value(1), given.value(0))))),
+    function("containsAll", 2, |_, given| count(given, |found, all| found == all)),
+    function("containsAny", 2, |_, given| count(given, |found, _| found > 0)),
+    function("containsNone", 2, |_, given| count(given, |found, _| found == 0)),
+    function("containsNotAll", 2, |_, given| count(given, |found, all| found < all)),
+    function("explode", 1, |_, given| {
+        let mut tree = Tree::default();
+        for pair in given.list(0)? {
+            let Value::Record(pair) = pair else { return Err(wrong_type("[]*dependency.KeyPair", pair)) };
+            let value = pair.get("Value").cloned().unwrap_or(Value::Nil);
+            tree.add(&field_text(&Value::Record(pair.clone()), "Key"), value, "explode")?;
+        }
+        Ok(tree.value())
+    }),
+    function("explodeMap", 1, |_, given| {
+        let mut tree = Tree::default();
+        for (key, value) in &map(given, 0)?.entries {
+            tree.add(&key.name(), value.clone(), "explodeMap")?;
+        }
+        Ok(tree.value())
+    }),
+    function("in", 2, |_, given| Ok(Value::Bool(is_in(given.value(0), given.value(1))))),
+    function("mergeMap", 2, |_, given| Ok(merged(given.value(0), map(given, 1)?, false))),
+    function("mergeMapWithOverride", 2, |_, given| Ok(merged(given.value(0), map(given, 1)?, true))),
+    function("splitToMap", 3, |_, given| {
+        let (items, pair, text) = (given.text(0)?, given.text(1)?, given.text(2)?);
+        let parts = split(text.trim(), &items);
+        let entries: BTreeMap<Key, Value> = parts
+            .iter()
+            .filter_map(|part| part.split_once(&*pair))
+            .map(|(key, value)| (Key::from(key), Value::from(value)))
+            .collect();
+        Ok(Value::map_of(entries, Value::from("")))
+    }),
+];
+
+/// An argument that has to be a map.
+///
+/// # Errors
+/// It is something else.
+pub fn map<'a>(given: &Arguments<'a>, place: usize) -> Result<&'a Map, Refusal> {
+    match given.value(place) {
+        Value::Map(map) => Ok(map),
+        other => Err(wrong_type("map[string]interface {}", other)),
+    }
+}
+
+fn text_key(value: &Value) -> Option<Key> {
+    if let Value::Text(text) = value { Some(Key::Text(text.clone())) } else { None }
+}
+
+/// Structs by what each belongs to, which may be several keys.
+fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value, Refusal> {
+    let mut groups: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
+    for item in items {
+        let Value::Record(record) = item else { return Err(wrong_type("a list of services", item)) };
+        for key in keys(record) {
+            groups.entry(key).or_default().push(item.clone());
+        }
+    }
+    Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
+}
+
+/// Pairs by the first part of their keys, each group by the rest.
+fn by_key(pairs: &[Value]) -> Result<Value, Refusal> {
+    let mut groups: BTreeMap<Key, BTreeMap<Key, Value>> = BTreeMap::new();
+    for pair in pairs {
+        let Value::Record(record) = pair else { return Err(wrong_type("[]*dependency.KeyPair", pair)) };
+        let key = field_text(pair, "Key");
+        let Some((top, rest)) = key.split_once('/').filter(|(_, rest)| !rest.is_empty()) else { continue };
+        let values = record.shape.fields.iter().zip(&record.values);
+        let values = values.map(|(name, value)| if *name == "Key" { Value::from(rest) } else { value.clone() });
+        let shortened = Value::record(record.shape, values.collect());
+        groups.entry(Key::from(top)).or_default().insert(Key::from(rest), shortened);
+    }
+    let empty = Value::map(BTreeMap::new());
+    Ok(Value::map_of(groups.into_iter().map(|(key, group)| (key, Value::map(group))).collect(), empty))
+}
+
+/// Instances by their metadata: the values of several names, joined by underscores.
+fn by_meta(names: &str, instances: &[Value]) -> Result<Value, Refusal> {
+    let mut groups: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
+    for instance in instances {
+        let meta = match instance {
+            Value::Record(record) => record.get("ServiceMeta"),
+            other => return Err(wrong_type("[]*dependency.HealthService", other)),
+        };
+        let of = |name: &str| match meta {
+            Some(Value::Map(meta)) => meta.entries.get(&Key::from(name)).filter(|value| value.is_true()),
+            _ => None,
+        };
+        let mut parts = Vec::new();
+        for written in names.split(',') {
+            let (name, is_number) = written.strip_suffix("|int").map_or((written, false), |name| (name, true));
+            let value = of(name).map(shown);
+            let part = match (value, is_number) {
+                (value, true) => {
+                    let value = value.unwrap_or_else(|| "0".to_owned());
+                    let number = atoi(&value).map_err(|reason| format!("cannot parse {value} as number : {reason}"))?;
+                    // The sign counts as a digit, as in Go.
+                    format!("{number:05}")
+                }
+                (Some(value), false) => value,
+                (None, false) => format!("_no_{name}_"),
+            };
+            parts.push(
+                part.replace(|letter: char| !letter.is_ascii_alphanumeric() && !matches!(letter, '_' | '-'), "_"),
+            );
+        }
+        groups.entry(Key::from(parts.join("_"))).or_default().push(instance.clone());
+    }
+    Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
+}
+
+/// Whether a list has a value, or a text a part. Whole numbers and those with a fraction are never the same.
+fn is_in(whole: &Value, part: &Value) -> bool {
+    match (whole, part) {
+        (Value::List(items), part) => items.iter().any(|item| match (item, part) {
+            (Value::Int(_), Value::Int(_)) | (Value::Float(_), Value::Float(_)) | (Value::Text(_), Value::Text(_)) => {
+                item == part
+            }
+            _ => false,
+        }),
+        (Value::Text(whole), Value::Text(part)) => whole.chars().contains(&*part.chars()),
+        _ => false,
+    }
+}
+
+/// Decides by how many of the first list the second has.
+fn count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, Refusal> {
+    let wanted = given.list(0)?;
+    let found = wanted.iter().filter(|item| is_in(given.value(1), item)).count();
+    Ok(Value::Bool(decide(found, wanted.len())))
+}
+
+/// A map with what another has. What is there already stays, unless it is empty or `overrides` is set.
+pub fn merged(into: &Value, from: &Map, overrides: bool) -> Value {
+    let Value::Map(known) = into else { return Value::Map(std::sync::Arc::new(from.clone())) };
+    let mut entries = known.entries.clone();
+    for (key, value) in &from.entries {
+        let merged = match (entries.get(key), value) {
+            (Some(known @ Value::Map(_)), Value::Map(value)) => merged(known, value, overrides),
+            (Some(known), value) if known.is_true() && !(overrides && value.is_true()) => known.clone(),
+            _ => value.clone(),
+        };
+        entries.insert(key.clone(), merged);
+    }
+    Value::map_of(entries, known.absent.clone())
+}
+
+/// The most parts that a key may have: whoever writes keys must not decide how deep values are.
+const PARTS_MAX: usize = 100;
+
+/// Values by the parts of their keys.
+#[derive(Default)]
+struct Tree(BTreeMap<String, Branch>);
+
+enum Branch {
+    Value(Value),
+    Tree(Tree),
+}
+
+impl Tree {
+    fn add(&mut self, key: &str, value: Value, function: &str) -> Result<(), Refusal> {
+        if key.matches('/').count() >= PARTS_MAX {
+            return Err(format!("{function}: a key has more than {PARTS_MAX} parts").into());
+        }
+        let mut tree = self;
+        let (mut rest, mut before) = (key, key);
+        while let Some((top, below)) = rest.split_once('/') {
+            match tree.0.entry(top.to_owned()).or_insert_with(|| Branch::Tree(Tree::default())) {
+                Branch::Tree(inner) => tree = inner,
+                Branch::Value(taken) => {
+                    let (path, top, taken) = (go::quote(before), go::quote(top), go::quote(&shown(taken)));
+                    return Err(format!("{function}: not a map: {path}: {top} already has value {taken}").into());
+                }
+            }
+            (before, rest) = (rest, below);
+        }
+        if !rest.is_empty() {
+            tree.0.insert(rest.to_owned(), Branch::Value(value));
+        }
+        Ok(())
+    }
+
+    fn value(self) -> Value {
+        let value = |branch| match branch {
+            Branch::Value(value) => value,
+            Branch::Tree(tree) => tree.value(),
+        };
+        Value::map(self.0.into_iter().map(|(name, branch)| (Key::from(name), value(branch))).collect())
+    }
+}

@@ -1,0 +1,376 @@
+//! The functions of consul-template and of confd, a file for each family.
+//!
+//! A family is a table of rows; what they read and remember during a run is in [`Scope`].
+
+mod arguments;
+mod confd;
+mod each;
+mod encode;
+mod group;
+mod number;
+mod read;
+mod scratch;
+mod spew;
+mod sprig;
+mod system;
+mod text;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use agent_compat::go;
+
+use super::dependency::Dependency;
+use super::language::{Functions, MissingKey, Refusal, Template, TemplateError, Value};
+use arguments::Arguments;
+pub use confd::Keys;
+pub use each::ForEach;
+
+/// What is known so far of what templates read. A key that is not in the store is known as [`Value::Nil`].
+pub type Facts = BTreeMap<Arc<Dependency>, Value>;
+
+/// What functions ask of the machine that they run on.
+pub trait Host {
+    /// A variable of the environment.
+    fn variable(&self, name: &str) -> Option<String>;
+
+    /// The name of this machine.
+    fn name(&self) -> String;
+
+    /// Milliseconds since 1970.
+    fn now_ms(&self) -> i64;
+
+    /// What a program prints that is run with these arguments.
+    ///
+    /// # Errors
+    /// It can't be started, fails, or takes too long.
+    fn plugin(&self, program: &str, arguments: &[String]) -> Result<Vec<u8>, String>;
+
+    /// The addresses that an expression of go-sockaddr chooses.
+    ///
+    /// # Errors
+    /// It is no such expression.
+    fn addresses(&self, expression: &str) -> Result<String, String>;
+
+    /// The addresses of a host, sorted; none when it is not known.
+    fn resolve(&self, name: &str) -> Vec<String>;
+
+    /// The instances of a service in DNS, sorted: each with its port, priority and weight.
+    fn resolve_service(&self, name: &str) -> Vec<(String, [u16; 3])>;
+
+    /// Whether there is a file at a path.
+    fn file_exists(&self, path: &str) -> bool;
+
+    /// Prints for whoever looks for a mistake in a template.
+    fn print(&self, text: &[u8]);
+}
+
+/// A host with nothing to tell, for tests and fuzzing.
+pub struct SilentHost;
+
+impl Host for SilentHost {
+    fn variable(&self, _: &str) -> Option<String> {
+        None
+    }
+
+    fn name(&self) -> String {
+        String::new()
+    }
+
+    fn now_ms(&self) -> i64 {
+        0
+    }
+
+    fn plugin(&self, _: &str, _: &[String]) -> Result<Vec<u8>, String> {
+        Ok(Vec::new())
+    }
+
+    fn addresses(&self, _: &str) -> Result<String, String> {
+        Ok(String::new())
+    }
+
+    fn resolve(&self, _: &str) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn resolve_service(&self, _: &str) -> Vec<(String, [u16; 3])> {
+        Vec::new()
+    }
+
+    fn file_exists(&self, _: &str) -> bool {
+        false
+    }
+
+    fn print(&self, _: &[u8]) {}
+}
+
+/// A file that a template writes beside its own, once all that it reads is known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileToWrite {
+    /// Where.
+    pub path: String,
+    /// Its owner, by name or number; empty for whoever runs the template.
+    pub user: String,
+    /// Its group, likewise.
+    pub group: String,
+    /// Its mode.
+    pub mode: u32,
+    /// Whether the text is added to what is there.
+    pub appends: bool,
+    /// The text.
+    pub text: Vec<u8>,
+}
+
+/// What became of a run.
+#[derive(Debug, Default)]
+pub struct Rendering {
+    /// What was printed. It only counts when nothing is missing.
+    pub printed: Vec<u8>,
+    /// With `for_each`: the path and the text of each file, in place of what was printed.
+    pub each: Option<Vec<(String, Vec<u8>)>>,
+    /// All that was read.
+    pub used: BTreeSet<Dependency>,
+    /// What was read and is not known.
+    pub missing: BTreeSet<Dependency>,
+    /// Files to be written.
+    pub files: Vec<FileToWrite>,
+}
+
+/// What the functions of a template may do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Options {
+    /// Whether a key that a map does not have is a mistake.
+    pub error_on_missing_key: bool,
+    /// Functions that may not be called, by patterns with `*`.
+    pub denied: Vec<String>,
+    /// The folder that files have to be in; empty for any.
+    pub sandbox: String,
+}
+
+/// Runs a template with what is known.
+///
+/// # Errors
+/// What is wrong with it. While something is missing, that counts as not ready instead: a template need not guard against
+/// data that is still on its way.
+pub fn render(
+    template: &Template,
+    for_each: Option<&ForEach>,
+    facts: &Facts,
+    host: &dyn Host,
+    options: &Options,
+) -> Result<Rendering, (TemplateError, BTreeSet<Dependency>)> {
+    let mut scope = Scope::new(Dialect::ConsulTemplate, facts, &NO_KEYS, host, options);
+    let missing_key = if options.error_on_missing_key { MissingKey::Refused } else { MissingKey::Zero };
+    let (mut printed, mut each) = (Vec::new(), None);
+    let ran = match for_each {
+        None => template.run(&Value::Absent, missing_key, &mut scope).map(|text| printed = text),
+        Some(for_each) => for_each.run(template, missing_key, &mut scope).map(|files| each = Some(files)),
+    };
+    let mut rendering = scope.rendering;
+    match ran {
+        Ok(()) => (rendering.printed, rendering.each) = (printed, each),
+        Err(error) if rendering.missing.is_empty() => return Err((error, rendering.used)),
+        Err(_) => rendering.files.clear(),
+    }
+    Ok(rendering)
+}
+
+/// Runs a template of confd's with all keys that it may read.
+///
+/// # Errors
+/// What is wrong with it; a key that is not there is, too.
+pub fn render_keys(template: &Template, keys: &Keys, host: &dyn Host) -> Result<Vec<u8>, TemplateError> {
+    let options = Options::default();
+    let mut scope = Scope::new(Dialect::Confd, &NO_FACTS, keys, host, &options);
+    template.run(&Value::Absent, MissingKey::Absent, &mut scope)
+}
+
+static NO_FACTS: Facts = Facts::new();
+static NO_KEYS: Keys = Keys::new();
+
+/// What the functions of a run know and remember.
+pub struct Scope<'a> {
+    dialect: Dialect,
+    facts: &'a Facts,
+    /// Of confd.
+    keys: &'a Keys,
+    host: &'a dyn Host,
+    options: &'a Options,
+    rendering: Rendering,
+    scratch: BTreeMap<String, Value>,
+}
+
+impl<'a> Scope<'a> {
+    fn new(dialect: Dialect, facts: &'a Facts, keys: &'a Keys, host: &'a dyn Host, options: &'a Options) -> Self {
+        Scope { dialect, facts, keys, host, options, rendering: Rendering::default(), scratch: BTreeMap::new() }
+    }
+}
+
+/// Whose templates are read: that decides which functions there are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    /// consul-template's.
+    ConsulTemplate,
+    /// confd's.
+    Confd,
+}
+
+impl Dialect {
+    fn find(self, name: &str) -> Option<&'static Function> {
+        let among = |families: &[&'static [Function]], name: &str| {
+            families.iter().copied().flatten().find(|function| function.name == name)
+        };
+        match self {
+            Dialect::ConsulTemplate => match name.strip_prefix("sprig_") {
+                Some(name) => among(sprig::FAMILIES, name),
+                None => among(FAMILIES, name),
+            },
+            Dialect::Confd if confd::FROM_SPRIG.contains(&name) => among(sprig::FAMILIES, name),
+            Dialect::Confd if confd::AS_IN_CONSUL_TEMPLATE.contains(&name) => among(FAMILIES, name),
+            Dialect::Confd => among(&[confd::FUNCTIONS, METHODS], name),
+        }
+    }
+}
+
+impl Functions for Dialect {
+    fn knows(&self, name: &str) -> bool {
+        self.find(name).is_some()
+    }
+
+    fn call(&mut self, name: &str, _: &[Value]) -> Result<Value, Refusal> {
+        Err(format!("{name} is only called while a template runs").into())
+    }
+
+    fn execute_template(&self) -> &'static str {
+        match self {
+            Dialect::ConsulTemplate => "executeTemplate",
+            Dialect::Confd => "include",
+        }
+    }
+}
+
+impl Functions for Scope<'_> {
+    fn knows(&self, name: &str) -> bool {
+        self.dialect.knows(name)
+    }
+
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+        let Some(function) = self.dialect.find(name) else {
+            return Err(Refusal::Call(format!("function {} not defined", go::quote(name))));
+        };
+        if self.options.denied.iter().any(|pattern| go::matches(pattern, name)) {
+            return Err("function is disabled".into());
+        }
+        let got = arguments.len();
+        if got < function.least || got > function.most {
+            let want = match function.most {
+                most if most == function.least => most.to_string(),
+                _ if got < function.least => format!("at least {}", function.least),
+                most => format!("at most {most}"),
+            };
+            return Err(Refusal::Call(format!("wrong number of args for {name}: want {want} got {got}")));
+        }
+        (function.run)(self, &Arguments(arguments))
+    }
+
+    fn execute_template(&self) -> &'static str {
+        self.dialect.execute_template()
+    }
+}
+
+/// Methods that values have in every dialect.
+const METHODS: &[Function] = &[
+    function("time.Format", 2, |_, given| match given.value(0) {
+        Value::Time(at) => Ok(Value::from(go::format_time(*at, &given.text(1)?))),
+        other => Err(arguments::wrong_type("time.Time", other)),
+    }),
+    function("time.Unix", 1, |_, given| match given.value(0) {
+        Value::Time(at) => Ok(Value::Int(at.div_euclid(1_000))),
+        other => Err(arguments::wrong_type("time.Time", other)),
+    }),
+];
+
+/// A row of a family's table.
+struct Function {
+    name: &'static str,
+    /// The fewest arguments that it takes.
+    least: usize,
+    /// The most.
+    most: usize,
+    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, Refusal>,
+}
+
+/// A function with as many arguments as it takes.
+const fn function(
+    name: &'static str,
+    arguments: usize,
+    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, Refusal>,
+) -> Function {
+    Function { name, least: arguments, most: arguments, run }
+}
+
+/// A function that takes between two numbers of arguments.
+const fn variadic(
+    name: &'static str,
+    least: usize,
+    most: usize,
+    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, Refusal>,
+) -> Function {
+    Function { name, least, most, run }
+}
+
+/// Any number of arguments.
+const ANY: usize = usize::MAX;
+
+const FAMILIES: &[&[Function]] = &[
+    read::FUNCTIONS,
+    text::FUNCTIONS,
+    encode::FUNCTIONS,
+    group::FUNCTIONS,
+    number::FUNCTIONS,
+    scratch::FUNCTIONS,
+    spew::FUNCTIONS,
+    system::FUNCTIONS,
+    METHODS,
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::Key;
+    use crate::notation::{json, toml, yaml};
+
+    /// Values that are easily forgotten: none, the largest, letters of several bytes, texts that mean something elsewhere.
+    fn odd_values() -> Vec<Value> {
+        let map = Value::map([(Key::from("é"), Value::from("b"))].into());
+        let texts = ["", "éé/b", "2006 года .000", "%070000d", "[\\", "a,b", "$1", "{a: [b]}"].map(Value::from);
+        let numbers = [i64::MIN, -1, 0, 3, i64::MAX].map(Value::Int);
+        let others = [Value::Nil, Value::Bool(true), Value::Uint(u64::MAX), Value::Float(f64::NAN), Value::Float(-0.5)];
+        let lists = [Value::list([]), Value::list([Value::from("é"), Value::Int(1), map.clone()]), map];
+        texts.into_iter().chain(numbers).chain(others).chain(lists).collect()
+    }
+
+    /// A panic would end the agent.
+    #[test]
+    fn no_function_panics() {
+        let (values, facts, options) = (odd_values(), Facts::new(), Options::default());
+        let families = FAMILIES.iter().chain(sprig::FAMILIES).copied().chain([confd::FUNCTIONS]);
+        for function in families.flatten() {
+            for count in function.least..=function.most.min(function.least.max(3)) {
+                // All there are of up to two arguments; of more, those that stand beside each other as well.
+                let all = values.len().pow(u32::try_from(count.min(2)).expect("at most two"));
+                for number in 0..all {
+                    let value = |place| {
+                        values[(number / values.len().pow(place % 2) + place as usize / 2) % values.len()].clone()
+                    };
+                    let arguments: Vec<Value> = (0..u32::try_from(count).expect("a few")).map(value).collect();
+                    let mut scope = Scope::new(Dialect::Confd, &facts, &NO_KEYS, &SilentHost, &options);
+                    let _ = (function.run)(&mut scope, &Arguments(&arguments));
+                }
+            }
+        }
+        for value in &values {
+            let _ = (json::write(value, json::Style::PRETTY), toml::write(value), yaml::write(value));
+        }
+    }
+}

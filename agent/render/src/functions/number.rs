@@ -1,0 +1,87 @@
+//! What calculates.
+
+use agent_compat::go;
+
+use super::{Function, function, variadic};
+use crate::language::{Refusal, Value, shown};
+
+/// In a pipeline the first number comes last: `5 | subtract 2` is three.
+pub const FUNCTIONS: &[Function] = &[
+    function("add", 2, |_, given| calculate("add", given.value(1), given.value(0))),
+    function("divide", 2, |_, given| calculate("divide", given.value(1), given.value(0))),
+    variadic("loop", 1, 2, |_, given| match given.count() {
+        1 => Ok(Value::Numbers(0, bound(given.value(0))?)),
+        _ => Ok(Value::Numbers(bound(given.value(0))?, bound(given.value(1))?)),
+    }),
+    function("maximum", 2, |_, given| chosen("maximum", given.value(1), given.value(0))),
+    function("minimum", 2, |_, given| chosen("minimum", given.value(1), given.value(0))),
+    function("modulo", 2, |_, given| calculate("modulo", given.value(1), given.value(0))),
+    function("multiply", 2, |_, given| calculate("multiply", given.value(1), given.value(0))),
+    function("subtract", 2, |_, given| calculate("subtract", given.value(1), given.value(0))),
+];
+
+fn bound(value: &Value) -> Result<i64, Refusal> {
+    match value {
+        Value::Int(number) => Ok(*number),
+        Value::Uint(number) => Ok(i64::try_from(*number).unwrap_or(i64::MAX)),
+        Value::Text(text) if text.bytes().is_empty() => Ok(0),
+        Value::Text(text) => go::atoi(&text.chars())
+            .map_err(|reason| format!("parseInt: {}", reason.replacen("Atoi", "ParseInt", 1)).into()),
+        other => Err(format!("loop: bad argument type: {}", other.type_name()).into()),
+    }
+}
+
+fn as_float(value: &Value) -> Option<f64> {
+    match value {
+        Value::Int(number) => Some(*number as f64),
+        Value::Uint(number) => Some(*number as f64),
+        Value::Float(number) => Some(*number),
+        _ => None,
+    }
+}
+
+fn unknown(name: &str, value: &Value) -> Refusal {
+    format!("{name}: unknown type for {} ({})", go::quote(&shown(value)), value.type_name()).into()
+}
+
+/// Whole numbers stay whole, and wrap around where they have no room, as in Go.
+fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, Refusal> {
+    let (Some(one_float), Some(other_float)) = (as_float(one), as_float(other)) else {
+        return Err(unknown(name, if as_float(one).is_none() { one } else { other }));
+    };
+    if matches!(one, Value::Float(_)) || matches!(other, Value::Float(_)) {
+        return Ok(Value::Float(match name {
+            "add" => one_float + other_float,
+            "subtract" => one_float - other_float,
+            "multiply" => one_float * other_float,
+            "divide" => one_float / other_float,
+            _ => return Err(unknown(name, if matches!(one, Value::Float(_)) { one } else { other })),
+        }));
+    }
+    let whole = |value: &Value| match value {
+        Value::Uint(number) => *number as i64,
+        Value::Int(number) => *number,
+        _ => 0,
+    };
+    let (first, second) = (whole(one), whole(other));
+    if second == 0 && matches!(name, "divide" | "modulo") {
+        return Err("runtime error: integer divide by zero".into());
+    }
+    let result = match name {
+        "add" => first.wrapping_add(second),
+        "subtract" => first.wrapping_sub(second),
+        "multiply" => first.wrapping_mul(second),
+        "divide" => first.wrapping_div(second),
+        _ => first.wrapping_rem(second),
+    };
+    let are_unsigned = matches!((one, other), (Value::Uint(_), Value::Uint(_)));
+    Ok(if are_unsigned { Value::Uint(result as u64) } else { Value::Int(result) })
+}
+
+fn chosen(name: &str, one: &Value, other: &Value) -> Result<Value, Refusal> {
+    let (Some(first), Some(second)) = (as_float(one), as_float(other)) else {
+        return Err(unknown(name, if as_float(one).is_none() { one } else { other }));
+    };
+    let is_first = if name == "minimum" { first < second } else { first > second };
+    Ok(if is_first { one.clone() } else { other.clone() })
+}

@@ -1,0 +1,145 @@
+//! What reads keys, services, nodes and files.
+//!
+//! Each function names a dependency, and gives what is known of it.
+
+use super::arguments::Arguments;
+use super::{ANY, Function, Scope, function, variadic};
+use crate::answer::field_text;
+use crate::dependency::Dependency;
+use crate::language::{Refusal, Value};
+
+pub const FUNCTIONS: &[Function] = &[
+    variadic("caLeaf", 0, 1, |scope, given| match given.count() {
+        0 => Ok(Value::Nil),
+        _ => Ok(scope.read(Dependency::Leaf { service: given.text(0)?.into_owned() }).unwrap_or(Value::Nil)),
+    }),
+    variadic("caRoots", 0, ANY, |scope, _| Ok(scope.read(Dependency::Roots).unwrap_or(Value::Nil))),
+    variadic("connect", 0, ANY, |scope, given| instances(scope, given, true)),
+    variadic("datacenters", 0, 1, |scope, given| {
+        let only_reachable = match (given.count(), given.value(0)) {
+            (0, _) => false,
+            (_, Value::Bool(on)) => *on,
+            (_, other) => return Err(super::arguments::wrong_type("bool", other)),
+        };
+        scope.read_list(Dependency::Datacenters { only_reachable })
+    }),
+    function("file", 1, |scope, given| match given.text(0)?.trim() {
+        "" => Ok(Value::from("")),
+        path => {
+            let file = Dependency::File { path: path.to_owned(), sandbox: scope.options.sandbox.clone() };
+            Ok(scope.read(file).unwrap_or_else(|| Value::from("")))
+        }
+    }),
+    function("key", 1, |scope, given| match &*given.text(0)? {
+        "" => Ok(Value::from("")),
+        path => {
+            let key = Dependency::key(path)?;
+            // A template that reads a key waits until it is there.
+            Ok(scope.read(key.clone()).filter(|value| *value != Value::Nil).unwrap_or_else(|| scope.wait_for(key)))
+        }
+    }),
+    function("keyExists", 1, |scope, given| match &*given.text(0)? {
+        "" => Ok(Value::Bool(false)),
+        path => Ok(Value::Bool(scope.read(Dependency::key(path)?).is_some_and(|value| value != Value::Nil))),
+    }),
+    function("keyOrDefault", 2, |scope, given| {
+        let (path, otherwise) = (given.text(0)?, Value::Text(given.bytes(1)?.clone()));
+        if path.is_empty() {
+            return Ok(otherwise);
+        }
+        Ok(scope.read(Dependency::key(&path)?).filter(Value::is_true).unwrap_or(otherwise))
+    }),
+    function("ls", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct, false)),
+    variadic("node", 0, ANY, |scope, given| {
+        let node = Dependency::node(&given.texts_from(0)?.concat())?;
+        Ok(scope.read(node).unwrap_or(Value::Nil))
+    }),
+    variadic("nodes", 0, ANY, |scope, given| scope.read_list(Dependency::nodes(&given.texts_from(0)?.concat())?)),
+    function("safeLs", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct, true)),
+    function("safeTree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, true)),
+    variadic("service", 0, ANY, |scope, given| instances(scope, given, false)),
+    variadic("services", 0, ANY, |scope, given| scope.read_list(Dependency::services(&given.texts_from(0)?.concat())?)),
+    function("tree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, false)),
+    // What belongs to other products or editions says so, instead of being unknown.
+    variadic("exportedServices", 0, ANY, |_, _| enterprise()),
+    variadic("importedServices", 0, ANY, |_, _| enterprise()),
+    variadic("partitions", 0, ANY, |_, _| enterprise()),
+    variadic("peerings", 0, ANY, |_, _| Err("cluster peering is not supported yet".into())),
+    variadic("pkiCert", 0, ANY, |_, _| vault()),
+    variadic("secret", 0, ANY, |_, _| vault()),
+    variadic("secrets", 0, ANY, |_, _| vault()),
+    variadic("nomadService", 0, ANY, |_, _| nomad()),
+    variadic("nomadServices", 0, ANY, |_, _| nomad()),
+    variadic("nomadVar", 0, ANY, |_, _| nomad()),
+    variadic("nomadVarExists", 0, ANY, |_, _| nomad()),
+    variadic("nomadVarList", 0, ANY, |_, _| nomad()),
+    variadic("nomadVarListSafe", 0, ANY, |_, _| nomad()),
+];
+
+fn enterprise() -> Result<Value, Refusal> {
+    Err("partitions are a feature of Consul Enterprise, and not supported".into())
+}
+
+fn vault() -> Result<Value, Refusal> {
+    Err("Vault is not supported: render this template with consul-template".into())
+}
+
+fn nomad() -> Result<Value, Refusal> {
+    Err("Nomad is not supported: render this template with consul-template".into())
+}
+
+impl Scope<'_> {
+    /// What is known of a dependency. Nothing makes the run incomplete.
+    fn read(&mut self, dependency: Dependency) -> Option<Value> {
+        let known = self.facts.get(&dependency).cloned();
+        if known.is_none() {
+            self.rendering.missing.insert(dependency.clone());
+        }
+        self.rendering.used.insert(dependency);
+        known
+    }
+
+    fn read_list(&mut self, dependency: Dependency) -> Result<Value, Refusal> {
+        Ok(self.read(dependency).unwrap_or_else(|| Value::list([])))
+    }
+
+    /// Leaves the run incomplete until there is something else to know.
+    fn wait_for(&mut self, dependency: Dependency) -> Value {
+        self.rendering.missing.insert(dependency);
+        Value::from("")
+    }
+}
+
+fn instances(scope: &mut Scope<'_>, given: &Arguments<'_>, is_mesh: bool) -> Result<Value, Refusal> {
+    let written = given.texts_from(0)?.join("|");
+    if written.is_empty() {
+        return Ok(Value::list([]));
+    }
+    scope.read_list(Dependency::service(&written, is_mesh)?)
+}
+
+/// Whether a key stands right below the prefix.
+fn is_direct(key: &str) -> bool {
+    !key.is_empty() && !key.contains('/')
+}
+
+/// Whether it is a key and no folder.
+fn is_key(key: &str) -> bool {
+    !key.is_empty() && !key.ends_with('/')
+}
+
+/// The keys with a prefix. `must_be_some` waits until there is one.
+fn pairs(scope: &mut Scope<'_>, prefix: &str, wanted: fn(&str) -> bool, must_be_some: bool) -> Result<Value, Refusal> {
+    if prefix.is_empty() {
+        return Ok(Value::list([]));
+    }
+    let keys = Dependency::keys(prefix)?;
+    let found = match scope.read(keys.clone()) {
+        Some(Value::List(pairs)) => Value::list(pairs.iter().filter(|pair| wanted(&field_text(pair, "Key"))).cloned()),
+        _ => Value::list([]),
+    };
+    if must_be_some && !found.is_true() {
+        scope.wait_for(keys);
+    }
+    Ok(found)
+}

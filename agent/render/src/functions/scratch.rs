@@ -1,0 +1,42 @@
+//! `scratch`: what a template remembers while it runs.
+
+use std::collections::BTreeMap;
+
+use agent_compat::go;
+
+use super::arguments::Arguments;
+use super::{Function, Scope, function};
+use crate::language::{Key, Refusal, Value};
+
+pub const FUNCTIONS: &[Function] = &[
+    function("scratch", 0, |_, _| Ok(Value::Object("scratch"))),
+    function("scratch.Get", 1, |scope, given| Ok(scope.scratch.get(&*given.text(0)?).cloned().unwrap_or(Value::Nil))),
+    function("scratch.Key", 1, |scope, given| Ok(Value::Bool(scope.scratch.contains_key(&*given.text(0)?)))),
+    function("scratch.MapSet", 3, |scope, given| set_in_map(scope, given, true)),
+    function("scratch.MapSetX", 3, |scope, given| set_in_map(scope, given, false)),
+    function("scratch.MapValues", 1, |scope, given| {
+        Ok(match scope.scratch.get(&*given.text(0)?) {
+            Some(Value::Map(map)) => Value::list(map.entries.values().cloned()),
+            _ => Value::list([]),
+        })
+    }),
+    function("scratch.Set", 2, |scope, given| {
+        scope.scratch.insert(given.text(0)?.into_owned(), given.value(1).clone());
+        Ok(Value::from(""))
+    }),
+    function("scratch.SetX", 2, |scope, given| {
+        scope.scratch.entry(given.text(0)?.into_owned()).or_insert_with(|| given.value(1).clone());
+        Ok(Value::from(""))
+    }),
+];
+
+fn set_in_map(scope: &mut Scope<'_>, given: &Arguments<'_>, replaces: bool) -> Result<Value, Refusal> {
+    let (name, key) = (given.text(0)?, Key::Text(given.bytes(1)?.clone()));
+    let known = scope.scratch.entry(name.clone().into_owned()).or_insert_with(|| Value::map(BTreeMap::new()));
+    let Value::Map(map) = known else { return Err(format!("{} is not a map", go::quote(&name)).into()) };
+    let map = std::sync::Arc::make_mut(map);
+    if replaces || !map.entries.contains_key(&key) {
+        map.insert(key, given.value(2).clone())?;
+    }
+    Ok(Value::from(""))
+}

@@ -1,0 +1,174 @@
+//! `spew_dump` and its kin: values with their types, for whoever looks for a mistake.
+//!
+//! As the library go-spew prints them, but without the addresses of pointers.
+
+use std::fmt::Write;
+
+use agent_compat::go::quote;
+
+use super::arguments::Arguments;
+use super::{ANY, Function, Scope, variadic};
+use crate::language::{Refusal, Value, printf, shown};
+
+pub const FUNCTIONS: &[Function] = &[
+    variadic("spew_sdump", 0, ANY, |_, given| Ok(Value::from(dumped(given)))),
+    variadic("spew_sprintf", 1, ANY, |_, given| Ok(Value::from(formatted(given)?))),
+    variadic("spew_dump", 0, ANY, |scope, given| Ok(show(scope, dumped(given).as_bytes()))),
+    variadic("spew_printf", 1, ANY, |scope, given| Ok(show(scope, &formatted(given)?))),
+];
+
+/// Prints beside the template, once: not while data is on its way.
+fn show(scope: &Scope<'_>, text: &[u8]) -> Value {
+    if scope.rendering.missing.is_empty() {
+        scope.host.print(text);
+    }
+    Value::from("")
+}
+
+/// All arguments, a line or more for each.
+fn dumped(given: &Arguments<'_>) -> String {
+    let mut out = String::new();
+    for value in given.0 {
+        dump(value, 0, &mut out);
+        out.push('\n');
+    }
+    out
+}
+
+fn dump(value: &Value, depth: usize, out: &mut String) {
+    let open = format!("({}) ", value.type_name());
+    match value {
+        Value::Absent | Value::Nil => out.push_str("(interface {}) <nil>"),
+        Value::Text(text) => {
+            out.push_str(&open);
+            dump_text(&text.chars(), text.bytes().len(), out);
+        }
+        Value::List(items) => {
+            out.push_str(&open);
+            if !items.is_empty() {
+                // Writing to a text can't fail.
+                let _ = write!(out, "(len={0} cap={0}) ", items.len());
+            }
+            block(items.iter(), depth, out, |item, out| dump(item, depth + 1, out));
+        }
+        Value::Map(map) => {
+            out.push_str(&open);
+            if !map.entries.is_empty() {
+                let _ = write!(out, "(len={}) ", map.entries.len());
+            }
+            block(map.entries.iter(), depth, out, |(key, item), out| {
+                dump(&key.value(), depth + 1, out);
+                out.push_str(": ");
+                dump(item, depth + 1, out);
+            });
+        }
+        Value::Record(record) => {
+            let is_pointer = record.shape.name.starts_with('*');
+            out.push_str(if is_pointer { open.trim_end() } else { &open });
+            out.push_str(if is_pointer { "(" } else { "" });
+            block(record.shape.fields.iter().zip(&record.values), depth, out, |(name, item), out| {
+                let _ = write!(out, "{name}: ");
+                dump(item, depth + 1, out);
+            });
+            out.push_str(if is_pointer { ")" } else { "" });
+        }
+        plain => {
+            out.push_str(&open);
+            out.push_str(&shown(plain));
+        }
+    }
+}
+
+fn dump_text(text: &str, length: usize, out: &mut String) {
+    if length > 0 {
+        let _ = write!(out, "(len={length}) ");
+    }
+    out.push_str(&quote(text));
+}
+
+/// Items in braces, each on lines of its own.
+fn block<I>(
+    items: impl ExactSizeIterator<Item = I>,
+    depth: usize,
+    out: &mut String,
+    mut each: impl FnMut(I, &mut String),
+) {
+    out.push_str("{\n");
+    let count = items.len();
+    for (place, item) in items.enumerate() {
+        out.push_str(&" ".repeat(depth + 1));
+        each(item, out);
+        out.push_str(if place + 1 < count { ",\n" } else { "\n" });
+    }
+    out.push_str(&" ".repeat(depth));
+    out.push('}');
+}
+
+/// `printf`, but `%#v` prints types too.
+fn formatted(given: &Arguments<'_>) -> Result<Vec<u8>, Refusal> {
+    let format = given.text(0)?;
+    let (mut plain, mut values, mut rest, mut next) = (String::new(), given.0[1..].to_vec(), &*format, 0);
+    while let Some((before, after)) = rest.split_once('%') {
+        let flags = after.len() - after.trim_start_matches(['#', '+']).len();
+        let verb = after[flags..].chars().next().unwrap_or_default();
+        let is_typed = after[..flags].contains('#') && verb == 'v';
+        plain.push_str(before);
+        plain.push('%');
+        let mut length = flags;
+        if is_typed && let Some(value) = values.get_mut(next) {
+            let mut text = String::new();
+            typed(value, &mut text);
+            *value = Value::from(text);
+            plain.push('s');
+            length += 1;
+        } else if verb == '%' {
+            plain.push('%');
+            length += 1;
+        } else {
+            plain.push_str(&after[..flags]);
+        }
+        next += usize::from(verb != '%');
+        rest = &after[length..];
+    }
+    plain.push_str(rest);
+    Ok(printf(plain.as_bytes(), &values))
+}
+
+/// A value in one line, with the types of all that is in it.
+fn typed(value: &Value, out: &mut String) {
+    let _ = write!(out, "({})", value.type_name());
+    let separated = |place: usize, out: &mut String| {
+        if place > 0 {
+            out.push(' ');
+        }
+    };
+    match value {
+        Value::List(items) => {
+            out.push('[');
+            for (place, item) in items.iter().enumerate() {
+                separated(place, out);
+                typed(item, out);
+            }
+            out.push(']');
+        }
+        Value::Map(map) => {
+            out.push_str("map[");
+            for (place, (key, item)) in map.entries.iter().enumerate() {
+                separated(place, out);
+                let _ = write!(out, "{}:", key.name());
+                typed(item, out);
+            }
+            out.push(']');
+        }
+        Value::Record(record) => {
+            out.push('{');
+            for (place, (name, item)) in record.shape.fields.iter().zip(&record.values).enumerate() {
+                separated(place, out);
+                let _ = write!(out, "{name}:");
+                typed(item, out);
+            }
+            out.push('}');
+        }
+        plain => out.push_str(&shown(plain)),
+    }
+}

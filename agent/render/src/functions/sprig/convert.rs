@@ -1,0 +1,174 @@
+//! Numbers, digests, notations, paths, and values that stand in for others.
+
+use agent_compat::go;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ring::digest;
+
+use super::super::encode::hexadecimal;
+use super::super::{ANY, Function, function, variadic};
+use super::base32;
+use crate::language::{Refusal, Value, shown};
+use crate::notation::json;
+
+pub const FUNCTIONS: &[Function] = &[
+    variadic("add", 0, ANY, |_, given| Ok(Value::Int(given.0.iter().map(whole).fold(0, i64::wrapping_add)))),
+    function("add1", 1, |_, given| Ok(Value::Int(whole(given.value(0)).wrapping_add(1)))),
+    function("add1f", 1, |_, given| Ok(Value::Float(float(given.value(0)) + 1.0))),
+    variadic("addf", 0, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).sum()))),
+    function("adler32sum", 1, |_, given| Ok(Value::from(adler32(given.bytes(0)?.bytes()).to_string()))),
+    variadic("all", 0, ANY, |_, given| Ok(Value::Bool(given.0.iter().all(Value::is_true)))),
+    variadic("any", 0, ANY, |_, given| Ok(Value::Bool(given.0.iter().any(Value::is_true)))),
+    function("atoi", 1, |_, given| Ok(Value::Int(go::atoi(&given.text(0)?).unwrap_or(0)))),
+    function("b32dec", 1, |_, given| {
+        Ok(Value::from(base32::decode(given.bytes(0)?.bytes()).unwrap_or_else(String::into_bytes)))
+    }),
+    function("b32enc", 1, |_, given| Ok(Value::from(base32::encode(given.bytes(0)?.bytes())))),
+    function("b64dec", 1, |_, given| {
+        Ok(Value::from(go::base64::decode(given.bytes(0)?.bytes()).unwrap_or_else(String::into_bytes)))
+    }),
+    function("b64enc", 1, |_, given| Ok(Value::from(STANDARD.encode(given.bytes(0)?.bytes())))),
+    function("base", 1, |_, given| Ok(Value::from(base(&given.text(0)?)))),
+    function("ceil", 1, |_, given| Ok(Value::Float(float(given.value(0)).ceil()))),
+    function("clean", 1, |_, given| Ok(Value::from(go::clean_path(&given.text(0)?)))),
+    variadic("coalesce", 0, ANY, |_, given| {
+        Ok(given.0.iter().find(|value| value.is_true()).cloned().unwrap_or(Value::Nil))
+    }),
+    function("deepEqual", 2, |_, given| Ok(Value::Bool(given.value(0) == given.value(1)))),
+    variadic("default", 1, 2, |_, given| {
+        let value = given.value(1);
+        Ok(if given.count() == 2 && value.is_true() { value.clone() } else { given.value(0).clone() })
+    }),
+    function("dir", 1, |_, given| Ok(Value::from(dir(&given.text(0)?)))),
+    function("div", 2, |_, given| divided(given.value(0), given.value(1), i64::wrapping_div)),
+    variadic("divf", 1, ANY, |_, given| {
+        let divided = |number: f64, by: &Value| match float(by) {
+            0.0 => Err(Refusal::from("division by zero")),
+            by => Ok(number / by),
+        };
+        Ok(Value::Float(given.0[1..].iter().try_fold(float(given.value(0)), divided)?))
+    }),
+    function("empty", 1, |_, given| Ok(Value::Bool(!given.value(0).is_true()))),
+    function("ext", 1, |_, given| {
+        let path = given.text(0)?;
+        let name = path.rsplit('/').next().unwrap_or_default();
+        Ok(Value::from(name.rfind('.').map_or("", |place| &name[place..])))
+    }),
+    function("fail", 1, |_, given| Err(given.text(0)?.into_owned().into())),
+    function("float64", 1, |_, given| Ok(Value::Float(float(given.value(0))))),
+    function("floor", 1, |_, given| Ok(Value::Float(float(given.value(0)).floor()))),
+    function("fromJson", 1, |_, given| Ok(json::read(&given.text(0)?).unwrap_or(Value::Nil))),
+    function("int", 1, |_, given| Ok(Value::Int(whole(given.value(0))))),
+    function("int64", 1, |_, given| Ok(Value::Int(whole(given.value(0))))),
+    function("isAbs", 1, |_, given| Ok(Value::Bool(given.text(0)?.starts_with('/')))),
+    function("kindIs", 2, |_, given| Ok(Value::Bool(kind(given.value(1)) == given.text(0)?))),
+    function("kindOf", 1, |_, given| Ok(Value::from(kind(given.value(0))))),
+    variadic("max", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(whole).max().unwrap_or(0)))),
+    variadic("maxf", 1, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).fold(f64::NEG_INFINITY, f64::max)))),
+    variadic("min", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(whole).min().unwrap_or(0)))),
+    variadic("minf", 1, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).fold(f64::INFINITY, f64::min)))),
+    function("mod", 2, |_, given| divided(given.value(0), given.value(1), i64::wrapping_rem)),
+    variadic("mul", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(whole).fold(1, i64::wrapping_mul)))),
+    variadic("mulf", 1, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).product()))),
+    function("mustFromJson", 1, |_, given| Ok(json::read(&given.text(0)?)?)),
+    function("mustToJson", 1, |_, given| written(given.value(0), json::Style::COMPACT)),
+    function("mustToPrettyJson", 1, |_, given| written(given.value(0), json::Style::PRETTY)),
+    function("mustToRawJson", 1, |_, given| written(given.value(0), json::Style::default())),
+    variadic("round", 2, 3, |_, given| {
+        let scale = 10_f64.powi(i32::try_from(given.integer(1)?).unwrap_or(0));
+        Ok(Value::Float((float(given.value(0)) * scale).round() / scale))
+    }),
+    function("sha1sum", 1, |_, given| Ok(digested(&digest::SHA1_FOR_LEGACY_USE_ONLY, given.bytes(0)?.bytes()))),
+    function("sha256sum", 1, |_, given| Ok(digested(&digest::SHA256, given.bytes(0)?.bytes()))),
+    function("sha512sum", 1, |_, given| Ok(digested(&digest::SHA512, given.bytes(0)?.bytes()))),
+    function("sub", 2, |_, given| Ok(Value::Int(whole(given.value(0)).wrapping_sub(whole(given.value(1)))))),
+    variadic("subf", 1, ANY, |_, given| {
+        Ok(Value::Float(given.0[1..].iter().map(float).fold(float(given.value(0)), |number, less| number - less)))
+    }),
+    function("ternary", 3, |_, given| Ok(given.value(if given.value(2).is_true() { 0 } else { 1 }).clone())),
+    function("toDecimal", 1, |_, given| Ok(Value::Int(i64::from_str_radix(&shown(given.value(0)), 8).unwrap_or(0)))),
+    function("toJson", 1, |_, given| written_or_empty(given.value(0), json::Style::COMPACT)),
+    function("toPrettyJson", 1, |_, given| written_or_empty(given.value(0), json::Style::PRETTY)),
+    function("toRawJson", 1, |_, given| written_or_empty(given.value(0), json::Style::default())),
+    function("toString", 1, |_, given| Ok(Value::from(shown(given.value(0))))),
+    function("typeIs", 2, |_, given| Ok(Value::Bool(given.value(1).type_name() == given.text(0)?))),
+    function("typeIsLike", 2, |_, given| {
+        let (wanted, found) = (given.text(0)?, given.value(1).type_name());
+        Ok(Value::Bool(found == wanted || found.strip_prefix('*') == Some(&*wanted)))
+    }),
+    function("typeOf", 1, |_, given| Ok(Value::from(given.value(0).type_name()))),
+];
+
+fn digested(algorithm: &'static digest::Algorithm, bytes: &[u8]) -> Value {
+    hexadecimal(digest::digest(algorithm, bytes).as_ref())
+}
+
+fn written(value: &Value, style: json::Style) -> Result<Value, Refusal> {
+    Ok(Value::from(json::write(value, style)?))
+}
+
+/// What can't be written is empty, as Sprig says; the functions with `must` refuse it.
+fn written_or_empty(value: &Value, style: json::Style) -> Result<Value, Refusal> {
+    Ok(written(value, style).unwrap_or_else(|_| Value::from("")))
+}
+
+/// The checksum Adler-32 of RFC 1950.
+fn adler32(bytes: &[u8]) -> u32 {
+    let (sum, sums) = bytes.iter().fold((1, 0), |(sum, sums), byte| {
+        let sum = (sum + u32::from(*byte)) % 65_521;
+        (sum, (sums + sum) % 65_521)
+    });
+    sums << 16 | sum
+}
+
+fn divided(one: &Value, other: &Value, divide: fn(i64, i64) -> i64) -> Result<Value, Refusal> {
+    match whole(other) {
+        0 => Err("runtime error: integer divide by zero".into()),
+        other => Ok(Value::Int(divide(whole(one), other))),
+    }
+}
+
+/// A value as a whole number. What is none is 0.
+pub fn whole(value: &Value) -> i64 {
+    match value {
+        Value::Int(number) => *number,
+        Value::Uint(number) => i64::try_from(*number).unwrap_or(i64::MAX),
+        Value::Float(number) => *number as i64,
+        Value::Bool(on) => i64::from(*on),
+        Value::Text(text) => go::int_literal(&text.chars()).unwrap_or_else(|_| float(value) as i64),
+        _ => 0,
+    }
+}
+
+fn float(value: &Value) -> f64 {
+    match value {
+        Value::Float(number) => *number,
+        Value::Text(text) => text.chars().parse().unwrap_or(0.0),
+        other => whole(other) as f64,
+    }
+}
+
+/// Go's name for what a value is like.
+fn kind(value: &Value) -> &'static str {
+    match value {
+        Value::Absent | Value::Nil => "invalid",
+        Value::List(_) => "slice",
+        Value::Map(_) => "map",
+        Value::Record(_) => "ptr",
+        other => other.type_name(),
+    }
+}
+
+/// The last part of a path.
+pub fn base(path: &str) -> String {
+    match path.trim_end_matches('/') {
+        "" if path.is_empty() => ".".to_owned(),
+        "" => "/".to_owned(),
+        path => path.rsplit('/').next().unwrap_or_default().to_owned(),
+    }
+}
+
+/// All but the last part of a path.
+pub fn dir(path: &str) -> String {
+    go::clean_path(path.rfind('/').map_or("", |place| &path[..=place]))
+}

@@ -1,0 +1,68 @@
+//! Moments and durations. All moments are in UTC.
+
+use agent_compat::duration::{self, HOUR, MILLISECOND, MINUTE, SECOND};
+use agent_compat::go;
+
+use super::super::arguments::wrong_type;
+use super::super::{Function, Scope, function};
+use super::convert::whole;
+use crate::language::{Refusal, Value};
+
+/// Go's zero time, the start of the year 1, in milliseconds since 1970.
+const ZERO: i64 = -62_135_596_800_000;
+
+/// The units of `durationRound`. A month has 30 days there, and a year 365.
+const UNITS: &[(i64, &str)] =
+    &[(365 * 24 * HOUR, "y"), (30 * 24 * HOUR, "mo"), (24 * HOUR, "d"), (HOUR, "h"), (MINUTE, "m"), (SECOND, "s")];
+
+pub const FUNCTIONS: &[Function] = &[
+    function("ago", 1, |scope, given| {
+        let elapsed = since(scope, moment(given.value(0))?);
+        Ok(Value::from(duration::format(elapsed / SECOND * SECOND)))
+    }),
+    function("duration", 1, |_, given| {
+        let seconds = match given.value(0) {
+            Value::Text(text) => go::atoi(&text.chars()).unwrap_or(0),
+            other => whole(other),
+        };
+        Ok(Value::from(duration::format(seconds.saturating_mul(SECOND))))
+    }),
+    function("durationRound", 1, |scope, given| {
+        Ok(Value::from(rounded(match given.value(0) {
+            Value::Text(text) => duration::parse(&text.chars()).unwrap_or(0),
+            Value::Time(at) => since(scope, *at),
+            other => whole(other),
+        })))
+    }),
+    function("mustDateModify", 2, |_, given| {
+        let change = duration::parse(&given.text(0)?).map_err(|error| error.to_string())?;
+        Ok(Value::Time(moment(given.value(1))?.saturating_add(change / MILLISECOND)))
+    }),
+    function("mustToDate", 2, |_, given| Ok(Value::Time(go::parse_time_by(&given.text(0)?, &given.text(1)?)?))),
+    function("toDate", 2, |_, given| {
+        Ok(Value::Time(go::parse_time_by(&given.text(0)?, &given.text(1)?).unwrap_or(ZERO)))
+    }),
+    function("unixEpoch", 1, |_, given| Ok(Value::from(moment(given.value(0))?.div_euclid(1_000).to_string()))),
+];
+
+/// A moment in milliseconds since 1970. A number has seconds.
+fn moment(value: &Value) -> Result<i64, Refusal> {
+    match value {
+        Value::Time(at) => Ok(*at),
+        Value::Int(_) | Value::Uint(_) => Ok(whole(value).saturating_mul(1_000)),
+        other => Err(wrong_type("time.Time", other)),
+    }
+}
+
+/// Nanoseconds that have passed since a moment.
+fn since(scope: &Scope<'_>, at: i64) -> i64 {
+    scope.host.now_ms().saturating_sub(at).saturating_mul(MILLISECOND)
+}
+
+/// The largest unit of a duration with its number. What is left of smaller units is cut off.
+fn rounded(nanoseconds: i64) -> String {
+    match UNITS.iter().find(|(size, _)| nanoseconds.unsigned_abs() >= size.unsigned_abs()) {
+        Some((size, unit)) => format!("{}{unit}", nanoseconds / size),
+        None => "0s".to_owned(),
+    }
+}

@@ -1,0 +1,79 @@
+//! Maps, which Sprig calls dictionaries.
+//!
+//! Values never change here, so what changes one in Sprig refuses, instead of doing nothing.
+
+use std::collections::BTreeMap;
+
+use super::super::group::{map, merged};
+use super::super::{ANY, Function, function, variadic};
+use crate::language::{Key, Refusal, Value, shown};
+
+pub const FUNCTIONS: &[Function] = &[
+    function("deepCopy", 1, |_, given| Ok(given.value(0).clone())),
+    variadic("dict", 0, ANY, |_, given| {
+        let pairs = given
+            .0
+            .chunks(2)
+            .map(|pair| (Key::from(shown(&pair[0])), pair.get(1).cloned().unwrap_or_else(|| Value::from(""))));
+        Ok(Value::map(pairs.collect()))
+    }),
+    variadic("dig", 3, ANY, |_, given| {
+        let last = given.count() - 1;
+        let mut found = given.value(last).clone();
+        for place in 0..last - 1 {
+            let Value::Map(map) = &found else { return Ok(given.value(last - 1).clone()) };
+            match map.entries.get(&Key::Text(given.bytes(place)?.clone())) {
+                Some(value) => found = value.clone(),
+                None => return Ok(given.value(last - 1).clone()),
+            }
+        }
+        Ok(found)
+    }),
+    function("get", 2, |_, given| {
+        let found = map(given, 0)?.entries.get(&Key::Text(given.bytes(1)?.clone())).cloned();
+        Ok(found.unwrap_or_else(|| Value::from("")))
+    }),
+    function("hasKey", 2, |_, given| {
+        Ok(Value::Bool(map(given, 0)?.entries.contains_key(&Key::Text(given.bytes(1)?.clone()))))
+    }),
+    variadic("keys", 1, ANY, |_, given| {
+        let mut all = Vec::new();
+        for place in 0..given.count() {
+            all.extend(map(given, place)?.entries.keys().map(Key::value));
+        }
+        Ok(Value::list(all))
+    }),
+    variadic("merge", 1, ANY, |_, given| {
+        (1..given.count()).try_fold(given.value(0).clone(), |all, place| Ok(merged(&all, map(given, place)?, false)))
+    }),
+    variadic("mergeOverwrite", 1, ANY, |_, given| {
+        (1..given.count()).try_fold(given.value(0).clone(), |all, place| Ok(merged(&all, map(given, place)?, true)))
+    }),
+    variadic("omit", 1, ANY, |_, given| {
+        let names = given.texts_from(1)?;
+        Ok(filtered(&map(given, 0)?.entries, |key| !names.iter().any(|name| *key == Key::from(name))))
+    }),
+    variadic("pick", 1, ANY, |_, given| {
+        let names = given.texts_from(1)?;
+        Ok(filtered(&map(given, 0)?.entries, |key| names.iter().any(|name| *key == Key::from(name))))
+    }),
+    variadic("pluck", 1, ANY, |_, given| {
+        let key = Key::Text(given.bytes(0)?.clone());
+        let mut found = Vec::new();
+        for place in 1..given.count() {
+            found.extend(map(given, place)?.entries.get(&key).cloned());
+        }
+        Ok(Value::list(found))
+    }),
+    function("set", 3, |_, _| unchanging()),
+    function("unset", 2, |_, _| unchanging()),
+    function("values", 1, |_, given| Ok(Value::list(map(given, 0)?.entries.values().cloned()))),
+];
+
+fn unchanging() -> Result<Value, Refusal> {
+    Err("a dictionary can't be changed here: use merge, or scratch.MapSet".into())
+}
+
+fn filtered(entries: &BTreeMap<Key, Value>, keeps: impl Fn(&Key) -> bool) -> Value {
+    Value::map(entries.iter().filter(|(key, _)| keeps(key)).map(|(key, value)| (key.clone(), value.clone())).collect())
+}

@@ -1,0 +1,130 @@
+//! Lists: made, taken apart, put together and searched.
+
+use std::collections::BTreeMap;
+
+use super::super::{ANY, Function, function, variadic};
+use crate::language::{Key, Refusal, Value, shown};
+
+/// The longest list that a function makes.
+const ITEMS_MAX: i64 = 1 << 20;
+
+pub const FUNCTIONS: &[Function] = &[
+    function("append", 2, |_, given| Ok(Value::list(given.list(0)?.iter().chain([given.value(1)]).cloned()))),
+    function("chunk", 2, |_, given| {
+        let size = usize::try_from(given.integer(0)?).unwrap_or(0).max(1);
+        Ok(Value::list(given.list(1)?.chunks(size).map(|part| Value::list(part.iter().cloned()))))
+    }),
+    function("compact", 1, |_, given| Ok(Value::list(given.list(0)?.iter().filter(|item| item.is_true()).cloned()))),
+    variadic("concat", 0, ANY, |_, given| {
+        let mut all = Vec::new();
+        for place in 0..given.count() {
+            all.extend_from_slice(given.list(place)?);
+        }
+        Ok(Value::list(all))
+    }),
+    function("first", 1, |_, given| Ok(given.list(0)?.first().cloned().unwrap_or(Value::Nil))),
+    function("has", 2, |_, given| Ok(Value::Bool(given.list(1)?.contains(given.value(0))))),
+    function("initial", 1, |_, given| {
+        Ok(Value::list(given.list(0)?.split_last().map_or(&[][..], |(_, rest)| rest).iter().cloned()))
+    }),
+    function("join", 2, |_, given| {
+        let items = given.list(1)?.iter().map(shown);
+        Ok(Value::from(items.collect::<Vec<_>>().join(&given.text(0)?)))
+    }),
+    function("last", 1, |_, given| Ok(given.list(0)?.last().cloned().unwrap_or(Value::Nil))),
+    variadic("list", 0, ANY, |_, given| Ok(Value::list(given.0.iter().cloned()))),
+    function("prepend", 2, |_, given| Ok(Value::list([given.value(1)].into_iter().chain(given.list(0)?).cloned()))),
+    function("rest", 1, |_, given| Ok(Value::list(given.list(0)?.iter().skip(1).cloned()))),
+    function("reverse", 1, |_, given| Ok(Value::list(given.list(0)?.iter().rev().cloned()))),
+    variadic("seq", 0, 3, |_, given| {
+        let number = |place| given.integer(place);
+        let (start, end, step) = match given.count() {
+            0 => return Ok(Value::from("")),
+            1 => (1, number(0)?, if number(0)? < 1 { -1 } else { 1 }),
+            2 => (number(0)?, number(1)?, if number(1)? < number(0)? { -1 } else { 1 }),
+            _ => (number(0)?, number(2)?, number(1)?),
+        };
+        let end = if step < 0 { end.saturating_sub(1) } else { end.saturating_add(1) };
+        Ok(Value::from(steps(start, end, step)?.iter().map(shown).collect::<Vec<_>>().join(" ")))
+    }),
+    variadic("slice", 1, 3, |_, given| {
+        let items = given.list(0)?;
+        let bound = |place: usize, otherwise: usize| match place < given.count() {
+            true => Ok::<usize, Refusal>(usize::try_from(given.integer(place)?).unwrap_or(0).min(items.len())),
+            false => Ok(otherwise),
+        };
+        let (start, end) = (bound(1, 0)?, bound(2, items.len())?);
+        Ok(Value::list(items.get(start..end).unwrap_or_default().iter().cloned()))
+    }),
+    function("sortAlpha", 1, |_, given| {
+        let mut items: Vec<String> = given.list(0)?.iter().map(shown).collect();
+        items.sort();
+        Ok(Value::texts(items))
+    }),
+    function("split", 2, |_, given| {
+        let (separator, text) = (given.text(0)?, given.text(1)?);
+        numbered(parts(&text, &separator, usize::MAX))
+    }),
+    function("splitList", 2, |_, given| Ok(Value::texts(parts(&given.text(1)?, &given.text(0)?, usize::MAX)))),
+    function("splitn", 3, |_, given| {
+        let (separator, most, text) = (given.text(0)?, given.integer(1)?, given.text(2)?);
+        numbered(parts(&text, &separator, usize::try_from(most).unwrap_or(usize::MAX)))
+    }),
+    function("toStrings", 1, |_, given| Ok(Value::texts(given.list(0)?.iter().map(shown)))),
+    variadic("tuple", 0, ANY, |_, given| Ok(Value::list(given.0.iter().cloned()))),
+    function("uniq", 1, |_, given| {
+        let mut found: Vec<Value> = Vec::new();
+        for item in given.list(0)? {
+            if !found.contains(item) {
+                found.push(item.clone());
+            }
+        }
+        Ok(Value::list(found))
+    }),
+    function("until", 1, |_, given| {
+        let end = given.integer(0)?;
+        Ok(Value::list(steps(0, end, if end < 0 { -1 } else { 1 })?))
+    }),
+    function("untilStep", 3, |_, given| {
+        Ok(Value::list(steps(given.integer(0)?, given.integer(1)?, given.integer(2)?)?))
+    }),
+    variadic("without", 1, ANY, |_, given| {
+        let unwanted = &given.0[1..];
+        Ok(Value::list(given.list(0)?.iter().filter(|item| !unwanted.contains(item)).cloned()))
+    }),
+];
+
+/// So many parts of a text at most; the last has the rest. An empty separator parts its characters.
+fn parts<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Iterator<Item = &'t str> {
+    // Rust finds an empty text before the first character too, and behind the last.
+    let (most, skipped) = if separator.is_empty() { (most.min(text.chars().count()) + 1, 1) } else { (most, 0) };
+    text.splitn(most, separator).skip(skipped)
+}
+
+/// Parts by the names `_0`, `_1` and so on.
+fn numbered<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, Refusal> {
+    let mut named = BTreeMap::new();
+    for (place, part) in parts.enumerate() {
+        if place as i64 >= ITEMS_MAX {
+            return Err(format!("a dictionary of more than {ITEMS_MAX} parts").into());
+        }
+        named.insert(Key::from(format!("_{place}")), Value::from(part));
+    }
+    Ok(Value::map_of(named, Value::from("")))
+}
+
+/// Numbers from a start to before an end.
+///
+/// # Errors
+/// There would be too many.
+pub fn steps(start: i64, end: i64, step: i64) -> Result<Vec<Value>, Refusal> {
+    if step == 0 || (end > start) != (step > 0) {
+        return Ok(Vec::new());
+    }
+    let count = (i128::from(end) - i128::from(start)).abs() / i128::from(step).abs();
+    if count > i128::from(ITEMS_MAX) {
+        return Err(format!("a list of more than {ITEMS_MAX} numbers").into());
+    }
+    let next = |number: &i64| number.checked_add(step).filter(|next| if step > 0 { *next < end } else { *next > end });
+    Ok(std::iter::successors(Some(start), next).map(Value::Int).collect())
+}

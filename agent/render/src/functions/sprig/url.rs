@@ -1,0 +1,147 @@
+//! URLs, taken apart and put together.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use agent_compat::go;
+
+use super::super::arguments::wrong_type;
+use super::super::group::map;
+use super::super::{Function, function};
+use crate::language::{Key, Refusal, Value};
+
+pub const FUNCTIONS: &[Function] = &[
+    function("urlJoin", 1, |_, given| Ok(Value::from(joined(&map(given, 0)?.entries)?))),
+    function("urlParse", 1, |_, given| {
+        let url = given.text(0)?;
+        let parts =
+            parts(&url).map_err(|reason| format!("unable to parse url: parse {}: {reason}", go::quote(&url)))?;
+        Ok(Value::map(parts.into_iter().map(|(name, part)| (Key::from(name), Value::from(part))).collect()))
+    }),
+];
+
+/// The parts of a URL by name. Those that it does not have are empty.
+fn parts(url: &str) -> Result<[(&'static str, String); 9], String> {
+    if url.contains(|letter: char| letter.is_ascii_control()) {
+        return Err("net/url: invalid control character in URL".to_owned());
+    }
+    let unescaped = |part: &str| go::unescape_path(part).ok_or("invalid URL escape");
+    let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
+    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (scheme, rest) = scheme(rest)?;
+    let (opaque, rest) = if scheme.is_empty() || rest.starts_with('/') { ("", rest) } else { (rest, "") };
+    let (authority, path) = match rest.strip_prefix("//") {
+        Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
+        None => ("", rest),
+    };
+    let (userinfo, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+    let (hostname, port) = host_parts(host)?;
+    Ok([
+        ("scheme", scheme.to_ascii_lowercase()),
+        ("host", host.to_owned()),
+        ("hostname", hostname.to_owned()),
+        ("port", port.to_owned()),
+        ("path", unescaped(path)?),
+        ("query", query.to_owned()),
+        ("opaque", opaque.to_owned()),
+        ("fragment", unescaped(fragment)?),
+        ("userinfo", checked_userinfo(userinfo)?.to_owned()),
+    ])
+}
+
+/// The scheme of a URL, and what follows its colon.
+fn scheme(url: &str) -> Result<(&str, &str), &'static str> {
+    let is_scheme = |text: &str| {
+        text.starts_with(|letter: char| letter.is_ascii_alphabetic())
+            && text.chars().all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, '+' | '-' | '.'))
+    };
+    match url.split_once(':') {
+        Some(("", _)) => Err("missing protocol scheme"),
+        Some((scheme, rest)) if is_scheme(scheme) => Ok((scheme, rest)),
+        Some((segment, _)) if !segment.contains('/') => Err("first path segment in URL cannot contain colon"),
+        _ => Ok(("", url)),
+    }
+}
+
+/// The name and the port of a host. An IPv6 address is in brackets there.
+fn host_parts(host: &str) -> Result<(&str, &str), String> {
+    let (name, behind) = match host.strip_prefix('[') {
+        Some(rest) => rest.split_once(']').ok_or("missing ']' in host")?,
+        None => host.split_at(host.rfind(':').unwrap_or(host.len())),
+    };
+    match behind.strip_prefix(':') {
+        None if behind.is_empty() => Ok((name, "")),
+        Some(port) if port.bytes().all(|digit| digit.is_ascii_digit()) => Ok((name, port)),
+        _ => Err(format!("invalid port {} after host", go::quote(behind))),
+    }
+}
+
+/// Refuses what would end the user's name and password early.
+fn checked_userinfo(userinfo: &str) -> Result<&str, &'static str> {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(letter);
+    if userinfo.chars().all(is_plain) { Ok(userinfo) } else { Err("net/url: invalid userinfo") }
+}
+
+/// A URL of its parts. The host may also be given as `hostname` and `port`.
+fn joined(parts: &BTreeMap<Key, Value>) -> Result<String, Refusal> {
+    let part = |name: &str| match parts.get(&Key::from(name)) {
+        None | Some(Value::Nil | Value::Absent) => Ok(Cow::Borrowed("")),
+        Some(Value::Text(text)) => Ok(text.chars()),
+        Some(other) => Err(wrong_type("string", other)),
+    };
+    let (scheme, opaque, path) = (part("scheme")?, part("opaque")?, part("path")?);
+    let (query, fragment, userinfo) = (part("query")?, part("fragment")?, part("userinfo")?);
+    let mut host = part("host")?;
+    if host.is_empty() {
+        let (name, port) = (part("hostname")?, part("port")?);
+        let name = if name.contains(':') && !name.starts_with('[') { format!("[{name}]").into() } else { name };
+        host = if port.is_empty() { name } else { format!("{name}:{port}").into() };
+    }
+    let mut url = String::new();
+    if !scheme.is_empty() {
+        url.extend([&scheme, ":"]);
+    }
+    if opaque.is_empty() {
+        // A file has no host, and two slashes all the same. So has a path that would be taken for a host without them.
+        let is_named = !host.is_empty() || !userinfo.is_empty();
+        if is_named || !scheme.is_empty() && !path.is_empty() || path.starts_with("//") {
+            url.push_str("//");
+        }
+        if !userinfo.is_empty() {
+            url.extend([checked_userinfo(&userinfo)?, "@"]);
+        }
+        url.push_str(&host);
+        if !host.is_empty() && !path.is_empty() && !path.starts_with('/') {
+            url.push('/');
+        }
+        url.push_str(&go::escape_path(&path));
+    } else {
+        url.push_str(&opaque);
+    }
+    if !query.is_empty() {
+        url.extend(["?", &query]);
+    }
+    if !fragment.is_empty() {
+        // Go leaves a question mark there as it is.
+        url.extend(["#", &go::escape_path(&fragment).replace("%3F", "?")]);
+    }
+    Ok(url)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn whatever_is_taken_apart_means_the_same_put_together(url in "([a-z]{1,2}:)?(//)?[]a1:/?#@é%4\\[]{0,12}") {
+            if let Ok(parts) = parts(&url) {
+                let joined = joined(&parts.clone().into_iter().map(|(name, part)| (Key::from(name), Value::from(part))).collect());
+                let joined = joined.expect("all are texts");
+                prop_assert_eq!(super::parts(&joined), Ok(parts), "{}", joined);
+            }
+        }
+    }
+}

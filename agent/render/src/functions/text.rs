@@ -1,0 +1,135 @@
+//! What looks at texts and changes them.
+
+use agent_compat::go;
+use regex::{Captures, Regex};
+
+use super::{Function, function};
+use crate::language::{Refusal, TEXT_BYTES_MAX, Value};
+
+pub const FUNCTIONS: &[Function] = &[
+    function("indent", 2, |_, given| {
+        let (spaces, text) = (given.integer(0)?, given.text(1)?);
+        let spaces = usize::try_from(spaces).map_err(|_| "indent value must be a positive integer")?;
+        let lines = text.split('\n').filter(|line| !line.is_empty()).count();
+        if spaces.saturating_mul(lines.max(1)) > TEXT_BYTES_MAX {
+            return Err("the indented text is too long".into());
+        }
+        let indent = " ".repeat(spaces);
+        let indented = |line: &str| if line.is_empty() { String::new() } else { format!("{indent}{line}") };
+        Ok(Value::from(text.split('\n').map(indented).collect::<Vec<_>>().join("\n")))
+    }),
+    function("join", 2, |_, given| Ok(Value::from(joined(given.list(1)?, given.bytes(0)?.bytes())?))),
+    function("regexMatch", 2, |_, given| Ok(Value::Bool(expression(&given.text(0)?)?.is_match(&given.text(1)?)))),
+    function("regexReplaceAll", 3, |_, given| {
+        Ok(Value::from(replaced_by_pattern(&given.text(0)?, &given.text(2)?, &given.text(1)?)?))
+    }),
+    function("replaceAll", 3, |_, given| {
+        Ok(Value::from(replaced(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
+    }),
+    function("split", 2, |_, given| {
+        let (separator, text) = (given.text(0)?, given.text(1)?);
+        Ok(Value::texts(split(text.trim(), &separator)))
+    }),
+    function("toLower", 1, |_, given| Ok(Value::from(given.text(0)?.to_lowercase()))),
+    function("toTitle", 1, |_, given| Ok(Value::from(title(&given.text(0)?)))),
+    function("toUpper", 1, |_, given| Ok(Value::from(given.text(0)?.to_uppercase()))),
+    function("trim", 2, |_, given| {
+        let (letters, text) = (given.text(0)?, given.text(1)?);
+        Ok(Value::from(text.trim_matches(|letter| letters.contains(letter))))
+    }),
+    function("trimPrefix", 2, |_, given| {
+        let (prefix, text) = (given.text(0)?, given.text(1)?);
+        Ok(Value::from(text.strip_prefix(&*prefix).unwrap_or(&text)))
+    }),
+    function("trimSpace", 1, |_, given| Ok(Value::from(given.text(0)?.trim()))),
+    function("trimSuffix", 2, |_, given| {
+        let (suffix, text) = (given.text(0)?, given.text(1)?);
+        Ok(Value::from(text.strip_suffix(&*suffix).unwrap_or(&text)))
+    }),
+];
+
+/// Refuses a text that is longer than any template may hold, before it takes the memory.
+fn within_limit(length: usize) -> Result<(), Refusal> {
+    match length > TEXT_BYTES_MAX {
+        true => Err(format!("a text of more than {TEXT_BYTES_MAX} bytes").into()),
+        false => Ok(()),
+    }
+}
+
+/// Texts with a separator between them.
+///
+/// # Errors
+/// An item is no text, or the whole is too long; likewise below.
+pub fn joined(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, Refusal> {
+    let mut out = Vec::new();
+    for (place, item) in items.iter().enumerate() {
+        if place > 0 {
+            out.extend_from_slice(separator);
+        }
+        match item {
+            Value::Text(text) => out.extend_from_slice(text.bytes()),
+            other => return Err(super::arguments::wrong_type("string", other)),
+        }
+        within_limit(out.len())?;
+    }
+    Ok(out)
+}
+
+/// A text with so many parts of it replaced.
+pub fn replaced(text: &str, from: &str, to: &str, count: usize) -> Result<String, Refusal> {
+    let found = text.matches(from).count().min(count);
+    within_limit(text.len().saturating_add(found.saturating_mul(to.len())))?;
+    Ok(text.replacen(from, to, count))
+}
+
+/// A text with all replaced that an expression finds. `$1` stands for what its first group has found.
+pub fn replaced_by_pattern(pattern: &str, text: &str, to: &str) -> Result<String, Refusal> {
+    let (pattern, mut length) = (expression(pattern)?, text.len());
+    let mut refused = Ok(());
+    let new = pattern.replace_all(text, |found: &Captures<'_>| {
+        let mut new = String::new();
+        if refused.is_ok() {
+            found.expand(to, &mut new);
+            length = length.saturating_add(new.len());
+            refused = within_limit(length);
+        }
+        new
+    });
+    let new = new.into_owned();
+    refused.map(|()| new)
+}
+
+/// The parts of a text; none of an empty one. An empty separator parts its characters.
+pub fn split(text: &str, separator: &str) -> Vec<String> {
+    match (text, separator) {
+        ("", _) => Vec::new(),
+        (text, "") => text.chars().map(String::from).collect(),
+        (text, separator) => text.split(separator).map(str::to_owned).collect(),
+    }
+}
+
+/// A regular expression.
+///
+/// # Errors
+/// In the words of Go, with it.
+pub fn expression(written: &str) -> Result<Regex, Refusal> {
+    Regex::new(&go::pattern(written)).map_err(|error| {
+        let reason = error.to_string();
+        let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ");
+        format!("error parsing regexp: {reason}: `{written}`").into()
+    })
+}
+
+/// The first letter of each word in upper case. An apostrophe within a word begins no other.
+pub fn title(text: &str) -> String {
+    let mut in_word = false;
+    let mut out = String::with_capacity(text.len());
+    for letter in text.chars() {
+        match letter.is_alphanumeric() && !in_word {
+            true => out.extend(letter.to_uppercase()),
+            false => out.push(letter),
+        }
+        in_word = letter.is_alphanumeric() || in_word && matches!(letter, '\'' | '’' | '_' | '.');
+    }
+    out
+}

@@ -1,0 +1,250 @@
+//! Cuts what stands between two delimiters into words.
+
+use agent_compat::go;
+
+use super::tree::Span;
+use super::value::Text;
+
+/// A word of an action.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Token {
+    /// A keyword, a constant or the name of a function.
+    Name(String),
+    /// `.Name`
+    Field(String),
+    /// `$name`, without its sign; empty for `$`.
+    Variable(String),
+    /// A text in quotes.
+    Text(Text),
+    /// A whole number, or a character.
+    Int(i64),
+    /// A whole number above those that have a sign.
+    Uint(u64),
+    /// A number with a fraction or an exponent.
+    Float(f64),
+    /// `.`
+    Dot,
+    /// `:=`
+    Declare,
+    /// `=`
+    Assign,
+    /// `,`
+    Comma,
+    /// `|`
+    Pipe,
+    /// `(`
+    Open,
+    /// `)`
+    Close,
+    /// Any other sign.
+    Sign(char),
+    /// What can't be read, and why. Nothing follows it.
+    Mistake(String),
+}
+
+/// A word and where it stands.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Placed {
+    /// The word.
+    pub token: Token,
+    /// Where it stands.
+    pub at: Span,
+    /// Whether space stands before it.
+    pub is_apart: bool,
+}
+
+/// Reads the words of an action from `start` on. Returns them with the place behind the closing delimiter, and whether space
+/// that follows is to be left out. A mistake is the last word, since what stands before it may be wrong as well.
+pub fn words(source: &str, start: usize, closing: &str) -> (Vec<Placed>, usize, bool) {
+    let mut lexer = Lexer { source, at: start };
+    let mut found = Vec::new();
+    let mut depth = 0_usize;
+    loop {
+        let spaces = lexer.rest().len() - lexer.rest().trim_start_matches(is_space).len();
+        // The dash of ` -}}` belongs to the delimiter only behind a space.
+        let trims =
+            spaces > 0 && lexer.rest()[spaces..].strip_prefix('-').is_some_and(|rest| rest.starts_with(closing));
+        lexer.at += spaces;
+        let ends = trims || lexer.rest().starts_with(closing);
+        if ends && depth == 0 {
+            return (found, lexer.at + usize::from(trims) + closing.len(), trims);
+        }
+        let begin = lexer.at;
+        let token = match (ends, lexer.rest().is_empty()) {
+            (true, _) => Err("unclosed left paren".to_owned()),
+            (false, true) => Err("unclosed action".to_owned()),
+            (false, false) => lexer.token(closing),
+        };
+        match &token {
+            Ok(Token::Open) => depth += 1,
+            Ok(Token::Close) => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        let is_last = token.is_err();
+        let token = token.unwrap_or_else(Token::Mistake);
+        found.push(Placed { token, at: Span::new(begin, lexer.at), is_apart: spaces > 0 });
+        if is_last {
+            return (found, source.len(), false);
+        }
+    }
+}
+
+/// What Go's templates take for space.
+pub fn is_space(letter: char) -> bool {
+    matches!(letter, ' ' | '\t' | '\r' | '\n')
+}
+
+struct Lexer<'a> {
+    source: &'a str,
+    at: usize,
+}
+
+impl<'a> Lexer<'a> {
+    fn rest(&self) -> &'a str {
+        &self.source[self.at..]
+    }
+
+    fn token(&mut self, closing: &str) -> Result<Token, String> {
+        let rest = self.rest();
+        let mut letters = rest.chars();
+        let (first, second) = (letters.next().unwrap_or_default(), letters.next().unwrap_or_default());
+        let simple = |lexer: &mut Self, length, token| {
+            lexer.at += length;
+            Ok(token)
+        };
+        match first {
+            ':' if second == '=' => simple(self, 2, Token::Declare),
+            ':' => Err("expected :=".to_owned()),
+            '=' => simple(self, 1, Token::Assign),
+            ',' => simple(self, 1, Token::Comma),
+            '|' => simple(self, 1, Token::Pipe),
+            '(' => simple(self, 1, Token::Open),
+            ')' => simple(self, 1, Token::Close),
+            '"' => self.quoted(),
+            '`' => match rest[1..].find('`') {
+                Some(length) => simple(self, length + 2, Token::Text(rest[1..=length].into())),
+                None => Err("unterminated raw quoted string".to_owned()),
+            },
+            '\'' => self.character(),
+            '$' => {
+                let name = self.name(1, closing)?;
+                Ok(Token::Variable(name))
+            }
+            '.' if !second.is_ascii_digit() => match is_alphanumeric(second) {
+                true => self.name(1, closing).map(Token::Field),
+                false => simple(self, 1, Token::Dot),
+            },
+            '.' | '+' | '-' | '0'..='9' => self.number(),
+            _ if is_alphanumeric(first) => self.name(0, closing).map(Token::Name),
+            _ if first.is_ascii_graphic() => simple(self, 1, Token::Sign(first)),
+            _ => Err(format!("unrecognized character in action: {}", unicode(first))),
+        }
+    }
+
+    /// A name behind `skipped` bytes.
+    fn name(&mut self, skipped: usize, closing: &str) -> Result<String, String> {
+        let rest = &self.rest()[skipped..];
+        let length = rest.find(|letter| !is_alphanumeric(letter)).unwrap_or(rest.len());
+        let behind = rest[length..].chars().next();
+        let ends = behind.is_none_or(|letter| is_space(letter) || ".,|:=()".contains(letter));
+        if !ends && !rest[length..].starts_with(closing) {
+            return Err(format!("bad character {}", unicode(behind.unwrap_or_default())));
+        }
+        self.at += skipped + length;
+        Ok(rest[..length].to_owned())
+    }
+
+    fn quoted(&mut self) -> Result<Token, String> {
+        let rest = self.rest();
+        let mut escaped = false;
+        for (place, letter) in rest.char_indices().skip(1) {
+            match letter {
+                '\n' => break,
+                _ if escaped => escaped = false,
+                '\\' => escaped = true,
+                '"' => {
+                    let written = &rest[..=place];
+                    let text = go::unquote_bytes(written)
+                        .ok_or_else(|| format!("invalid syntax in string constant {written}"))?;
+                    self.at += written.len();
+                    return Ok(Token::Text(text.into()));
+                }
+                _ => {}
+            }
+        }
+        Err("unterminated quoted string".to_owned())
+    }
+
+    fn character(&mut self) -> Result<Token, String> {
+        let rest = self.rest();
+        let unfinished = || "unterminated character constant".to_owned();
+        // What follows a backslash does not end it.
+        let inner = rest[1..].strip_prefix('\\').map_or(&rest[1..], |escaped| {
+            let mut letters = escaped.chars();
+            letters.next();
+            letters.as_str()
+        });
+        let end = rest.len() - inner.len() + inner.find('\'').ok_or_else(unfinished)?;
+        let written = &rest[..=end];
+        let malformed = || format!("malformed character constant: {written}");
+        let inner = &written[1..written.len() - 1];
+        let text = match inner {
+            "\\'" => "'".to_owned(),
+            "\"" => "\"".to_owned(),
+            _ => {
+                let bytes = go::unquote_bytes(&format!("\"{inner}\"")).ok_or_else(malformed)?;
+                String::from_utf8(bytes).map_err(|_| malformed())?
+            }
+        };
+        let mut letters = text.chars();
+        let (Some(letter), None) = (letters.next(), letters.next()) else { return Err(malformed()) };
+        self.at += written.len();
+        Ok(Token::Int(i64::from(u32::from(letter))))
+    }
+
+    fn number(&mut self) -> Result<Token, String> {
+        let rest = self.rest();
+        let mut length = 0;
+        let mut before = ' ';
+        let is_hexadecimal = rest.trim_start_matches(['+', '-']).to_ascii_lowercase().starts_with("0x");
+        for letter in rest.chars() {
+            let is_sign = matches!(letter, '+' | '-');
+            let may_be_signed = length == 0 || !is_hexadecimal && matches!(before, 'e' | 'E');
+            if is_sign && !may_be_signed || !is_sign && !is_alphanumeric(letter) && letter != '.' {
+                break;
+            }
+            length += letter.len_utf8();
+            before = letter;
+        }
+        let written = &rest[..length];
+        let token = number_of(written).ok_or_else(|| format!("bad number syntax: {}", go::quote(written)))?;
+        self.at += length;
+        Ok(token)
+    }
+}
+
+/// A number as Go writes them: with underscores, in hexadecimal, octal or binary, with a fraction or exponent.
+fn number_of(written: &str) -> Option<Token> {
+    let unsigned = written.strip_prefix(['+', '-']).unwrap_or(written);
+    if !unsigned.starts_with(|letter: char| letter.is_ascii_digit() || letter == '.') {
+        return None;
+    }
+    if let Ok(number) = go::int_literal(written) {
+        return Some(Token::Int(number));
+    }
+    if let Ok(number) = go::uint_literal(written) {
+        return Some(Token::Uint(number));
+    }
+    let plain = written.replace('_', "");
+    let is_decimal = plain.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte));
+    plain.parse().ok().filter(|_| is_decimal).map(Token::Float)
+}
+
+fn is_alphanumeric(letter: char) -> bool {
+    letter == '_' || letter.is_alphabetic() || letter.is_numeric()
+}
+
+/// A character as Go's `%#U` writes it.
+fn unicode(letter: char) -> String {
+    format!("U+{:04X} '{letter}'", u32::from(letter))
+}

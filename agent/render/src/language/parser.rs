@@ -1,0 +1,513 @@
+//! Reads a template into its tree. What is wrong is said in the words of Go's package `text/template`.
+
+use std::collections::BTreeMap;
+
+use agent_compat::go;
+
+use super::lexer::{Placed, Token, is_space, words};
+use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
+use super::{Delimiters, TemplateError};
+
+/// How deep actions and brackets may nest.
+const DEPTH_MAX: usize = 100;
+
+/// Names with a meaning of their own where an action begins.
+const KEYWORDS: [&str; 10] = ["block", "break", "continue", "define", "else", "end", "if", "range", "template", "with"];
+
+/// Pieces by the name of the template that they make up.
+pub type Templates = BTreeMap<String, Vec<Node>>;
+
+/// Reads a template and those that it defines. `knows` tells which functions there are.
+///
+/// # Errors
+/// The first mistake, with its line.
+pub fn parse(
+    name: &str,
+    source: &str,
+    delimiters: &Delimiters,
+    knows: &dyn Fn(&str) -> bool,
+) -> Result<Templates, TemplateError> {
+    let mut parser = Parser {
+        source,
+        delimiters,
+        knows,
+        at: 0,
+        trims: false,
+        words: Vec::new(),
+        next: 0,
+        variables: vec![String::new()],
+        loops: 0,
+        depth: 0,
+        defined: Templates::new(),
+    };
+    let read = parser.pieces(false).and_then(|(nodes, _)| parser.add(name, nodes, 0));
+    read.map_err(|(place, message)| {
+        let line = 1 + source[..place.min(source.len())].matches('\n').count();
+        TemplateError(format!("template: {name}:{line}: {message}"))
+    })?;
+    Ok(parser.defined)
+}
+
+/// A place and what is wrong there.
+type Mistake = (usize, String);
+
+/// What ended a run of pieces.
+#[derive(Debug, PartialEq)]
+enum Close {
+    Source,
+    End,
+    Else,
+}
+
+struct Parser<'a> {
+    source: &'a str,
+    delimiters: &'a Delimiters,
+    knows: &'a dyn Fn(&str) -> bool,
+    /// How far the source has been read.
+    at: usize,
+    /// Whether the last action takes away the space behind it.
+    trims: bool,
+    /// The words of the action being read, and the next of them.
+    words: Vec<Placed>,
+    next: usize,
+    /// Those that are known here. The first is `$`.
+    variables: Vec<String>,
+    /// The loops around this place.
+    loops: usize,
+    depth: usize,
+    defined: Templates,
+}
+
+impl Parser<'_> {
+    /// Pieces up to an `end` or `else` that belongs to what is around them, or to the end of the source.
+    fn pieces(&mut self, is_inner: bool) -> Result<(Vec<Node>, Close), Mistake> {
+        self.depth += 1;
+        if self.depth > DEPTH_MAX {
+            return Err((self.at, format!("actions are nested more than {DEPTH_MAX} deep")));
+        }
+        let mut pieces = Vec::new();
+        let end = loop {
+            if !self.text(&mut pieces)? {
+                if is_inner {
+                    return Err((self.at, "unexpected EOF".to_owned()));
+                }
+                break Close::Source;
+            }
+            let place = self.place();
+            let end = match self.keyword().as_deref() {
+                Some("end") => Close::End,
+                Some("else") => Close::Else,
+                _ => {
+                    pieces.extend(self.action()?);
+                    continue;
+                }
+            };
+            self.next += 1;
+            if !is_inner {
+                let word = if end == Close::End { "end" } else { "else" };
+                return Err((place, format!("unexpected {{{{{word}}}}}")));
+            }
+            break end;
+        };
+        self.depth -= 1;
+        Ok((pieces, end))
+    }
+
+    /// Takes the text before the next action, and reads the words of that. Whether there is one.
+    fn text(&mut self, pieces: &mut Vec<Node>) -> Result<bool, Mistake> {
+        loop {
+            let mut start = self.at;
+            if self.trims {
+                let rest = &self.source[start..];
+                start += rest.len() - rest.trim_start_matches(is_space).len();
+                self.trims = false;
+            }
+            let rest = &self.source[start..];
+            let Some(length) = rest.find(&self.delimiters.left) else {
+                add_text(pieces, start, self.source.len());
+                self.at = self.source.len();
+                return Ok(false);
+            };
+            let mut inner = start + length + self.delimiters.left.len();
+            let behind = self.source[inner..].strip_prefix('-');
+            let trims = behind.is_some_and(|behind| behind.starts_with(is_space));
+            let text = if trims { rest[..length].trim_end_matches(is_space) } else { &rest[..length] };
+            add_text(pieces, start, start + text.len());
+            if trims {
+                inner += 1;
+            }
+            let body = &self.source[inner..];
+            let comment = if trims { body.trim_start_matches(is_space) } else { body };
+            if comment.starts_with("/*") {
+                self.skip_comment(self.source.len() - comment.len())?;
+                continue;
+            }
+            let (words, end, trims) = words(self.source, inner, &self.delimiters.right);
+            (self.words, self.next, self.at, self.trims) = (words, 0, end, trims);
+            return Ok(true);
+        }
+    }
+
+    fn skip_comment(&mut self, start: usize) -> Result<(), Mistake> {
+        let rest = &self.source[start..];
+        let length = rest[2..].find("*/").ok_or((start, "unclosed comment".to_owned()))? + 4;
+        let behind = &rest[length..];
+        let trimmed = behind.trim_start_matches(is_space).strip_prefix('-').filter(|_| behind.starts_with(is_space));
+        let (after, trims) = match trimmed.filter(|rest| rest.starts_with(&self.delimiters.right)) {
+            Some(after) => (after, true),
+            None => (behind, false),
+        };
+        let after = after
+            .strip_prefix(&*self.delimiters.right)
+            .ok_or((start, "comment ends before closing delimiter".to_owned()))?;
+        (self.at, self.trims) = (self.source.len() - after.len(), trims);
+        Ok(())
+    }
+
+    /// The keyword that comes next.
+    fn keyword(&self) -> Option<String> {
+        match &self.words.get(self.next)?.token {
+            Token::Name(name) if KEYWORDS.contains(&name.as_str()) => Some(name.clone()),
+            _ => None,
+        }
+    }
+
+    fn action(&mut self) -> Result<Option<Node>, Mistake> {
+        let place = self.place();
+        let Some(keyword) = self.keyword() else {
+            let pipeline = self.pipeline("command")?;
+            self.no_more("command")?;
+            return Ok(Some(Node::Action(pipeline)));
+        };
+        self.next += 1;
+        match keyword.as_str() {
+            "if" => self.branch("if").map(Node::If).map(Some),
+            "with" => self.branch("with").map(Node::With).map(Some),
+            "range" => self.branch("range").map(Node::Range).map(Some),
+            "break" | "continue" => {
+                self.no_more(&format!("{{{{{keyword}}}}}"))?;
+                if self.loops == 0 {
+                    return Err((place, format!("{{{{{keyword}}}}} outside {{{{range}}}}")));
+                }
+                Ok(Some(if keyword == "break" { Node::Break } else { Node::Continue }))
+            }
+            "template" => self.call(place).map(Some),
+            "define" => self.define().map(|()| None),
+            // What is left is `block`: `end` and `else` never come here.
+            _ => self.block(place).map(Some),
+        }
+    }
+
+    fn call(&mut self, place: usize) -> Result<Node, Mistake> {
+        let name = self.quoted_name("template clause")?;
+        let data = match self.words.get(self.next) {
+            None => None,
+            Some(_) => Some(self.pipeline("template clause")?),
+        };
+        self.no_more("template clause")?;
+        Ok(Node::Call { name, data, at: Span::new(place, self.end_of_words()) })
+    }
+
+    fn define(&mut self) -> Result<(), Mistake> {
+        let place = self.place();
+        if self.depth > 1 {
+            return Err((place, "unexpected <define> in command".to_owned()));
+        }
+        let name = self.quoted_name("define clause")?;
+        self.no_more("define clause")?;
+        let nodes = self.apart(place, "define clause")?;
+        self.add(&name, nodes, place)
+    }
+
+    fn block(&mut self, place: usize) -> Result<Node, Mistake> {
+        let name = self.quoted_name("block clause")?;
+        let data = self.pipeline("block clause")?;
+        self.no_more("block clause")?;
+        let at = Span::new(place, self.end_of_words());
+        let nodes = self.apart(place, "block clause")?;
+        self.add(&name, nodes, place)?;
+        Ok(Node::Call { name, data: Some(data), at })
+    }
+
+    /// The pieces of a template of its own, which sees no variables from around it.
+    fn apart(&mut self, place: usize, context: &str) -> Result<Vec<Node>, Mistake> {
+        let variables = std::mem::replace(&mut self.variables, vec![String::new()]);
+        let loops = std::mem::take(&mut self.loops);
+        let (nodes, end) = self.pieces(true)?;
+        self.no_more("end clause")?;
+        (self.variables, self.loops) = (variables, loops);
+        match end {
+            Close::End => Ok(nodes),
+            Close::Else | Close::Source => Err((place, format!("unexpected {{{{else}}}} in {context}"))),
+        }
+    }
+
+    /// One that only has space in it does not take the place of one that has more. Two that have more are a mistake.
+    fn add(&mut self, name: &str, nodes: Vec<Node>, place: usize) -> Result<(), Mistake> {
+        let is_empty = |nodes: &[Node]| {
+            nodes.iter().all(|node| matches!(node, Node::Text(at) if self.source[at.start..at.end].trim().is_empty()))
+        };
+        match self.defined.get(name) {
+            Some(_) if is_empty(&nodes) => {}
+            Some(known) if !is_empty(known) => {
+                return Err((place, format!("template: multiple definition of template {}", go::quote(name))));
+            }
+            _ => _ = self.defined.insert(name.to_owned(), nodes),
+        }
+        Ok(())
+    }
+
+    fn quoted_name(&mut self, context: &str) -> Result<String, Mistake> {
+        match self.words.get(self.next).map(|word| word.token.clone()) {
+            Some(Token::Text(name)) => {
+                self.next += 1;
+                Ok(name.chars().into_owned())
+            }
+            _ => Err(self.unexpected(context)),
+        }
+    }
+
+    /// What `if`, `with` and `range` have in common.
+    fn branch(&mut self, keyword: &str) -> Result<Branch, Mistake> {
+        let known = self.variables.len();
+        let test = self.pipeline(keyword)?;
+        self.no_more(keyword)?;
+        let is_loop = keyword == "range";
+        self.loops += usize::from(is_loop);
+        let (then, end) = self.pieces(true)?;
+        self.loops -= usize::from(is_loop);
+        let otherwise = match end {
+            Close::Else => self.otherwise(keyword)?,
+            Close::End | Close::Source => {
+                self.no_more("end clause")?;
+                Vec::new()
+            }
+        };
+        self.variables.truncate(known);
+        Ok(Branch { test, then, otherwise })
+    }
+
+    /// What follows an `else`, which may be another `if` or `with`: both end with one `end`.
+    fn otherwise(&mut self, keyword: &str) -> Result<Vec<Node>, Mistake> {
+        match (keyword, self.keyword().as_deref()) {
+            ("if", Some("if")) => {
+                self.next += 1;
+                self.nested(|parser| parser.branch("if").map(Node::If))
+            }
+            ("with", Some("with")) => {
+                self.next += 1;
+                self.nested(|parser| parser.branch("with").map(Node::With))
+            }
+            _ => {
+                self.no_more("else clause")?;
+                let place = self.at;
+                let (nodes, end) = self.pieces(true)?;
+                if end == Close::Else {
+                    return Err((place, "expected end; found {{else}}".to_owned()));
+                }
+                self.no_more("end clause")?;
+                Ok(nodes)
+            }
+        }
+    }
+
+    fn nested(&mut self, read: impl FnOnce(&mut Self) -> Result<Node, Mistake>) -> Result<Vec<Node>, Mistake> {
+        self.depth += 1;
+        if self.depth > DEPTH_MAX {
+            return Err((self.at, format!("actions are nested more than {DEPTH_MAX} deep")));
+        }
+        let node = read(self)?;
+        self.depth -= 1;
+        Ok(vec![node])
+    }
+
+    /// Commands up to the end of the action or to a closing bracket.
+    fn pipeline(&mut self, context: &str) -> Result<Pipeline, Mistake> {
+        let start = self.place();
+        let (variables, assigns) = self.declared(context)?;
+        let mut commands: Vec<Command> = Vec::new();
+        while let Some(word) = self.words.get(self.next).filter(|word| word.token != Token::Close) {
+            let place = word.at.start;
+            if matches!(word.token, Token::Declare | Token::Assign | Token::Comma | Token::Pipe | Token::Sign(_)) {
+                return Err(self.unexpected(context));
+            }
+            let command = self.command()?;
+            if !commands.is_empty() && command.operands.first().is_some_and(Operand::is_constant) {
+                let stage = commands.len() + 1;
+                return Err((place, format!("non executable command in pipeline stage {stage}")));
+            }
+            commands.push(command);
+            if self.words.get(self.next).is_some_and(|word| word.token == Token::Pipe) {
+                self.next += 1;
+            }
+        }
+        if commands.is_empty() {
+            return Err((start, format!("missing value for {context}")));
+        }
+        self.variables.extend(variables.iter().filter(|_| !assigns).cloned());
+        Ok(Pipeline { variables, assigns, commands, at: Span::new(start, self.end_of_last()) })
+    }
+
+    /// The variables before `:=` or `=`. A loop may have two.
+    fn declared(&mut self, context: &str) -> Result<(Vec<String>, bool), Mistake> {
+        let mut ahead = self.next;
+        let mut names = Vec::new();
+        while let Some(Token::Variable(name)) = self.words.get(ahead).map(|word| &word.token) {
+            names.push(name.clone());
+            match self.words.get(ahead + 1).map(|word| &word.token) {
+                Some(Token::Comma) if context == "range" && names.len() < 2 => ahead += 2,
+                Some(Token::Comma) if context == "range" || !names.is_empty() => {
+                    return Err((self.words[ahead].at.start, format!("too many declarations in {context}")));
+                }
+                Some(sign @ (Token::Declare | Token::Assign)) => {
+                    let assigns = *sign == Token::Assign;
+                    if assigns {
+                        names.iter().try_for_each(|name| self.known(name))?;
+                    }
+                    self.next = ahead + 2;
+                    return Ok((names, assigns));
+                }
+                _ => break,
+            }
+        }
+        Ok((Vec::new(), false))
+    }
+
+    fn known(&self, variable: &str) -> Result<(), Mistake> {
+        match self.variables.iter().any(|known| known == variable) {
+            true => Ok(()),
+            false => Err((self.place(), format!("undefined variable {}", go::quote(&format!("${variable}"))))),
+        }
+    }
+
+    fn command(&mut self) -> Result<Command, Mistake> {
+        let mut operands: Vec<Operand> = Vec::new();
+        while let Some(word) = self.words.get(self.next) {
+            if matches!(word.token, Token::Pipe | Token::Close) {
+                break;
+            }
+            if !operands.is_empty() && !word.is_apart {
+                return Err(self.unexpected("operand"));
+            }
+            operands.push(self.operand()?);
+        }
+        Ok(Command { operands })
+    }
+
+    /// A term with the fields that stand right behind it.
+    fn operand(&mut self) -> Result<Operand, Mistake> {
+        let term = self.term()?;
+        let behind = self.place();
+        let mut fields = Vec::new();
+        while let Some(Placed { token: Token::Field(name), is_apart: false, .. }) = self.words.get(self.next) {
+            fields.push(name.clone());
+            self.next += 1;
+        }
+        if fields.is_empty() {
+            return Ok(term);
+        }
+        let mut at = Span::new(term.at.start, self.end_of_last());
+        let kind = match term.kind {
+            Kind::Field(mut names) => {
+                names.append(&mut fields);
+                Kind::Field(names)
+            }
+            Kind::Variable(name, mut names) => {
+                names.append(&mut fields);
+                Kind::Variable(name, names)
+            }
+            Kind::Dot | Kind::Nil | Kind::Bool(_) | Kind::Text(_) | Kind::Int(_) | Kind::Uint(_) | Kind::Float(_) => {
+                let written = &self.source[term.at.start..term.at.end];
+                return Err((term.at.start, format!("unexpected . after term {}", go::quote(written))));
+            }
+            Kind::Chain(..) | Kind::Function(_) | Kind::Pipeline(_) => {
+                at.mark = behind;
+                Kind::Chain(Box::new(term), fields)
+            }
+        };
+        Ok(Operand { kind, at })
+    }
+
+    fn term(&mut self) -> Result<Operand, Mistake> {
+        let Some(word) = self.words.get(self.next).cloned() else { return Err(self.unexpected("operand")) };
+        let kind = match word.token {
+            Token::Name(name) => match name.as_str() {
+                "true" | "false" => Kind::Bool(name == "true"),
+                "nil" => Kind::Nil,
+                keyword if KEYWORDS.contains(&keyword) => return Err(self.unexpected("operand")),
+                _ if (self.knows)(&name) => Kind::Function(name),
+                _ => return Err((word.at.start, format!("function {} not defined", go::quote(&name)))),
+            },
+            Token::Field(name) => Kind::Field(vec![name]),
+            Token::Variable(name) => {
+                self.known(&name)?;
+                Kind::Variable(name, Vec::new())
+            }
+            Token::Text(text) => Kind::Text(text),
+            Token::Int(number) => Kind::Int(number),
+            Token::Uint(number) => Kind::Uint(number),
+            Token::Float(number) => Kind::Float(number),
+            Token::Dot => Kind::Dot,
+            Token::Open => {
+                self.next += 1;
+                self.depth += 1;
+                if self.depth > DEPTH_MAX {
+                    return Err((word.at.start, format!("brackets are nested more than {DEPTH_MAX} deep")));
+                }
+                let pipeline = self.pipeline("parenthesized pipeline")?;
+                self.depth -= 1;
+                // The lexer has seen to it that every bracket is closed.
+                let end = self.words.get(self.next).map_or(pipeline.at.end, |word| word.at.end);
+                self.next += 1;
+                let at = Span::new(word.at.start, end);
+                return Ok(Operand { kind: Kind::Pipeline(Box::new(pipeline)), at });
+            }
+            Token::Mistake(reason) => return Err((word.at.start, reason)),
+            Token::Declare | Token::Assign | Token::Comma | Token::Pipe | Token::Close | Token::Sign(_) => {
+                return Err(self.unexpected("operand"));
+            }
+        };
+        self.next += 1;
+        Ok(Operand { kind, at: word.at })
+    }
+
+    /// Refuses words behind the end of something.
+    fn no_more(&self, context: &str) -> Result<(), Mistake> {
+        if self.next < self.words.len() { Err(self.unexpected(context)) } else { Ok(()) }
+    }
+
+    fn unexpected(&self, context: &str) -> Mistake {
+        let word = match self.words.get(self.next) {
+            None => go::quote(&self.delimiters.right),
+            Some(Placed { token: Token::Mistake(reason), at, .. }) => return (at.start, reason.clone()),
+            Some(word) => match &self.source[word.at.start..word.at.end] {
+                keyword if KEYWORDS.contains(&keyword) => format!("<{keyword}>"),
+                long if long.chars().count() > 10 => {
+                    format!("{}...", go::quote(&long.chars().take(10).collect::<String>()))
+                }
+                short => go::quote(short),
+            },
+        };
+        (self.place(), format!("unexpected {word} in {context}"))
+    }
+
+    /// Where the next word stands, or the end of the action.
+    fn place(&self) -> usize {
+        self.words.get(self.next).map_or_else(|| self.end_of_words(), |word| word.at.start)
+    }
+
+    fn end_of_words(&self) -> usize {
+        self.words.last().map_or(self.at, |word| word.at.end)
+    }
+
+    /// Where the word before the next one ends.
+    fn end_of_last(&self) -> usize {
+        self.next.checked_sub(1).and_then(|last| self.words.get(last)).map_or(self.at, |word| word.at.end)
+    }
+}
+
+fn add_text(pieces: &mut Vec<Node>, start: usize, end: usize) {
+    if start < end {
+        pieces.push(Node::Text(Span::new(start, end)));
+    }
+}

@@ -1,0 +1,90 @@
+//! How values are printed: Go's `%v`.
+
+use agent_compat::go::{Notation, format_float, format_time};
+
+use super::value::{Key, Value};
+
+/// Prints what an action gives. Nothing at all is `<no value>`.
+pub fn print(value: &Value, out: &mut Vec<u8>) {
+    match value {
+        Value::Absent | Value::Nil => out.extend_from_slice(b"<no value>"),
+        value => print_within(value, out),
+    }
+}
+
+/// Prints several values as Go's `fmt.Sprint` does: with a space between two that are no texts.
+#[must_use]
+pub fn print_all(values: &[Value]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for (place, value) in values.iter().enumerate() {
+        let is_text = |value: &Value| matches!(value, Value::Text(_));
+        if place > 0 && !is_text(value) && !is_text(&values[place - 1]) {
+            out.push(b' ');
+        }
+        print_within(value, &mut out);
+    }
+    out
+}
+
+/// A value as text.
+#[must_use]
+pub fn shown(value: &Value) -> String {
+    let mut out = Vec::new();
+    print_within(value, &mut out);
+    String::from_utf8_lossy(&out).into_owned()
+}
+
+/// Prints a value within others.
+pub fn print_within(value: &Value, out: &mut Vec<u8>) {
+    match value {
+        Value::Absent | Value::Nil => out.extend_from_slice(b"<nil>"),
+        Value::Bool(on) => out.extend_from_slice(on.to_string().as_bytes()),
+        Value::Int(number) => out.extend_from_slice(number.to_string().as_bytes()),
+        Value::Uint(number) => out.extend_from_slice(number.to_string().as_bytes()),
+        Value::Float(number) => out.extend_from_slice(format_float(*number, Notation::Shorter, None).as_bytes()),
+        Value::Text(text) => out.extend_from_slice(text.bytes()),
+        Value::List(items) => {
+            out.push(b'[');
+            separated(items.iter(), out, print_within);
+            out.push(b']');
+        }
+        Value::Map(map) => {
+            out.extend_from_slice(b"map[");
+            separated(map.entries.iter(), out, |(key, item), out| {
+                print_key(key, out);
+                out.push(b':');
+                print_within(item, out);
+            });
+            out.push(b']');
+        }
+        // What Go has a method `String` for prints what that gives.
+        Value::Record(record) if let Some(text) = record.get("String") => print_within(text, out),
+        Value::Record(record) => {
+            // A pointer to a struct, as most are, says so.
+            out.extend_from_slice(if record.shape.name.starts_with('*') { b"&{" } else { b"{" });
+            separated(record.values.iter(), out, print_within);
+            out.push(b'}');
+        }
+        Value::Time(at) => out.extend_from_slice(format_time(*at, "2006-01-02 15:04:05.999 -0700 MST").as_bytes()),
+        Value::Numbers(start, end) => out.extend_from_slice(format!("{start}..{end}").as_bytes()),
+        Value::Object(name) => out.extend_from_slice(name.as_bytes()),
+    }
+}
+
+/// Prints a map's key.
+pub fn print_key(key: &Key, out: &mut Vec<u8>) {
+    match key {
+        Key::Text(text) => out.extend_from_slice(text.bytes()),
+        number => out.extend_from_slice(number.name().as_bytes()),
+    }
+}
+
+/// Prints items with a space between them.
+pub fn separated<I>(items: impl Iterator<Item = I>, out: &mut Vec<u8>, mut each: impl FnMut(I, &mut Vec<u8>)) {
+    for (place, item) in items.enumerate() {
+        if place > 0 {
+            out.push(b' ');
+        }
+        each(item, out);
+    }
+}

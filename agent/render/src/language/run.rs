@@ -1,0 +1,459 @@
+//! Runs a template: goes through its tree and prints.
+
+use agent_compat::go;
+
+use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
+use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, too_deep};
+use super::{Functions, MissingKey, Refusal, TEXT_BYTES_MAX, Template, TemplateError, builtin, print};
+
+/// How deep templates and actions may run within each other.
+const DEPTH_MAX: usize = 250;
+
+/// How many pieces a run may go through: more than any file needs, and done within seconds.
+const STEPS_MAX: u64 = 50_000_000;
+
+/// The most characters of the source that a message shows.
+const SHOWN_MAX: usize = 200;
+
+pub fn run(
+    template: &Template,
+    data: &Value,
+    missing_key: MissingKey,
+    functions: &mut dyn Functions,
+) -> Result<Vec<u8>, TemplateError> {
+    let mut run = Run {
+        template,
+        missing_key,
+        functions,
+        name: &template.name,
+        variables: Vec::new(),
+        printed: Vec::new(),
+        depth: 0,
+        steps: 0,
+    };
+    run.template(&template.name, data, Span::default())?;
+    Ok(run.printed)
+}
+
+/// Where a loop goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flow {
+    On,
+    Break,
+    Continue,
+}
+
+struct Run<'t, 'f> {
+    template: &'t Template,
+    missing_key: MissingKey,
+    functions: &'f mut dyn Functions,
+    /// The template that runs now.
+    name: &'t str,
+    /// The variables that are known here, the latest last.
+    variables: Vec<(&'t str, Value)>,
+    printed: Vec<u8>,
+    depth: usize,
+    steps: u64,
+}
+
+impl<'t> Run<'t, '_> {
+    fn fail<T>(&self, at: Span, reason: impl AsRef<str>) -> Result<T, TemplateError> {
+        let source = &self.template.source;
+        let before = &source[..at.mark];
+        let line = 1 + before.matches('\n').count();
+        let column = before.len() - before.rfind('\n').map_or(0, |place| place + 1);
+        let written = &source[at.start..at.end];
+        let shown = match written.char_indices().nth(SHOWN_MAX) {
+            Some((end, _)) => format!("{}...", &written[..end]),
+            None => written.to_owned(),
+        };
+        let (file, running) = (&self.template.name, go::quote(self.name));
+        let reason = reason.as_ref();
+        Err(TemplateError(format!("template: {file}:{line}:{column}: executing {running} at <{shown}>: {reason}")))
+    }
+
+    /// Prints the template of a name, with variables of its own.
+    fn template(&mut self, name: &str, data: &Value, at: Span) -> Result<(), TemplateError> {
+        let Some((name, nodes)) = self.template.templates.get_key_value(name) else {
+            return self.fail(at, format!("template {} not defined", go::quote(name)));
+        };
+        let outer = (self.name, std::mem::replace(&mut self.variables, vec![("", data.clone())]));
+        self.name = name;
+        self.nodes(nodes, data, at)?;
+        (self.name, self.variables) = outer;
+        Ok(())
+    }
+
+    fn nodes(&mut self, nodes: &'t [Node], dot: &Value, at: Span) -> Result<Flow, TemplateError> {
+        self.depth += 1;
+        if self.depth > DEPTH_MAX {
+            return self.fail(at, format!("exceeded maximum template depth ({DEPTH_MAX})"));
+        }
+        let known = self.variables.len();
+        let mut flow = Flow::On;
+        for node in nodes {
+            flow = self.node(node, dot)?;
+            if flow != Flow::On {
+                break;
+            }
+        }
+        self.variables.truncate(known);
+        self.depth -= 1;
+        Ok(flow)
+    }
+
+    fn node(&mut self, node: &'t Node, dot: &Value) -> Result<Flow, TemplateError> {
+        match node {
+            Node::Text(at) => {
+                self.step(*at)?;
+                self.printed.extend_from_slice(&self.template.source.as_bytes()[at.start..at.end]);
+            }
+            Node::Action(pipeline) => {
+                self.step(pipeline.at)?;
+                let value = self.pipeline(pipeline, dot)?;
+                if pipeline.variables.is_empty() {
+                    print::print(&value, &mut self.printed);
+                }
+            }
+            Node::If(branch) | Node::With(branch) => return self.branch(node, branch, dot),
+            Node::Range(branch) => return self.range(branch, dot),
+            Node::Call { name, data, at } => {
+                self.step(*at)?;
+                let data = match data {
+                    Some(pipeline) => self.pipeline(pipeline, dot)?,
+                    None => Value::Absent,
+                };
+                self.template(name, &data, *at)?;
+            }
+            Node::Break => return Ok(Flow::Break),
+            Node::Continue => return Ok(Flow::Continue),
+        }
+        Ok(Flow::On)
+    }
+
+    /// Stops what never ends.
+    fn step(&mut self, at: Span) -> Result<(), TemplateError> {
+        self.steps += 1;
+        if self.steps > STEPS_MAX {
+            return self.fail(at, format!("stopped after {STEPS_MAX} steps: a loop is too long"));
+        }
+        if self.printed.len() > TEXT_BYTES_MAX {
+            return self.fail(at, format!("printed more than {TEXT_BYTES_MAX} bytes"));
+        }
+        Ok(())
+    }
+
+    fn branch(&mut self, node: &'t Node, branch: &'t Branch, dot: &Value) -> Result<Flow, TemplateError> {
+        let at = branch.test.at;
+        self.step(at)?;
+        let known = self.variables.len();
+        let value = self.pipeline(&branch.test, dot)?;
+        let flow = match (value.is_true(), node) {
+            (true, Node::With(_)) => self.nodes(&branch.then, &value, at)?,
+            (true, _) => self.nodes(&branch.then, dot, at)?,
+            (false, _) => self.nodes(&branch.otherwise, dot, at)?,
+        };
+        self.variables.truncate(known);
+        Ok(flow)
+    }
+
+    fn range(&mut self, branch: &'t Branch, dot: &Value) -> Result<Flow, TemplateError> {
+        let at = branch.test.at;
+        self.step(at)?;
+        let known = self.variables.len();
+        let value = self.pipeline(&branch.test, dot)?;
+        let mut any = false;
+        let mut each = |run: &mut Self, index: Value, element: Value| {
+            any = true;
+            run.step(at)?;
+            run.set_loop_variables(&branch.test, index, &element);
+            let flow = run.nodes(&branch.then, &element, at)?;
+            Ok(flow != Flow::Break)
+        };
+        match &value {
+            Value::List(items) => {
+                for (index, item) in items.iter().enumerate() {
+                    let index = i64::try_from(index).unwrap_or(i64::MAX);
+                    if !each(self, Value::Int(index), item.clone())? {
+                        break;
+                    }
+                }
+            }
+            Value::Map(map) => {
+                for (key, item) in &map.entries {
+                    if !each(self, key.value(), item.clone())? {
+                        break;
+                    }
+                }
+            }
+            Value::Int(end) => {
+                for number in 0..*end {
+                    if !each(self, Value::Int(number), Value::Int(number))? {
+                        break;
+                    }
+                }
+            }
+            Value::Numbers(start, end) => {
+                for number in *start..*end {
+                    if !each(self, Value::Int(number - start), Value::Int(number))? {
+                        break;
+                    }
+                }
+            }
+            Value::Absent | Value::Nil => {}
+            other => {
+                return self.fail(at, format!("range can't iterate over {}", print::shown(other)));
+            }
+        }
+        let flow = if any { Flow::On } else { self.nodes(&branch.otherwise, dot, at)? };
+        self.variables.truncate(known);
+        Ok(flow)
+    }
+
+    /// A loop's only variable is the element; of two, the first is its place.
+    fn set_loop_variables(&mut self, test: &'t Pipeline, index: Value, element: &Value) {
+        match &test.variables[..] {
+            [] => {}
+            [only] => self.assign(only, element.clone()),
+            [first, second, ..] => {
+                self.assign(first, index);
+                self.assign(second, element.clone());
+            }
+        }
+    }
+
+    fn assign(&mut self, name: &str, value: Value) {
+        if let Some((_, known)) = self.variables.iter_mut().rev().find(|(known, _)| *known == name) {
+            *known = value;
+        }
+    }
+
+    fn pipeline(&mut self, pipeline: &'t Pipeline, dot: &Value) -> Result<Value, TemplateError> {
+        let mut value = None;
+        for command in &pipeline.commands {
+            value = Some(self.command(command, dot, value)?);
+        }
+        let value = value.unwrap_or(Value::Absent);
+        for name in &pipeline.variables {
+            match pipeline.assigns {
+                true => self.assign(name, value.clone()),
+                false => self.variables.push((name, value.clone())),
+            }
+        }
+        Ok(value)
+    }
+
+    /// A command's value. `last` is that of the command before, which becomes its last argument.
+    fn command(&mut self, command: &'t Command, dot: &Value, last: Option<Value>) -> Result<Value, TemplateError> {
+        let Some((first, rest)) = command.operands.split_first() else { return Ok(Value::Absent) };
+        let end = rest.last().map_or(first.at.end, |operand| operand.at.end);
+        let whole = Span { start: first.at.start, end, mark: first.at.mark };
+        match &first.kind {
+            Kind::Function(name) => self.function(name, [first.at, whole], rest, dot, last),
+            Kind::Field(names) => self.method(first, dot, names, rest, dot, last),
+            Kind::Variable(name, names) if !names.is_empty() => {
+                let value = self.variable(name);
+                self.method(first, &value, names, rest, dot, last)
+            }
+            Kind::Chain(inner, names) => {
+                let value = self.operand(inner, dot)?;
+                self.method(first, &value, names, rest, dot, last)
+            }
+            Kind::Nil => self.fail(first.at, "nil is not a command"),
+            _ if !rest.is_empty() || last.is_some() => {
+                let written = &self.template.source[first.at.start..first.at.end];
+                self.fail(first.at, format!("can't give argument to non-function {written}"))
+            }
+            _ => self.operand(first, dot),
+        }
+    }
+
+    fn operand(&mut self, operand: &'t Operand, dot: &Value) -> Result<Value, TemplateError> {
+        Ok(match &operand.kind {
+            Kind::Dot => dot.clone(),
+            Kind::Nil => Value::Nil,
+            Kind::Bool(on) => Value::Bool(*on),
+            Kind::Text(text) => Value::Text(text.clone()),
+            Kind::Int(number) => Value::Int(*number),
+            Kind::Uint(number) => return self.fail(operand.at, format!("{number} overflows int")),
+            Kind::Float(number) => Value::Float(*number),
+            Kind::Field(names) => return self.fields(operand, dot, names),
+            Kind::Variable(name, names) => {
+                let value = self.variable(name);
+                return self.fields(operand, &value, names);
+            }
+            Kind::Chain(inner, names) => {
+                let value = self.operand(inner, dot)?;
+                return self.method(operand, &value, names, &[], dot, None);
+            }
+            Kind::Function(name) => return self.function(name, [operand.at; 2], &[], dot, None),
+            Kind::Pipeline(pipeline) => return self.pipeline(pipeline, dot),
+        })
+    }
+
+    fn variable(&self, name: &str) -> Value {
+        self.variables.iter().rev().find(|(known, _)| *known == name).map_or(Value::Absent, |(_, value)| value.clone())
+    }
+
+    fn fields(&mut self, operand: &Operand, value: &Value, names: &[String]) -> Result<Value, TemplateError> {
+        let mut value = value.clone();
+        for name in names {
+            value = match field(&value, name, self.missing_key) {
+                Ok(field) => field,
+                Err(reason) => match method_of(&value, name).filter(|method| self.functions.knows(method)) {
+                    Some(method) => self.call(&method, name, [operand.at; 2], &[value])?,
+                    None => return self.fail(operand.at, reason),
+                },
+            };
+        }
+        Ok(value)
+    }
+
+    /// The field that several names lead to, or what its method gives for the arguments.
+    fn method(
+        &mut self,
+        operand: &'t Operand,
+        value: &Value,
+        names: &[String],
+        arguments: &'t [Operand],
+        dot: &Value,
+        last: Option<Value>,
+    ) -> Result<Value, TemplateError> {
+        let Some((name, before)) = names.split_last() else { return Ok(value.clone()) };
+        let value = self.fields(operand, value, before)?;
+        if let Some(method) = method_of(&value, name).filter(|method| self.functions.knows(method)) {
+            let mut arguments = self.arguments(arguments, dot, last)?;
+            if !matches!(value, Value::Object(_)) {
+                arguments.insert(0, value);
+            }
+            return self.call(&method, name, [operand.at; 2], &arguments);
+        }
+        if value == Value::Absent {
+            return Ok(value);
+        }
+        if !arguments.is_empty() || last.is_some() {
+            return self.fail(operand.at, format!("{name} has arguments but cannot be invoked as function"));
+        }
+        self.fields(operand, &value, std::slice::from_ref(name))
+    }
+
+    fn arguments(
+        &mut self,
+        operands: &'t [Operand],
+        dot: &Value,
+        last: Option<Value>,
+    ) -> Result<Vec<Value>, TemplateError> {
+        let mut arguments = Vec::with_capacity(operands.len() + 1);
+        for operand in operands {
+            arguments.push(self.operand(operand, dot)?);
+        }
+        arguments.extend(last);
+        Ok(arguments)
+    }
+
+    /// A function's value. Of its places, the first is that of its name and the other has the arguments too.
+    fn function(
+        &mut self,
+        name: &str,
+        at: [Span; 2],
+        operands: &'t [Operand],
+        dot: &Value,
+        last: Option<Value>,
+    ) -> Result<Value, TemplateError> {
+        if name == "and" || name == "or" {
+            return self.and_or(name, at[0], operands, dot, last);
+        }
+        let arguments = self.arguments(operands, dot, last)?;
+        if name == self.functions.execute_template() {
+            return self.execute_template(&arguments, at[1]);
+        }
+        self.call(name, name, at, &arguments)
+    }
+
+    /// The first argument that decides. Those behind it are not looked at.
+    fn and_or(
+        &mut self,
+        name: &str,
+        at: Span,
+        operands: &'t [Operand],
+        dot: &Value,
+        last: Option<Value>,
+    ) -> Result<Value, TemplateError> {
+        let mut value = None;
+        for operand in operands {
+            let found = self.operand(operand, dot)?;
+            let decides = found.is_true() == (name == "or");
+            value = Some(found);
+            if decides {
+                return Ok(value.unwrap_or(Value::Absent));
+            }
+        }
+        match last.or(value) {
+            Some(value) => Ok(value),
+            None => self.fail(at, format!("wrong number of args for {name}: want at least 1 got 0")),
+        }
+    }
+
+    fn execute_template(&mut self, arguments: &[Value], at: Span) -> Result<Value, TemplateError> {
+        let (name, data) = match arguments {
+            [Value::Text(name)] => (name, Value::Absent),
+            [Value::Text(name), data] => (name, data.clone()),
+            _ => return self.fail(at, "executeTemplate takes the name of a template, and its data or nothing"),
+        };
+        let printed = std::mem::take(&mut self.printed);
+        self.template(&name.chars(), &data, at)?;
+        let text = std::mem::replace(&mut self.printed, printed);
+        Ok(Value::from(text))
+    }
+
+    fn call(
+        &mut self,
+        full_name: &str,
+        name: &str,
+        [name_at, at]: [Span; 2],
+        arguments: &[Value],
+    ) -> Result<Value, TemplateError> {
+        let given = match builtin::knows(full_name) {
+            true => builtin::call(full_name, arguments),
+            false => self.functions.call(full_name, arguments),
+        };
+        match given {
+            Ok(Value::Text(text)) if text.bytes().len() > TEXT_BYTES_MAX => {
+                self.fail(at, format!("error calling {name}: a text of more than {TEXT_BYTES_MAX} bytes"))
+            }
+            Ok(value) if value.depth() > NESTED_MAX => self.fail(at, format!("error calling {name}: {}", too_deep())),
+            Ok(value) => Ok(value),
+            Err(Refusal::Call(reason)) => self.fail(name_at, reason),
+            Err(Refusal::Failed(reason)) => self.fail(at, format!("error calling {name}: {reason}")),
+        }
+    }
+}
+
+/// The function that is a method of a value.
+fn method_of(value: &Value, name: &str) -> Option<String> {
+    match value {
+        Value::Object(object) => Some(format!("{object}.{name}")),
+        Value::List(_) => Some(format!("[].{name}")),
+        Value::Time(_) => Some(format!("time.{name}")),
+        _ => None,
+    }
+}
+
+/// A field of a struct, or what a map has for its name.
+fn field(value: &Value, name: &str, missing_key: MissingKey) -> Result<Value, String> {
+    match value {
+        Value::Absent if missing_key == MissingKey::Refused => {
+            Err(format!("nil data; no entry for key {}", go::quote(name)))
+        }
+        Value::Absent => Ok(Value::Absent),
+        Value::Nil => Err(format!("nil pointer evaluating interface {{}}.{name}")),
+        Value::Map(map) => match (map.entries.get(&Key::from(name)), missing_key) {
+            (Some(value), _) => Ok(value.clone()),
+            (None, MissingKey::Absent) => Ok(Value::Absent),
+            (None, MissingKey::Zero) => Ok(map.absent.clone()),
+            (None, MissingKey::Refused) => Err(format!("map has no entry for key {}", go::quote(name))),
+        },
+        Value::Record(record) if record.get(name).is_some() => Ok(record.get(name).cloned().unwrap_or(Value::Nil)),
+        other => Err(format!("can't evaluate field {name} in type {}", other.type_name())),
+    }
+}

@@ -1,0 +1,87 @@
+//! The language against what Go makes of the same templates: `tests/cases/template/language.txt`.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::tests::cases;
+
+const CASES: &str = include_str!("../../../../tests/cases/template/language.txt");
+
+/// The functions that the cases were recorded with.
+struct Few;
+
+impl Functions for Few {
+    fn knows(&self, name: &str) -> bool {
+        ["list", "texts", "dict", "twice", "fails"].contains(&name)
+    }
+
+    fn call(&mut self, name: &str, values: &[Value]) -> Result<Value, Refusal> {
+        match (name, values) {
+            ("list" | "texts", values) => Ok(Value::list(values.iter().cloned())),
+            ("dict", values) => {
+                let pairs = values.chunks(2).filter_map(|pair| match pair {
+                    [Value::Text(key), value] => Some((Key::Text(key.clone()), value.clone())),
+                    _ => None,
+                });
+                Ok(Value::map(pairs.collect::<BTreeMap<_, _>>()))
+            }
+            ("twice", [Value::Text(text)]) => Ok(Value::from(text.bytes().repeat(2))),
+            ("twice", values) => {
+                Err(Refusal::Call(format!("wrong number of args for twice: want 1 got {}", values.len())))
+            }
+            _ => Err("no luck".into()),
+        }
+    }
+}
+
+fn run(source: &str) -> Result<String, String> {
+    let template = Template::parse("t", source, &Delimiters::default(), &Few).map_err(|error| error.to_string())?;
+    let printed = template.run(&Value::Absent, MissingKey::Zero, &mut Few).map_err(|error| error.to_string())?;
+    Ok(String::from_utf8_lossy(&printed).into_owned())
+}
+
+#[test]
+fn templates_print_what_they_print_in_go() {
+    let mut wrong = Vec::new();
+    for case in cases(CASES) {
+        let got = run(&case.template);
+        if got != case.expected {
+            wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_loop_over_a_number_counts() {
+    assert_eq!(run("{{ range 3 }}{{ . }}{{ end }}"), Ok("012".to_owned()), "as since Go 1.22");
+}
+
+#[test]
+fn what_never_ends_is_stopped() {
+    let deep = run("{{ define \"a\" }}{{ template \"a\" }}{{ end }}{{ template \"a\" }}").expect_err("it calls itself");
+    assert!(deep.contains("exceeded maximum template depth (250)"), "{deep}");
+    let endless = run("{{ $x := \"ab\" }}{{ range 100 }}{{ $x = twice $x }}{{ end }}").expect_err("it doubles a text");
+    assert!(endless.contains("a text of more than 67108864 bytes"), "{endless}");
+    let nested = run(&"{{ if true }}".repeat(200)).expect_err("it is too deep");
+    assert!(nested.contains("nested more than 100 deep"), "{nested}");
+    let brackets = run(&format!("{{{{ {}1{} }}}}", "(".repeat(200), ")".repeat(200))).expect_err("it is too deep");
+    assert!(brackets.contains("nested more than 100 deep"), "{brackets}");
+}
+
+proptest! {
+    #[test]
+    fn no_text_panics(source in "(\\{\\{-? ?|-?\\}\\}|if |range |end|else|define \"a\"|template \"a\"|\\$x|:=|\\(|\\)|\\.a|\"b\"|1|\\||printf| |x|é|'|\\\\|`|/\\*|\\*/){0,24}") {
+        let _ = run(&source);
+    }
+
+    #[test]
+    fn no_format_panics(format in "(%[-+# 0]{0,2}[0-9]{0,6}(\\.[0-9]{0,6})?(\\[[0-9]{1,2}\\])?[*vdsqxXUcbOfegtT%é]|a|%){0,3}") {
+        let values = [Value::Int(i64::MIN), Value::Float(-0.1), Value::from("é"), Value::texts(["a", "b"]), Value::Nil];
+        for first in 0..values.len() {
+            let _ = printf(format.as_bytes(), &values[first..]);
+        }
+    }
+}

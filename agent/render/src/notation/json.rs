@@ -1,0 +1,167 @@
+//! Values as JSON, as Go's `encoding/json` reads and writes it.
+
+use std::collections::BTreeMap;
+
+use agent_compat::go::{self, Notation, format_float};
+
+use crate::language::{Key, Value};
+
+/// How JSON is written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Style {
+    /// A line for each member, indented by two.
+    pub is_pretty: bool,
+    /// Escapes `<`, `>` and `&`, for texts within HTML.
+    pub escapes_html: bool,
+}
+
+impl Style {
+    /// As Go's `Marshal`.
+    pub const COMPACT: Style = Style { is_pretty: false, escapes_html: true };
+    /// As Go's `MarshalIndent`.
+    pub const PRETTY: Style = Style { is_pretty: true, escapes_html: true };
+}
+
+/// A value as JSON.
+///
+/// # Errors
+/// It has a number that JSON can't write.
+pub fn write(value: &Value, style: Style) -> Result<String, String> {
+    let mut writer = Writer { style, depth: 0, out: String::new() };
+    writer.value(value)?;
+    Ok(writer.out)
+}
+
+struct Writer {
+    style: Style,
+    depth: usize,
+    out: String,
+}
+
+impl Writer {
+    fn value(&mut self, value: &Value) -> Result<(), String> {
+        match value {
+            Value::Absent | Value::Nil | Value::Object(_) => self.out.push_str("null"),
+            Value::Bool(on) => self.out.push_str(if *on { "true" } else { "false" }),
+            Value::Int(number) => self.out.push_str(&number.to_string()),
+            Value::Uint(number) => self.out.push_str(&number.to_string()),
+            Value::Float(number) => self.out.push_str(&float(*number)?),
+            Value::Text(text) => self.text(&text.chars()),
+            Value::Time(at) => self.text(&go::format_time(*at, "2006-01-02T15:04:05.999Z07:00")),
+            Value::List(items) => self.items('[', ']', items.iter(), Self::value)?,
+            Value::Numbers(start, end) => {
+                self.items('[', ']', (*start..*end).take(1 << 20), |writer, number| writer.value(&Value::Int(number)))?;
+            }
+            Value::Map(map) => self.items('{', '}', map.entries.iter(), |writer, (key, item)| {
+                writer.text(&key.name());
+                writer.member(item)
+            })?,
+            Value::Record(record) => {
+                let members = record.shape.fields.iter().zip(&record.values);
+                self.items('{', '}', members, |writer, (name, item)| {
+                    writer.text(name);
+                    writer.member(item)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// What follows a member's name.
+    fn member(&mut self, item: &Value) -> Result<(), String> {
+        self.out.push_str(if self.style.is_pretty { ": " } else { ":" });
+        self.value(item)
+    }
+
+    fn items<I>(
+        &mut self,
+        open: char,
+        close: char,
+        items: impl Iterator<Item = I>,
+        mut each: impl FnMut(&mut Self, I) -> Result<(), String>,
+    ) -> Result<(), String> {
+        self.out.push(open);
+        self.depth += 1;
+        let mut any = false;
+        for item in items {
+            if any {
+                self.out.push(',');
+            }
+            any = true;
+            self.new_line();
+            each(self, item)?;
+        }
+        self.depth -= 1;
+        if any {
+            self.new_line();
+        }
+        self.out.push(close);
+        Ok(())
+    }
+
+    fn new_line(&mut self) {
+        if self.style.is_pretty {
+            self.out.push('\n');
+            self.out.extend(std::iter::repeat_n("  ", self.depth));
+        }
+    }
+
+    fn text(&mut self, text: &str) {
+        self.out.push('"');
+        for letter in text.chars() {
+            match letter {
+                '"' | '\\' => self.out.extend(['\\', letter]),
+                '\n' => self.out.push_str("\\n"),
+                '\r' => self.out.push_str("\\r"),
+                '\t' => self.out.push_str("\\t"),
+                '<' | '>' | '&' if self.style.escapes_html => self.escaped(letter),
+                '\0'..='\u{1f}' | '\u{2028}' | '\u{2029}' => self.escaped(letter),
+                other => self.out.push(other),
+            }
+        }
+        self.out.push('"');
+    }
+
+    fn escaped(&mut self, letter: char) {
+        self.out.push_str(&format!("\\u{:04x}", u32::from(letter)));
+    }
+}
+
+/// As JavaScript writes numbers: with an exponent only when it is very large or small.
+fn float(number: f64) -> Result<String, String> {
+    if !number.is_finite() {
+        let shown = format_float(number, Notation::Shorter, None);
+        return Err(format!("json: unsupported value: {shown}"));
+    }
+    let size = number.abs();
+    Ok(match size != 0.0 && !(1e-6..1e21).contains(&size) {
+        false => format_float(number, Notation::Plain, None),
+        true => format_float(number, Notation::Exponent, None).replace("e-0", "e-"),
+    })
+}
+
+/// The value that a JSON text stands for. All its numbers are floats, as in Go.
+///
+/// # Errors
+/// In the words of Go's decoder.
+pub fn read(text: &str) -> Result<Value, String> {
+    let value: serde_json::Value = serde_json::from_str(text).map_err(|error| go::json_error(text, &error))?;
+    Ok(value_of(&value))
+}
+
+/// The same of JSON that has been read.
+#[must_use]
+pub fn value_of(json: &serde_json::Value) -> Value {
+    match json {
+        serde_json::Value::Null => Value::Nil,
+        serde_json::Value::Bool(on) => Value::Bool(*on),
+        serde_json::Value::Number(number) => Value::Float(number.as_f64().unwrap_or(f64::NAN)),
+        serde_json::Value::String(text) => Value::from(text),
+        serde_json::Value::Array(items) => Value::list(items.iter().map(value_of)),
+        serde_json::Value::Object(members) => {
+            let entries: BTreeMap<Key, Value> =
+                members.iter().map(|(name, item)| (Key::from(name), value_of(item))).collect();
+            Value::map(entries)
+        }
+    }
+}

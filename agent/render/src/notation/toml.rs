@@ -1,0 +1,119 @@
+//! Values as TOML, written as the library that consul-template uses writes it: sorted, and tables indented by two.
+
+use agent_compat::go::{Notation, format_float};
+
+use crate::language::Value;
+
+/// A map as TOML.
+///
+/// # Errors
+/// It is no map or struct, or has something in it that TOML has no notation for.
+pub fn write(value: &Value) -> Result<String, String> {
+    let mut out = String::new();
+    let members = members(value).ok_or("toml: top-level values must be Go maps or structs")?;
+    table(&members, &mut Vec::new(), &mut out)?;
+    Ok(out.trim().to_owned())
+}
+
+/// What a map or struct has, by name.
+fn members(value: &Value) -> Option<Vec<(String, Value)>> {
+    match value {
+        Value::Map(map) => {
+            Some(map.entries.iter().map(|(key, item)| (key.name().into_owned(), item.clone())).collect())
+        }
+        Value::Record(record) => {
+            let fields = record.shape.fields.iter().zip(&record.values);
+            Some(fields.map(|(name, item)| ((*name).to_owned(), item.clone())).collect())
+        }
+        _ => None,
+    }
+}
+
+/// Writes the plain members of a table, then the tables within it.
+fn table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut String) -> Result<(), String> {
+    let indent = "  ".repeat(path.len());
+    let is_table = |value: &Value| matches!(value, Value::Map(_) | Value::Record(_));
+    let are_tables = |value: &Value| matches!(value, Value::List(items) if items.first().is_some_and(is_table));
+    for (name, value) in members.iter().filter(|(_, value)| !is_table(value) && !are_tables(value)) {
+        // There is no notation for nothing.
+        if !matches!(value, Value::Nil | Value::Absent) {
+            out.push_str(&format!("{indent}{} = ", key(name)));
+            plain(value, out)?;
+            out.push('\n');
+        }
+    }
+    for (name, value) in members {
+        let inner = match value {
+            Value::List(items) if are_tables(value) => items.to_vec(),
+            value if is_table(value) => vec![value.clone()],
+            _ => continue,
+        };
+        path.push(key(name));
+        let (open, close) = if are_tables(value) { ("[[", "]]") } else { ("[", "]") };
+        for item in inner {
+            let members = self::members(&item).ok_or("toml: array mixes tables with other values")?;
+            // Tables within tables follow without an empty line, lists of them do not.
+            if !out.is_empty() && (path.len() == 1 || open == "[[") {
+                out.push('\n');
+            }
+            out.push_str(&format!("{indent}{open}{}{close}\n", path.join(".")));
+            table(&members, path, out)?;
+        }
+        path.pop();
+    }
+    Ok(())
+}
+
+fn key(name: &str) -> String {
+    let is_bare = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-');
+    match !name.is_empty() && name.chars().all(is_bare) {
+        true => name.to_owned(),
+        false => quoted(name),
+    }
+}
+
+fn plain(value: &Value, out: &mut String) -> Result<(), String> {
+    match value {
+        Value::Bool(on) => out.push_str(if *on { "true" } else { "false" }),
+        Value::Int(number) => out.push_str(&number.to_string()),
+        Value::Uint(number) => out.push_str(&number.to_string()),
+        Value::Float(number) => {
+            let written = format_float(*number, Notation::Plain, None);
+            out.push_str(&written);
+            if !written.contains('.') {
+                out.push_str(".0");
+            }
+        }
+        Value::Text(text) => out.push_str(&quoted(&text.chars())),
+        Value::List(items) => {
+            out.push('[');
+            for (place, item) in items.iter().enumerate() {
+                if place > 0 {
+                    out.push_str(", ");
+                }
+                plain(item, out)?;
+            }
+            out.push(']');
+        }
+        other => return Err(format!("toml: unsupported type: {}", other.type_name())),
+    }
+    Ok(())
+}
+
+fn quoted(text: &str) -> String {
+    let mut out = String::from("\"");
+    for letter in text.chars() {
+        match letter {
+            '"' | '\\' => out.extend(['\\', letter]),
+            '\u{8}' => out.push_str("\\b"),
+            '\t' => out.push_str("\\t"),
+            '\n' => out.push_str("\\n"),
+            '\u{c}' => out.push_str("\\f"),
+            '\r' => out.push_str("\\r"),
+            '\0'..='\u{1f}' | '\u{7f}' => out.push_str(&format!("\\u{:04x}", u32::from(letter))),
+            other => out.push(other),
+        }
+    }
+    out.push('"');
+    out
+}

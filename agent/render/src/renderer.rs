@@ -1,0 +1,272 @@
+//! Which templates are run again, when what they print counts, and what has to be watched for them.
+//!
+//! A machine: it is told what has been learned and what time it is. A change runs those templates again that read what
+//! changed, and no others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_compat::time::Instant;
+
+use super::dependency::Dependency;
+use super::functions::{Facts, ForEach, Host, Options, Rendering, render};
+use super::language::{Template, TemplateError, Value};
+
+/// How long changes are collected before a template is rendered again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// How long nothing may have changed.
+    pub min: Duration,
+    /// How long it is put off at most, if changes don't stop.
+    pub max: Duration,
+}
+
+/// A template and how it is run.
+#[derive(Debug)]
+pub struct Source {
+    /// The template.
+    pub template: Template,
+    /// Of what it makes a file each; `None` for one file.
+    pub for_each: Option<ForEach>,
+    /// What its functions may do.
+    pub options: Options,
+    /// How long changes are collected; `None` for not at all.
+    pub wait: Option<Wait>,
+}
+
+/// What is to be done now. Templates are known by their place in the list that the renderer was made with.
+#[derive(Debug, Default)]
+pub struct Step {
+    /// What templates have printed, to be written.
+    pub rendered: Vec<(usize, Rendering)>,
+    /// Templates that went wrong.
+    pub failed: Vec<(usize, TemplateError)>,
+    /// Templates that have run and miss something, with what that is.
+    pub waiting: Vec<(usize, Vec<Dependency>)>,
+    /// What is read from now on: it is to be asked for, and every change of it told.
+    pub watch: Vec<Arc<Dependency>>,
+    /// What no template reads any more.
+    pub forget: Vec<Arc<Dependency>>,
+}
+
+struct Entry {
+    source: Source,
+    used: BTreeSet<Arc<Dependency>>,
+    /// Whether something that it reads has changed since it was run.
+    is_outdated: bool,
+    /// Whether it has ever had all that it reads.
+    was_rendered: bool,
+    /// When the changes that are being collected count, and until when that can be put off.
+    due: Option<(Instant, Instant)>,
+}
+
+/// The templates of a process with what is known of what they read.
+pub struct Renderer {
+    entries: Vec<Entry>,
+    facts: Facts,
+    /// The templates that read something. There may be thousands of such things: each is kept once, and named by reference.
+    readers: BTreeMap<Arc<Dependency>, Vec<usize>>,
+}
+
+impl Renderer {
+    /// Templates that have not been run.
+    #[must_use]
+    pub fn new(sources: Vec<Source>) -> Renderer {
+        let entry = |source| Entry { source, used: BTreeSet::new(), is_outdated: true, was_rendered: false, due: None };
+        Renderer { entries: sources.into_iter().map(entry).collect(), facts: Facts::new(), readers: BTreeMap::new() }
+    }
+
+    /// Takes in what has been learned. What no template reads is forgotten at once.
+    pub fn learn(&mut self, dependency: &Dependency, value: Value) {
+        let Some((dependency, readers)) = self.readers.get_key_value(dependency) else { return };
+        if self.facts.get(dependency) == Some(&value) {
+            return;
+        }
+        self.facts.insert(Arc::clone(dependency), value);
+        for reader in readers {
+            self.entries[*reader].is_outdated = true;
+        }
+    }
+
+    /// Whether every template has been rendered at least once.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.entries.iter().all(|entry| entry.was_rendered)
+    }
+
+    /// When [`Renderer::step`] has something to do, even if nothing is learned.
+    #[must_use]
+    pub fn next_step(&self) -> Option<Instant> {
+        self.entries.iter().filter_map(|entry| entry.due).map(|(at, _)| at).min()
+    }
+
+    /// Runs what has to be run.
+    pub fn step(&mut self, now: Instant, host: &dyn Host) -> Step {
+        let mut step = Step::default();
+        // What templates began or ceased to read: another one may have done the opposite since.
+        let mut touched: BTreeMap<Arc<Dependency>, bool> = BTreeMap::new();
+        // The first files are written as soon as they can be.
+        let collects = self.is_complete();
+        for place in 0..self.entries.len() {
+            let entry = &mut self.entries[place];
+            let is_due = entry.due.is_some_and(|(at, _)| at <= now);
+            if !entry.is_outdated && !is_due {
+                continue;
+            }
+            entry.is_outdated = false;
+            let Source { template, for_each, options, .. } = &entry.source;
+            let rendered = render(template, for_each.as_ref(), &self.facts, host, options);
+            let used = match &rendered {
+                Ok(rendering) => rendering.used.clone(),
+                Err((_, used)) => used.clone(),
+            };
+            self.set_used(place, used, &mut touched);
+            let entry = &mut self.entries[place];
+            match rendered {
+                Err((error, _)) => step.failed.push((place, error)),
+                Ok(rendering) if !rendering.missing.is_empty() => {
+                    step.waiting.push((place, rendering.missing.into_iter().collect()));
+                }
+                Ok(rendering) => match entry.source.wait {
+                    Some(wait) if collects && !is_due => {
+                        let until = entry.due.map_or(now + wait.max, |(_, until)| until);
+                        entry.due = Some(((now + wait.min).min(until), until));
+                    }
+                    _ => {
+                        (entry.due, entry.was_rendered) = (None, true);
+                        step.rendered.push((place, rendering));
+                    }
+                },
+            }
+        }
+        for (dependency, was_read) in touched {
+            match (was_read, self.readers.contains_key(&dependency)) {
+                (false, true) => step.watch.push(dependency),
+                (true, false) => step.forget.push(dependency),
+                (true, true) | (false, false) => {}
+            }
+        }
+        step
+    }
+
+    /// Notes what a template reads now. `touched` learns of each difference, and whether somebody read it before the step.
+    fn set_used(&mut self, place: usize, used: BTreeSet<Dependency>, touched: &mut BTreeMap<Arc<Dependency>, bool>) {
+        let known = |new: Dependency| match self.readers.get_key_value(&new) {
+            Some((known, _)) => Arc::clone(known),
+            None => Arc::new(new),
+        };
+        let used: BTreeSet<Arc<Dependency>> = used.into_iter().map(known).collect();
+        let before = std::mem::take(&mut self.entries[place].used);
+        for gone in before.difference(&used) {
+            if let Some(readers) = self.readers.get_mut(gone) {
+                touched.entry(Arc::clone(gone)).or_insert(true);
+                readers.retain(|reader| *reader != place);
+                if readers.is_empty() {
+                    self.readers.remove(gone);
+                    self.facts.remove(gone);
+                }
+            }
+        }
+        for new in used.difference(&before) {
+            touched.entry(Arc::clone(new)).or_insert_with(|| self.readers.contains_key(new));
+            self.readers.entry(Arc::clone(new)).or_default().push(place);
+        }
+        self.entries[place].used = used;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::functions::Dialect;
+    use crate::language::Delimiters;
+    use crate::tests::Machine;
+
+    fn renderer(sources: &[&str], wait: Option<Wait>) -> Renderer {
+        let source = |text: &&str| Source {
+            template: Template::parse("t", *text, &Delimiters::default(), &Dialect::ConsulTemplate)
+                .expect("it can be read"),
+            for_each: None,
+            options: Options::default(),
+            wait,
+        };
+        Renderer::new(sources.iter().map(source).collect())
+    }
+
+    fn at(seconds: u64) -> Instant {
+        Instant::from_start(Duration::from_secs(seconds))
+    }
+
+    /// What a step renders, watches and forgets, in short.
+    fn step(renderer: &mut Renderer, now: Instant) -> (Vec<String>, String, String) {
+        let step = renderer.step(now, &Machine);
+        assert!(step.failed.is_empty(), "{:?}", step.failed);
+        let rendered = step.rendered.into_iter();
+        let printed = rendered.map(|(place, done)| format!("{place}:{}", String::from_utf8_lossy(&done.printed)));
+        let names = |all: &[Arc<Dependency>]| all.iter().map(|found| found.to_string()).collect::<Vec<_>>().join(" ");
+        (printed.collect(), names(&step.watch), names(&step.forget))
+    }
+
+    fn key(path: &str) -> Dependency {
+        Dependency::key(path).expect("it is a key")
+    }
+
+    #[test]
+    fn a_change_runs_those_that_read_it() {
+        let mut renderer = renderer(&["{{ key (key \"a\") }}", "{{ keyOrDefault \"b\" \"-\" }}", "fixed"], None);
+        let nothing = (Vec::new(), String::new(), String::new());
+        assert_eq!(
+            step(&mut renderer, at(0)),
+            (vec!["2:fixed".to_owned()], "kv.get(a) kv.get(b)".into(), String::new())
+        );
+        renderer.learn(&key("b"), Value::Nil);
+        assert_eq!(step(&mut renderer, at(0)).0, ["1:-"]);
+        renderer.learn(&key("a"), Value::from("x"));
+        assert_eq!(step(&mut renderer, at(0)), (Vec::new(), "kv.get(x)".into(), String::new()), "the second pass");
+        renderer.learn(&key("x"), Value::Nil);
+        assert_eq!(step(&mut renderer, at(0)), nothing, "it waits until the key is there");
+        assert!(!renderer.is_complete());
+        renderer.learn(&key("x"), Value::from("1"));
+        assert_eq!(step(&mut renderer, at(0)).0, ["0:1"]);
+        assert!(renderer.is_complete());
+        renderer.learn(&key("x"), Value::from("1"));
+        assert_eq!(step(&mut renderer, at(0)), nothing, "nothing has changed");
+        renderer.learn(&key("a"), Value::from("y"));
+        assert_eq!(step(&mut renderer, at(0)), (Vec::new(), "kv.get(y)".into(), "kv.get(x)".into()));
+        renderer.learn(&key("x"), Value::from("late"));
+        assert_eq!(step(&mut renderer, at(0)), nothing, "nobody reads it any more");
+    }
+
+    #[test]
+    fn changes_are_collected_once_all_have_been_rendered() {
+        let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
+        let mut renderer = renderer(&["{{ key \"a\" }}"], Some(wait));
+        step(&mut renderer, at(0));
+        renderer.learn(&key("a"), Value::from("0"));
+        assert_eq!(step(&mut renderer, at(1)).0, ["0:0"], "the first file is not put off");
+        for second in 2..7 {
+            renderer.learn(&key("a"), Value::from(second.to_string()));
+            assert_eq!(step(&mut renderer, at(second)).0, [""; 0]);
+        }
+        assert_eq!(renderer.next_step(), Some(at(7)), "five seconds after the first change");
+        assert_eq!(step(&mut renderer, at(7)).0, ["0:6"]);
+        assert_eq!(renderer.next_step(), None);
+        renderer.learn(&key("a"), Value::from("last"));
+        step(&mut renderer, at(20));
+        assert_eq!(renderer.next_step(), Some(at(22)));
+        assert_eq!(step(&mut renderer, at(21)).0, [""; 0]);
+        assert_eq!(step(&mut renderer, at(22)).0, ["0:last"]);
+    }
+
+    #[test]
+    fn one_that_goes_wrong_runs_again_when_its_data_changes() {
+        let mut renderer = renderer(&["{{ key \"a\" | parseInt }}", "{{ key \"a\" }}"], None);
+        step(&mut renderer, at(0));
+        renderer.learn(&key("a"), Value::from("x"));
+        let wrong = renderer.step(at(0), &Machine);
+        assert_eq!((wrong.failed.len(), wrong.rendered.len()), (1, 1), "the other one goes on");
+        renderer.learn(&key("a"), Value::from("5"));
+        assert_eq!(step(&mut renderer, at(0)).0, ["0:5", "1:5"]);
+    }
+}

@@ -1,0 +1,223 @@
+//! Reads the cases in `tests/cases/template`, and runs those of consul-template's functions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use agent_compat::go::encode_query;
+
+use super::*;
+
+/// A template, and what it prints or why it does not.
+pub struct Case {
+    pub template: String,
+    pub expected: Result<String, String>,
+}
+
+/// The cases of a file: blocks of lines that begin with `<` (template), `>` (what is printed) or `!` (the error).
+pub fn cases(text: &str) -> Vec<Case> {
+    let mut cases = Vec::new();
+    for block in text.split("\n\n") {
+        let lines = |sign: &str| {
+            let lines: Vec<&str> = block.lines().filter_map(|line| line.strip_prefix(sign)).collect();
+            (!lines.is_empty())
+                .then(|| lines.iter().map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n"))
+        };
+        let Some(template) = lines("<") else { continue };
+        let expected = match (lines(">"), lines("!")) {
+            (Some(printed), None) => Ok(printed),
+            (None, Some(error)) => Err(error),
+            _ => panic!("a case needs lines with either > or !: {block}"),
+        };
+        cases.push(Case { template, expected });
+    }
+    assert!(!cases.is_empty(), "there is no case");
+    cases
+}
+
+const FUNCTIONS: &str = include_str!("../../../tests/cases/template/functions.txt");
+const NEWER: &str = include_str!("../../../tests/cases/template/newer.txt");
+const CONFD: &str = include_str!("../../../tests/cases/template/confd.txt");
+const SPRIG: &str = include_str!("../../../tests/cases/template/sprig.txt");
+const ANSWERS: &str = include_str!("../../../tests/cases/template/answers.json");
+
+/// The answers of a real Consul, by path and query.
+struct Answers(BTreeMap<String, (u16, serde_json::Value)>);
+
+impl Answers {
+    fn read() -> Answers {
+        Answers(serde_json::from_str(ANSWERS).expect("answers.json is JSON"))
+    }
+
+    fn fact(&self, dependency: &Dependency) -> Value {
+        let asked = answer::question(dependency, "n1").expect("no case reads a file");
+        let query = encode_query(&asked.query);
+        let target = format!("{}{}{query}", asked.path, if query.is_empty() { "" } else { "?" });
+        let (status, body) = self.0.get(&target).unwrap_or_else(|| panic!("answers.json lacks {target}"));
+        let body = match body {
+            serde_json::Value::String(text) => text.clone(),
+            json => json.to_string(),
+        };
+        answer::read(dependency, *status, body.as_bytes()).expect("Consul's answer can be read")
+    }
+}
+
+pub struct Machine;
+
+impl Host for Machine {
+    fn variable(&self, name: &str) -> Option<String> {
+        match name {
+            "CASE" => Some("value".to_owned()),
+            "EMPTY" => Some(String::new()),
+            _ => None,
+        }
+    }
+
+    fn name(&self) -> String {
+        "n1".to_owned()
+    }
+
+    fn now_ms(&self) -> i64 {
+        0
+    }
+
+    fn plugin(&self, program: &str, arguments: &[String]) -> Result<Vec<u8>, String> {
+        assert_eq!(program, "echo");
+        Ok(format!("{}\n", arguments.join(" ")).into_bytes())
+    }
+
+    fn addresses(&self, expression: &str) -> Result<String, String> {
+        Ok(match expression {
+            "GetPrivateIP"
+            | "GetAllInterfaces | include \"name\" \"^eth0\\\\.1$\" | include \"type\" \"IPv4\" | limit 1 | attr \"address\"" => {
+                "10.1.1.1".to_owned()
+            }
+            other if other.contains("IPv6") => "fd00::1".to_owned(),
+            _ => String::new(),
+        })
+    }
+
+    fn resolve(&self, name: &str) -> Vec<String> {
+        if name == "host" { vec!["10.0.0.1".to_owned(), "fd00::1".to_owned()] } else { Vec::new() }
+    }
+
+    fn resolve_service(&self, name: &str) -> Vec<(String, [u16; 3])> {
+        if name == "_mail._tcp.example.com" { vec![("mx.example.com.".to_owned(), [25, 1, 10])] } else { Vec::new() }
+    }
+
+    fn file_exists(&self, path: &str) -> bool {
+        path == "/etc/hosts"
+    }
+
+    fn print(&self, text: &[u8]) {
+        assert!(!text.is_empty());
+    }
+}
+
+/// Runs a template until it misses nothing.
+fn rendered(source: &str, answers: &Answers) -> Result<String, String> {
+    let template = Template::parse("", source, &Delimiters::default(), &Dialect::ConsulTemplate)
+        .map_err(|error| error.to_string())?;
+    let mut facts = Facts::new();
+    for _ in 0..10 {
+        let rendering = render(&template, None, &facts, &Machine, &Options::default());
+        let rendering = rendering.map_err(|(error, _)| error.to_string())?;
+        if rendering.missing.is_empty() {
+            return Ok(String::from_utf8_lossy(&rendering.printed).into_owned());
+        }
+        for dependency in rendering.missing {
+            let fact = answers.fact(&dependency);
+            facts.insert(Arc::new(dependency), fact);
+        }
+    }
+    panic!("{source} never has all that it reads")
+}
+
+#[test]
+fn functions_give_what_they_give_in_consul_template() {
+    let answers = Answers::read();
+    let mut wrong = Vec::new();
+    for case in [FUNCTIONS, NEWER, SPRIG].into_iter().flat_map(cases) {
+        let got = rendered(&case.template, &answers);
+        if got != case.expected {
+            wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_missing_key_is_waited_for_and_mistakes_too_while_data_is_on_its_way() {
+    let template = Template::parse(
+        "",
+        "{{ index (key \"a\" | split \",\") 1 }}",
+        &Delimiters::default(),
+        &Dialect::ConsulTemplate,
+    );
+    let template = template.expect("it can be read");
+    let key = Arc::new(Dependency::key("a").expect("it is a key"));
+    let missing = |facts: &Facts| {
+        let rendering = render(&template, None, facts, &Machine, &Options::default());
+        rendering.map(|rendering| rendering.missing.len()).map_err(|(error, used)| (error.to_string(), used.len()))
+    };
+    assert_eq!(missing(&Facts::new()), Ok(1), "nothing is known");
+    assert_eq!(missing(&Facts::from([(key.clone(), Value::Nil)])), Ok(1), "there is no such key");
+    let (error, used) = missing(&Facts::from([(key.clone(), Value::from("x"))])).expect_err("it has one part");
+    assert_eq!(
+        error,
+        "template: :1:3: executing \"\" at <index (key \"a\" | split \",\") 1>: error calling index: index out of range: 1"
+    );
+    assert_eq!(used, 1, "a change of the key can mend it");
+    assert_eq!(missing(&Facts::from([(key, Value::from("x,y"))])), Ok(0));
+}
+
+#[test]
+fn functions_can_be_denied() {
+    let template = Template::parse("", "{{ env \"CASE\" }}", &Delimiters::default(), &Dialect::ConsulTemplate)
+        .expect("it can be read");
+    let options = Options { denied: vec!["e*v".to_owned()], ..Options::default() };
+    let denied = render(&template, None, &Facts::new(), &Machine, &options);
+    let error = denied.expect_err("env is denied").0.to_string();
+    assert!(error.ends_with("error calling env: function is disabled"), "{error}");
+}
+
+#[test]
+fn functions_give_what_they_give_in_confd() {
+    let keys = [
+        ("/nginx/domain", "example.com"),
+        ("/nginx/workers", "2"),
+        ("/app/upstream/app1", "10.0.1.100:80"),
+        ("/app/upstream/app2", "10.0.1.101:80"),
+        ("/app/x", "1"),
+        ("/app/long", "2"),
+        ("/json", r#"{"name":"es","port":9200,"list":["a","b"]}"#),
+        ("/list", r#"["a", 1]"#),
+        ("/deep/a/b", "1"),
+        ("/deep/c", "2"),
+        ("/deep/d/e/f", "3"),
+    ];
+    let keys: Keys = keys.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
+    let run = |source: &str| {
+        let template = Template::parse("t", source, &Delimiters::default(), &Dialect::Confd)?;
+        render_keys(&template, &keys, &Machine).map(|text| String::from_utf8_lossy(&text).into_owned())
+    };
+    let mut wrong = Vec::new();
+    for case in cases(CONFD) {
+        let got = run(&case.template).map_err(|error| error.to_string());
+        if got != case.expected {
+            wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_value_that_nests_without_end_is_refused() {
+    let answers = Answers::read();
+    for source in [
+        "{{ $l := sprig_list }}{{ range loop 300000 }}{{ $l = sprig_list $l }}{{ end }}",
+        "{{ range loop 300000 }}{{ scratch.MapSet \"m\" \"k\" (scratch.Get \"m\") }}{{ end }}",
+    ] {
+        let refused = rendered(source, &answers).expect_err("it never ends");
+        assert!(refused.contains("a value nested more than 500 deep"), "{refused}");
+    }
+}

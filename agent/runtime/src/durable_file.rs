@@ -1,0 +1,89 @@
+//! Atomic replacement and bounded reading of small files. All functions block.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// The longest file that is read, in bytes.
+pub const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// When a write reaches the disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Durability {
+    /// On disk before the call returns.
+    Synced,
+    /// On disk when the system gets to it; never half.
+    Lazy,
+}
+
+/// Adds the file's name to an error.
+pub fn named(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+/// Replaces a file atomically. Only its owner can read it.
+pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
+    let folder = path.parent().expect("a record lies in a folder");
+    fs::create_dir_all(folder)?;
+    let beside = path.with_extension("tmp");
+    // Services and checks are stored with their tokens.
+    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
+    file.write_all(bytes)?;
+    if durability == Durability::Synced {
+        file.sync_all()?;
+    }
+    fs::rename(&beside, path)?;
+    if durability == Durability::Synced {
+        fs::File::open(folder)?.sync_all()?;
+    }
+    Ok(())
+}
+
+/// Replaces a file that only its owner may read, together with its folder if that is not there. A crash leaves the old one or
+/// the new one.
+pub fn replace_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    // A name alone is in the working folder.
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    fs::create_dir_all(folder)?;
+    let mut beside = path.as_os_str().to_owned();
+    beside.push(".tmp");
+    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&beside, path)?;
+    fs::File::open(folder)?.sync_all()
+}
+
+/// The CRC-32 of `bytes`.
+pub fn checksum(bytes: &[u8]) -> u32 {
+    let mut crc = flate2::Crc::new();
+    crc.update(bytes);
+    crc.sum()
+}
+
+/// Reads a file of at most [`FILE_BYTES_MAX`] bytes.
+pub fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
+    }
+    Ok(bytes)
+}
+
+/// Removes a file if it exists.
+pub fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(path, &error)),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Removes a file so that a power cut cannot bring it back.
+pub fn remove_durably(path: &Path) -> io::Result<()> {
+    let directory = path.parent().expect("a stored file is in a directory");
+    match fs::remove_file(path).and_then(|()| fs::File::open(directory)?.sync_all()) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(path, &error)),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}

@@ -1,0 +1,515 @@
+//! Log lines: one format for people, one for machines, one writer thread.
+//!
+//! `2026-01-02T15:04:05.000Z [INFO]  agent: message: key=value`, or one JSON
+//! object a line with `@level`, `@message`, `@module`, `@timestamp`, as Consul
+//! writes them. Lines go to standard output, to a file with rotation, to syslog,
+//! and to whoever follows `/v1/agent/monitor`. A writer that can't keep up costs lines
+//! (they are counted and reported), never time.
+
+use std::fmt::{self, Write as _};
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::thread;
+
+use serde_json::{Map, Value};
+use tokio::sync::mpsc::error::TrySendError;
+use tracing::field::{Field, Visit};
+use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
+use tracing::span::{self, Attributes, Id};
+use tracing::subscriber::Interest;
+use tracing::{Event, Metadata, Subscriber};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use tracing_subscriber::registry::LookupSpan;
+
+use super::outputs::Outputs;
+use super::syslog::SyslogOptions;
+use crate::env::Clock;
+
+/// Lines waiting for the writer thread before new ones are dropped.
+const QUEUE_LINES: usize = 4096;
+
+/// Lines waiting for one follower of the monitor before new ones are dropped (Consul's figure).
+const FOLLOWER_LINES: usize = 512;
+
+/// How much is logged. Ordered from little to much.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// Something failed.
+    Error,
+    /// Odd but working.
+    Warn,
+    /// An operator would want to know.
+    Info,
+    /// For finding out why.
+    Debug,
+    /// Everything.
+    Trace,
+}
+
+impl Level {
+    /// Reads a level as flags and files write it, whatever the case (`err` is Consul's old word).
+    pub fn parse(text: &str) -> Option<Level> {
+        match text.to_ascii_uppercase().as_str() {
+            "TRACE" => Some(Level::Trace),
+            "DEBUG" => Some(Level::Debug),
+            "INFO" => Some(Level::Info),
+            "WARN" => Some(Level::Warn),
+            "ERR" | "ERROR" => Some(Level::Error),
+            _ => None,
+        }
+    }
+
+    fn of(level: tracing::Level) -> Level {
+        match level {
+            tracing::Level::ERROR => Level::Error,
+            tracing::Level::WARN => Level::Warn,
+            tracing::Level::INFO => Level::Info,
+            tracing::Level::DEBUG => Level::Debug,
+            tracing::Level::TRACE => Level::Trace,
+        }
+    }
+
+    /// The level in brackets, padded so that messages line up.
+    fn tag(self) -> &'static str {
+        match self {
+            Level::Error => "[ERROR]",
+            Level::Warn => "[WARN] ",
+            Level::Info => "[INFO] ",
+            Level::Debug => "[DEBUG]",
+            Level::Trace => "[TRACE]",
+        }
+    }
+
+    fn word(self) -> &'static str {
+        match self {
+            Level::Error => "error",
+            Level::Warn => "warn",
+            Level::Info => "info",
+            Level::Debug => "debug",
+            Level::Trace => "trace",
+        }
+    }
+}
+
+/// Where lines go and which.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogOptions {
+    /// The least important level that is written.
+    pub level: Level,
+    /// One JSON object a line.
+    pub json: bool,
+    /// Also write to files called after this one and the time they were begun; a path that ends in `/` is a folder.
+    pub file: Option<PathBuf>,
+    /// What files are called when only their folder is given.
+    pub stem: String,
+    /// Start a new file past this size in bytes, zero for never.
+    pub rotate_bytes: u64,
+    /// Start a new file after this time, in milliseconds; zero for never.
+    pub rotate_ms: u64,
+    /// How many old files to keep: negative for all but the current, zero for all.
+    pub rotate_files_max: i64,
+    /// Also send them to the log daemon of this machine.
+    pub syslog: Option<SyslogOptions>,
+}
+
+impl LogOptions {
+    /// Lines of this level for people, and for the console alone.
+    pub fn console(level: Level, stem: &str) -> LogOptions {
+        LogOptions {
+            level,
+            json: false,
+            file: None,
+            stem: stem.to_owned(),
+            rotate_bytes: 0,
+            rotate_ms: 0,
+            rotate_files_max: 0,
+            syslog: None,
+        }
+    }
+}
+
+/// The log of this process: changes its level and follows it.
+#[derive(Clone)]
+pub struct LogStream {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    clock: Arc<dyn Clock>,
+    level: AtomicU8,
+    /// The most that the console or a follower wants, so that lines nobody wants cost one load.
+    most: AtomicU8,
+    json: bool,
+    writer: mpsc::SyncSender<Line>,
+    dropped: AtomicU64,
+    followers: Mutex<Vec<Follower>>,
+}
+
+struct Follower {
+    level: Level,
+    json: bool,
+    lines: tokio::sync::mpsc::Sender<String>,
+}
+
+enum Line {
+    Text(Level, String),
+    /// Not for the log file.
+    Console(String),
+    /// Write everything before this, then say so.
+    Flush(mpsc::Sender<()>),
+}
+
+impl LogStream {
+    /// Installs the log for this process. Call once, before the first event.
+    ///
+    /// # Errors
+    /// The log file can't be opened, or a log is already installed.
+    pub fn install(options: &LogOptions, clock: Arc<dyn Clock>) -> io::Result<LogStream> {
+        let (stream, layer) = LogStream::build(options, clock, Box::new(io::stdout()))?;
+        let subscriber = tracing_subscriber::registry().with(layer);
+        tracing::subscriber::set_global_default(subscriber).map_err(io::Error::other)?;
+        Ok(stream)
+    }
+
+    fn build(
+        options: &LogOptions,
+        clock: Arc<dyn Clock>,
+        console: Box<dyn io::Write + Send>,
+    ) -> io::Result<(LogStream, LogLayer)> {
+        let outputs = Outputs::open(options, &*clock)?;
+        let (writer, lines) = mpsc::sync_channel(QUEUE_LINES);
+        let shared = Arc::new(Shared {
+            clock: Arc::clone(&clock),
+            level: AtomicU8::new(options.level as u8),
+            most: AtomicU8::new(options.level as u8),
+            json: options.json,
+            writer,
+            dropped: AtomicU64::new(0),
+            followers: Mutex::new(Vec::new()),
+        });
+        if let Some(record) = shared.left_out(options.level, STATIC_MAX_LEVEL) {
+            shared.write(Line::Text(record.level, record.line(options.json, "    ")));
+        }
+        if let Some(text) = outputs.complaint() {
+            let record = shared.warning(text);
+            shared.write(Line::Text(record.level, record.line(options.json, "    ")));
+        }
+        let writer = Writer { console, outputs, clock };
+        thread::Builder::new().name("log".to_owned()).stack_size(128 * 1024).spawn(move || writer.run(&lines))?;
+        Ok((LogStream { shared: Arc::clone(&shared) }, LogLayer { shared }))
+    }
+
+    /// Changes what is written from now on.
+    pub fn set_level(&self, level: Level) {
+        self.shared.level.store(level as u8, Ordering::Relaxed);
+        self.shared.weigh(&mut self.shared.followers());
+    }
+
+    /// Lines from now on at `level` and above. Dropping the receiver stops following.
+    pub fn follow(&self, level: Level, json: bool) -> tokio::sync::mpsc::Receiver<String> {
+        let (lines, receiver) = tokio::sync::mpsc::channel(FOLLOWER_LINES);
+        if let Some(record) = self.shared.left_out(level, STATIC_MAX_LEVEL) {
+            // A new channel has room.
+            lines.try_send(record.line(json, "")).ok();
+        }
+        let mut followers = self.shared.followers();
+        followers.push(Follower { level, json, lines });
+        self.shared.weigh(&mut followers);
+        drop(followers);
+        receiver
+    }
+
+    /// Writes a text as it is, and to the console alone: the start-up banner is no line of the log.
+    pub fn print(&self, text: &str) {
+        self.shared.write(Line::Console(text.to_owned()));
+    }
+
+    /// Returns when every line so far has been written.
+    pub fn flush(&self) {
+        let (done, written) = mpsc::channel();
+        if self.shared.writer.send(Line::Flush(done)).is_ok() {
+            // An error means the writer is gone, and with it anything to wait for.
+            let _ = written.recv();
+        }
+    }
+}
+
+impl Shared {
+    fn wants(&self, level: Level, target: &str) -> bool {
+        level as u8 <= self.most.load(Ordering::Relaxed) && is_ours(level, target)
+    }
+
+    fn followers(&self) -> MutexGuard<'_, Vec<Follower>> {
+        self.followers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets followers that are gone, and what only they wanted.
+    fn weigh(&self, followers: &mut Vec<Follower>) {
+        followers.retain(|follower| !follower.lines.is_closed());
+        let wanted = followers.iter().map(|follower| follower.level as u8).max().unwrap_or(0);
+        self.most.store(wanted.max(self.level.load(Ordering::Relaxed)), Ordering::Relaxed);
+    }
+
+    /// What to tell whoever wants lines that this build has not got (the feature `terse`).
+    fn left_out(&self, wanted: Level, most: LevelFilter) -> Option<Record> {
+        let most = Level::of(most.into_level()?);
+        let (wanted, most) = (wanted.word(), (wanted > most).then(|| most.word())?);
+        let message =
+            format!("log_level is {wanted}, but this build logs nothing below {most}: use a full build for more");
+        Some(self.warning(message))
+    }
+
+    /// What the log has to say of itself.
+    fn warning(&self, message: String) -> Record {
+        let fields = Fields { message, pairs: Vec::new() };
+        Record { at_ms: self.clock.wall_ms(), level: Level::Warn, module: "agent".to_owned(), fields }
+    }
+
+    /// Hands the line to whoever follows at its level.
+    fn pass_on(&self, record: &Record) {
+        let mut followers = self.followers();
+        let mut gone = false;
+        for follower in followers.iter().filter(|follower| record.level <= follower.level) {
+            // A follower that can't keep up misses lines.
+            gone |= matches!(follower.lines.try_send(record.line(follower.json, "")), Err(TrySendError::Closed(_)));
+        }
+        if gone {
+            self.weigh(&mut followers);
+        }
+    }
+
+    fn write(&self, line: Line) {
+        let dropped = self.dropped.swap(0, Ordering::Relaxed);
+        if dropped > 0 {
+            let notice = self.warning(format!("{dropped} log lines were dropped: the output is too slow"));
+            if self.writer.try_send(Line::Text(notice.level, notice.line(self.json, "    "))).is_err() {
+                self.dropped.fetch_add(dropped, Ordering::Relaxed);
+            }
+        }
+        if self.writer.try_send(line).is_err() {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Other crates log for their own developers: only their warnings are shown, and of openraft, which warns of every
+/// ordinary election, only its errors.
+fn is_ours(level: Level, target: &str) -> bool {
+    // They warn of what others do: a member that is away, a client that breaks off.
+    let is_talkative = ["openraft", "hickory"].iter().any(|library| target.starts_with(library));
+    let least = if is_talkative { Level::Error } else { Level::Warn };
+    target.starts_with("agent") || level <= least
+}
+
+struct LogLayer {
+    shared: Arc<Shared>,
+}
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
+    fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
+        let is_shown = metadata.is_event() || metadata.target().starts_with("agent");
+        match is_shown && is_ours(Level::of(*metadata.level()), metadata.target()) {
+            true => Interest::sometimes(),
+            false => Interest::never(),
+        }
+    }
+
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
+        self.shared.wants(Level::of(*metadata.level()), metadata.target())
+    }
+
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
+        let mut fields = Fields::default();
+        attributes.record(&mut fields);
+        if let Some(span) = context.span(id) {
+            span.extensions_mut().insert(fields);
+        }
+    }
+
+    fn on_record(&self, id: &Id, values: &span::Record<'_>, context: Context<'_, S>) {
+        let mut fields = Fields::default();
+        values.record(&mut fields);
+        if let Some(span) = context.span(id) {
+            let mut extensions = span.extensions_mut();
+            fields.inherit(extensions.get_mut().map(|fields: &mut Fields| &*fields));
+            extensions.replace(fields);
+        }
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
+        let level = Level::of(*event.metadata().level());
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        for span in context.event_scope(event).into_iter().flatten() {
+            fields.inherit(span.extensions().get());
+        }
+        let record =
+            Record { at_ms: self.shared.clock.wall_ms(), level, module: module(event.metadata().target()), fields };
+        if level as u8 <= self.shared.level.load(Ordering::Relaxed) {
+            self.shared.write(Line::Text(level, record.line(self.shared.json, "    ")));
+        }
+        self.shared.pass_on(&record);
+    }
+}
+
+/// The module name in a log line, from the Rust path of the event: `agent_endpoints::kv` is `agent.http`.
+///
+/// Operators filter logs by these names, so they do not follow moves in the source tree.
+fn module(target: &str) -> String {
+    let path: Vec<&str> = target.split("::").collect();
+    let name = match path[..] {
+        ["agent_raft" | "openraft", ..] => "server.raft",
+        ["agent_proxy", ..] | ["agent_daemon", "agent", "sidecars", ..] => "sidecar",
+        ["agent_daemon", "agent", "watches", ..] => "watch",
+        ["agent_daemon"]
+        | ["agent_daemon", "agent" | "config", ..]
+        | ["agent_local", "sync" | "persist" | "checks", ..]
+        | ["agent_runtime", "mirrored", ..] => return "agent".to_owned(),
+        ["agent_cluster", _, name @ ("servers" | "levels" | "propose" | "retry_join"), ..] => name,
+        ["agent_cluster", "leader", ..] => "server",
+        ["agent_cluster", "acl", ..] => "access",
+        ["agent_cluster", "replication", ..] => "replicate",
+        ["agent_cluster" | "agent_endpoints", "ca", ..] => "enrolment",
+        ["agent_endpoints", "plugin", "fetch" | "files", ..] => "plugin_updates",
+        ["agent_endpoints", name @ "agent_requests", ..] => name,
+        ["agent_endpoints", ..] => "http",
+        [name @ ("agent_cli" | "agent_dns" | "agent_template" | "agent_tls"), ..] => name.trim_start_matches("agent_"),
+        ["agent_api" | "agent_cluster" | "agent_daemon" | "agent_local" | "agent_runtime", name, ..] => name,
+        _ => return path.join("."),
+    };
+    format!("agent.{name}")
+}
+
+#[derive(Default)]
+struct Fields {
+    message: String,
+    pairs: Vec<(&'static str, String)>,
+}
+
+impl Fields {
+    /// Adds those of the span around, but for names that are there already.
+    fn inherit(&mut self, around: Option<&Fields>) {
+        for (name, value) in around.into_iter().flat_map(|around| &around.pairs) {
+            if self.pairs.iter().all(|(own, _)| own != name) {
+                self.pairs.push((name, value.clone()));
+            }
+        }
+    }
+}
+
+impl Visit for Fields {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        match field.name() {
+            "message" => self.message = format!("{value:?}"),
+            name => self.pairs.push((name, format!("{value:?}"))),
+        }
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        match field.name() {
+            "message" => self.message = value.to_owned(),
+            name => self.pairs.push((name, value.to_owned())),
+        }
+    }
+}
+
+struct Record {
+    at_ms: u64,
+    level: Level,
+    module: String,
+    fields: Fields,
+}
+
+impl Record {
+    fn line(&self, json: bool, indent: &str) -> String {
+        if json { self.json() } else { self.text(indent) }
+    }
+
+    fn text(&self, indent: &str) -> String {
+        let Record { at_ms, level, module, fields } = self;
+        let mut line = format!("{indent}{} {} {module}: {}", timestamp(*at_ms), level.tag(), escape(&fields.message));
+        for (place, (name, value)) in fields.pairs.iter().enumerate() {
+            let quoted = value.is_empty()
+                || value.contains(|c: char| c.is_whitespace() || c == '"' || c == '=' || c.is_control());
+            let separator = if place == 0 { ":" } else { "" };
+            // Writing to a String can't fail.
+            let _ = if quoted {
+                write!(line, "{separator} {name}={value:?}")
+            } else {
+                write!(line, "{separator} {name}={value}")
+            };
+        }
+        line.push('\n');
+        line
+    }
+
+    fn json(&self) -> String {
+        let mut object = Map::new();
+        object.insert("@level".to_owned(), self.level.word().into());
+        object.insert("@message".to_owned(), self.fields.message.as_str().into());
+        object.insert("@module".to_owned(), self.module.as_str().into());
+        object.insert("@timestamp".to_owned(), timestamp(self.at_ms).into());
+        for (name, value) in &self.fields.pairs {
+            object.insert((*name).to_owned(), value.as_str().into());
+        }
+        let mut line = Value::Object(object).to_string();
+        line.push('\n');
+        line
+    }
+}
+
+/// A line as the log has it, of a command that has no log.
+pub fn line(at_ms: u64, level: Level, module: &str, message: &str, pairs: Vec<(&'static str, String)>) -> String {
+    let fields = Fields { message: message.to_owned(), pairs };
+    Record { at_ms, level, module: module.to_owned(), fields }.text("")
+}
+
+/// Keeps one event on one line, so nothing from outside can forge another.
+fn escape(message: &str) -> String {
+    message.replace('\n', "\\n").replace('\r', "\\r")
+}
+
+fn timestamp(at_ms: u64) -> String {
+    let at_ms = i64::try_from(at_ms).unwrap_or(i64::MAX);
+    let at = jiff::Timestamp::from_millisecond(at_ms).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
+    at.strftime("%Y-%m-%dT%H:%M:%S%.3fZ").to_string()
+}
+
+struct Writer {
+    console: Box<dyn io::Write + Send>,
+    outputs: Outputs,
+    clock: Arc<dyn Clock>,
+}
+
+impl Writer {
+    fn run(mut self, lines: &mpsc::Receiver<Line>) {
+        while let Ok(line) = lines.recv() {
+            match line {
+                Line::Text(level, text) => self.write(level, &text),
+                Line::Console(text) => self.show(&text),
+                Line::Flush(done) => {
+                    // Nobody to tell when the console is gone or the caller gave up.
+                    let _ = self.console.flush();
+                    let _ = done.send(());
+                }
+            }
+        }
+    }
+
+    fn show(&mut self, text: &str) {
+        // A closed console must not stop the log file, nor the agent.
+        let _ = self.console.write_all(text.as_bytes()).and_then(|()| self.console.flush());
+    }
+
+    fn write(&mut self, level: Level, text: &str) {
+        self.show(text);
+        if let Err(reason) = self.outputs.write(level, text, &*self.clock) {
+            let _ = writeln!(self.console, "==> {reason}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,143 @@
+//! What stands in the log, and who reads it.
+
+use super::*;
+
+struct Fixed;
+
+impl Clock for Fixed {
+    fn wall_ms(&self) -> u64 {
+        1_767_366_245_007
+    }
+}
+
+fn options(level: Level, json: bool) -> LogOptions {
+    LogOptions { json, ..LogOptions::console(level, "lictor") }
+}
+
+#[derive(Clone, Default)]
+struct Console(Arc<Mutex<Vec<u8>>>);
+
+impl io::Write for Console {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().expect("no test thread panics while writing").write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn logged(options: &LogOptions, emit: impl FnOnce(&LogStream)) -> String {
+    let console = Console::default();
+    let (stream, layer) =
+        LogStream::build(options, Arc::new(Fixed), Box::new(console.clone())).expect("no file to open");
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || emit(&stream));
+    stream.flush();
+    let bytes = console.0.lock().expect("no test thread panics while writing").clone();
+    String::from_utf8(bytes).expect("lines are UTF-8")
+}
+
+#[test]
+fn a_line_looks_like_consuls() {
+    let text = logged(&options(Level::Info, false), |_| {
+        tracing::info!(target: "agent_daemon::agent", network = "tcp", error = "a b", "Started HTTP server");
+        tracing::debug!(target: "agent_daemon::agent", "hidden");
+    });
+    assert_eq!(text, "    2026-01-02T15:04:05.007Z [INFO]  agent: Started HTTP server: network=tcp error=\"a b\"\n");
+}
+
+#[test]
+fn a_command_without_a_log_writes_the_same_lines() {
+    let pairs = vec![("type", "key".to_owned()), ("error", "no agent".to_owned())];
+    let written = line(1_000, Level::Error, "watch.watch", "Watch errored", pairs);
+    assert_eq!(written, "1970-01-01T00:00:01.000Z [ERROR] watch.watch: Watch errored: type=key error=\"no agent\"\n");
+}
+
+#[test]
+fn a_json_line_has_consuls_keys() {
+    let text = logged(&options(Level::Warn, true), |_| tracing::warn!(target: "agent_raft::log", n = 3, "slow"));
+    let expected = r#"{"@level":"warn","@message":"slow","@module":"agent.server.raft","@timestamp":"2026-01-02T15:04:05.007Z","n":"3"}"#;
+    assert_eq!(text, format!("{expected}\n"));
+}
+
+#[test]
+fn the_banner_is_for_the_console_alone() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let file = Some(folder.path().join("agent.log"));
+    let text = logged(&LogOptions { file, ..options(Level::Info, true) }, |stream| {
+        stream.print("==> Starting\n");
+        tracing::info!(target: "agent_daemon::agent", "begun");
+    });
+    let line = r#"{"@level":"info","@message":"begun","@module":"agent","@timestamp":"2026-01-02T15:04:05.007Z"}"#;
+    assert_eq!(text, format!("==> Starting\n{line}\n"));
+    let file = std::fs::read_dir(folder.path()).expect("the folder").next().expect("a file").expect("an entry");
+    assert_eq!(std::fs::read_to_string(file.path()).expect("the file"), format!("{line}\n"));
+}
+
+#[test]
+fn a_message_cannot_forge_a_second_line() {
+    let text = logged(&options(Level::Info, false), |_| tracing::info!(target: "agent_daemon", "a\nb"));
+    assert_eq!(text.lines().count(), 1);
+}
+
+#[test]
+fn a_follower_sees_more_than_the_console() {
+    let mut seen = None;
+    let text = logged(&options(Level::Info, false), |stream| {
+        let mut lines = stream.follow(Level::Debug, false);
+        tracing::debug!(target: "agent_endpoints::kv", "request");
+        seen = lines.try_recv().ok();
+    });
+    assert_eq!(text, "");
+    assert_eq!(seen.as_deref(), Some("2026-01-02T15:04:05.007Z [DEBUG] agent.http: request\n"));
+}
+
+#[test]
+fn what_only_a_follower_wanted_is_not_wanted_once_it_is_gone() {
+    logged(&options(Level::Info, false), |stream| {
+        let lines = stream.follow(Level::Debug, false);
+        assert!(stream.shared.wants(Level::Debug, "agent_endpoints"));
+        drop(lines);
+        tracing::debug!(target: "agent_endpoints", "the first that finds nobody");
+        assert!(!stream.shared.wants(Level::Debug, "agent_endpoints"));
+    });
+}
+
+#[test]
+fn a_follower_that_does_not_read_holds_nobody_up() {
+    let mut seen = 0;
+    let text = logged(&options(Level::Info, false), |stream| {
+        let mut lines = stream.follow(Level::Info, false);
+        for _ in 0..FOLLOWER_LINES + 10 {
+            tracing::info!(target: "agent_daemon", "again");
+        }
+        while lines.try_recv().is_ok() {
+            seen += 1;
+        }
+    });
+    assert_eq!((seen, text.lines().count()), (FOLLOWER_LINES, FOLLOWER_LINES + 10));
+}
+
+#[test]
+fn absent_fields_leave_no_trace() {
+    let text = logged(&options(Level::Info, false), |_| {
+        let (service, check) = (None::<&str>, Some("c 1"));
+        tracing::info!(target: "agent_local::sync", service, check, "Synced check");
+    });
+    assert_eq!(text.trim_start(), "2026-01-02T15:04:05.007Z [INFO]  agent: Synced check: check=\"c 1\"\n");
+}
+
+#[test]
+fn a_build_without_the_lines_that_are_wanted_says_so() {
+    let (stream, _) = LogStream::build(&options(Level::Info, false), Arc::new(Fixed), Box::new(io::sink())).unwrap();
+    let left_out = |wanted, most| stream.shared.left_out(wanted, most);
+
+    let said = left_out(Level::Trace, LevelFilter::INFO).unwrap();
+
+    let text = "log_level is trace, but this build logs nothing below info: use a full build for more";
+    assert_eq!(said.line(false, ""), format!("2026-01-02T15:04:05.007Z [WARN]  agent: {text}\n"));
+    let json: Value = serde_json::from_str(&said.line(true, "")).unwrap();
+    assert_eq!((&json["@level"], &json["@message"]), (&"warn".into(), &text.into()));
+    assert!(left_out(Level::Info, LevelFilter::INFO).is_none());
+    assert!(left_out(Level::Trace, LevelFilter::TRACE).is_none());
+}

@@ -1,0 +1,271 @@
+//! The keys of a configuration block, taken out one by one; what is left at the end is unknown.
+
+use std::time::Duration;
+
+use agent_compat::duration;
+use agent_compat::go::parse_bool;
+use serde_json::{Map, Value};
+
+/// A block and where it stands, for messages.
+#[derive(Clone, Debug, Default)]
+pub struct Block {
+    /// Such as `template.exec`; empty for the whole configuration.
+    path: String,
+    keys: Map<String, Value>,
+    /// The names of keys that were asked for.
+    known: Vec<&'static str>,
+}
+
+impl Block {
+    /// The whole configuration.
+    pub fn new(keys: Map<String, Value>) -> Block {
+        Block { path: String::new(), keys, known: Vec::new() }
+    }
+
+    /// How messages call a key.
+    pub fn name(&self, key: &str) -> String {
+        if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
+    }
+
+    /// Takes a value out. `null` is none.
+    fn take(&mut self, key: &'static str) -> Option<Value> {
+        self.known.push(key);
+        self.keys.remove(key).filter(|value| !value.is_null())
+    }
+
+    fn wrong<T>(&self, key: &str, expected: &str, got: &Value) -> Result<T, String> {
+        Err(format!("{} must be {expected}, not {got}", self.name(key)))
+    }
+
+    /// A text. Numbers and booleans count as theirs.
+    ///
+    /// # Errors
+    /// It is something else; likewise below.
+    pub fn text(&mut self, key: &'static str) -> Result<Option<String>, String> {
+        match self.take(key) {
+            None => Ok(None),
+            Some(Value::String(text)) => Ok(Some(text)),
+            Some(value @ (Value::Number(_) | Value::Bool(_))) => Ok(Some(value.to_string())),
+            Some(other) => self.wrong(key, "a text", &other),
+        }
+    }
+
+    /// A boolean, which may be in quotes.
+    ///
+    /// # Errors
+    /// As [`Block::text`].
+    pub fn bool(&mut self, key: &'static str) -> Result<Option<bool>, String> {
+        match self.take(key) {
+            None => Ok(None),
+            Some(Value::Bool(on)) => Ok(Some(on)),
+            Some(Value::String(text)) if parse_bool(&text).is_some() => Ok(parse_bool(&text)),
+            Some(other) => self.wrong(key, "true or false", &other),
+        }
+    }
+
+    /// A whole number that is not negative, which may be in quotes.
+    ///
+    /// # Errors
+    /// As [`Block::text`].
+    pub fn number(&mut self, key: &'static str) -> Result<Option<u64>, String> {
+        match self.take(key) {
+            None => Ok(None),
+            Some(Value::Number(number)) if number.is_u64() => Ok(number.as_u64()),
+            Some(Value::String(text)) if text.parse::<u64>().is_ok() => Ok(text.parse().ok()),
+            Some(other) => self.wrong(key, "a whole number", &other),
+        }
+    }
+
+    /// A mode of a file: `0644` as HCL reads it, or in quotes.
+    ///
+    /// # Errors
+    /// As [`Block::text`].
+    pub fn mode(&mut self, key: &'static str) -> Result<Option<u32>, String> {
+        let Some(value) = self.take(key) else { return Ok(None) };
+        let mode = match &value {
+            Value::Number(number) => number.as_u64().and_then(|mode| u32::try_from(mode).ok()),
+            Value::String(digits) => u32::from_str_radix(digits.trim_start_matches("0o"), 8).ok(),
+            _ => None,
+        };
+        match mode.filter(|mode| *mode <= 0o7777) {
+            Some(mode) => Ok(Some(mode)),
+            None => self.wrong(key, "a mode such as 0644", &value),
+        }
+    }
+
+    /// A mode in octal digits, with or without quotes, as TOML has it.
+    ///
+    /// # Errors
+    /// As [`Block::text`].
+    pub fn octal(&mut self, key: &'static str) -> Result<Option<u32>, String> {
+        let Some(digits) = self.text(key)?.filter(|digits| !digits.is_empty()) else { return Ok(None) };
+        match u32::from_str_radix(digits.trim_start_matches("0o"), 8) {
+            Ok(mode) if mode <= 0o7777 => Ok(Some(mode)),
+            _ => self.wrong(key, "a mode such as \"0644\"", &Value::String(digits)),
+        }
+    }
+
+    /// A duration such as `5s`.
+    ///
+    /// # Errors
+    /// As [`Block::text`].
+    pub fn duration(&mut self, key: &'static str) -> Result<Option<Duration>, String> {
+        match self.take(key) {
+            None => Ok(None),
+            Some(Value::Number(number)) if number.as_u64() == Some(0) => Ok(Some(Duration::ZERO)),
+            Some(Value::String(text)) => match duration::parse_ms(&text) {
+                Ok(ms) => Ok(Some(Duration::from_millis(ms))),
+                Err(error) => Err(format!("{}: {error}", self.name(key))),
+            },
+            Some(other) => self.wrong(key, "a duration such as \"5s\"", &other),
+        }
+    }
+
+    /// Several texts. A single one counts as a list.
+    ///
+    /// # Errors
+    /// As [`Block::text`].
+    pub fn texts(&mut self, key: &'static str) -> Result<Option<Vec<String>>, String> {
+        match self.take(key) {
+            None => Ok(None),
+            Some(Value::String(text)) => Ok(Some(vec![text])),
+            Some(Value::Array(items)) => {
+                let texts: Option<Vec<String>> = items.iter().map(|item| item.as_str().map(str::to_owned)).collect();
+                match texts {
+                    Some(texts) => Ok(Some(texts)),
+                    None => self.wrong(key, "a list of texts", &Value::Array(items)),
+                }
+            }
+            Some(other) => self.wrong(key, "a list of texts", &other),
+        }
+    }
+
+    /// A block within this one. Several of the same name are one; the later ones win.
+    ///
+    /// # Errors
+    /// As [`Block::text`].
+    pub fn block(&mut self, key: &'static str) -> Result<Option<Block>, String> {
+        let Some(value) = self.take(key) else { return Ok(None) };
+        let mut keys = Map::new();
+        for part in parts(&value) {
+            match part {
+                Value::Object(part) => merge(&mut keys, part.clone()),
+                other => return self.wrong(key, "a block", other),
+            }
+        }
+        Ok(Some(Block { path: self.name(key), keys, known: Vec::new() }))
+    }
+
+    /// All blocks of a name.
+    ///
+    /// # Errors
+    /// As [`Block::text`].
+    pub fn blocks(&mut self, key: &'static str) -> Result<Vec<Block>, String> {
+        let Some(value) = self.take(key) else { return Ok(Vec::new()) };
+        let path = self.name(key);
+        let blocks = parts(&value).iter().map(|part| match part {
+            Value::Object(keys) => Ok(Block { path: path.clone(), keys: keys.clone(), known: Vec::new() }),
+            other => self.wrong(key, "a block", other),
+        });
+        blocks.collect()
+    }
+
+    /// All blocks of a name by their labels: `name "label" { }`.
+    ///
+    /// # Errors
+    /// As [`Block::text`]; one without a label.
+    pub fn labelled(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
+        let Some(value) = self.take(key) else { return Ok(Vec::new()) };
+        let mut found = Vec::new();
+        for part in parts(&value) {
+            let Value::Object(labels) = part else { return self.wrong(key, "a block with a name", part) };
+            for (label, inner) in labels {
+                let mut keys = Map::new();
+                for part in parts(inner) {
+                    let Value::Object(part) = part else { return self.wrong(key, "a block with a name", &value) };
+                    merge(&mut keys, part.clone());
+                }
+                found.push((label.clone(), Block { path: self.name(key), keys, known: Vec::new() }));
+            }
+        }
+        Ok(found)
+    }
+
+    /// An object of any kind as JSON; an empty one when there is none.
+    ///
+    /// # Errors
+    /// As [`Block::text`].
+    pub fn json(&mut self, key: &'static str) -> Result<String, String> {
+        match self.take(key) {
+            None => Ok("{}".to_owned()),
+            Some(Value::Array(items)) if items.len() == 1 && items[0].is_object() => Ok(items[0].to_string()),
+            Some(value @ Value::Object(_)) => Ok(value.to_string()),
+            Some(other) => self.wrong(key, "an object", &other),
+        }
+    }
+
+    /// Whether something under this name is a plain value and no block.
+    pub fn is_plain(&self, key: &str) -> bool {
+        matches!(self.keys.get(key), Some(Value::String(_)))
+    }
+
+    /// Refuses what nobody took.
+    ///
+    /// # Errors
+    /// The first such key, with the one that was probably meant.
+    pub fn finish(self) -> Result<(), String> {
+        let Some(key) = self.keys.iter().find(|(_, value)| !value.is_null()).map(|(key, _)| key) else { return Ok(()) };
+        let close =
+            self.known.iter().filter(|known| distance(known, key) <= 2).min_by_key(|known| distance(known, key));
+        let hint = close.map_or(String::new(), |known| format!("; did you mean {known}?"));
+        Err(format!("{} is not a setting{hint}", self.name(key)))
+    }
+}
+
+/// What HCL makes of a block that stands once or several times.
+fn parts(value: &Value) -> &[Value] {
+    match value {
+        Value::Array(items) => items,
+        single => std::slice::from_ref(single),
+    }
+}
+
+/// Adds what `more` says to `keys`: blocks are merged, `template` blocks collected, all else replaced.
+pub fn merge(keys: &mut Map<String, Value>, more: Map<String, Value>) {
+    for (key, value) in more {
+        let merged = match (keys.remove(&key), value) {
+            (Some(known), value) if key == "template" => {
+                Value::Array([parts(&known).to_vec(), parts(&value).to_vec()].concat())
+            }
+            (Some(known), value) if is_block(&known) && is_block(&value) => {
+                let mut inner = Map::new();
+                for part in parts(&known).iter().chain(parts(&value)) {
+                    merge(&mut inner, part.as_object().cloned().unwrap_or_default());
+                }
+                Value::Object(inner)
+            }
+            (_, value) => value,
+        };
+        keys.insert(key, merged);
+    }
+}
+
+fn is_block(value: &Value) -> bool {
+    parts(value).iter().all(Value::is_object)
+}
+
+/// How many letters have to be changed to make one word of another.
+fn distance(one: &str, other: &str) -> usize {
+    let other: Vec<char> = other.chars().collect();
+    let mut row: Vec<usize> = (0..=other.len()).collect();
+    for (place, letter) in one.chars().enumerate() {
+        let mut before = row[0];
+        row[0] = place + 1;
+        for (at, against) in other.iter().enumerate() {
+            let replaced = before + usize::from(letter != *against);
+            before = row[at + 1];
+            row[at + 1] = replaced.min(before + 1).min(row[at] + 1);
+        }
+    }
+    row[other.len()]
+}

@@ -1,0 +1,112 @@
+//! Files that a renderer plugin makes: rendered when the agent starts, when something that the plugin read changes, and when
+//! another version of it serves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::sync::Arc;
+
+use agent_core::plugin::render::{File, Read, RenderRequest};
+use agent_render::Dependency;
+use agent_render::dependency::Instances;
+use agent_runtime::env::BoxFuture;
+use tokio::sync::{mpsc, watch};
+
+use super::follow::{Ask, News, Task, Terms, follow};
+
+/// A template that a plugin renders.
+pub struct PluginTemplate {
+    /// Its place in the configuration.
+    pub place: usize,
+    /// The plugin.
+    pub plugin: String,
+    /// What log lines call it.
+    pub subject: String,
+    /// What the plugin is told.
+    pub request: RenderRequest,
+}
+
+/// What became of a run.
+pub type Made = Result<Vec<File>, String>;
+
+/// Runs renderer plugins.
+pub trait PluginRenderer: Send + Sync {
+    /// Signals each version change of `plugin`. `None` if the plugin is not declared.
+    fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>>;
+
+    /// Runs the plugin once. Returns its result and the data that it read.
+    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (Made, Vec<Read>)>;
+}
+
+/// Renders, and tells what came of it, until nobody listens.
+pub async fn render(
+    template: PluginTemplate,
+    plugins: Arc<dyn PluginRenderer>,
+    ask: Arc<dyn Ask>,
+    terms: Arc<Terms>,
+    tell: mpsc::Sender<(usize, Made)>,
+) {
+    let (tell_news, mut news) = mpsc::channel(64);
+    let mut tasks: BTreeMap<Arc<Dependency>, Task> = BTreeMap::new();
+    // What is followed already: a change of it is heard of.
+    let mut known: BTreeSet<Arc<Dependency>> = BTreeSet::new();
+    loop {
+        let mut swaps = plugins.version_changes(&template.plugin);
+        let (made, reads) = plugins.render(&template).await;
+        let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(dependency).map(Arc::new).collect();
+        tasks.retain(|followed, _| reads.contains(followed));
+        known.retain(|followed| reads.contains(followed));
+        for new in reads.iter().filter(|read| !tasks.contains_key(*read)).cloned().collect::<Vec<_>>() {
+            let task = tokio::spawn(follow(Arc::clone(&ask), Arc::clone(&new), Arc::clone(&terms), tell_news.clone()));
+            tasks.insert(new, Task(task.abort_handle()));
+        }
+        // What changed between the run and now is only seen by another run: the result counts once all is followed.
+        if reads.is_subset(&known) && tell.send((template.place, made)).await.is_err() {
+            return;
+        }
+        let swapped = async {
+            match &mut swaps {
+                Some(swaps) => {
+                    // A plugin that is declared no more is never swapped.
+                    if swaps.changed().await.is_err() {
+                        pending().await
+                    }
+                }
+                None => pending().await,
+            }
+        };
+        let changed = async {
+            loop {
+                if let Some(News::Known(dependency, _)) = news.recv().await {
+                    known.insert(dependency);
+                }
+                while let Ok(told) = news.try_recv() {
+                    if let News::Known(dependency, _) = told {
+                        known.insert(dependency);
+                    }
+                }
+                if reads.is_subset(&known) {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = changed => {}
+            () = swapped => {}
+        }
+    }
+}
+
+/// What a plugin read, as templates call it.
+fn dependency(read: &Read) -> Dependency {
+    match read.clone() {
+        Read::Instances { service: name, tag, passing, datacenter } => {
+            let statuses = vec![if passing { "passing" } else { "any" }.to_owned()];
+            let near = String::new();
+            Dependency::Service(Box::new(Instances { name, tag, datacenter, near, statuses, is_mesh: false }))
+        }
+        Read::Services { datacenter } => Dependency::Services { datacenter },
+        Read::Nodes { datacenter } => Dependency::Nodes { datacenter, near: String::new() },
+        Read::Key { path, datacenter } => Dependency::Key { path, datacenter },
+        Read::Tree { prefix, datacenter } => Dependency::Keys { prefix, datacenter },
+    }
+}

@@ -1,0 +1,92 @@
+//! Where confd's keys come from when that is not the agent: the environment, and files.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use agent_compat::go::{io_error, join_path, matches};
+use agent_compat::text;
+use agent_render::language::{Text, shown};
+use agent_render::notation::yaml;
+use agent_render::{Keys, Value};
+
+use crate::folder::files_below;
+
+/// The variables of the environment below some keys: `NGINX_DOMAIN` is `/nginx/domain`.
+pub fn from_environment(keys: &[String]) -> Keys {
+    let mut found = Keys::new();
+    for (name, value) in std::env::vars_os() {
+        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let wanted = |key: &String| name.starts_with(&key.trim_start_matches('/').replace('/', "_").to_uppercase());
+        if keys.iter().any(wanted) {
+            found.insert(format!("/{}", name.to_lowercase().replace('_', "/")), Text::from(value.as_bytes()));
+        }
+    }
+    found
+}
+
+/// What is in YAML and JSON files below some keys. Of folders, the files whose name matches `filter`.
+///
+/// # Errors
+/// The first file that can't be read.
+pub fn from_files(paths: &[PathBuf], filter: &str, keys: &[String]) -> Result<Keys, String> {
+    let mut found = Keys::new();
+    for path in paths {
+        let (files, wrong) = files_below(path, true);
+        if let Some(reason) = wrong.into_iter().next() {
+            return Err(reason);
+        }
+        // A file that is named itself need not match.
+        let is_wanted = |file: &PathBuf| file == path || matches(filter, &file_name(file));
+        for file in files.into_iter().filter(is_wanted) {
+            let shown = file.display();
+            let bytes = fs::read(&file).map_err(|error| format!("{shown}: {}", io_error(&error)))?;
+            let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
+            let value = yaml::read(&text).map_err(|reason| format!("{shown}: {reason}"))?;
+            flatten(&value, "/", &mut found);
+        }
+    }
+    found.retain(|key, _| keys.iter().any(|wanted| key.starts_with(wanted.as_str())));
+    Ok(found)
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Each value by its path. The items of lists are numbered.
+fn flatten(value: &Value, path: &str, found: &mut Keys) {
+    match value {
+        Value::Map(map) => {
+            for (key, item) in &map.entries {
+                flatten(item, &join_path(path, &key.name()), found);
+            }
+        }
+        Value::List(items) => {
+            for (place, item) in items.iter().enumerate() {
+                flatten(item, &join_path(path, &place.to_string()), found);
+            }
+        }
+        Value::Nil | Value::Absent => {}
+        plain => _ = found.insert(path.to_owned(), Text::from(shown(plain))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_become_keys_by_their_paths() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        fs::write(folder.path().join("a.yaml"), "nginx:\n  domain: example.com\n  ports: [80, 443]\nother: 1\n")
+            .expect("a new file");
+        fs::write(folder.path().join("b.txt"), "{").expect("a new file");
+        let found = from_files(&[folder.path().to_owned()], "*.yaml", &["/nginx".to_owned()]).expect("it is YAML");
+        let found: Vec<(String, String)> =
+            found.into_iter().map(|(key, value)| (key, value.chars().into_owned())).collect();
+        let expected = [("/nginx/domain", "example.com"), ("/nginx/ports/0", "80"), ("/nginx/ports/1", "443")];
+        assert_eq!(found, expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        let wrong = from_files(&[folder.path().join("b.txt")], "*", &[]).expect_err("it is not YAML");
+        assert!(wrong.contains("b.txt: yaml: line "), "{wrong}");
+    }
+}

@@ -1,0 +1,277 @@
+//! Renders confd's resources: once, every so often, or whenever their keys change.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::future::{pending, poll_fn};
+use std::path::Path;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use agent_compat::go::{clean_path, io_error, quote};
+use agent_compat::text;
+use agent_render::answer::{question, read as read_answer};
+use agent_render::language::{Record, Text};
+use agent_render::{Delimiters, Dependency, Dialect, Keys, Template, Value, render_keys};
+use agent_runtime::file_watch::FileWatch;
+use agent_runtime::telemetry::Level;
+use tokio::sync::mpsc;
+
+use super::keys::{from_environment, from_files};
+use super::resource::{Resource, read};
+use super::settings::{Backend, Settings};
+use crate::consul::Retry;
+use crate::files::{Target, stage};
+use crate::follow::{Ask, News, Terms, call_for, follow};
+use crate::machine::Machine;
+use crate::program::{filled, run_line};
+use crate::session::Report;
+
+/// How long a question waits for a change.
+const WAIT: Duration = Duration::from_secs(60);
+
+/// What is needed to render.
+pub struct Confd {
+    /// What is configured.
+    pub settings: Settings,
+    /// Whoever asks for keys.
+    pub ask: Arc<dyn Ask>,
+    /// What functions ask.
+    pub machine: Machine,
+    /// Where messages go.
+    pub report: Report,
+}
+
+/// Renders until it is dropped; once, if that is configured. Returns whether everything went well.
+pub async fn run(confd: &Confd) -> bool {
+    let settings = &confd.settings;
+    loop {
+        let (resources, wrong) = read(&settings.folder, &settings.prefix);
+        for reason in &wrong {
+            (confd.report)(Level::Error, reason);
+        }
+        if resources.is_empty() {
+            (confd.report)(Level::Warn, &format!("Found no templates in {}", settings.folder.join("conf.d").display()));
+        }
+        if settings.watches && !settings.one_time {
+            confd.follow_all(&resources).await;
+            return true;
+        }
+        let went_well = confd.process_all(&resources).await && wrong.is_empty();
+        if settings.one_time {
+            return went_well;
+        }
+        tokio::time::sleep(settings.interval).await;
+    }
+}
+
+/// What is known of the store, by what was asked.
+type Known = BTreeMap<Arc<Dependency>, Value>;
+
+impl Confd {
+    /// Renders each resource now, and again when its keys change.
+    async fn follow_all(&self, resources: &[Resource]) {
+        match &self.settings.backend {
+            Backend::Consul => self.follow_store(resources).await,
+            // The environment of a process does not change.
+            Backend::Env => {
+                self.process_all(resources).await;
+                pending().await
+            }
+            Backend::File { paths, .. } => loop {
+                // Watched before they are read, so that no change falls in between.
+                let watches: Vec<FileWatch> = paths.iter().filter_map(|path| watch(path)).collect();
+                self.process_all(resources).await;
+                match watches.is_empty() {
+                    true => tokio::time::sleep(self.settings.interval).await,
+                    false => any_changed(&watches).await,
+                }
+            },
+        }
+    }
+
+    async fn follow_store(&self, resources: &[Resource]) {
+        let (tell, mut news) = mpsc::channel(1_024);
+        let mut tasks = tokio::task::JoinSet::new();
+        let mut all: Vec<Arc<Dependency>> =
+            resources.iter().flat_map(|resource| asked(&resource.full_keys())).collect();
+        all.sort();
+        all.dedup();
+        let retry = Retry { attempts: 0, ..Retry::default() };
+        let terms = Terms::new(WAIT, Duration::ZERO, retry);
+        for dependency in all {
+            tasks.spawn(follow(self.ask.clone(), dependency, Arc::clone(&terms), tell.clone()));
+        }
+        let mut known = Known::new();
+        while let Some(first) = news.recv().await {
+            let mut changed = Vec::new();
+            let mut next = Some(first);
+            while let Some(told) = next {
+                match told {
+                    News::Known(dependency, value) => {
+                        known.insert(dependency.clone(), value);
+                        changed.push(dependency);
+                    }
+                    News::Failed(dependency, reason, _) | News::GivenUp(dependency, reason) => {
+                        (self.report)(Level::Error, &format!("{dependency}: {reason}"));
+                    }
+                }
+                next = news.try_recv().ok();
+            }
+            for resource in resources {
+                let needed = asked(&resource.full_keys());
+                let is_ready = needed.iter().all(|dependency| known.contains_key(dependency));
+                if is_ready && needed.iter().any(|dependency| changed.contains(dependency)) {
+                    self.process(resource, Some(&known)).await;
+                }
+            }
+        }
+    }
+
+    /// Renders resources with what is there now. Returns whether all went well.
+    async fn process_all(&self, resources: &[Resource]) -> bool {
+        let mut went_well = true;
+        for resource in resources {
+            went_well &= self.process(resource, None).await;
+        }
+        went_well
+    }
+
+    /// Renders a resource. Returns whether that went well; if not, why is said.
+    async fn process(&self, resource: &Resource, known: Option<&Known>) -> bool {
+        match self.render(resource, known).await {
+            Ok(()) => true,
+            Err(reason) => {
+                (self.report)(Level::Error, &reason);
+                false
+            }
+        }
+    }
+
+    async fn render(&self, resource: &Resource, known: Option<&Known>) -> Result<(), String> {
+        let keys = self.keys(resource, known).await?;
+        let (machine, given) = (self.machine.clone(), resource.clone());
+        let staged = tokio::task::spawn_blocking(move || {
+            let text = printed(&given, &keys, &machine)?;
+            let target = Target {
+                path: given.dest,
+                mode: given.mode,
+                user: given.user,
+                group: given.group,
+                create_dirs: false,
+                backup: false,
+            };
+            stage(&target, &text)
+        });
+        let dest = resource.dest.display();
+        let Some(staged) = staged.await.map_err(|error| error.to_string())?? else {
+            (self.report)(Level::Debug, &format!("Target config {dest} in sync"));
+            return Ok(());
+        };
+        if self.settings.noop {
+            (self.report)(Level::Warn, &format!("Noop mode enabled. {dest} will not be modified"));
+            return Ok(());
+        }
+        (self.report)(Level::Info, &format!("Target config {dest} out of sync"));
+        let runs = !self.settings.sync_only;
+        if let Some(check) = resource.check.as_ref().filter(|_| runs) {
+            let command = filled(check, &staged.staged_path().to_string_lossy(), &dest.to_string())?;
+            let checked = run_line(&command, resource.check_timeout, &Vec::new()).await;
+            checked.map_err(|reason| format!("Config check failed: {dest}: {reason}"))?;
+        }
+        if self.settings.keeps_staged {
+            let kept = staged.staged_path().with_extension("staged");
+            fs::copy(staged.staged_path(), &kept)
+                .map_err(|error| format!("{}: {}", kept.display(), io_error(&error)))?;
+            (self.report)(Level::Info, &format!("Keeping staged file: {}", kept.display()));
+        }
+        let placed = tokio::task::spawn_blocking(move || staged.put_in_place());
+        placed.await.map_err(|error| error.to_string())??;
+        (self.report)(Level::Info, &format!("Target config {dest} has been updated"));
+        if let Some(reload) = resource.reload.as_ref().filter(|_| runs) {
+            let command = filled(reload, &dest.to_string(), &dest.to_string())?;
+            let reloaded = run_line(&command, resource.reload_timeout, &Vec::new()).await;
+            reloaded.map_err(|reason| format!("reload_cmd {} of {dest}: {reason}", quote(reload)))?;
+        }
+        Ok(())
+    }
+
+    /// The keys of a resource, without its prefix.
+    async fn keys(&self, resource: &Resource, known: Option<&Known>) -> Result<Keys, String> {
+        let wanted = resource.full_keys();
+        let found = match &self.settings.backend {
+            Backend::Env => from_environment(&wanted),
+            Backend::File { paths, filter } => {
+                let (paths, filter, wanted) = (paths.clone(), filter.clone(), wanted.clone());
+                let read = tokio::task::spawn_blocking(move || from_files(&paths, &filter, &wanted));
+                read.await.map_err(|error| error.to_string())??
+            }
+            Backend::Consul => {
+                let mut keys = Keys::new();
+                for dependency in asked(&wanted) {
+                    let value = match known.and_then(|known| known.get(&dependency)) {
+                        Some(value) => value.clone(),
+                        None => self.fetch(&dependency).await?,
+                    };
+                    keys.extend(pairs(&value));
+                }
+                keys
+            }
+        };
+        let without_prefix = |key: String| {
+            let rest = key.strip_prefix(&resource.prefix).unwrap_or(&key);
+            clean_path(&format!("/{rest}"))
+        };
+        Ok(found.into_iter().map(|(key, value)| (without_prefix(key), value)).collect())
+    }
+
+    async fn fetch(&self, dependency: &Dependency) -> Result<Value, String> {
+        let Some(question) = question(dependency, "") else { return Err("it is no question".to_owned()) };
+        let reply = self.ask.call(call_for(question)).await.map_err(|reason| format!("{dependency}: {reason}"))?;
+        read_answer(dependency, reply.status, &reply.body).map_err(|reason| format!("{dependency}: {reason}"))
+    }
+}
+
+/// Tells when a file changes, or one in a folder; nothing where the kernel does not.
+fn watch(path: &Path) -> Option<FileWatch> {
+    if path.is_dir() { FileWatch::below(path).ok() } else { FileWatch::new(path).ok() }
+}
+
+async fn any_changed(watches: &[FileWatch]) {
+    let mut changes: Vec<_> = watches.iter().map(|watch| Box::pin(watch.changed())).collect();
+    poll_fn(|context| match changes.iter_mut().any(|change| change.as_mut().poll(context).is_ready()) {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    })
+    .await;
+}
+
+/// What the store is asked for some keys: each with all that begins like it.
+fn asked(keys: &[String]) -> Vec<Arc<Dependency>> {
+    let prefix = |key: &String| key.trim_start_matches('/').to_owned();
+    let dependency = |key: &String| Dependency::Keys { prefix: prefix(key), datacenter: String::new() };
+    keys.iter().map(dependency).map(Arc::new).collect()
+}
+
+/// Keys with their values, as the store has them.
+fn pairs(value: &Value) -> Vec<(String, Text)> {
+    let Value::List(items) = value else { return Vec::new() };
+    let pair = |record: &Record| match (record.get("Path"), record.get("Value")) {
+        (Some(Value::Text(path)), Some(Value::Text(value))) => {
+            Some((clean_path(&format!("/{}", path.chars())), value.clone()))
+        }
+        _ => None,
+    };
+    items.iter().filter_map(|item| if let Value::Record(record) = item { pair(record) } else { None }).collect()
+}
+
+/// What a resource's template makes of its keys.
+fn printed(resource: &Resource, keys: &Keys, machine: &Machine) -> Result<Vec<u8>, String> {
+    let src = resource.src.display();
+    let bytes = fs::read(&resource.src).map_err(|error| format!("Missing template: {src}: {}", io_error(&error)))?;
+    let text = text::decode(&bytes).map_err(|error| format!("{src}: {error}"))?;
+    let name = resource.src.file_name().unwrap_or_default().to_string_lossy();
+    let template = Template::parse(&name, text.into_owned(), &Delimiters::default(), &Dialect::Confd);
+    let template = template.map_err(|error| format!("Unable to process template {src}, {error}"))?;
+    render_keys(&template, keys, machine).map_err(|error| error.to_string())
+}

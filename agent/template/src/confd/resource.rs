@@ -1,0 +1,157 @@
+//! Template resources: the files of `conf.d`, of which each makes one file of a template.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use agent_compat::go::{io_error, join_path};
+use agent_compat::text;
+use serde_json::{Map, Value};
+
+use crate::block::Block;
+use crate::folder::files_below;
+
+/// The largest such file, in bytes.
+const FILE_BYTES_MAX: usize = 8 << 20;
+
+/// A template, the keys that it reads, and what becomes of it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Resource {
+    /// The template.
+    pub src: PathBuf,
+    /// Where it goes.
+    pub dest: PathBuf,
+    /// The keys that it reads, each with all below it.
+    pub keys: Vec<String>,
+    /// What these begin with in the store.
+    pub prefix: String,
+    /// The mode of the file.
+    pub mode: Option<u32>,
+    /// Its owner.
+    pub user: String,
+    /// Its group.
+    pub group: String,
+    /// What has to succeed before the file is replaced. `{{.src}}` stands for the new file.
+    pub check: Option<String>,
+    /// What runs after that.
+    pub reload: Option<String>,
+    /// How long the check may take; 0 for any time.
+    pub check_timeout: Duration,
+    /// How long the other one may take.
+    pub reload_timeout: Duration,
+}
+
+/// Reads a TOML file.
+///
+/// # Errors
+/// The file, and the line where it can't be read.
+pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
+    let shown = path.display();
+    let bytes = fs::read(path).map_err(|error| format!("{shown}: {}", io_error(&error)))?;
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!("{shown}: {} bytes are more than the {FILE_BYTES_MAX} allowed", bytes.len()));
+    }
+    let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
+    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
+        let place = error.span().map_or(0, |span| span.start);
+        let line = 1 + text[..place.min(text.len())].matches('\n').count();
+        format!("{shown}:{line}: {}", error.message())
+    })?;
+    match serde_json::to_value(table) {
+        Ok(Value::Object(keys)) => Ok(keys),
+        _ => Err(format!("{shown}: it has a value that is none of configuration")),
+    }
+}
+
+/// The resources of a folder and of those in it, by name. `prefix` replaces theirs unless it is empty.
+///
+/// # Errors
+/// Those that can't be read, each by itself: the others are still there.
+pub fn read(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String>) {
+    let (files, mut wrong) = files_below(&folder.join("conf.d"), true);
+    let mut found = Vec::new();
+    for file in files.into_iter().filter(|file| file.to_string_lossy().ends_with("toml")) {
+        match read_one(&file, folder, prefix) {
+            Ok(resource) => found.push(resource),
+            Err(reason) => wrong.push(reason),
+        }
+    }
+    (found, wrong)
+}
+
+fn read_one(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String> {
+    let mut all = Block::new(read_toml(file)?);
+    let named = |reason: String| format!("{}: {reason}", file.display());
+    let block = all.block("template").map_err(named)?;
+    let block = block.ok_or_else(|| named("it has no [template]".to_owned()))?;
+    decode(block, folder, prefix).map_err(named)
+}
+
+fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, String> {
+    let needed = |text: Option<String>, name: &str| {
+        text.filter(|text| !text.is_empty()).ok_or_else(|| format!("template.{name} is missing"))
+    };
+    let src = needed(block.text("src")?, "src")?;
+    let dest = needed(block.text("dest")?, "dest")?;
+    let mode = block.octal("mode")?;
+    // The numbers -1 and none mean whoever runs this.
+    let owner = |text: Option<String>| text.filter(|text| text != "-1").unwrap_or_default();
+    let (uid, gid) = (owner(block.text("uid")?), owner(block.text("gid")?));
+    let (user, group) = (owner(block.text("owner")?), owner(block.text("group")?));
+    let own_prefix = block.text("prefix")?.unwrap_or_default();
+    let prefix = if prefix.is_empty() { own_prefix } else { prefix.to_owned() };
+    let command = |text: Option<String>| text.filter(|text| !text.is_empty());
+    let resource = Resource {
+        src: folder.join("templates").join(src),
+        dest: dest.into(),
+        keys: block.texts("keys")?.unwrap_or_default(),
+        prefix: join_path("/", &prefix),
+        mode,
+        user: if user.is_empty() { uid } else { user },
+        group: if group.is_empty() { gid } else { group },
+        check: command(block.text("check_cmd")?),
+        reload: command(block.text("reload_cmd")?),
+        check_timeout: block.duration("check_cmd_timeout")?.unwrap_or_default(),
+        reload_timeout: block.duration("reload_cmd_timeout")?.unwrap_or_default(),
+    };
+    block.finish()?;
+    Ok(resource)
+}
+
+impl Resource {
+    /// The keys as they stand in the store.
+    pub fn full_keys(&self) -> Vec<String> {
+        self.keys.iter().map(|key| join_path(&self.prefix, key)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resources_are_read_and_mistakes_named_with_their_file() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let conf = folder.path().join("conf.d");
+        fs::create_dir_all(conf.join("more")).expect("new folders");
+        let write = |name: &str, text: &str| fs::write(conf.join(name), text).expect("a new file");
+        write(
+            "a.toml",
+            "\u{feff}[template]\r\nsrc = \"a.tmpl\"\r\ndest = \"/tmp/a\"\r\nkeys = [\"/nginx\",]\r\nmode = \"0600\"\r\nuid = 0\r\nprefix = \"prod\"\r\n",
+        );
+        write("more/b.toml", "[template]\nsrc = \"b.tmpl\"\ndest = \"b\"\nreload = \"x\"\n");
+        write("c.toml", "[template]\nsrc = \n");
+        write("d.txt", "no resource");
+        let (found, wrong) = read(folder.path(), "");
+        let [first] = &found[..] else { panic!("{found:?}") };
+        assert_eq!(
+            (first.full_keys(), first.mode, first.user.as_str()),
+            (vec!["/prod/nginx".to_owned()], Some(0o600), "0")
+        );
+        assert_eq!(wrong.len(), 2, "{wrong:?}");
+        assert!(wrong[0].ends_with("c.toml:2: string values must be quoted, expected literal string"), "{wrong:?}");
+        assert!(wrong[1].ends_with("b.toml: template.reload is not a setting"), "{wrong:?}");
+        let (replaced, _) = read(folder.path(), "/test");
+        assert_eq!(replaced[0].full_keys(), ["/test/nginx"]);
+    }
+}

@@ -1,0 +1,310 @@
+//! Writes rendered files: in one step, so that nobody ever reads half of one.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Component, Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use agent_compat::go::io_error;
+use agent_render::FileToWrite;
+use agent_runtime::accounts;
+
+use super::switch::Replaced;
+
+/// The mode of a file that was not there and for which none is configured.
+const USUAL_MODE: u32 = 0o644;
+
+/// Where a text goes, and as what.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// The path.
+    pub path: PathBuf,
+    /// The mode; that of the file before unless it is set.
+    pub mode: Option<u32>,
+    /// The owner, by name or number; likewise.
+    pub user: String,
+    /// The group; likewise.
+    pub group: String,
+    /// Whether folders are made on the way there.
+    pub create_dirs: bool,
+    /// Whether the file before is kept beside it, as `.bak`.
+    pub backup: bool,
+}
+
+/// Writes a text. Returns whether the file has changed by that.
+///
+/// # Errors
+/// What could not be done, with the path. The file before is still there then.
+pub fn write(target: &Target, text: &[u8]) -> Result<bool, String> {
+    match stage(target, text)? {
+        Some(staged) => staged.put_in_place().map(|()| true),
+        None => Ok(false),
+    }
+}
+
+/// A file that is complete but not in its place. It goes when this is dropped.
+pub struct Staged {
+    target: Target,
+    /// Where the links of the target lead to.
+    path: PathBuf,
+    /// The new file, beside that.
+    beside: PathBuf,
+    /// Whether there is a file that it replaces.
+    replaces: bool,
+}
+
+/// Writes a text beside the file that it is to replace. Nothing where that would change nothing.
+///
+/// # Errors
+/// As [`write`].
+pub fn stage(target: &Target, text: &[u8]) -> Result<Option<Staged>, String> {
+    let shown = target.path.display();
+    let named = |reason: String| format!("{shown}: {reason}");
+    let said = |error: io::Error| named(io_error(&error));
+    let user = accounts::user(&target.user).map_err(named)?;
+    let group = accounts::group(&target.group).map_err(named)?;
+    // A link stays one: what it leads to is replaced.
+    let path = fs::canonicalize(&target.path).unwrap_or_else(|_| target.path.clone());
+    let before = match fs::metadata(&path) {
+        Ok(before) if before.is_dir() => return Err(format!("{shown}: is a directory")),
+        Ok(before) => Some(before),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(said(error)),
+    };
+    if let Some(before) = &before {
+        let is_owned = user.is_none_or(|user| user == before.uid()) && group.is_none_or(|group| group == before.gid());
+        let has_mode = target.mode.is_none_or(|mode| mode == before.mode() & 0o7777);
+        let is_same = before.len() == text.len() as u64 && fs::read(&path).map_err(said)? == text;
+        if is_same && is_owned && has_mode {
+            return Ok(None);
+        }
+    }
+    let folder = folder_of(&path);
+    if !folder.exists() {
+        match target.create_dirs {
+            true => fs::create_dir_all(folder).map_err(said)?,
+            false => return Err(format!("{shown}: its folder is missing, and create_dest_dirs is off")),
+        }
+    }
+    let staged =
+        Staged { target: target.clone(), beside: beside(&path), path: path.clone(), replaces: before.is_some() };
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&staged.beside).map_err(said)?;
+    file.write_all(text).map_err(said)?;
+    let owner = user.or(before.as_ref().map(MetadataExt::uid));
+    let owning_group = group.or(before.as_ref().map(MetadataExt::gid));
+    if let Err(error) = fchown(&file, owner, owning_group) {
+        // Whoever may not give a file away keeps it, unless another owner is configured.
+        if user.is_some() || group.is_some() {
+            return Err(said(error));
+        }
+    }
+    let mode = target.mode.or(before.as_ref().map(|before| before.mode() & 0o7777)).unwrap_or(USUAL_MODE);
+    file.set_permissions(Permissions::from_mode(mode)).map_err(said)?;
+    file.sync_all().map_err(said)?;
+    Ok(Some(staged))
+}
+
+impl Staged {
+    /// The file that it is to replace.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Where the new file is until then.
+    pub fn staged_path(&self) -> &Path {
+        &self.beside
+    }
+
+    /// Hands it over to be replaced together with others, which keep the file before as `old` meanwhile.
+    pub fn into_replaced(mut self) -> Replaced {
+        let mut old = self.beside.as_os_str().to_owned();
+        old.push(".old");
+        let new = std::mem::take(&mut self.beside);
+        Replaced { path: self.path.clone(), new: Some(new), old: self.replaces.then(|| old.into()) }
+    }
+
+    /// Replaces the file by the new one.
+    ///
+    /// # Errors
+    /// As [`write`].
+    pub fn put_in_place(self) -> Result<(), String> {
+        let said = |error: io::Error| format!("{}: {}", self.target.path.display(), io_error(&error));
+        if self.target.backup && self.replaces {
+            back_up(&self.path).map_err(said)?;
+        }
+        match fs::rename(&self.beside, &self.path) {
+            // A file that is mounted by itself, as into a container, can only be written to.
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                fs::copy(&self.beside, &self.path).map(drop).map_err(said)?;
+            }
+            done => done.map_err(said)?,
+        }
+        // The name is durable with the folder. Some file systems can't sync one, and keep it anyway.
+        let _ = File::open(folder_of(&self.path)).and_then(|folder| folder.sync_all());
+        Ok(())
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if !self.beside.as_os_str().is_empty() {
+            // Once it is in its place there is nothing to remove.
+            let _ = fs::remove_file(&self.beside);
+        }
+    }
+}
+
+fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// A name beside a file that nobody else has.
+fn beside(path: &Path) -> PathBuf {
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    path.with_file_name(format!(".{name}.{}.{count}", std::process::id()))
+}
+
+/// Gives the file before a second name. There is always one backup, also while it is replaced.
+fn back_up(path: &Path) -> io::Result<()> {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".bak");
+    let beside = beside(path);
+    fs::hard_link(path, &beside)?;
+    fs::rename(&beside, PathBuf::from(name))
+}
+
+/// Where a file goes that a template writes beside its own, and with what text. A path that leads out of the sandbox is refused, also
+/// through a link.
+///
+/// # Errors
+/// As [`write`].
+pub fn extra(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), String> {
+    let path = Path::new(&file.path);
+    if fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink()) {
+        return Err(format!("{}: is a symbolic link, which is not written through", file.path));
+    }
+    within(&file.path, sandbox)?;
+    let mut text = Vec::new();
+    if file.appends {
+        match fs::read(path) {
+            Ok(before) => text = before,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(format!("{}: {}", file.path, io_error(&error))),
+        }
+    }
+    text.extend_from_slice(&file.text);
+    let target = Target {
+        path: path.to_owned(),
+        mode: Some(file.mode),
+        user: file.user.clone(),
+        group: file.group.clone(),
+        create_dirs: true,
+        backup: false,
+    };
+    Ok((target, text))
+}
+
+/// Refuses a path that is not in a folder once all links on the way are followed. Returns the path without links.
+///
+/// # Errors
+/// It leads out, or the folder is not there.
+pub fn within(path: &str, sandbox: &str) -> Result<PathBuf, String> {
+    let path = Path::new(path);
+    if sandbox.is_empty() {
+        return Ok(path.to_owned());
+    }
+    let folder = fs::canonicalize(sandbox).map_err(|error| format!("sandbox_path {sandbox}: {}", io_error(&error)))?;
+    // What is not there yet has no links in it: the nearest folder that is there decides, and no step may lead up from it.
+    let mut existing = path.to_owned();
+    let mut missing = Vec::new();
+    let mut climbs = false;
+    let found = loop {
+        if let Ok(found) = fs::canonicalize(&existing) {
+            break found;
+        }
+        match existing.components().next_back() {
+            Some(Component::Normal(name)) => missing.push(name.to_owned()),
+            _ => climbs = true,
+        }
+        if !existing.pop() || existing.as_os_str().is_empty() {
+            break fs::canonicalize(".").unwrap_or_default();
+        }
+    };
+    let full = missing.iter().rev().fold(found, |path, part| path.join(part));
+    match full.starts_with(&folder) && !climbs {
+        true => Ok(full),
+        false => Err(format!("'{}' is outside of sandbox", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn target(path: PathBuf) -> Target {
+        Target { path, mode: None, user: String::new(), group: String::new(), create_dirs: true, backup: false }
+    }
+
+    #[test]
+    fn a_file_keeps_its_mode_and_is_written_only_when_it_changes() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let path = folder.path().join("new/a.conf");
+        assert_eq!(write(&target(path.clone()), b"1"), Ok(true));
+        let mode = || fs::metadata(&path).expect("it is there").mode() & 0o7777;
+        assert_eq!(mode(), 0o644);
+        fs::set_permissions(&path, Permissions::from_mode(0o640)).expect("it is ours");
+        assert_eq!(write(&target(path.clone()), b"1"), Ok(false));
+        let backed_up = Target { backup: true, ..target(path.clone()) };
+        assert_eq!(write(&backed_up, b"2"), Ok(true));
+        assert_eq!((mode(), fs::read(folder.path().join("new/a.conf.bak")).ok()), (0o640, Some(b"1".to_vec())));
+        assert_eq!(write(&Target { mode: Some(0o600), ..target(path.clone()) }, b"2"), Ok(true));
+        assert_eq!(mode(), 0o600);
+        let left: Vec<_> = fs::read_dir(folder.path().join("new")).expect("it is there").flatten().collect();
+        assert_eq!(left.len(), 2, "{left:?}");
+    }
+
+    #[test]
+    fn a_link_leads_to_the_file_that_is_replaced() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let (real, link) = (folder.path().join("real"), folder.path().join("link"));
+        fs::write(&real, "1").expect("a new file");
+        symlink(&real, &link).expect("a new link");
+        assert_eq!(write(&target(link.clone()), b"2"), Ok(true));
+        assert!(fs::symlink_metadata(&link).expect("it is there").is_symlink());
+        assert_eq!(fs::read(&real).ok(), Some(b"2".to_vec()));
+    }
+
+    #[test]
+    fn what_can_t_be_written_is_said_with_its_path() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let shown = folder.path().display().to_string();
+        let refused = write(&target(folder.path().to_owned()), b"1").expect_err("it is a folder");
+        assert_eq!(refused, format!("{shown}: is a directory"));
+        let missing = Target { create_dirs: false, ..target(folder.path().join("a/b")) };
+        assert!(write(&missing, b"1").expect_err("there is no folder").contains("its folder is missing"));
+        let nobody = Target { user: "no-such-user".to_owned(), ..target(folder.path().join("c")) };
+        assert_eq!(write(&nobody, b"1"), Err(format!("{shown}/c: there is no user \"no-such-user\"")));
+        assert!(!folder.path().join("c").exists());
+    }
+
+    #[test]
+    fn nothing_leaves_the_sandbox() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let (inside, outside) = (folder.path().join("in"), folder.path().join("out"));
+        fs::create_dir(&inside).expect("a new folder");
+        fs::create_dir(&outside).expect("a new folder");
+        symlink(&outside, inside.join("link")).expect("a new link");
+        let sandbox = inside.display().to_string();
+        let allowed = |path: &Path| within(&path.display().to_string(), &sandbox).is_ok();
+        assert!(allowed(&inside.join("a")) && allowed(&inside.join("new/a")));
+        for path in ["link/a", "../out/a", "link/../../out/a", "new/../../out/a"] {
+            assert!(!allowed(&inside.join(path)), "{path}");
+        }
+        assert!(!allowed(&outside.join("a")));
+    }
+}

@@ -1,0 +1,275 @@
+//! Asks for what templates read, and again whenever it changes.
+//!
+//! A task for each dependency. What it learns goes to the session, which drops the task when nothing reads that any more.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::call::{Answer, Call, Caller};
+use agent_compat::go::io_error;
+use agent_core::store::Watch;
+use agent_render::answer::{Question, question, read};
+use agent_render::{Dependency, Value};
+use agent_runtime::env::BoxFuture;
+use agent_runtime::file_watch::FileWatch;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::AbortHandle;
+
+use super::consul::Retry;
+use super::files::within;
+
+/// How often to ask where a question can't wait for a change.
+const ASK_AGAIN: Duration = Duration::from_secs(15);
+
+/// How often to look at a file where the kernel tells nothing.
+const LOOK_AGAIN: Duration = Duration::from_secs(2);
+
+/// The largest file that a template reads, in bytes.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// Whoever can ask what templates read.
+pub trait Ask: Caller {
+    /// Waits for changes of a dependency, where that takes no question. Tells one too often rather than one too few.
+    fn changes(&self, _: &Dependency) -> Option<Watch> {
+        None
+    }
+
+    /// Resolves when calls begin to use another token, which may read other records.
+    fn token_changed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+}
+
+/// The API call that reads a dependency.
+pub fn call_for(question: Question) -> Call {
+    Call { query: question.query, ..Call::new("GET", question.path) }
+}
+
+/// A task that ends when this is dropped.
+pub struct Task(pub AbortHandle);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// How many ask at a time where answers come at once: thousands begin together when an agent starts.
+const ASKING_MAX: usize = 64;
+
+/// How questions are asked.
+#[derive(Debug)]
+pub struct Terms {
+    /// How long one waits for a change.
+    pub wait: Duration,
+    /// How old an answer may be for any server to give it.
+    pub max_stale: Duration,
+    /// How often one that failed is asked again.
+    pub retry: Retry,
+    turns: Semaphore,
+}
+
+impl Terms {
+    /// These terms, for any number of followers.
+    pub fn new(wait: Duration, max_stale: Duration, retry: Retry) -> Arc<Terms> {
+        Arc::new(Terms { wait, max_stale, retry, turns: Semaphore::new(ASKING_MAX) })
+    }
+}
+
+/// What a task tells.
+#[derive(Debug)]
+pub enum News {
+    /// A value, new or changed.
+    Known(Arc<Dependency>, Value),
+    /// It could not be had. It is tried again after a while.
+    Failed(Arc<Dependency>, String, Duration),
+    /// It could not be had, and is not tried again.
+    GivenUp(Arc<Dependency>, String),
+}
+
+/// Tells what a dependency is, and each change. Ends when nobody listens or it is given up.
+///
+/// Thousands of these wait at a time: what is only needed while asking is in a box, and gone while waiting.
+pub async fn follow(ask: Arc<dyn Ask>, dependency: Arc<Dependency>, terms: Arc<Terms>, news: mpsc::Sender<News>) {
+    loop {
+        tokio::select! {
+            biased;
+            () = ask.token_changed() => {}
+            () = follow_with_token(Arc::clone(&ask), Arc::clone(&dependency), Arc::clone(&terms), &news) => return,
+        }
+    }
+}
+
+async fn follow_with_token(
+    ask: Arc<dyn Ask>,
+    dependency: Arc<Dependency>,
+    terms: Arc<Terms>,
+    news: &mpsc::Sender<News>,
+) {
+    // Before the first answer, so that no change falls in between.
+    let changes = ask.changes(&dependency);
+    let turns = Arc::clone(&terms);
+    let mut follower = Follower { ask, dependency, terms, failures: 0, index: None, changes, watch: None };
+    loop {
+        if let (Some(changes), Some(_)) = (&mut follower.changes, follower.index) {
+            changes.await;
+        }
+        // What waits for the answer to change must not keep others from asking.
+        let turn = match follower.changes {
+            Some(_) => turns.turns.acquire().await.ok(),
+            None => None,
+        };
+        let goes_on = Box::pin(follower.turn(news)).await;
+        drop(turn);
+        if !goes_on {
+            return;
+        }
+    }
+}
+
+struct Follower {
+    ask: Arc<dyn Ask>,
+    dependency: Arc<Dependency>,
+    terms: Arc<Terms>,
+    /// How often it could not be had, in a row.
+    failures: u64,
+    /// That of the last answer; nothing before the first.
+    index: Option<u64>,
+    /// Tells when there is something to ask for.
+    changes: Option<Watch>,
+    /// Tells when the file changes.
+    watch: Option<Box<FileWatch>>,
+}
+
+impl Follower {
+    /// Asks once, and tells what came of it. Returns whether to go on.
+    async fn turn(&mut self, news: &mpsc::Sender<News>) -> bool {
+        let reason = match self.next().await {
+            Ok(value) => {
+                self.failures = 0;
+                let Some(value) = value else { return true };
+                return news.send(News::Known(Arc::clone(&self.dependency), value)).await.is_ok();
+            }
+            Err(reason) => reason,
+        };
+        self.failures += 1;
+        // A file may appear at any time; looking costs nothing.
+        let wait = match *self.dependency {
+            Dependency::File { .. } => Some(LOOK_AGAIN),
+            _ => self.terms.retry.wait(self.failures),
+        };
+        let dependency = Arc::clone(&self.dependency);
+        let Some(wait) = wait else {
+            // Whoever listens no more needs not know.
+            let _ = news.send(News::GivenUp(dependency, reason)).await;
+            return false;
+        };
+        let is_heard = news.send(News::Failed(dependency, reason, wait)).await.is_ok();
+        if is_heard {
+            tokio::time::sleep(wait).await;
+            // Asked from the beginning: whoever tells of changes is not waited for after a failure.
+            self.index = None;
+        }
+        is_heard
+    }
+
+    /// The value once it has changed; nothing when the time is over without that.
+    async fn next(&mut self) -> Result<Option<Value>, String> {
+        match &*self.dependency {
+            Dependency::File { path, sandbox } => {
+                let (path, sandbox) = (path.clone(), sandbox.clone());
+                self.next_file(path, sandbox).await.map(Some)
+            }
+            _ => {
+                if self.changes.is_none() && self.index == Some(0) {
+                    tokio::time::sleep(ASK_AGAIN).await;
+                }
+                self.asked().await
+            }
+        }
+    }
+
+    /// Asks, and waits for a change if nobody else tells of one.
+    async fn asked(&mut self) -> Result<Option<Value>, String> {
+        let node = match &*self.dependency {
+            Dependency::Node { name, .. } if name.is_empty() => self.node_name().await?,
+            _ => String::new(),
+        };
+        let Some(asked) = question(&self.dependency, &node) else { return Err("it is no question".to_owned()) };
+        let reply = self.reply(asked).await?;
+        let mut value = read(&self.dependency, reply.status, &reply.body)?;
+        if *self.dependency == (Dependency::Datacenters { only_reachable: true }) {
+            value = self.reachable(value).await;
+        }
+        let is_news = self.index.is_none_or(|index| index == 0 || index != reply.index);
+        // An index that went back is from another life of the data: it is asked from the beginning.
+        self.index = Some(if self.index.is_some_and(|index| reply.index < index) { 0 } else { reply.index });
+        Ok(is_news.then_some(value))
+    }
+
+    /// Asks any server, and the leader when that one has not heard of it for too long.
+    async fn reply(&self, mut asked: Question) -> Result<Answer, String> {
+        if let Some(index) = self.index.filter(|index| *index > 0 && self.changes.is_none()) {
+            asked.query.push(("index".to_owned(), index.to_string()));
+            asked.query.push(("wait".to_owned(), format!("{}ms", self.terms.wait.as_millis())));
+        }
+        if self.terms.max_stale.is_zero() {
+            return self.ask.call(call_for(asked)).await;
+        }
+        let mut stale = asked.clone();
+        stale.query.push(("stale".to_owned(), String::new()));
+        let reply = self.ask.call(call_for(stale)).await?;
+        if reply.last_contact <= self.terms.max_stale { Ok(reply) } else { self.ask.call(call_for(asked)).await }
+    }
+
+    async fn node_name(&self) -> Result<String, String> {
+        let asked = Question { path: "/v1/agent/self".to_owned(), query: Vec::new() };
+        let reply = self.ask.call(call_for(asked)).await?;
+        let about = reply.json()?;
+        let name = about["Config"]["NodeName"].as_str();
+        name.map(str::to_owned).ok_or_else(|| "the agent does not tell the name of its node".to_owned())
+    }
+
+    /// Those data centres that answer.
+    async fn reachable(&self, all: Value) -> Value {
+        let Value::List(names) = &all else { return all };
+        let mut found = Vec::new();
+        for name in names.iter() {
+            let Value::Text(text) = name else { continue };
+            let query = vec![("dc".to_owned(), text.chars().into_owned()), ("consistent".to_owned(), String::new())];
+            let asked = Question { path: "/v1/catalog/services".to_owned(), query };
+            if self.ask.call(call_for(asked)).await.is_ok_and(|reply| reply.status == 200) {
+                found.push(name.clone());
+            }
+        }
+        Value::list(found)
+    }
+
+    /// What is in a file, at once the first time and whenever it was written after that.
+    async fn next_file(&mut self, path: String, sandbox: String) -> Result<Value, String> {
+        if let Some(watch) = self.watch.take() {
+            if watch.changed().await.is_err() {
+                tokio::time::sleep(LOOK_AGAIN).await;
+            }
+        } else if self.index.is_some() {
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+        // Watched before it is read, so that no change falls in between.
+        self.watch = FileWatch::new(Path::new(&path)).ok().map(Box::new);
+        let read = tokio::task::spawn_blocking(move || read_file(&path, &sandbox)).await;
+        let text = read.map_err(|error| error.to_string())??;
+        self.index = Some(0);
+        Ok(Value::from(text))
+    }
+}
+
+fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {
+    let found = within(path, sandbox)?;
+    let size = fs::metadata(&found).map_err(|error| format!("stat {path}: {}", io_error(&error)))?.len();
+    if size > FILE_BYTES_MAX {
+        return Err(format!("read {path}: {size} bytes are more than the {FILE_BYTES_MAX} allowed"));
+    }
+    fs::read(&found).map_err(|error| format!("read {path}: {}", io_error(&error)))
+}

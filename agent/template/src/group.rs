@@ -1,0 +1,325 @@
+//! Templates whose files are replaced together: checked first, then switched, reloaded, and taken back when that fails.
+//!
+//! A group works in a task of its own, since a reload, its health check and the turns of other agents take a while.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use agent_api::call::Call;
+use agent_api::lock_keys::LockKeys;
+use agent_compat::go::quote;
+use agent_runtime::telemetry::Level;
+use tokio::sync::watch;
+use tokio::task::{JoinSet, spawn_blocking};
+
+use super::follow::Ask;
+use super::product::{Changes, Product, as_file_name, check_staged, folder_of_all, stage_all};
+use super::program::{Variables, run_line};
+use super::session::{Report, Session};
+use super::settings::{Group, TemplateSettings};
+use super::switch::{Replaced, Switch, recover};
+
+/// How often a health check is looked at after a reload.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// How long to wait before asking for a turn again.
+const ASK_AGAIN: Duration = Duration::from_secs(5);
+
+/// Where the keys are by which agents take turns, each group's below its name.
+const TURNS: &str = "lictor/reload";
+
+/// What the members of a group have made last.
+#[derive(Debug, Default)]
+struct Latest {
+    products: BTreeMap<usize, Product>,
+    /// Whether something is there that no task has taken.
+    is_new: bool,
+}
+
+/// A group as it is run.
+struct Running {
+    /// The places of its templates in the configuration.
+    places: Vec<usize>,
+    latest: Arc<Mutex<Latest>>,
+    /// Whether its program may not know the files that are there, since the last run was interrupted.
+    owes_reload: bool,
+    is_busy: bool,
+}
+
+/// What has come of a group's new files.
+pub struct Replacement {
+    /// The group.
+    pub name: String,
+    /// The places of its templates.
+    pub places: Vec<usize>,
+    /// Whether a file has changed, or why all are as before.
+    pub outcome: Result<bool, String>,
+}
+
+/// The groups of a session.
+pub struct Groups {
+    groups: BTreeMap<String, Running>,
+    tasks: JoinSet<(String, Result<bool, String>)>,
+    stopping: watch::Sender<bool>,
+}
+
+impl Groups {
+    /// Puts files back that an earlier run was about to replace.
+    ///
+    /// # Errors
+    /// They can't be put back.
+    pub async fn new(session: &Session) -> Result<Groups, String> {
+        let mut groups = BTreeMap::new();
+        for name in session.settings.groups.keys().filter(|_| !session.is_dry) {
+            let of_group = |place: &usize| session.settings.templates[*place].group == *name;
+            let places: Vec<usize> = (0..session.settings.templates.len()).filter(of_group).collect();
+            let Some(first) = places.first() else { continue };
+            let journal = journal(&session.settings.templates[*first], name);
+            let recovered = spawn_blocking(move || recover(&journal)).await;
+            let owes_reload = recovered.map_err(|error| error.to_string())??;
+            if owes_reload {
+                let called = called(name);
+                (session.report)(Level::Warn, &format!("{called}: was interrupted, went back to the files before"));
+            }
+            groups.insert(name.clone(), Running { places, latest: Arc::default(), owes_reload, is_busy: false });
+        }
+        Ok(Groups { groups, tasks: JoinSet::new(), stopping: watch::Sender::new(false) })
+    }
+
+    /// Takes in what a member has made. Once all have made something, their files are replaced.
+    pub fn take(&mut self, session: &Session, name: &str, place: usize, product: Product) {
+        if let Some(running) = self.groups.get(name) {
+            let mut latest = running.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            latest.products.insert(place, product);
+            latest.is_new = true;
+        }
+        self.go_on(session, name);
+    }
+
+    /// Begins with the files of a group, if there is something new and it has nothing else to do.
+    pub fn go_on(&mut self, session: &Session, name: &str) {
+        let Some(running) = self.groups.get_mut(name).filter(|running| !running.is_busy) else { return };
+        {
+            let latest = running.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            if !latest.is_new || latest.products.len() < running.places.len() {
+                return;
+            }
+        }
+        running.is_busy = true;
+        let settings = &session.settings;
+        let member = |place: &usize| (*place, settings.templates[*place].clone());
+        let members: Vec<(usize, TemplateSettings)> = running.places.iter().map(member).collect();
+        let work = Work {
+            journal: journal(&members[0].1, name),
+            name: name.to_owned(),
+            group: settings.groups.get(name).cloned().unwrap_or_default(),
+            members,
+            latest: Arc::clone(&running.latest),
+            owes_reload: running.owes_reload,
+            ask: Arc::clone(&session.ask),
+            variables: session.variables.clone(),
+            report: Arc::clone(&session.report),
+            stopping: self.stopping.subscribe(),
+        };
+        self.tasks.spawn(async move {
+            let outcome = work.run().await;
+            (work.name, outcome)
+        });
+    }
+
+    /// Waits until a group has replaced its files, or could not. [`Groups::go_on`] is to follow.
+    pub async fn next(&mut self) -> Replacement {
+        // A task that has panicked says so itself.
+        let Some(Ok((name, outcome))) = self.tasks.join_next().await else { return pending().await };
+        let mut places = Vec::new();
+        if let Some(running) = self.groups.get_mut(&name) {
+            running.is_busy = false;
+            running.owes_reload &= outcome.is_err();
+            places.clone_from(&running.places);
+        }
+        Replacement { name, places, outcome }
+    }
+
+    /// Ends all tasks: at once those that wait for their turn, the others when they are done.
+    pub async fn stop(mut self) {
+        self.stopping.send_replace(true);
+        while self.tasks.join_next().await.is_some() {}
+    }
+}
+
+/// What messages call a group. A template with `for_each` may be one by itself.
+pub fn called(name: &str) -> String {
+    if name.starts_with("for_each ") { name.to_owned() } else { format!("group {name}") }
+}
+
+/// Where it is noted that the files of a group are being replaced: beside the first of them.
+fn journal(first: &TemplateSettings, group: &str) -> PathBuf {
+    let name = format!(".{}.template-group", as_file_name(group));
+    match folder_of_all(&first.destination) {
+        Some((folder, _)) if !first.for_each.is_empty() => Path::new(folder).join(name),
+        _ => Path::new(&first.destination).with_file_name(name),
+    }
+}
+
+/// A group on its way to new files.
+struct Work {
+    name: String,
+    group: Group,
+    members: Vec<(usize, TemplateSettings)>,
+    journal: PathBuf,
+    latest: Arc<Mutex<Latest>>,
+    owes_reload: bool,
+    ask: Arc<dyn Ask>,
+    variables: Variables,
+    report: Report,
+    stopping: watch::Receiver<bool>,
+}
+
+impl Work {
+    /// Replaces the files. Returns whether one has changed.
+    async fn run(&self) -> Result<bool, String> {
+        let Some(limit) = self.group.reload_limit else { return self.replace().await };
+        // Nobody takes turns to do nothing.
+        if self.stage().await?.iter().all(Changes::is_empty) && !self.owes_reload {
+            return Ok(false);
+        }
+        self.in_turn(limit).await
+    }
+
+    /// Replaces the files while fewer than `limit` other agents do.
+    async fn in_turn(&self, limit: usize) -> Result<bool, String> {
+        let prefix = format!("{TURNS}/{}", self.name);
+        let mut stopping = self.stopping.clone();
+        let keys = loop {
+            let taken = tokio::select! {
+                biased;
+                _ = stopping.wait_for(|is_stopping| *is_stopping) => return Ok(false),
+                taken = self.turn(&prefix, limit) => taken,
+            };
+            match taken {
+                Ok(keys) => break keys,
+                Err(reason) => self.warn(&format!("can't take its turn: {reason} (asked again after {ASK_AGAIN:?})")),
+            }
+            tokio::select! {
+                biased;
+                _ = stopping.wait_for(|is_stopping| *is_stopping) => return Ok(false),
+                () = tokio::time::sleep(ASK_AGAIN) => {}
+            }
+        };
+        let mut replacing = pin!(self.replace());
+        let replaced = tokio::select! {
+            biased;
+            replaced = &mut replacing => replaced,
+            () = keys.keep_alive() => {
+                self.warn("its turn was lost while it replaced its files");
+                replacing.await
+            }
+        };
+        // The session ends by itself if this fails.
+        if let Err(reason) = keys.release().await {
+            self.warn(&format!("can't end its turn: {reason}"));
+        }
+        // Nobody needs the key between turns.
+        let _ = keys.clean_up().await;
+        replaced
+    }
+
+    async fn turn(&self, prefix: &str, limit: usize) -> Result<LockKeys<'_>, String> {
+        let keys = LockKeys::open(&*self.ask, prefix, limit, &format!("reload of {}", called(&self.name))).await?;
+        let taken = tokio::select! {
+            biased;
+            taken = keys.acquire() => taken,
+            () = keys.keep_alive() => Err("the session has ended".to_owned()),
+        };
+        match taken {
+            Ok(()) => Ok(keys),
+            Err(reason) => {
+                // Likewise.
+                let _ = keys.abandon().await;
+                Err(reason)
+            }
+        }
+    }
+
+    fn warn(&self, message: &str) {
+        (self.report)(Level::Warn, &format!("{}: {message}", called(&self.name)));
+    }
+
+    /// What changes with the latest products, once all checks agree.
+    async fn stage(&self) -> Result<Vec<Changes>, String> {
+        let products = {
+            let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            latest.is_new = false;
+            latest.products.clone()
+        };
+        let mut all = Vec::new();
+        for (place, template) in &self.members {
+            let (template, product) = (template.clone(), products.get(place).cloned().unwrap_or_default());
+            let check = template.check.clone();
+            let changes = spawn_blocking(move || stage_all(&template, &product)).await;
+            let changes = changes.map_err(|error| error.to_string())??;
+            for file in changes.own.iter().filter(|_| check.is_some()) {
+                check_staged(check.as_deref().unwrap_or_default(), file).await?;
+            }
+            all.push(changes);
+        }
+        Ok(all)
+    }
+
+    async fn replace(&self) -> Result<bool, String> {
+        let files: Vec<Replaced> = self.stage().await?.into_iter().flat_map(Changes::into_replaced).collect();
+        if files.is_empty() && !self.owes_reload {
+            return Ok(false);
+        }
+        let switch = Arc::new(Switch::new(self.journal.clone(), files));
+        let on_disk = |act: fn(&Switch) -> Result<(), String>| {
+            let switch = Arc::clone(&switch);
+            async move { spawn_blocking(move || act(&switch)).await.map_err(|error| error.to_string())? }
+        };
+        on_disk(Switch::carry_out).await?;
+        let Err(reason) = self.reload().await else {
+            on_disk(Switch::finish).await?;
+            return Ok(true);
+        };
+        on_disk(Switch::go_back).await?;
+        let after = match &self.group.reload {
+            Some(reload) => match run_line(reload, self.group.timeout, &self.variables).await {
+                Ok(()) => "went back to the files before".to_owned(),
+                Err(also) => format!("went back to the files before, and reloading those failed as well: {also}"),
+            },
+            None => "went back to the files before".to_owned(),
+        };
+        Err(format!("{reason}; {after}"))
+    }
+
+    /// Tells the group's program, and looks at its health check for a while.
+    async fn reload(&self) -> Result<(), String> {
+        if let Some(reload) = &self.group.reload {
+            let done = run_line(reload, self.group.timeout, &self.variables).await;
+            done.map_err(|reason| format!("reload {}: {reason}", quote(reload)))?;
+        }
+        let Some(check) = &self.group.health_check else { return Ok(()) };
+        let mut status = self.status_of(check).await?;
+        let mut left = self.group.health_timeout;
+        while !left.is_zero() {
+            let pause = left.min(LOOK_EVERY);
+            tokio::time::sleep(pause).await;
+            left -= pause;
+            status = self.status_of(check).await?;
+        }
+        match status.as_str() {
+            "critical" => Err(format!("health check {} is critical after the reload", quote(check))),
+            _ => Ok(()),
+        }
+    }
+
+    async fn status_of(&self, check: &str) -> Result<String, String> {
+        let checks = self.ask.call(Call::new("GET", "/v1/agent/checks")).await?.ok()?.json()?;
+        let status = checks[check]["Status"].as_str().map(str::to_owned);
+        status.ok_or_else(|| format!("the agent has no health check {}", quote(check)))
+    }
+}

@@ -1,0 +1,156 @@
+//! What the functions of templates ask of this machine.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{IpAddr, ToSocketAddrs};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use agent_compat::go::io_error;
+use agent_render::Host;
+use agent_runtime::dns_exchange::ask_server;
+use agent_runtime::env::{Clock, SystemClock, hostname};
+use hickory_proto::op::{Message, MessageType, OpCode, Query};
+use hickory_proto::rr::{Name, RData, RecordType};
+use rand::RngExt;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+/// How long a plugin may take.
+const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the server for names may take.
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The most that a plugin may print, in bytes.
+const PRINTED_MAX: u64 = 16 << 20;
+
+/// This machine. Asked where blocking is allowed.
+#[derive(Clone)]
+pub struct Machine {
+    /// Chooses addresses by an expression of go-sockaddr.
+    pub addresses: fn(&str) -> Result<String, String>,
+}
+
+impl Host for Machine {
+    fn variable(&self, name: &str) -> Option<String> {
+        std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
+    }
+
+    fn name(&self) -> String {
+        hostname()
+    }
+
+    fn now_ms(&self) -> i64 {
+        i64::try_from(SystemClock.wall_ms()).unwrap_or(i64::MAX)
+    }
+
+    fn plugin(&self, program: &str, arguments: &[String]) -> Result<Vec<u8>, String> {
+        let mut command = Command::new(program);
+        command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+        let failed = |reason: &str| format!("exec {program:?}: {reason}");
+        let mut child = command.spawn().map_err(|error| failed(&io_error(&error)))?;
+        let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
+        let (done, ended) = mpsc::channel();
+        let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+        // Both are read while it runs, or it would wait for us.
+        let errors = std::thread::spawn(move || read(stderr));
+        std::thread::spawn(move || {
+            // Nobody waits any more for a plugin that was too slow.
+            let _ = done.send(read(stdout));
+        });
+        let printed = ended.recv_timeout(PLUGIN_TIMEOUT);
+        if printed.is_err()
+            && let Some(group) = group
+        {
+            // It may have ended just now.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+        let status = child.wait().map_err(|error| failed(&io_error(&error)))?;
+        let Ok(printed) = printed else { return Err(failed("did not finish in 30s")) };
+        if printed.len() as u64 > PRINTED_MAX {
+            return Err(failed(&format!("it printed more than {PRINTED_MAX} bytes")));
+        }
+        match status.success() {
+            true => Ok(printed),
+            false => {
+                let said = errors.join().unwrap_or_default();
+                let said = String::from_utf8_lossy(&said).trim().to_owned();
+                Err(failed(&format!("{}: {said}", status.to_string().replace("exit status: ", "exit status "))))
+            }
+        }
+    }
+
+    fn addresses(&self, expression: &str) -> Result<String, String> {
+        (self.addresses)(expression)
+    }
+
+    fn resolve(&self, name: &str) -> Vec<String> {
+        let found: BTreeSet<String> =
+            (name, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip().to_string()).collect();
+        found.into_iter().collect()
+    }
+
+    fn resolve_service(&self, name: &str) -> Vec<(String, [u16; 3])> {
+        let mut found = service_records(name).unwrap_or_default();
+        found.sort();
+        found
+    }
+
+    fn file_exists(&self, path: &str) -> bool {
+        std::fs::metadata(path).is_ok()
+    }
+
+    fn print(&self, text: &[u8]) {
+        let mut out = std::io::stdout().lock();
+        // Nobody may be reading.
+        let _ = out.write_all(text).and_then(|()| out.flush());
+    }
+}
+
+/// The SRV records of a name, from the first server that this machine asks.
+fn service_records(name: &str) -> Option<Vec<(String, [u16; 3])>> {
+    let config = std::fs::read_to_string("/etc/resolv.conf").ok()?;
+    let mut servers =
+        config.lines().filter_map(|line| line.trim().strip_prefix("nameserver")?.trim().parse::<IpAddr>().ok());
+    let server = servers.next()?;
+    let mut question = Message::new(rand::rng().random(), MessageType::Query, OpCode::Query);
+    question.metadata.recursion_desired = true;
+    question.add_query(Query::query(Name::from_ascii(name).ok()?, RecordType::SRV));
+    let question = question.to_vec().ok()?;
+    let asked = async { timeout(DNS_TIMEOUT, ask_server((server, 53).into(), &question)).await };
+    let reply = Handle::try_current().ok()?.block_on(asked).ok()?.ok()?;
+    let reply = Message::from_vec(&reply).ok()?;
+    let services = reply.answers.iter().filter_map(|record| match &record.data {
+        RData::SRV(service) => Some((service.target.to_ascii(), [service.port, service.priority, service.weight])),
+        _ => None,
+    });
+    Some(services.collect())
+}
+
+fn read(from: Option<impl Read>) -> Vec<u8> {
+    let mut read = Vec::new();
+    if let Some(from) = from {
+        // What breaks off is the end.
+        let _ = from.take(PRINTED_MAX + 1).read_to_end(&mut read);
+    }
+    read
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plugin_gives_what_it_prints_or_says_why_not() {
+        let machine = Machine { addresses: |_| Err("none".to_owned()) };
+        let run = |line: &str| machine.plugin("sh", &["-c".to_owned(), line.to_owned()]);
+        assert_eq!(run("echo a; yes | head -c 300000 >&2"), Ok(b"a\n".to_vec()));
+        assert_eq!(run("echo no >&2; exit 3"), Err("exec \"sh\": exit status 3: no".to_owned()));
+        let missing = machine.plugin("/nope", &[]);
+        assert_eq!(missing, Err("exec \"/nope\": no such file or directory".to_owned()));
+    }
+}

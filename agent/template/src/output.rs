@@ -1,0 +1,203 @@
+//! What has been rendered becomes files, and commands run for those that have changed.
+
+use std::collections::BTreeMap;
+
+use agent_runtime::env::{Clock, SystemClock};
+use agent_runtime::telemetry::Level;
+use tokio::task::{JoinSet, spawn_blocking};
+
+use super::group::{Groups, Replacement, called};
+use super::product::{Product, check_staged, shown, stage_own, write, write_others};
+use super::program;
+use super::session::Session;
+use super::settings::TemplateSettings;
+
+/// How many files are written at a time. Each waits for the disk.
+const WRITES_MAX: usize = 16;
+
+/// What has become of a session's templates so far.
+pub struct Output<'a> {
+    session: &'a Session,
+    /// Whether each has been written or found as it should be.
+    done: Vec<bool>,
+    groups: Groups,
+}
+
+impl<'a> Output<'a> {
+    /// Nothing has been written. Puts files back that an earlier run was about to replace together.
+    ///
+    /// # Errors
+    /// They can't be put back.
+    pub async fn new(session: &'a Session) -> Result<Output<'a>, String> {
+        let done = vec![false; session.settings.templates.len()];
+        Ok(Output { session, done, groups: Groups::new(session).await? })
+    }
+
+    /// Whether every template has been rendered.
+    pub fn is_complete(&self) -> bool {
+        self.done.iter().all(|done| *done)
+    }
+
+    /// Writes what was rendered, then runs the commands for that; groups begin with theirs. Returns whether a file has changed.
+    ///
+    /// # Errors
+    /// What went wrong with a template whose mistakes end everything.
+    pub async fn take(&mut self, made: Vec<(usize, Product)>) -> Result<bool, String> {
+        // Of a template that was rendered twice meanwhile, the last file counts: they are written at the same time.
+        let mut single = BTreeMap::new();
+        for (place, product) in made {
+            let template = &self.session.settings.templates[place];
+            if self.session.settings.once && self.done[place] {
+                continue;
+            }
+            self.note_rendered(place);
+            match template.group.is_empty() || self.session.is_dry {
+                true => _ = single.insert(place, product),
+                false => self.groups.take(self.session, &template.group, place, product),
+            }
+        }
+        self.write(single).await
+    }
+
+    /// A mistake ends everything, unless the template says that the others go on.
+    ///
+    /// # Errors
+    /// The mistake.
+    pub fn failed(&self, place: usize, reason: String) -> Result<(), String> {
+        if let Some(states) = &self.session.states {
+            states.note(place, |state| state.error.clone_from(&reason));
+        }
+        if self.session.settings.templates[place].error_fatal {
+            return Err(reason);
+        }
+        (self.session.report)(Level::Error, &reason);
+        Ok(())
+    }
+
+    fn note_rendered(&self, place: usize) {
+        if let Some(states) = &self.session.states {
+            states.note(place, |state| {
+                state.rendered = now();
+                state.waits_for.clear();
+                state.error.clear();
+            });
+        }
+    }
+
+    fn note_changed(&self, place: usize) {
+        let template = &self.session.settings.templates[place];
+        (self.session.report)(Level::Info, &format!("rendered {}", shown(template)));
+        if let Some(states) = &self.session.states {
+            states.note(place, |state| state.changed = now());
+        }
+    }
+
+    async fn write(&mut self, made: BTreeMap<usize, Product>) -> Result<bool, String> {
+        let mut changed = Vec::new();
+        let mut writing: JoinSet<(usize, Result<bool, String>)> = JoinSet::new();
+        let mut waiting = made.into_iter();
+        loop {
+            while writing.len() < WRITES_MAX
+                && let Some((place, product)) = waiting.next()
+            {
+                let template = self.session.settings.templates[place].clone();
+                match self.session.is_dry {
+                    true => product.print(),
+                    false if template.check.is_some() => {
+                        writing.spawn(async move { (place, checked(template, product).await) });
+                        continue;
+                    }
+                    false => _ = writing.spawn_blocking(move || (place, write(&template, &product))),
+                }
+                self.done[place] = true;
+            }
+            let Some(written) = writing.join_next().await else { break };
+            let (place, written) = written.map_err(|error| error.to_string())?;
+            match written {
+                Ok(is_changed) => {
+                    self.done[place] = true;
+                    if is_changed {
+                        changed.push(place);
+                    }
+                }
+                Err(reason) => {
+                    let template = &self.session.settings.templates[place];
+                    self.failed(place, format!("error rendering {}: {reason}", shown(template)))?;
+                }
+            }
+        }
+        // In the order of the configuration, whichever was written first.
+        changed.sort();
+        self.run_commands(&changed).await?;
+        Ok(!changed.is_empty())
+    }
+
+    /// Runs the commands of templates whose files have changed.
+    async fn run_commands(&self, changed: &[usize]) -> Result<(), String> {
+        let mut ran: Vec<&[String]> = Vec::new();
+        for place in changed {
+            self.note_changed(*place);
+            let template = &self.session.settings.templates[*place];
+            // Templates with the same command need it once.
+            let Some(exec) = template.exec.as_ref().filter(|exec| !ran.contains(&&exec.command[..])) else { continue };
+            ran.push(&exec.command);
+            let command = format!("{:?} from {}", exec.command, shown(template));
+            (self.session.report)(Level::Info, &format!("executing command {command}"));
+            if let Err(reason) = program::run(exec, &self.session.variables).await {
+                self.failed(*place, format!("failed to execute command {command}: {reason}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until a group has replaced its files, or could not. May be dropped at any time: nothing is lost by that.
+    pub async fn next_group(&mut self) -> Replacement {
+        self.groups.next().await
+    }
+
+    /// Runs the commands for what a group has replaced. Returns whether a file has changed.
+    ///
+    /// # Errors
+    /// As [`Output::take`].
+    pub async fn replaced(&mut self, replacement: Replacement) -> Result<bool, String> {
+        let Replacement { name, places, outcome } = replacement;
+        let is_changed = match outcome {
+            Ok(is_changed) => {
+                places.iter().for_each(|place| self.done[*place] = true);
+                self.run_commands(if is_changed { &places } else { &[] }).await?;
+                is_changed
+            }
+            Err(reason) => {
+                self.failed(places[0], format!("{}: {reason}", called(&name)))?;
+                false
+            }
+        };
+        // Not before: a command reads the files that it runs for.
+        self.groups.go_on(self.session, &name);
+        Ok(is_changed)
+    }
+
+    /// Ends what groups are doing.
+    pub async fn stop(self) {
+        self.groups.stop().await;
+    }
+}
+
+fn now() -> String {
+    let ms = i64::try_from(SystemClock.wall_ms()).unwrap_or(i64::MAX);
+    agent_compat::go::format_time(ms, "2006-01-02T15:04:05.000Z07:00")
+}
+
+/// Replaces the file of a template once its check agrees. Returns whether one has changed.
+async fn checked(template: TemplateSettings, product: Product) -> Result<bool, String> {
+    let check = template.check.clone().unwrap_or_default();
+    let staged =
+        spawn_blocking(move || Ok::<_, String>((write_others(&template, &product)?, stage_own(&template, &product)?)));
+    let (mut changed, staged) = staged.await.map_err(|error| error.to_string())??;
+    for file in staged {
+        check_staged(&check, &file).await?;
+        spawn_blocking(move || file.put_in_place()).await.map_err(|error| error.to_string())??;
+        changed = true;
+    }
+    Ok(changed)
+}

@@ -1,0 +1,292 @@
+//! What a template has made, and its new files beside those that they are to replace.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use agent_compat::go::{io_error, quote};
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::render::File;
+use agent_render::{FileToWrite, Rendering};
+
+use super::files::{Staged, Target, extra, stage, within};
+use super::program::{filled, run_line};
+use super::settings::TemplateSettings;
+use super::switch::Replaced;
+
+/// The mode of files that a plugin makes beside the first.
+const USUAL_MODE: u32 = 0o644;
+
+/// How long a template's check may take.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a template has made.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Product {
+    /// The files that the template is there for, with their paths.
+    own: Vec<(String, Vec<u8>)>,
+    /// Other files.
+    files: Vec<FileToWrite>,
+}
+
+impl Product {
+    /// What a template has printed: one file, or one for each element.
+    pub fn of_template(rendering: Rendering, destination: &str) -> Product {
+        let own = rendering.each.unwrap_or_else(|| vec![(destination.to_owned(), rendering.printed)]);
+        Product { own, files: rendering.files }
+    }
+
+    /// What a plugin has made: the file without a path goes to the destination, the others below it.
+    pub fn of_plugin(made: Vec<File>, destination: &str) -> Product {
+        let mut product = Product::default();
+        for file in made {
+            if file.path.is_empty() {
+                product.own.push((destination.to_owned(), file.content));
+                continue;
+            }
+            let path = Path::new(destination).join(file.path).display().to_string();
+            let (user, group) = (String::new(), String::new());
+            product.files.push(FileToWrite { path, user, group, mode: USUAL_MODE, appends: false, text: file.content });
+        }
+        product
+    }
+
+    /// Prints what would be written.
+    pub fn print(&self) {
+        let mut out = io::stdout().lock();
+        for (path, text) in &self.own {
+            // Nobody may be reading.
+            let _ = writeln!(out, "> {path}").and_then(|()| out.write_all(text)).and_then(|()| out.flush());
+        }
+    }
+
+    /// The files of its own that have a path: without one, a template is there for the other files.
+    fn own(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
+        self.own.iter().filter(|(path, _)| !path.is_empty())
+    }
+}
+
+/// What messages call a template: its file and where it goes.
+pub fn shown(template: &TemplateSettings) -> String {
+    format!("{:?} => {:?}", template.name(), template.destination)
+}
+
+/// As what a file of a template is written.
+fn target(template: &TemplateSettings, path: &str) -> Target {
+    Target {
+        path: path.into(),
+        mode: template.perms,
+        user: template.user.clone(),
+        group: template.owning_group.clone(),
+        create_dirs: template.create_dest_dirs,
+        backup: template.backup,
+    }
+}
+
+/// Writes all that a template has made, each file by itself. Returns whether one has changed.
+///
+/// # Errors
+/// What could not be done, with the path; the same below.
+pub fn write(template: &TemplateSettings, product: &Product) -> Result<bool, String> {
+    let mut changed = write_others(template, product)?;
+    for (path, text) in product.own() {
+        changed |= super::files::write(&target(template, path), text)?;
+    }
+    Ok(changed)
+}
+
+/// Writes the files that a template makes beside its own.
+pub fn write_others(template: &TemplateSettings, product: &Product) -> Result<bool, String> {
+    let mut changed = false;
+    for file in &product.files {
+        let (target, text) = extra(file, &template.options.sandbox)?;
+        changed |= super::files::write(&target, &text)?;
+    }
+    Ok(changed)
+}
+
+/// The new files that a template is there for. Those that would not change are left out.
+pub fn stage_own(template: &TemplateSettings, product: &Product) -> Result<Vec<Staged>, String> {
+    let mut staged = Vec::new();
+    for (path, text) in product.own() {
+        staged.extend(stage(&target(template, path), text)?);
+    }
+    Ok(staged)
+}
+
+/// Runs the template's check on a new file.
+///
+/// # Errors
+/// What the check says against it.
+pub async fn check_staged(check: &str, staged: &Staged) -> Result<(), String> {
+    let (new, path) = (staged.staged_path().display().to_string(), staged.path().display().to_string());
+    let command = filled(check, &new, &path)?;
+    let done = run_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
+    done.map_err(|reason| format!("check {} of {path}: {reason}", quote(check)))
+}
+
+/// What is to be replaced together with the files of other templates.
+#[derive(Default)]
+pub struct Changes {
+    /// New files that the template's check is for.
+    pub own: Vec<Staged>,
+    /// Other new files.
+    pub others: Vec<Staged>,
+    /// Files of elements that are gone.
+    pub gone: Vec<PathBuf>,
+}
+
+impl Changes {
+    /// Whether everything stays as it is.
+    pub fn is_empty(&self) -> bool {
+        self.own.is_empty() && self.others.is_empty() && self.gone.is_empty()
+    }
+
+    /// What is to be done with each file.
+    pub fn into_replaced(self) -> impl Iterator<Item = Replaced> {
+        let new = self.own.into_iter().chain(self.others).map(Staged::into_replaced);
+        new.chain(self.gone.into_iter().map(Replaced::gone))
+    }
+}
+
+/// All that changes with a product. Nothing has been replaced yet.
+///
+/// # Errors
+/// What can't be written, with its path.
+pub fn stage_all(template: &TemplateSettings, product: &Product) -> Result<Changes, String> {
+    let mut changes = Changes::default();
+    if !template.for_each.is_empty() {
+        stay_in_folder(template, product)?;
+    }
+    changes.own = stage_own(template, product)?;
+    for file in &product.files {
+        let (target, text) = extra(file, &template.options.sandbox)?;
+        changes.others.extend(stage(&target, &text)?);
+    }
+    if !template.for_each.is_empty() {
+        let (list, gone) = gone(template, product)?;
+        changes.others.extend(list);
+        changes.gone = gone;
+    }
+    Ok(changes)
+}
+
+/// The folder that all files of a `for_each` stay in, whatever elements are called, and the rest of their destination.
+pub fn folder_of_all(destination: &str) -> Option<(&str, &str)> {
+    let fixed = destination.split("{{").next().unwrap_or_default();
+    let end = fixed.rfind('/')?;
+    (end > 0).then(|| destination.split_at(end + 1))
+}
+
+/// Refuses paths that an element's name has led elsewhere.
+fn stay_in_folder(template: &TemplateSettings, product: &Product) -> Result<(), String> {
+    let (folder, _) = folder_of_all(&template.destination).unwrap_or((".", ""));
+    if template.create_dest_dirs {
+        fs::create_dir_all(folder).map_err(|error| format!("{folder}: {}", io_error(&error)))?;
+    }
+    for (path, _) in product.own() {
+        within(path, folder).map_err(|_| format!("{path}: leads out of {folder}, where all files of for_each stay"))?;
+    }
+    Ok(())
+}
+
+/// The files that an earlier run made for elements that are gone now, and the new list of all files if it has changed. That
+/// list lies beside them.
+fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<Staged>, Vec<PathBuf>), String> {
+    let (folder, rest) = folder_of_all(&template.destination).unwrap_or((".", &template.destination));
+    // Others may make files in the same folder.
+    let name = as_file_name(&format!("{rest} {}", template.for_each));
+    let list = Path::new(folder).join(format!(".{name}.for_each"));
+    let said = |reason: String| format!("{}: {reason}", list.display());
+    let before: BTreeSet<String> = match fs::read(&list) {
+        Ok(text) => serde_json::from_slice(&text)
+            .map_err(|error| said(format!("is no list of files ({error}): remove it to begin a new one")))?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
+        Err(error) => return Err(said(io_error(&error))),
+    };
+    let now: BTreeSet<String> = product.own().map(|(path, _)| path.clone()).collect();
+    if before == now {
+        return Ok((None, Vec::new()));
+    }
+    let is_ours = |path: &&String| within(path, folder).is_ok() && fs::symlink_metadata(path).is_ok();
+    let gone = before.difference(&now).filter(is_ours).map(PathBuf::from).collect();
+    let text = serde_json::to_vec(&now).map_err(|error| said(error.to_string()))?;
+    let target = Target {
+        path: list.clone(),
+        mode: Some(USUAL_MODE),
+        user: String::new(),
+        group: String::new(),
+        create_dirs: true,
+        backup: false,
+    };
+    Ok((stage(&target, &text)?, gone))
+}
+
+/// The most letters of a text that stand in a file's name.
+const NAME_MAX: usize = 40;
+
+/// A text as a part of a file's name. One that is changed by that has a part of its digest behind it, so that no two are the same.
+pub fn as_file_name(text: &str) -> String {
+    let plain = |letter: char| if letter.is_alphanumeric() || "._-".contains(letter) { letter } else { '-' };
+    let name: String = text.chars().map(plain).take(NAME_MAX).collect();
+    if name == text { name } else { format!("{name}-{}", &Digest::of(text.as_bytes()).hex()[..8]) }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::settings::of_agent;
+    use crate::switch::Switch;
+
+    /// The file of each element, as a template of an agent makes them in a folder.
+    fn staged(folder: &Path, for_each: &str, names: &[&str], others: Vec<FileToWrite>) -> Vec<Replaced> {
+        let destination = format!("{}/{{{{ . }}}}", folder.display());
+        let keys = json!({"template": {"contents": "x", "for_each": for_each, "destination": destination}});
+        let settings = of_agent(keys.as_object().cloned().expect("an object")).expect("it is right");
+        let path = |name: &&str| (folder.join(name).display().to_string(), b"x".to_vec());
+        let product = Product { own: names.iter().map(path).collect(), files: others };
+        stage_all(&settings.templates[0], &product).expect("nothing is in the way").into_replaced().collect()
+    }
+
+    #[test]
+    fn two_templates_share_a_folder_and_each_removes_its_own_files() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = folder.path();
+        let replace = |for_each: &str, names: &[&str]| {
+            let switch = Switch::new(folder.join("journal"), staged(folder, for_each, names, Vec::new()));
+            switch.carry_out().and_then(|()| switch.finish()).expect("nothing is in the way");
+        };
+        replace("services", &["a", "b"]);
+        replace("nodes", &["c"]);
+        replace("services", &["b"]);
+        let there = ["a", "b", "c"].map(|name| folder.join(name).exists());
+        assert_eq!(there, [false, true, true]);
+    }
+
+    #[test]
+    fn what_a_template_adds_to_a_file_is_added_in_a_group_too() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let path = folder.path().join("log");
+        fs::write(&path, "1").expect("a new file");
+        let (user, group) = (String::new(), String::new());
+        let shown = path.display().to_string();
+        let added = FileToWrite { path: shown, user, group, mode: USUAL_MODE, appends: true, text: b"2".to_vec() };
+        let all = staged(folder.path(), "services", &[], vec![added]);
+        let new = all.iter().find(|file| file.path == path).and_then(|file| file.new.clone());
+        assert_eq!(fs::read_to_string(new.expect("it is staged")).ok().as_deref(), Some("12"));
+    }
+
+    #[test]
+    fn the_folder_of_all_files_is_before_the_first_action() {
+        assert_eq!(folder_of_all("/etc/sites/a-{{ . }}/x"), Some(("/etc/sites/", "a-{{ . }}/x")));
+        assert_eq!(folder_of_all("sites/{{ . }}"), Some(("sites/", "{{ . }}")));
+        assert_eq!((folder_of_all("/{{ . }}"), folder_of_all("{{ . }}/x")), (None, None));
+        assert_eq!(as_file_name("web"), "web");
+        assert_eq!(as_file_name("{{ . }}.conf"), "---.---.conf-5058b847");
+        assert_ne!(as_file_name("a b"), as_file_name("a/b"));
+    }
+}

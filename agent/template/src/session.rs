@@ -1,0 +1,388 @@
+//! Renders templates until it is told to stop: ties what is learned, the rules, files and programs together.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::sync::Arc;
+
+use agent_api::template_state::{TemplateState, TemplateStates};
+use agent_compat::go::io_error;
+use agent_compat::text;
+use agent_core::Instant;
+use agent_core::plugin::render::RenderRequest;
+use agent_render::{Dependency, Dialect, ForEach, Renderer, Rendering, Source, Template, TemplateError};
+use agent_runtime::notify::{ServiceManager, State};
+use agent_runtime::telemetry::Level;
+use rustix::process::Signal;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant as TokioInstant;
+
+use super::by_plugin::{Made, PluginRenderer, PluginTemplate, render};
+use super::follow::{Ask, News, Task, Terms, follow};
+use super::machine::Machine;
+use super::output::Output;
+use super::product::Product;
+use super::program::{Supervised, Variables};
+use super::settings::{Settings, TemplateSettings};
+
+/// How much may be learned before it is taken in.
+const NEWS_MAX: usize = 1_024;
+
+/// Why a session is over.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Ended {
+    /// Everything that was to be done is done.
+    Done,
+    /// It was told to stop.
+    Stopped,
+    /// The supervised program ended, with this code.
+    ProgramEnded(u8),
+    /// Something went wrong that ends everything.
+    Failed(String),
+}
+
+/// What a session is told from outside.
+#[derive(Debug)]
+pub enum Order {
+    /// Ends it, with the program that it supervises.
+    Stop,
+    /// Goes on to the program.
+    Signal(Signal),
+}
+
+/// Takes messages.
+pub type Report = Arc<dyn Fn(Level, &str) + Send + Sync>;
+
+/// The plugins that may render, and who they are told renders.
+pub struct Renderers {
+    /// The plugins.
+    pub plugins: Arc<dyn PluginRenderer>,
+    /// The agent's node.
+    pub node: String,
+    /// Its data centre.
+    pub datacenter: String,
+}
+
+/// Templates that are rendered together.
+pub struct Session {
+    /// What is configured.
+    pub settings: Arc<Settings>,
+    /// Prints what would be written, and runs nothing.
+    pub is_dry: bool,
+    /// Whoever asks for what templates read.
+    pub ask: Arc<dyn Ask>,
+    /// What functions ask.
+    pub machine: Machine,
+    /// Variables for programs.
+    pub variables: Variables,
+    /// Where messages go.
+    pub report: Report,
+    /// Plugins, within an agent.
+    pub renderers: Option<Renderers>,
+    /// Where it is told how each template does, within an agent.
+    pub states: Option<Arc<TemplateStates>>,
+    /// Who is told when all files are there, outside an agent.
+    pub manager: Option<ServiceManager>,
+}
+
+/// The templates as they are run.
+struct Prepared {
+    renderer: Renderer,
+    /// The places in the configuration of those that the renderer runs.
+    places: Vec<usize>,
+    by_plugin: Vec<PluginTemplate>,
+    /// Those that can't be read, with the reason, where the others go on.
+    unusable: Vec<(usize, String)>,
+}
+
+/// What a session follows while it runs.
+struct Followed {
+    renderer: Renderer,
+    /// As in [`Prepared`].
+    places: Vec<usize>,
+    tasks: BTreeMap<Arc<Dependency>, Task>,
+    terms: Arc<Terms>,
+    tell: mpsc::Sender<News>,
+    begun: TokioInstant,
+}
+
+impl Session {
+    /// Renders until everything is done, or it is told to stop.
+    pub async fn run(&self, orders: &mut mpsc::Receiver<Order>) -> Ended {
+        let settings = Arc::clone(&self.settings);
+        let identity = self.renderers.as_ref().map(|renderers| (renderers.node.clone(), renderers.datacenter.clone()));
+        let prepared = spawn_blocking(move || prepare(&settings, identity)).await;
+        let prepared = match prepared.map_err(|error| error.to_string()).and_then(|prepared| prepared) {
+            Ok(prepared) => prepared,
+            Err(reason) => return Ended::Failed(reason),
+        };
+        if self.settings.parse_only {
+            return Ended::Done;
+        }
+        if let Some(states) = &self.states {
+            let state = |template: &TemplateSettings| TemplateState {
+                source: template.name().to_owned(),
+                destination: template.destination.clone(),
+                ..TemplateState::default()
+            };
+            states.replace(self.settings.templates.iter().map(state).collect());
+        }
+        let mut program = None;
+        let ended = self.follow_all(prepared, &mut program, orders).await.unwrap_or_else(Ended::Failed);
+        if let Some(program) = &mut program
+            && !matches!(ended, Ended::ProgramEnded(_))
+        {
+            program.end().await;
+        }
+        ended
+    }
+
+    async fn follow_all(
+        &self,
+        prepared: Prepared,
+        program: &mut Option<Supervised>,
+        orders: &mut mpsc::Receiver<Order>,
+    ) -> Result<Ended, String> {
+        let mut output = Output::new(self).await?;
+        for (place, reason) in &prepared.unusable {
+            output.failed(*place, reason.clone())?;
+        }
+        let ended = self.render_all(prepared, &mut output, program, orders).await;
+        output.stop().await;
+        ended
+    }
+
+    async fn render_all(
+        &self,
+        prepared: Prepared,
+        output: &mut Output<'_>,
+        program: &mut Option<Supervised>,
+        orders: &mut mpsc::Receiver<Order>,
+    ) -> Result<Ended, String> {
+        let (tell, mut news) = mpsc::channel(NEWS_MAX);
+        let (tell_made, mut made) = mpsc::channel(NEWS_MAX);
+        let settings = &self.settings;
+        let terms = Terms::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
+        let _plugin_tasks = self.start_plugins(prepared.by_plugin, &terms, &tell_made);
+        let (renderer, places) = (prepared.renderer, prepared.places);
+        let mut followed =
+            Followed { renderer, places, tasks: BTreeMap::new(), terms, tell, begun: TokioInstant::now() };
+        let (mut is_changed, mut untold) = (false, self.manager.as_ref());
+        loop {
+            let mut products = self.step(&mut followed, output).await?;
+            while let Ok((place, made)) = made.try_recv() {
+                self.add_made(place, made, &mut products, output)?;
+            }
+            is_changed |= output.take(products).await?;
+            if output.is_complete() {
+                if let Some(manager) = untold.take() {
+                    manager.tell(State::Ready);
+                }
+                if let Some(ended) = self.tell_program(program, std::mem::take(&mut is_changed)).await? {
+                    return Ok(ended);
+                }
+            }
+            let due = followed.renderer.next_step().map(|at| followed.begun + at.since_start());
+            let mut next = tokio::select! {
+                biased;
+                order = orders.recv() => match order {
+                    Some(Order::Signal(signal)) if program.is_some() => {
+                        program.iter().for_each(|program| program.signal(signal));
+                        continue;
+                    }
+                    Some(Order::Signal(_) | Order::Stop) | None => return Ok(Ended::Stopped),
+                },
+                code = ended(program) => return Ok(Ended::ProgramEnded(code)),
+                first = news.recv() => first,
+                Some((place, made)) = made.recv() => {
+                    let mut products = Vec::new();
+                    self.add_made(place, made, &mut products, output)?;
+                    is_changed |= output.take(products).await?;
+                    None
+                }
+                replacement = output.next_group() => {
+                    is_changed |= output.replaced(replacement).await?;
+                    None
+                }
+                () = sleep_until(due) => None,
+            };
+            while let Some(told) = next {
+                self.take_in(&mut followed.renderer, told)?;
+                next = news.try_recv().ok();
+            }
+        }
+    }
+
+    /// Runs the templates that have to be, and follows what they read now. Returns what they have made.
+    async fn step(&self, followed: &mut Followed, output: &Output<'_>) -> Result<Vec<(usize, Product)>, String> {
+        let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
+        let (machine, now) = (self.machine.clone(), Instant::from_start(followed.begun.elapsed()));
+        // Templates may run programs and take a while.
+        let stepped = spawn_blocking(move || {
+            let step = renderer.step(now, &machine);
+            (renderer, step)
+        });
+        let step;
+        (followed.renderer, step) = stepped.await.map_err(|error| error.to_string())?;
+        for gone in &step.forget {
+            followed.tasks.remove(gone);
+        }
+        for new in step.watch {
+            let (ask, terms) = (Arc::clone(&self.ask), Arc::clone(&followed.terms));
+            let task = tokio::spawn(follow(ask, Arc::clone(&new), terms, followed.tell.clone()));
+            followed.tasks.insert(new, Task(task.abort_handle()));
+        }
+        let places = &followed.places;
+        for (place, error) in step.failed {
+            let name = self.settings.templates[places[place]].name();
+            output.failed(places[place], format!("{name}: {error}"))?;
+        }
+        if let Some(states) = &self.states {
+            for (place, waits_for) in step.waiting {
+                let waits_for = waits_for.iter().map(Dependency::to_string).collect();
+                states.note(places[place], |state| state.waits_for = waits_for);
+            }
+        }
+        Ok(step.rendered.into_iter().map(|(place, rendering)| self.made(places[place], rendering)).collect())
+    }
+
+    /// Starts the program once all files are there, and tells it when they have changed. Returns why the session is over, if it is.
+    async fn tell_program(&self, program: &mut Option<Supervised>, is_changed: bool) -> Result<Option<Ended>, String> {
+        if let Some(exec) = self.settings.exec.as_ref().filter(|_| program.is_none() && !self.is_dry) {
+            *program = Some(Supervised::start(exec, &self.variables)?);
+        } else if let Some(program) = program.as_mut().filter(|_| is_changed) {
+            program.reload().await?;
+        }
+        Ok(match program {
+            _ if !self.settings.once => None,
+            Some(program) => Some(Ended::ProgramEnded(program.ended().await)),
+            None => Some(Ended::Done),
+        })
+    }
+
+    /// Starts the tasks of templates that plugins render.
+    fn start_plugins(
+        &self,
+        templates: Vec<PluginTemplate>,
+        terms: &Arc<Terms>,
+        tell: &mpsc::Sender<(usize, Made)>,
+    ) -> Vec<Task> {
+        let Some(renderers) = &self.renderers else { return Vec::new() };
+        let start = |template| {
+            let (plugins, ask) = (Arc::clone(&renderers.plugins), Arc::clone(&self.ask));
+            Task(tokio::spawn(render(template, plugins, ask, Arc::clone(terms), tell.clone())).abort_handle())
+        };
+        templates.into_iter().map(start).collect()
+    }
+
+    fn made(&self, place: usize, rendering: Rendering) -> (usize, Product) {
+        (place, Product::of_template(rendering, &self.settings.templates[place].destination))
+    }
+
+    fn add_made(
+        &self,
+        place: usize,
+        made: Made,
+        products: &mut Vec<(usize, Product)>,
+        output: &Output<'_>,
+    ) -> Result<(), String> {
+        let template = &self.settings.templates[place];
+        match made {
+            Ok(files) => products.push((place, Product::of_plugin(files, &template.destination))),
+            Err(reason) => output.failed(place, format!("{}: {reason}", template.name()))?,
+        }
+        Ok(())
+    }
+
+    fn take_in(&self, renderer: &mut Renderer, news: News) -> Result<(), String> {
+        match news {
+            News::Known(dependency, value) => renderer.learn(&dependency, value),
+            News::Failed(dependency, reason, _)
+                if self.settings.once && matches!(*dependency, Dependency::File { .. }) =>
+            {
+                return Err(format!("{dependency}: {reason}"));
+            }
+            News::Failed(dependency, reason, wait) => {
+                (self.report)(Level::Warn, &format!("{dependency}: {reason} (asked again after {wait:?})"));
+            }
+            News::GivenUp(dependency, reason) => return Err(format!("{dependency}: {reason}")),
+        }
+        Ok(())
+    }
+}
+
+/// Reads all templates. `identity` is the node and data centre that plugins are told.
+fn prepare(settings: &Settings, identity: Option<(String, String)>) -> Result<Prepared, String> {
+    let renderer = Renderer::new(Vec::new());
+    let mut prepared = Prepared { renderer, places: Vec::new(), by_plugin: Vec::new(), unusable: Vec::new() };
+    let mut sources = Vec::new();
+    for (place, template) in settings.templates.iter().enumerate() {
+        let read = match template.renderer.as_str() {
+            "" => source(template).map(|source| {
+                sources.push(source);
+                prepared.places.push(place);
+            }),
+            _ => by_plugin(place, template, identity.clone()).map(|template| prepared.by_plugin.push(template)),
+        };
+        match read {
+            Err(reason) if template.error_fatal => return Err(reason),
+            Err(reason) => prepared.unusable.push((place, reason)),
+            Ok(()) => {}
+        }
+    }
+    prepared.renderer = Renderer::new(sources);
+    Ok(prepared)
+}
+
+/// A template as the renderer runs it.
+fn source(settings: &TemplateSettings) -> Result<Source, String> {
+    let said = |error: TemplateError| error.to_string();
+    let text = contents(settings)?;
+    let template = Template::parse(settings.name(), text, &settings.delimiters, &Dialect::ConsulTemplate);
+    let for_each = match settings.for_each.as_str() {
+        "" => None,
+        elements => Some(ForEach::parse(elements, &settings.destination).map_err(said)?),
+    };
+    Ok(Source { template: template.map_err(said)?, for_each, options: settings.options.clone(), wait: settings.wait })
+}
+
+/// A template that a plugin renders.
+fn by_plugin(
+    place: usize,
+    settings: &TemplateSettings,
+    identity: Option<(String, String)>,
+) -> Result<PluginTemplate, String> {
+    let plugin = settings.renderer.clone();
+    let Some((node, datacenter)) = identity else {
+        return Err(format!("template.renderer: plugin {plugin:?} renders only within an agent; try it by plugin run"));
+    };
+    let (config, template) = (settings.config.clone(), contents(settings)?);
+    let request = RenderRequest { config, template, node, datacenter };
+    Ok(PluginTemplate { place, plugin, subject: settings.destination.clone(), request })
+}
+
+/// The text of a template, from its file or the configuration.
+fn contents(settings: &TemplateSettings) -> Result<String, String> {
+    if settings.source.is_empty() {
+        return Ok(settings.contents.clone());
+    }
+    let path = &settings.source;
+    let said = |reason: String| format!("failed to read template: {reason}");
+    let bytes = fs::read(path).map_err(|error| said(format!("open {path}: {}", io_error(&error))))?;
+    text::decode(&bytes).map(|text| text.into_owned()).map_err(|error| said(format!("{path}: {error}")))
+}
+
+/// The exit code of the supervised program, once it ends.
+async fn ended(program: &mut Option<Supervised>) -> u8 {
+    match program {
+        Some(program) => program.ended().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn sleep_until(due: Option<TokioInstant>) {
+    match due {
+        Some(due) => tokio::time::sleep_until(due).await,
+        None => std::future::pending().await,
+    }
+}

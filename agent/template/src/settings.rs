@@ -1,0 +1,536 @@
+//! consul-template's configuration: what its HCL and JSON files and its flags say.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use agent_compat::{duration, go, hcl, text};
+use agent_render::{Delimiters, Options, Wait};
+use rustix::process::Signal;
+use serde_json::{Map, Value, json};
+
+use super::block::{Block, merge};
+pub use super::consul::Consul;
+use super::consul::consul;
+pub use super::exec::Exec;
+use super::exec::{exec, signal};
+use super::folder::files_below;
+use super::product::folder_of_all;
+use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
+
+/// What log files and lines in syslog are called after.
+const NAME: &str = "consul-template";
+
+/// Everything that is configured.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Settings {
+    /// How to reach Consul's API.
+    pub consul: Consul,
+    /// The templates.
+    pub templates: Vec<TemplateSettings>,
+    /// Groups of templates whose files are replaced together, by name.
+    pub groups: BTreeMap<String, Group>,
+    /// The program that is supervised.
+    pub exec: Option<Exec>,
+    /// Whether to end once everything has been rendered.
+    pub once: bool,
+    /// Whether to read the templates and end.
+    pub parse_only: bool,
+    /// How old an answer may be for any server to give it; nothing for none.
+    pub max_stale: Duration,
+    /// How long a question waits for a change.
+    pub block_query_wait: Duration,
+    /// What makes it read its configuration again.
+    pub reload_signal: Option<Signal>,
+    /// What ends it.
+    pub kill_signal: Option<Signal>,
+    /// Where its process id is written.
+    pub pid_file: Option<String>,
+    /// Where messages go beside standard error, and which.
+    pub log: LogOptions,
+    /// What an operator should know.
+    pub warnings: Vec<String>,
+}
+
+/// Templates whose files are replaced together.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Group {
+    /// What runs after that.
+    pub reload: Option<String>,
+    /// How long that may take.
+    pub timeout: Duration,
+    /// The id of a check of the agent that must not fail then.
+    pub health_check: Option<String>,
+    /// How long after the reload that is looked at.
+    pub health_timeout: Duration,
+    /// How many agents replace the files of this group at a time; any number unless it is set.
+    pub reload_limit: Option<usize>,
+}
+
+/// A template and what becomes of it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct TemplateSettings {
+    /// The plugin that renders; empty for the template itself.
+    pub renderer: String,
+    /// What that plugin is told: a JSON object.
+    pub config: String,
+    /// An expression that gives a list or a map: there is a file for each element. Empty for one file.
+    pub for_each: String,
+    /// The group that it belongs to; empty for none.
+    pub group: String,
+    /// What has to succeed before the file is replaced. `{{.src}}` stands for the new file.
+    pub check: Option<String>,
+    /// The file with the template; empty when it is in the configuration.
+    pub source: String,
+    /// The template itself, otherwise.
+    pub contents: String,
+    /// Where it goes.
+    pub destination: String,
+    /// Whether folders are made on the way there.
+    pub create_dest_dirs: bool,
+    /// The mode of the file.
+    pub perms: Option<u32>,
+    /// Its owner, by name or number.
+    pub user: String,
+    /// Its owning group.
+    pub owning_group: String,
+    /// Whether the file before is kept.
+    pub backup: bool,
+    /// What runs after a change.
+    pub exec: Option<Exec>,
+    /// Whether a mistake ends everything.
+    pub error_fatal: bool,
+    /// What begins and ends an action.
+    pub delimiters: Delimiters,
+    /// What functions may do.
+    pub options: Options,
+    /// How long changes are collected.
+    pub wait: Option<Wait>,
+}
+
+impl TemplateSettings {
+    /// What messages call it.
+    pub fn name(&self) -> &str {
+        match (self.renderer.as_str(), self.source.as_str()) {
+            ("", "") => "(dynamic)",
+            ("", source) => source,
+            (renderer, _) => renderer,
+        }
+    }
+}
+
+/// Reads configuration files, and folders with all that is in them. What `flags` say comes last and wins.
+///
+/// # Errors
+/// The file, and the line where one can be named.
+pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, String> {
+    let mut keys = Map::new();
+    for path in paths {
+        let (files, wrong) = files_below(Path::new(path), false);
+        if let Some(reason) = wrong.into_iter().next() {
+            return Err(reason);
+        }
+        for file in files {
+            let shown = file.display();
+            let bytes = fs::read(&file).map_err(|error| format!("{shown}: {}", go::io_error(&error)))?;
+            let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
+            let read = hcl::parse(&text).map_err(|error| format!("{shown}: {error}"))?;
+            let read = read.as_object().cloned().unwrap_or_default();
+            // Each file by itself first, so that a message can name it.
+            decode(read.clone()).map_err(|reason| located(&shown.to_string(), &text, &reason))?;
+            merge(&mut keys, read);
+        }
+    }
+    merge(&mut keys, flags.clone());
+    with_groups(decode(keys)?)
+}
+
+/// A message with the line of the key that it begins with.
+fn located(file: &str, text: &str, reason: &str) -> String {
+    let path = reason.split([' ', ':']).next().unwrap_or_default();
+    let key = path.rsplit('.').next().unwrap_or_default();
+    let is_there = |line: &str| {
+        let rest = line.trim_start().trim_start_matches(['"', '{', ',']).trim_start();
+        rest.strip_prefix(key).is_some_and(|rest| rest.starts_with(['"', ' ', '=', '{', ':', '\t']))
+    };
+    match text.lines().position(is_there) {
+        Some(line) if !key.is_empty() => format!("{file}:{}: {reason}", line + 1),
+        _ => format!("{file}: {reason}"),
+    }
+}
+
+/// What templates in the configuration of an agent mean. A mistake in one ends nothing there.
+///
+/// # Errors
+/// The key that can't be used, and why.
+pub fn of_agent(keys: Map<String, Value>) -> Result<Settings, String> {
+    let mut settings = with_groups(decode(keys)?)?;
+    // An uplink may be away for longer than any number of attempts.
+    settings.consul.retry.attempts = 0;
+    for template in &mut settings.templates {
+        template.error_fatal = false;
+    }
+    Ok(settings)
+}
+
+/// The settings of all files together, with the group of every template.
+fn with_groups(mut settings: Settings) -> Result<Settings, String> {
+    let groups = &mut settings.groups;
+    for template in &mut settings.templates {
+        if template.group.is_empty() && !template.for_each.is_empty() {
+            // The files of its elements are replaced together too.
+            template.group = format!("for_each {} => {}", template.for_each, template.destination);
+            groups.insert(template.group.clone(), Group::default());
+        } else if !template.group.is_empty() && !groups.contains_key(&template.group) {
+            return Err(format!("template.template_group: there is no template_group {:?}", template.group));
+        }
+    }
+    Ok(settings)
+}
+
+/// The settings that a configuration means.
+fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
+    let mut all = Block::new(keys);
+    let mut warnings = Vec::new();
+    let consul = all.block("consul")?.map(consul).transpose()?.unwrap_or_default();
+    let wait = wait(&mut all)?;
+    let delimiters = match all.block("default_delimiters")? {
+        Some(mut block) => {
+            let delimiters = delimiters(&mut block, ["left", "right"], &Delimiters::default())?;
+            block.finish()?;
+            delimiters
+        }
+        None => Delimiters::default(),
+    };
+    let error_fatal = all.bool("template_error_fatal")?;
+    let defaults = Defaults { wait, delimiters, error_fatal: error_fatal.unwrap_or(true) };
+    let templates = all.blocks("template")?;
+    let templates: Vec<TemplateSettings> =
+        templates.into_iter().map(|block| template(block, &defaults)).collect::<Result<_, _>>()?;
+    let mut groups = BTreeMap::new();
+    for (name, block) in all.labelled("template_group")? {
+        groups.insert(name, group(block)?);
+    }
+    let exec = match all.block("exec")? {
+        Some(block) => exec(block, Duration::ZERO)?,
+        None => None,
+    };
+    for (key, instead) in [
+        ("deduplicate", "each process asks for itself"),
+        ("vault", "templates that read secrets need consul-template"),
+        ("nomad", "templates that read Nomad need consul-template"),
+    ] {
+        if let Some(mut block) = all.block(key)?
+            && block.bool("enabled")? != Some(false)
+        {
+            warnings.push(format!("{key} has no effect: {instead}"));
+        }
+    }
+    all.bool("err_on_failed_lookup")?;
+    let settings = Settings {
+        consul,
+        templates,
+        groups,
+        exec,
+        once: all.bool("once")?.unwrap_or(false),
+        parse_only: all.bool("parse_only")?.unwrap_or(false),
+        max_stale: all.duration("max_stale")?.unwrap_or(Duration::from_secs(2)),
+        block_query_wait: all.duration("block_query_wait")?.unwrap_or(Duration::from_secs(60)),
+        reload_signal: signal(&mut all, "reload_signal", Some(Signal::HUP))?,
+        kill_signal: signal(&mut all, "kill_signal", Some(Signal::INT))?,
+        pid_file: all.text("pid_file")?.filter(|path| !path.is_empty()),
+        log: log(&mut all)?,
+        warnings,
+    };
+    all.finish()?;
+    Ok(settings)
+}
+
+/// What is logged: on standard error, with `log_file` and `syslog` there too.
+fn log(all: &mut Block) -> Result<LogOptions, String> {
+    let written = all.text("log_level")?.unwrap_or_else(|| "warn".to_owned());
+    let level = match written.to_lowercase().as_str() {
+        "warning" => Some(Level::Warn),
+        known => Level::parse(known),
+    };
+    let level = level.ok_or_else(|| format!("log_level must be trace, debug, info, warn or err, not {written:?}"))?;
+    let mut options = LogOptions::console(level, NAME);
+    if let Some(mut block) = all.block("log_file")? {
+        options.file = block.text("path")?.filter(|path| !path.is_empty()).map(PathBuf::from);
+        options.rotate_bytes = block.number("log_rotate_bytes")?.unwrap_or(0);
+        let after = block.duration("log_rotate_duration")?.unwrap_or(Duration::from_hours(24));
+        options.rotate_ms = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
+        options.rotate_files_max = match block.text("log_rotate_max_files")? {
+            Some(text) => go::atoi(&text).map_err(|reason| format!("log_file.log_rotate_max_files: {reason}"))?,
+            None => 0,
+        };
+        block.finish()?;
+    }
+    if let Some(mut block) = all.block("syslog")? {
+        let facility = block.text("facility")?.unwrap_or_else(|| "LOCAL0".to_owned());
+        let name = block.text("name")?.unwrap_or_else(|| NAME.to_owned());
+        let is_on = block.bool("enabled")?.unwrap_or(true);
+        block.finish()?;
+        if is_on {
+            let syslog = SyslogOptions::new(&facility, &name);
+            options.syslog = Some(syslog.map_err(|reason| format!("syslog.facility: {reason}"))?);
+        }
+    }
+    Ok(options)
+}
+
+/// `wait { min = "5s" max = "10s" }`, or `wait = "5s:10s"`.
+fn wait(block: &mut Block) -> Result<Option<Wait>, String> {
+    if block.is_plain("wait") {
+        let written = block.text("wait")?.unwrap_or_default();
+        return wait_of(&written).map_err(|reason| format!("{}: {reason}", block.name("wait")));
+    }
+    let Some(mut wait) = block.block("wait")? else { return Ok(None) };
+    let enabled = wait.bool("enabled")?.unwrap_or(true);
+    let (min, max) = (wait.duration("min")?.unwrap_or_default(), wait.duration("max")?);
+    let max = max.unwrap_or(min.saturating_mul(4));
+    if max < min {
+        return Err(format!("{} must not be less than min", wait.name("max")));
+    }
+    wait.finish()?;
+    Ok((enabled && !min.is_zero()).then_some(Wait { min, max }))
+}
+
+/// Reads `min:max`. Without a maximum it is four times the minimum.
+///
+/// # Errors
+/// One of them is no duration, or the maximum is the smaller one.
+fn wait_of(written: &str) -> Result<Option<Wait>, String> {
+    let (min, max) = written.split_once(':').map_or((written, None), |(min, max)| (min, Some(max)));
+    let read =
+        |text: &str| duration::parse_ms(text.trim()).map(Duration::from_millis).map_err(|error| error.to_string());
+    let min = if min.trim().is_empty() { Duration::ZERO } else { read(min)? };
+    let max = max.map(read).transpose()?.unwrap_or(min.saturating_mul(4));
+    if max < min {
+        return Err("the maximum must not be less than the minimum".to_owned());
+    }
+    Ok((!min.is_zero()).then_some(Wait { min, max }))
+}
+
+fn delimiters(block: &mut Block, keys: [&'static str; 2], usual: &Delimiters) -> Result<Delimiters, String> {
+    let [left, right] = keys;
+    let given =
+        |text: Option<String>, usual: &str| text.filter(|text| !text.is_empty()).unwrap_or_else(|| usual.to_owned());
+    Ok(Delimiters { left: given(block.text(left)?, &usual.left), right: given(block.text(right)?, &usual.right) })
+}
+
+fn group(mut block: Block) -> Result<Group, String> {
+    let given = |text: Option<String>| text.filter(|text| !text.is_empty());
+    let limit = block.number("reload_limit")?.filter(|limit| *limit > 0);
+    let found = Group {
+        reload_limit: limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX)),
+        reload: given(block.text("reload")?),
+        timeout: block.duration("timeout")?.unwrap_or(Duration::from_secs(30)),
+        health_check: given(block.text("health_check")?),
+        health_timeout: block.duration("health_timeout")?.unwrap_or(Duration::from_secs(10)),
+    };
+    block.finish()?;
+    Ok(found)
+}
+
+/// What templates inherit.
+struct Defaults {
+    wait: Option<Wait>,
+    delimiters: Delimiters,
+    error_fatal: bool,
+}
+
+fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, String> {
+    let text = |found: Option<String>| found.unwrap_or_default();
+    let perms = block.mode("perms")?.filter(|mode| *mode != 0);
+    let command_timeout = block.duration("command_timeout")?.unwrap_or(Duration::from_secs(30));
+    let command = block.texts("command")?.filter(|words| words.iter().any(|word| !word.is_empty()));
+    let inner = match block.block("exec")? {
+        Some(inner) => exec(inner, command_timeout)?,
+        None => None,
+    };
+    let own_wait = block.is_plain("wait") || !matches!(block.clone().block("wait"), Ok(None));
+    let check = block.text("check")?.filter(|command| !command.is_empty());
+    let found = TemplateSettings {
+        renderer: text(block.text("renderer")?),
+        config: block.json("config")?,
+        for_each: text(block.text("for_each")?),
+        group: text(block.text("template_group")?),
+        check,
+        source: text(block.text("source")?),
+        contents: text(block.text("contents")?),
+        destination: text(block.text("destination")?),
+        create_dest_dirs: block.bool("create_dest_dirs")?.unwrap_or(true),
+        perms,
+        user: text(block.text("user")?),
+        owning_group: text(block.text("group")?),
+        backup: block.bool("backup")?.unwrap_or(false),
+        exec: inner.or(command.map(|command| Exec { command, timeout: command_timeout, ..Exec::default() })),
+        error_fatal: block.bool("error_fatal")?.unwrap_or(defaults.error_fatal),
+        delimiters: delimiters(&mut block, ["left_delimiter", "right_delimiter"], &defaults.delimiters)?,
+        options: Options {
+            error_on_missing_key: block.bool("error_on_missing_key")?.unwrap_or(false),
+            denied: [block.texts("function_denylist")?, block.texts("function_blacklist")?]
+                .into_iter()
+                .flatten()
+                .flatten()
+                .collect(),
+            sandbox: text(block.text("sandbox_path")?),
+        },
+        wait: if own_wait { wait(&mut block)? } else { defaults.wait },
+    };
+    let (source, contents) = (block.name("source"), block.name("contents"));
+    let (destination, for_each) = (block.name("destination"), block.name("for_each"));
+    let command = block.name("command");
+    block.finish()?;
+    if !found.for_each.is_empty() {
+        if !found.renderer.is_empty() {
+            return Err(format!("{for_each}: a plugin makes as many files as it wants, and needs none"));
+        }
+        if !found.destination.contains("{{") || folder_of_all(&found.destination).is_none() {
+            return Err(format!(
+                "{destination} must name a folder, and in it a file by its element, such as \"/etc/sites/{{{{ .Name }}}}.conf\""
+            ));
+        }
+    }
+    if found.exec.is_some() && !found.group.is_empty() {
+        return Err(format!("{command}: the files of a group have one command for all: write it as its reload"));
+    }
+    match (found.source.is_empty(), found.contents.is_empty()) {
+        _ if !found.renderer.is_empty() => Ok(found),
+        (false, false) => {
+            Err(format!("{source} and {contents} exclude each other: name a file, or write the template"))
+        }
+        (true, true) => Err(format!("{source} is missing: name a file, or write the template as contents")),
+        _ => Ok(found),
+    }
+}
+
+/// `source:destination:command`, as the flag `-template` takes it.
+///
+/// # Errors
+/// There is no source.
+pub fn template_flag(written: &str) -> Result<Value, String> {
+    let mut parts = written.splitn(3, ':');
+    let source = parts.next().unwrap_or_default();
+    if source.is_empty() {
+        return Err("-template needs the file of a template: source:destination:command".to_owned());
+    }
+    let mut template = json!({ "source": source });
+    for key in ["destination", "command"] {
+        if let Some(part) = parts.next().filter(|part| !part.is_empty()) {
+            template[key] = part.into();
+        }
+    }
+    Ok(template)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Result<Settings, String> {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let file = folder.path().join("config.hcl");
+        fs::write(&file, text).expect("a new file");
+        let path = file.display().to_string();
+        load(std::slice::from_ref(&path), &Map::new()).map_err(|reason| reason.replace(&path, "config.hcl"))
+    }
+
+    #[test]
+    fn the_example_of_the_documentation_is_read() {
+        let text = r#"
+            consul {
+              address = "127.0.0.1:8500"
+              auth { enabled = true username = "test" password = "secret" }
+            }
+            log_level = "warn"
+            wait { min = "5s" }
+            template {
+              contents = "{{key \"hello\"}}"
+              destination = "out.txt"
+              perms = 0600
+              exec { command = "cat out.txt" }
+            }
+            template {
+              source = "a.ctmpl"
+              destination = "a"
+              command = ["restart", "service", "foo"]
+              command_timeout = "60s"
+              wait { min = "2s" max = "10s" }
+            }
+            exec { command = ["/usr/bin/app"] reload_signal = "SIGUSR1" env { custom = ["A=b"] } }
+        "#;
+        let settings = read(text).expect("it is right");
+        assert_eq!(settings.consul.auth.as_deref(), Some("test:secret"));
+        let [first, second] = &settings.templates[..] else { panic!("{settings:?}") };
+        assert_eq!((first.perms, first.wait.map(|wait| wait.max)), (Some(0o600), Some(Duration::from_secs(20))));
+        assert_eq!(
+            first.exec.as_ref().map(|exec| (&exec.command[..], exec.timeout)),
+            Some((&["cat out.txt".to_owned()][..], Duration::from_secs(30)))
+        );
+        assert_eq!(
+            second.exec.as_ref().map(|exec| (exec.command.len(), exec.timeout)),
+            Some((3, Duration::from_secs(60)))
+        );
+        assert_eq!(second.wait.map(|wait| wait.max), Some(Duration::from_secs(10)));
+        assert_eq!(settings.exec.and_then(|exec| exec.reload_signal), Some(Signal::USR1));
+    }
+
+    #[test]
+    fn mistakes_name_the_file_the_line_and_the_key() {
+        for (text, expected) in [
+            (
+                "template {\n  contents = \"x\"\n  for_each = \"services\"\n  destination = \"/etc/a\"\n}",
+                "config.hcl:4: template.destination must name a folder, and in it a file by its element, such as \"/etc/sites/{{ .Name }}.conf\"",
+            ),
+            (
+                "template_group \"web\" {}\ntemplate {\n  contents = \"x\"\n  command = \"true\"\n  template_group = \"web\"\n}",
+                "config.hcl:4: template.command: the files of a group have one command for all: write it as its reload",
+            ),
+            ("consul {\n  adress = \"a\"\n}", "config.hcl:2: consul.adress is not a setting; did you mean address?"),
+            (
+                "template {\n  destination = \"a\"\n}",
+                "config.hcl: template.source is missing: name a file, or write the template as contents",
+            ),
+            (
+                "kill_signal = \"SIGFOO\"",
+                "config.hcl:1: kill_signal: there is no signal \"SIGFOO\"; write one such as \"SIGHUP\"",
+            ),
+            ("\nonce = 5", "config.hcl:2: once must be true or false, not 5"),
+            ("wait = \"5s:1s\"", "config.hcl:1: wait: the maximum must not be less than the minimum"),
+            ("max_stale = \"5\"", "config.hcl:1: max_stale: time: missing unit in duration \"5\""),
+            ("template {", "config.hcl: At 1:11: expected a key, got: EOF"),
+        ] {
+            assert_eq!(read(text).map(drop), Err(expected.to_owned()), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_agent_never_gives_up_its_templates() {
+        let keys = json!({"template": {"contents": "x", "destination": "x"}}).as_object().cloned();
+        let settings = of_agent(keys.expect("an object")).expect("it is right");
+        assert!(!settings.templates[0].error_fatal);
+        assert!(settings.consul.retry.wait(1_000_000).is_some());
+    }
+
+    #[test]
+    fn later_files_and_flags_win_and_templates_are_collected() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).expect("a new file");
+        write("a.hcl", "\u{feff}consul { address = \"a\" token = \"t\" }\r\ntemplate { source = \"1\" }\r\n");
+        write("b.json", r#"{"consul": {"address": "b"}, "template": [{"source": "2", "template_group": "web"}]}"#);
+        write("c.hcl", "template_group \"web\" {}\n");
+        let flags = json!({"template": [template_flag("3:out:run: it").expect("it is right")], "once": true});
+        let path = folder.path().display().to_string();
+        let settings = load(&[path], flags.as_object().expect("an object")).expect("all are right");
+        assert_eq!((settings.consul.address.as_deref(), settings.consul.token.as_deref()), (Some("b"), Some("t")));
+        let sources: Vec<&str> = settings.templates.iter().map(|template| template.source.as_str()).collect();
+        assert_eq!((sources, settings.once), (vec!["1", "2", "3"], true));
+        fs::remove_file(folder.path().join("c.hcl")).expect("it is there");
+        let lost = load(&[folder.path().display().to_string()], &Map::new()).expect_err("there is no such group");
+        assert_eq!(lost, "template.template_group: there is no template_group \"web\"");
+        assert_eq!(settings.templates[2].exec.as_ref().map(|exec| exec.command[0].as_str()), Some("run: it"));
+    }
+}

@@ -1,0 +1,287 @@
+//! Replaces several files together: all of them are new afterwards, or all are as before, also when the process is killed
+//! at any moment.
+//!
+//! A journal beside the first file says what is under way. Whoever finds one puts the files before back.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use agent_compat::go::io_error;
+use serde::{Deserialize, Serialize};
+
+/// A file that is replaced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replaced {
+    /// The file.
+    pub path: PathBuf,
+    /// Where the new one is until then; nothing when the file is removed.
+    pub new: Option<PathBuf>,
+    /// Where the one before is kept; nothing when there was none.
+    pub old: Option<PathBuf>,
+}
+
+impl Replaced {
+    /// A file that is removed.
+    pub fn gone(path: PathBuf) -> Replaced {
+        let mut old = path.file_name().unwrap_or_default().to_owned();
+        old.push(".gone");
+        let mut name = std::ffi::OsString::from(".");
+        name.push(old);
+        Replaced { old: Some(path.with_file_name(name)), path, new: None }
+    }
+}
+
+/// One step. Each can be repeated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Step {
+    /// Writes the journal.
+    Note,
+    /// Gives the file before a second name.
+    Keep(Replaced),
+    /// Puts the new file in its place, or removes the one before.
+    Place(Replaced),
+    /// Puts the file before back.
+    Restore(Replaced),
+    /// Removes the journal.
+    Forget,
+    /// Removes what was kept.
+    Clean(Replaced),
+}
+
+/// Several files on their way.
+pub struct Switch {
+    journal: PathBuf,
+    files: Vec<Replaced>,
+}
+
+impl Switch {
+    /// Files that are to be replaced together. Nothing has happened yet.
+    pub fn new(journal: PathBuf, files: Vec<Replaced>) -> Switch {
+        Switch { journal, files }
+    }
+
+    /// Puts all new files in their places.
+    ///
+    /// # Errors
+    /// What could not be done. All files are as before then.
+    pub fn carry_out(&self) -> Result<(), String> {
+        self.run(self.forward()).map_err(|reason| match self.go_back() {
+            Ok(()) => reason,
+            Err(also) => format!("{reason}; and could not go back: {also}"),
+        })
+    }
+
+    /// Puts all files before back.
+    ///
+    /// # Errors
+    /// What could not be done. The journal stays, and the next start tries again.
+    pub fn go_back(&self) -> Result<(), String> {
+        self.run(self.back())
+    }
+
+    /// Forgets the files before.
+    ///
+    /// # Errors
+    /// The journal can't be removed.
+    pub fn finish(&self) -> Result<(), String> {
+        self.run(self.end())
+    }
+
+    fn forward(&self) -> Vec<Step> {
+        let keep = self.files.iter().cloned().map(Step::Keep);
+        let place = self.files.iter().cloned().map(Step::Place);
+        [Step::Note].into_iter().chain(keep).chain(place).collect()
+    }
+
+    fn back(&self) -> Vec<Step> {
+        let restore = self.files.iter().cloned().map(Step::Restore);
+        restore.chain([Step::Forget]).chain(self.files.iter().cloned().map(Step::Clean)).collect()
+    }
+
+    fn end(&self) -> Vec<Step> {
+        [Step::Forget].into_iter().chain(self.files.iter().cloned().map(Step::Clean)).collect()
+    }
+
+    fn run(&self, steps: Vec<Step>) -> Result<(), String> {
+        steps.iter().try_for_each(|step| self.take(step).map_err(|error| self.explain(step, &error)))
+    }
+
+    fn explain(&self, step: &Step, error: &io::Error) -> String {
+        let path = match step {
+            Step::Note | Step::Forget => &self.journal,
+            Step::Keep(file) | Step::Place(file) | Step::Restore(file) | Step::Clean(file) => &file.path,
+        };
+        format!("{}: {}", path.display(), io_error(error))
+    }
+
+    fn take(&self, step: &Step) -> io::Result<()> {
+        match step {
+            Step::Note => {
+                let text = serde_json::to_vec(&self.files).map_err(io::Error::other)?;
+                let beside = self.journal.with_extension("new");
+                fs::write(&beside, text)?;
+                fs::File::open(&beside)?.sync_all()?;
+                fs::rename(&beside, &self.journal)?;
+                sync_folder(&self.journal)
+            }
+            Step::Keep(file) => {
+                let Some(old) = &file.old else { return Ok(()) };
+                missing_is_fine(fs::remove_file(old))?;
+                // Not every file system has files with two names.
+                if fs::hard_link(&file.path, old).is_err() {
+                    fs::copy(&file.path, old)?;
+                    fs::File::open(old)?.sync_all()?;
+                }
+                sync_folder(old)
+            }
+            Step::Place(file) => {
+                match &file.new {
+                    Some(new) => fs::rename(new, &file.path)?,
+                    None => missing_is_fine(fs::remove_file(&file.path))?,
+                }
+                sync_folder(&file.path)
+            }
+            Step::Restore(file) => {
+                match &file.old {
+                    // Without what was kept, the file before is still in its place.
+                    Some(old) => missing_is_fine(fs::rename(old, &file.path))?,
+                    // There was none, so a new file that has left its first place is removed.
+                    None if !file.new.as_ref().is_some_and(|new| new.exists()) => {
+                        missing_is_fine(fs::remove_file(&file.path))?
+                    }
+                    None => {}
+                }
+                sync_folder(&file.path)
+            }
+            Step::Forget => {
+                missing_is_fine(fs::remove_file(&self.journal))?;
+                sync_folder(&self.journal)
+            }
+            Step::Clean(file) => {
+                file.new.iter().chain(&file.old).try_for_each(|path| missing_is_fine(fs::remove_file(path)))
+            }
+        }
+    }
+}
+
+/// Puts the files before back if a switch was interrupted. Returns whether one was.
+///
+/// # Errors
+/// The journal can't be read, or a file not be put back.
+pub fn recover(journal: &Path) -> Result<bool, String> {
+    let said = |reason: String| format!("{}: {reason}", journal.display());
+    let text = match fs::read(journal) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(said(io_error(&error))),
+    };
+    let files = serde_json::from_slice(&text).map_err(|error| said(error.to_string()))?;
+    Switch::new(journal.to_owned(), files).go_back()?;
+    Ok(true)
+}
+
+fn missing_is_fine(done: io::Result<()>) -> io::Result<()> {
+    match done {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        done => done,
+    }
+}
+
+fn sync_folder(path: &Path) -> io::Result<()> {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    // Some file systems can't sync a folder, and keep names anyway.
+    let _ = fs::File::open(folder)?.sync_all();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// Two files that are there and one that is not, each with a new one beside it, and one that is to go.
+    fn begun() -> (TempDir, Switch) {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let file = |name: &str, is_there: bool| {
+            let place = |ending: &str| folder.path().join(format!("{name}{ending}"));
+            if is_there {
+                fs::write(place(""), "before").expect("a new file");
+            }
+            fs::write(place(".new"), "after").expect("a new file");
+            Replaced { path: place(""), new: Some(place(".new")), old: is_there.then(|| place(".old")) }
+        };
+        fs::write(folder.path().join("d"), "before").expect("a new file");
+        let gone = Replaced::gone(folder.path().join("d"));
+        let files = vec![file("a", true), file("b", false), file("c", true), gone];
+        let switch = Switch::new(folder.path().join("journal"), files);
+        (folder, switch)
+    }
+
+    /// What is in the files, and which others there are.
+    fn found(folder: &TempDir) -> (Vec<Option<String>>, usize) {
+        let text = |name: &&str| fs::read_to_string(folder.path().join(name)).ok();
+        let count = fs::read_dir(folder.path()).expect("it is there").count();
+        (["a", "b", "c", "d"].iter().map(text).collect(), count)
+    }
+
+    fn before() -> (Vec<Option<String>>, usize) {
+        let before = Some("before".to_owned());
+        (vec![before.clone(), None, before.clone(), before], 3)
+    }
+
+    fn after() -> (Vec<Option<String>>, usize) {
+        let after = Some("after".to_owned());
+        (vec![after.clone(), after.clone(), after, None], 3)
+    }
+
+    #[test]
+    fn a_switch_that_is_killed_at_any_step_leaves_the_files_before() {
+        let steps = begun().1.forward().len();
+        for killed in 1..=steps {
+            let (folder, switch) = begun();
+            switch.run(switch.forward()[..killed].to_vec()).expect("nothing is in the way");
+            assert_eq!(recover(&folder.path().join("journal")), Ok(true), "after {killed} steps");
+            assert_eq!(found(&folder), before(), "after {killed} steps");
+            assert_eq!(recover(&folder.path().join("journal")), Ok(false));
+        }
+    }
+
+    #[test]
+    fn going_back_can_be_killed_at_any_step_too() {
+        let steps = begun().1.back().len();
+        for killed in 0..=steps {
+            let (folder, switch) = begun();
+            switch.carry_out().expect("nothing is in the way");
+            switch.run(switch.back()[..killed].to_vec()).expect("nothing is in the way");
+            recover(&folder.path().join("journal")).expect("nothing is in the way");
+            assert_eq!(found(&folder).0, before().0, "after {killed} steps");
+        }
+    }
+
+    #[test]
+    fn once_it_is_finished_the_new_files_stay() {
+        let steps = begun().1.end().len();
+        for killed in 1..=steps {
+            let (folder, switch) = begun();
+            switch.carry_out().expect("nothing is in the way");
+            switch.run(switch.end()[..killed].to_vec()).expect("nothing is in the way");
+            assert_eq!(recover(&folder.path().join("journal")), Ok(false));
+            assert_eq!(found(&folder).0, after().0, "after {killed} steps");
+        }
+        let (folder, switch) = begun();
+        switch.carry_out().expect("nothing is in the way");
+        switch.finish().expect("nothing is in the way");
+        assert_eq!(found(&folder), after(), "nothing is left beside them");
+    }
+
+    #[test]
+    fn one_that_fails_leaves_the_files_before() {
+        let (folder, switch) = begun();
+        fs::remove_file(folder.path().join("c.new")).expect("it is there");
+        let reason = switch.carry_out().expect_err("a file is missing");
+        assert!(reason.ends_with("/c: no such file or directory"), "{reason}");
+        assert_eq!(found(&folder), before());
+    }
+}

@@ -1,0 +1,213 @@
+//! The server's end of a TLS connection. It shakes hands when it is first read, so that no loop that accepts waits for it.
+
+use std::future::Future;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use agent_runtime::env::Stream;
+use bytes::Bytes;
+use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
+use tokio_rustls::server::TlsStream;
+use tokio_rustls::{Accept, TlsAcceptor};
+
+use super::begun::Begun;
+use super::certificate::names;
+
+/// How every client that speaks TLS begins: a record with a handshake.
+const HANDSHAKE: u8 = 0x16;
+
+/// What happens to clients that speak no TLS.
+#[derive(Clone, Copy, Debug)]
+pub enum PlainText {
+    /// They read this, and are closed.
+    Refused(&'static str),
+    /// They are served all the same.
+    Served,
+}
+
+/// What a client has proven. Known once something of it was read.
+#[derive(Clone, Debug, Default)]
+pub struct Proof(Arc<OnceLock<Vec<String>>>);
+
+impl Proof {
+    /// The DNS names and URIs in its certificate, which one of our authorities has signed; `None` if it has shown none.
+    pub fn names(&self) -> Option<&[String]> {
+        self.0.get().map(Vec::as_slice)
+    }
+
+    fn set(&self, certificate: &CertificateDer<'_>) {
+        // There is one handshake.
+        let _ = self.0.set(names(certificate));
+    }
+}
+
+/// A connection that came in.
+pub struct Accepted {
+    state: State,
+    /// When the handshake must be over; `None` once it is.
+    deadline: Option<Pin<Box<Sleep>>>,
+    config: Option<Arc<ServerConfig>>,
+    plain_text: PlainText,
+    proof: Proof,
+}
+
+enum State {
+    /// Nothing has come yet.
+    Silent(Box<dyn Stream>),
+    Handshake(Box<Accept<Begun>>),
+    /// The answer to a client that speaks no TLS, and how much of it is sent.
+    Refusing(Begun, usize),
+    Open(Box<TlsStream<Begun>>),
+    /// Without TLS.
+    Plain(Begun),
+    /// The client was refused, and may still be sending.
+    Refused(Begun),
+    Over,
+}
+
+impl Accepted {
+    /// A connection of which nothing was read yet. Without `config` whoever speaks TLS is closed.
+    pub fn new(
+        stream: Box<dyn Stream>,
+        config: Option<Arc<ServerConfig>>,
+        handshake_timeout: Duration,
+        plain_text: PlainText,
+    ) -> Self {
+        let deadline = Some(Box::pin(tokio::time::sleep(handshake_timeout)));
+        Accepted { state: State::Silent(stream), deadline, config, plain_text, proof: Proof::default() }
+    }
+
+    /// What the client will have proven.
+    pub fn proof(&self) -> Proof {
+        self.proof.clone()
+    }
+
+    /// What the first byte of a client leads to.
+    fn begun(&mut self, begun: Begun) -> io::Result<State> {
+        Ok(match (begun.first.first().copied(), self.config.take()) {
+            (None, _) => State::Plain(begun),
+            (Some(HANDSHAKE), Some(config)) => State::Handshake(Box::new(TlsAcceptor::from(config).accept(begun))),
+            (Some(HANDSHAKE), None) => return Err(io::Error::other("there is no certificate to show to a client")),
+            (Some(_), _) => match self.plain_text {
+                PlainText::Refused(_) => State::Refusing(begun, 0),
+                PlainText::Served => State::Plain(begun),
+            },
+        })
+    }
+
+    /// What to read from and write to, after the handshake.
+    fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Stream>>> {
+        if let Some(deadline) = &mut self.deadline
+            && deadline.as_mut().poll(context).is_ready()
+        {
+            self.state = State::Over;
+            self.deadline = None;
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the client did not finish the TLS handshake",
+            )));
+        }
+        loop {
+            match &mut self.state {
+                State::Silent(stream) => {
+                    let mut first = [0];
+                    let mut buffer = ReadBuf::new(&mut first);
+                    ready!(Pin::new(stream).poll_read(context, &mut buffer))?;
+                    let first = Bytes::copy_from_slice(buffer.filled());
+                    let State::Silent(stream) = std::mem::replace(&mut self.state, State::Over) else { unreachable!() };
+                    self.state = self.begun(Begun { first, stream })?;
+                    if matches!(self.state, State::Plain(_)) {
+                        self.deadline = None;
+                    }
+                }
+                State::Handshake(accept) => {
+                    let opened = ready!(Pin::new(accept).poll(context));
+                    self.deadline = None;
+                    self.state = State::Over;
+                    let session = opened?;
+                    if let Some([first, ..]) = session.get_ref().1.peer_certificates() {
+                        self.proof.set(first);
+                    }
+                    self.state = State::Open(Box::new(session));
+                }
+                State::Refusing(begun, sent) => {
+                    let text = match self.plain_text {
+                        PlainText::Refused(text) => text,
+                        PlainText::Served => "",
+                    };
+                    if *sent < text.len() {
+                        *sent += ready!(Pin::new(begun).poll_write(context, &text.as_bytes()[*sent..]))?;
+                        continue;
+                    }
+                    self.deadline = None;
+                    let State::Refusing(begun, _) = std::mem::replace(&mut self.state, State::Over) else {
+                        unreachable!()
+                    };
+                    self.state = State::Refused(begun);
+                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the client speaks no TLS")));
+                }
+                State::Refused(_) | State::Over => return Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+                State::Open(_) | State::Plain(_) => break,
+            }
+        }
+        match &mut self.state {
+            State::Open(session) => Poll::Ready(Ok(Pin::new(&mut **session))),
+            State::Plain(begun) => Poll::Ready(Ok(Pin::new(begun))),
+            _ => unreachable!("the loop ends when there is something to read from"),
+        }
+    }
+}
+
+impl AsyncRead for Accepted {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        // Whoever was refused is read to the end, so that it reads why.
+        if let State::Refused(begun) = &mut self.state {
+            return Pin::new(begun).poll_read(context, into);
+        }
+        ready!(self.poll_open(context))?.poll_read(context, into)
+    }
+}
+
+impl AsyncWrite for Accepted {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_open(context))?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_open(context))?.poll_write_vectored(context, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.state {
+            State::Open(session) => Pin::new(session).poll_flush(context),
+            State::Plain(begun) => Pin::new(begun).poll_flush(context),
+            // Nothing was written yet.
+            _ => Poll::Ready(Ok(())),
+        }
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.state {
+            State::Open(session) => Pin::new(session).poll_shutdown(context),
+            State::Silent(stream) => Pin::new(stream).poll_shutdown(context),
+            State::Refused(begun) | State::Refusing(begun, _) | State::Plain(begun) => {
+                Pin::new(begun).poll_shutdown(context)
+            }
+            State::Handshake(_) | State::Over => Poll::Ready(Ok(())),
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! TLS between agents, on port 8300: what this one shows to others, whom it believes, and both again whenever the files change.
+//!
+//! Connections that are open keep what they began with; whoever keeps them asks [`AgentTls::changes`] when to open new ones.
+//!
+//! The `verify_*` settings apply from the first connection. They depend on no replicated state and on no gossip tag.
+
+mod settings;
+mod sources;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use agent_core::ca::identity::{Name, Principal, is_never_server};
+use agent_core::health::spec::TlsOptions;
+use agent_runtime::env::{Network, Stream};
+use rustls::pki_types::CertificateDer;
+use tokio::sync::{Mutex, watch};
+
+use super::accepted::{Accepted, PlainText, Proof};
+use super::connector::handshake;
+use super::explain::NOT_TLS;
+use super::{Defect, Expiry, SiteTls, TlsConnector};
+pub use settings::{AgentTlsSettings, RpcLimits};
+use sources::{InUse, NO_SERVER_CA, Outgoing, Sources};
+
+/// What is asked of those who connect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Demand {
+    /// Nothing: they may also come without TLS.
+    #[default]
+    Nothing,
+    /// A certificate, whatever it names.
+    Certificate,
+    /// A certificate that names what they are: only servers take part in Raft.
+    Role,
+}
+
+/// A certificate of the data centre's own authority, all of it as PEM.
+#[derive(Clone, PartialEq, Eq)]
+pub struct IssuedCertificate {
+    /// This agent's certificate, and the authority's behind it: who joins knows that one by its digest alone.
+    pub chain: String,
+    /// The key of the first.
+    pub key: String,
+    /// The authority, which all agents trust.
+    pub authority: String,
+    /// Who else has one of this authority.
+    pub holders: Holders,
+}
+
+/// Which servers have a certificate of an authority. They get it one after the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Holders {
+    /// All that may be asked: they are asked over TLS alone.
+    AllServers,
+    /// All that ran when the authority was made.
+    MostServers,
+}
+
+impl fmt::Debug for IssuedCertificate {
+    /// Without the key.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let IssuedCertificate { chain, key: _, authority, holders } = self;
+        write!(f, "{chain} of {authority}, which {holders:?} have")
+    }
+}
+
+/// The certificates in use between agents.
+#[derive(Debug, Default)]
+pub struct AgentTls {
+    in_use: watch::Sender<Arc<InUse>>,
+    /// Locked during a change, so that a reload and a renewal cannot undo each other.
+    changing: Mutex<()>,
+}
+
+impl AgentTls {
+    /// Reads the files when the agent starts. `issued` is the certificate from its data directory.
+    ///
+    /// # Errors
+    /// The file that can't be used, and why; or what is missing.
+    pub async fn open(settings: AgentTlsSettings, issued: Option<IssuedCertificate>) -> Result<AgentTls, String> {
+        let in_use = build(Sources { settings, issued }).await?;
+        if let Some(defect) = &in_use.defect {
+            tracing::warn!("other agents may reject this agent: {defect}");
+        }
+        Ok(AgentTls { in_use: watch::Sender::new(Arc::new(in_use)), changing: Mutex::default() })
+    }
+
+    /// Reads the files again, for new connections.
+    ///
+    /// # Errors
+    /// As [`AgentTls::open`]; or other agents would reject the new certificate. Nothing has changed then.
+    pub async fn load(&self, settings: &AgentTlsSettings) -> Result<(), String> {
+        let _changing = self.changing.lock().await;
+        self.publish(self.rebuild(settings).await?);
+        Ok(())
+    }
+
+    /// Checks that [`AgentTls::load`] would succeed, and changes nothing.
+    ///
+    /// # Errors
+    /// As [`AgentTls::load`].
+    pub async fn check(&self, settings: &AgentTlsSettings) -> Result<(), String> {
+        self.rebuild(settings).await.map(drop)
+    }
+
+    /// Presents this certificate from now on, unless there are files, and trusts its CA.
+    ///
+    /// # Errors
+    /// It can't be used. Nothing has changed then.
+    pub async fn hold(&self, issued: IssuedCertificate) -> Result<(), String> {
+        let _changing = self.changing.lock().await;
+        self.publish(build(Sources { settings: self.settings(), issued: Some(issued) }).await?);
+        Ok(())
+    }
+
+    async fn rebuild(&self, settings: &AgentTlsSettings) -> Result<InUse, String> {
+        let old = self.current();
+        let new = build(Sources { settings: settings.clone(), issued: old.sources.issued.clone() }).await?;
+        match &new.defect {
+            // A defect that the agent was started with may be intended, such as separate CAs for clients and servers.
+            Some(defect) if defect.is_about_dates() || new.defect != old.defect => Err(defect.to_string()),
+            _ => Ok(new),
+        }
+    }
+
+    fn publish(&self, new: InUse) {
+        self.in_use.send_if_modified(|in_use| {
+            let is_changed = in_use.digest != new.digest || in_use.sources != new.sources;
+            *in_use = Arc::new(new);
+            is_changed
+        });
+    }
+
+    fn current(&self) -> Arc<InUse> {
+        Arc::clone(&self.in_use.borrow())
+    }
+
+    /// The settings in use.
+    pub fn settings(&self) -> AgentTlsSettings {
+        self.current().sources.settings.clone()
+    }
+
+    /// The limits on incoming connections.
+    pub fn limits(&self) -> RpcLimits {
+        self.current().sources.settings.limits
+    }
+
+    /// Whether this agent's certificate comes from a file.
+    pub fn has_files(&self) -> bool {
+        self.current().sources.settings.has_files()
+    }
+
+    /// The built-in CA that this agent trusts, as PEM.
+    pub fn built_in_ca(&self) -> Option<String> {
+        self.current().sources.issued.as_ref().map(|issued| issued.authority.clone())
+    }
+
+    /// When the certificates in use expire.
+    pub fn expiry(&self) -> Expiry {
+        self.current().expiry
+    }
+
+    /// The connector for health checks; `None` without `enable_agent_tls_for_checks`.
+    pub fn for_checks(&self) -> Option<Arc<TlsConnector>> {
+        self.current().checks.clone()
+    }
+
+    /// The CA of this datacenter's servers, if it is in a file.
+    ///
+    /// # Errors
+    /// The file can't be used.
+    pub async fn authority_from_file(&self) -> Result<Option<CertificateDer<'static>>, String> {
+        let in_use = self.current();
+        let reading = tokio::task::spawn_blocking(move || in_use.sources.authority_from_file());
+        reading.await.map_err(|error| error.to_string())?
+    }
+
+    /// The certificates for WAN connections; `None` while this server has none.
+    ///
+    /// # Errors
+    /// The files can't be used.
+    pub async fn for_sites(&self) -> Result<Option<SiteTls>, String> {
+        let in_use = self.current();
+        let reading = tokio::task::spawn_blocking(move || in_use.sources.for_sites());
+        reading.await.map_err(|error| error.to_string())?
+    }
+
+    /// The verified identity of a caller; `None` where the settings put no restriction on it.
+    pub fn principal(&self, proof: &Proof) -> Option<Principal> {
+        let in_use = self.current();
+        let AgentTlsSettings { datacenter, domain, .. } = &in_use.sources.settings;
+        let names = proof.names().map(|names| names.iter().map(|name| Name::from(&**name)));
+        match (in_use.demand, names) {
+            (Demand::Nothing, _) => None,
+            (Demand::Certificate | Demand::Role, None) => Some(Principal::Nobody),
+            (Demand::Certificate, Some(names)) if !is_never_server(names.clone()) => None,
+            (Demand::Certificate | Demand::Role, Some(names)) => Some(Principal::of_caller(names, domain, datacenter)),
+        }
+    }
+
+    /// Marked as changed whenever new connections differ from those that are open.
+    pub fn changes(&self) -> Changes {
+        Changes(self.in_use.subscribe())
+    }
+
+    /// Wraps an incoming connection, with or without TLS. The proof is known after the first read.
+    pub fn accept(&self, stream: Box<dyn Stream>) -> (Box<dyn Stream>, Proof) {
+        let Some(config) = self.current().incoming.clone() else { return (stream, Proof::default()) };
+        let accepted = Accepted::new(stream, Some(config), self.limits().handshake_timeout, PlainText::Served);
+        let proof = accepted.proof();
+        (Box::new(accepted), proof)
+    }
+
+    /// Opens a connection to a server, with TLS if the settings ask for it.
+    ///
+    /// # Errors
+    /// The server is unreachable, or the handshake failed.
+    pub async fn connect(&self, network: &dyn Network, to: SocketAddr) -> Result<Box<dyn Stream>, String> {
+        let in_use = self.current();
+        connect(network, to, &in_use.outgoing, &in_use.sources.settings).await
+    }
+
+    /// Opens a TLS connection to request a certificate. It presents none, because an expired one would fail the handshake.
+    ///
+    /// # Errors
+    /// As [`AgentTls::connect`].
+    pub async fn connect_anonymously(&self, network: &dyn Network, to: SocketAddr) -> Result<Box<dyn Stream>, String> {
+        let in_use = self.current();
+        let outgoing = in_use.anonymous.clone().map_or(Outgoing::Blocked, Outgoing::Required);
+        connect(network, to, &outgoing, &in_use.sources.settings).await
+    }
+}
+
+/// Reads the files and returns the defect of the certificate, if any. Blocks.
+pub(super) fn inspect(settings: &AgentTlsSettings) -> Result<Option<Defect>, String> {
+    Sources { settings: settings.clone(), issued: None }.build().map(|built| built.defect)
+}
+
+async fn build(sources: Sources) -> Result<InUse, String> {
+    if sources.issued.is_none() && !sources.settings.has_files() {
+        // There is nothing to read, so no thread is started.
+        return sources.build();
+    }
+    tokio::task::spawn_blocking(move || sources.build()).await.map_err(|error| error.to_string())?
+}
+
+async fn connect(
+    network: &dyn Network,
+    to: SocketAddr,
+    outgoing: &Outgoing,
+    settings: &AgentTlsSettings,
+) -> Result<Box<dyn Stream>, String> {
+    let dial = async || network.connect(to).await.map_err(|error| error.to_string());
+    let config = match outgoing {
+        Outgoing::Plain => return dial().await,
+        Outgoing::Blocked => return Err(NO_SERVER_CA.to_owned()),
+        Outgoing::Preferred(config) | Outgoing::Required(config) => Arc::clone(config),
+    };
+    match handshake(config, dial().await?, &settings.server_name(), &TlsOptions::default()).await {
+        Ok(session) => Ok(Box::new(session)),
+        Err(why) if why != NOT_TLS => Err(why),
+        Err(_) if matches!(outgoing, Outgoing::Preferred(_)) => dial().await,
+        Err(_) => Err("the server speaks no TLS: set cert_file and key_file there".to_owned()),
+    }
+}
+
+/// Tells when connections should be opened anew.
+#[derive(Clone, Debug)]
+pub struct Changes(watch::Receiver<Arc<InUse>>);
+
+impl Changes {
+    /// Whether that is so.
+    pub fn are_there(&self) -> bool {
+        // An error means that nobody can change anything any more.
+        self.0.has_changed().unwrap_or(false)
+    }
+
+    /// Resolves when it is.
+    pub async fn next(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}

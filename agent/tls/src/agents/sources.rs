@@ -1,0 +1,194 @@
+//! Builds the rustls configurations of port 8300 from the settings, their files and an issued certificate. Blocks.
+
+use std::sync::Arc;
+
+use agent_core::plugin::digest::Digest;
+use rustls::client::Resumption;
+use rustls::crypto::ring;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, Error, ServerConfig};
+
+use super::{AgentTlsSettings, Demand, Holders, IssuedCertificate};
+use crate::files::{certificates, unusable};
+use crate::sites::names_by_authority;
+use crate::trusted_client::TrustedClient;
+use crate::trusted_server::TrustedServer;
+use crate::{Defect, Expiry, OwnCertificate, SiteTls, TlsConnector, TrustedRoots};
+
+pub(super) const NO_SERVER_CA: &str =
+    "verify_outgoing needs the authorities of servers: set ca_file or ca_path, or join by an invitation";
+
+/// Where certificates come from. Files take precedence.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Sources {
+    pub settings: AgentTlsSettings,
+    pub issued: Option<IssuedCertificate>,
+}
+
+/// How to connect to servers.
+#[derive(Debug, Default)]
+pub(super) enum Outgoing {
+    /// Without TLS.
+    #[default]
+    Plain,
+    /// With TLS, unless the server has no certificate.
+    Preferred(Arc<ClientConfig>),
+    /// Only with TLS.
+    Required(Arc<ClientConfig>),
+    /// Not at all: TLS is required, and this server has no CA yet.
+    Blocked,
+}
+
+/// Everything that new connections use.
+#[derive(Debug, Default)]
+pub(super) struct InUse {
+    pub sources: Sources,
+    /// `None` without a certificate.
+    pub incoming: Option<Arc<ServerConfig>>,
+    pub outgoing: Outgoing,
+    /// Verifies the server and presents no certificate; `None` without `auto_encrypt`.
+    pub anonymous: Option<Arc<ClientConfig>>,
+    /// `None` without `enable_agent_tls_for_checks`.
+    pub checks: Option<Arc<TlsConnector>>,
+    pub demand: Demand,
+    pub expiry: Expiry,
+    pub defect: Option<Defect>,
+    /// Of the contents of the files.
+    pub digest: Option<Digest>,
+}
+
+impl Sources {
+    pub fn authority_from_file(&self) -> Result<Option<CertificateDer<'static>>, String> {
+        let AgentTlsSettings { cert_file, ca_file, .. } = &self.settings;
+        if cert_file.is_empty() || ca_file.is_empty() {
+            return Ok(None);
+        }
+        let own = certificates(cert_file)?;
+        let signer = certificates(ca_file)?.into_iter().find(|authority| names_by_authority(authority, &own).is_ok());
+        signer.map(Some).ok_or_else(|| format!("no authority in {ca_file} has signed the certificate in {cert_file}"))
+    }
+
+    pub fn for_sites(&self) -> Result<Option<SiteTls>, String> {
+        let AgentTlsSettings { cert_file, key_file, ca_file, ca_path, .. } = &self.settings;
+        let own = match (&self.issued, cert_file.is_empty()) {
+            (_, false) => OwnCertificate::read(cert_file, key_file)?,
+            (Some(issued), true) => OwnCertificate::of_pem(&issued.chain, &issued.key)?,
+            (None, true) => return Ok(None),
+        };
+        let mut roots = TrustedRoots::read_authorities(ca_file, ca_path)?.unwrap_or_else(TrustedRoots::none);
+        let mut authority = self.authority_from_file()?;
+        if let Some(issued) = &self.issued {
+            roots.add_pem(&issued.authority)?;
+            let issued = CertificateDer::from_pem_slice(issued.authority.as_bytes());
+            authority = authority.or(Some(issued.map_err(|error| error.to_string())?));
+        }
+        let authority = authority.ok_or("other data centres need the authority of this one: set ca_file")?;
+        Ok(Some(SiteTls::new(own, roots, authority)))
+    }
+
+    /// Reads the files that the settings name, and builds the configurations.
+    pub fn build(self) -> Result<InUse, String> {
+        let settings = &self.settings;
+        let (own, roots) = (self.own()?, self.roots()?);
+        // Such a server starts, but rejects every agent until it has a certificate.
+        let awaits_ca = settings.is_server && !settings.has_files();
+        if settings.verify_incoming && (roots.is_none() || own.is_none()) && !awaits_ca {
+            return Err("verify_incoming needs ca_file (or ca_path), cert_file and key_file".to_owned());
+        }
+        let unusable = |error: Error| unusable(&error, &settings.cert_file, &settings.key_file);
+        let client = |own, roots| self.outgoing(own, roots).map_err(unusable);
+        let holders = self.issued.as_ref().map(|issued| issued.holders);
+        let is_required =
+            settings.verify_outgoing || settings.verify_server_name || holders == Some(Holders::AllServers);
+        let outgoing = match &roots {
+            Some(roots) if is_required => Outgoing::Required(client(own.as_ref(), roots)?),
+            Some(roots) if holders.is_some() => Outgoing::Preferred(client(own.as_ref(), roots)?),
+            None if is_required && awaits_ca => Outgoing::Blocked,
+            None if is_required => return Err(NO_SERVER_CA.to_owned()),
+            _ => Outgoing::Plain,
+        };
+        let anonymous =
+            roots.as_ref().filter(|_| settings.asks_for_certificate).map(|roots| client(None, roots)).transpose()?;
+        let mut contents = format!("{roots:?}").into_bytes();
+        contents.extend(own.iter().flat_map(|own| &own.chain).flat_map(|certificate| certificate.iter()));
+        Ok(InUse {
+            incoming: own.as_ref().map(|own| self.incoming(own, roots.as_ref())).transpose().map_err(unusable)?,
+            outgoing,
+            anonymous,
+            demand: match (settings.verify_incoming, self.verifies_names()) {
+                (false, _) => Demand::Nothing,
+                (true, false) => Demand::Certificate,
+                (true, true) => Demand::Role,
+            },
+            expiry: Expiry {
+                certificate_ms: own.as_ref().and_then(OwnCertificate::until_ms),
+                ca_ms: roots.as_ref().and_then(|roots| roots.until_ms()),
+            },
+            defect: own.as_ref().and_then(|own| self.defect(own, roots.as_ref())),
+            digest: Some(Digest::of(&contents)),
+            checks: settings.for_checks.then(|| {
+                let (protocols, name) = (settings.protocols.clone(), settings.check_server_name.clone());
+                Arc::new(TlsConnector::of_agent(roots, own, protocols, name))
+            }),
+            sources: self,
+        })
+    }
+
+    /// Certificates of the built-in CA always name the agent's role; those of other CAs may not.
+    fn verifies_names(&self) -> bool {
+        self.settings.verify_server_name || self.settings.ca_file.is_empty() && self.settings.ca_path.is_empty()
+    }
+
+    fn own(&self) -> Result<Option<OwnCertificate>, String> {
+        let AgentTlsSettings { cert_file, key_file, .. } = &self.settings;
+        match (cert_file.is_empty(), key_file.is_empty()) {
+            (true, true) => {
+                self.issued.as_ref().map(|issued| OwnCertificate::of_pem(&issued.chain, &issued.key)).transpose()
+            }
+            (false, false) => OwnCertificate::read(cert_file, key_file).map(Some),
+            (true, false) => Err("there is a key_file, but no cert_file".to_owned()),
+            (false, true) => Err("there is a cert_file, but no key_file".to_owned()),
+        }
+    }
+
+    fn roots(&self) -> Result<Option<Arc<TrustedRoots>>, String> {
+        let mut roots = TrustedRoots::read_authorities(&self.settings.ca_file, &self.settings.ca_path)?;
+        if let Some(issued) = &self.issued {
+            roots.get_or_insert_with(TrustedRoots::none).add_pem(&issued.authority)?;
+        }
+        Ok(roots.map(Arc::new))
+    }
+
+    fn defect(&self, own: &OwnCertificate, roots: Option<&Arc<TrustedRoots>>) -> Option<Defect> {
+        let settings = &self.settings;
+        if settings.cert_file.is_empty() {
+            return None;
+        }
+        Defect::of_dates(own, &settings.cert_file)
+            .or_else(|| Defect::of_agent(own, roots.filter(|_| settings.verifies())?, settings))
+    }
+
+    /// The handshake succeeds without a client certificate, so that a new agent can request one.
+    fn incoming(&self, own: &OwnCertificate, roots: Option<&Arc<TrustedRoots>>) -> Result<Arc<ServerConfig>, Error> {
+        let builder = self.settings.protocols.server()?;
+        let builder = match roots {
+            Some(roots) => builder.with_client_cert_verifier(Arc::new(TrustedClient::optional(Arc::clone(roots)))),
+            None => builder.with_no_client_auth(),
+        };
+        Ok(Arc::new(builder.with_cert_resolver(own.resolver()?)))
+    }
+
+    fn outgoing(&self, own: Option<&OwnCertificate>, roots: &Arc<TrustedRoots>) -> Result<Arc<ClientConfig>, Error> {
+        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let trusted = TrustedServer { roots: Arc::clone(roots), verifies_name: self.verifies_names(), algorithms };
+        let builder = self.settings.protocols.client()?.dangerous().with_custom_certificate_verifier(Arc::new(trusted));
+        let mut config = match own {
+            Some(own) => builder.with_client_cert_resolver(own.resolver()?),
+            None => builder.with_no_client_auth(),
+        };
+        // Connections are opened for hours; tickets would take memory for each server.
+        config.resumption = Resumption::disabled();
+        Ok(Arc::new(config))
+    }
+}

@@ -1,0 +1,139 @@
+//! Opens TLS over connections that are there: the configuration for a server, and the handshake.
+
+use std::sync::Arc;
+
+use agent_core::health::spec::TlsOptions;
+use agent_runtime::env::Stream;
+use rustls::ClientConfig;
+use rustls::client::Resumption;
+use rustls::crypto::ring;
+use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
+use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
+use tokio_rustls::client::TlsStream;
+
+use super::any_server::AnyServer;
+use super::explain::explain;
+use super::files::OwnCertificate;
+use super::first_bytes::FirstBytes;
+use super::protocols::Protocols;
+use super::roots::TrustedRoots;
+use super::trusted_server::TrustedServer;
+
+/// A connection that speaks TLS.
+pub type Session = TlsStream<FirstBytes<TcpStream>>;
+
+/// Whom to trust and who we are. Reads the system's roots once, when they are first needed.
+#[derive(Debug, Default)]
+pub struct TlsConnector {
+    roots: OnceCell<Arc<TrustedRoots>>,
+    identity: Option<OwnCertificate>,
+    protocols: Protocols,
+    /// The name that servers must have unless the options give one; empty for the host that is dialed.
+    server_name: String,
+}
+
+impl TlsConnector {
+    /// Trusts these instead of the system's.
+    pub fn trusting(roots: TrustedRoots) -> Self {
+        TlsConnector { roots: OnceCell::new_with(Some(Arc::new(roots))), ..TlsConnector::default() }
+    }
+
+    /// Connects with an agent's own TLS settings. Without `roots` it trusts the system's.
+    pub(super) fn of_agent(
+        roots: Option<Arc<TrustedRoots>>,
+        identity: Option<OwnCertificate>,
+        protocols: Protocols,
+        server_name: String,
+    ) -> Self {
+        TlsConnector { roots: OnceCell::new_with(roots), identity, protocols, server_name }
+    }
+
+    /// Shows a certificate to servers that ask for one.
+    #[must_use]
+    pub fn proving(self, identity: OwnCertificate) -> Self {
+        TlsConnector { identity: Some(identity), ..self }
+    }
+
+    /// Finishes a handshake over `stream` with the server that was dialled as `host`, offering the protocols `alpn`.
+    ///
+    /// # Errors
+    /// As Go words them; what only lictor can't do in plain words.
+    pub async fn connect(
+        &self,
+        stream: TcpStream,
+        host: &str,
+        options: &TlsOptions,
+        alpn: &[&[u8]],
+    ) -> Result<Session, String> {
+        let mut config = self.config(options).await?;
+        config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+        // The configuration is for this session alone.
+        config.resumption = Resumption::disabled();
+        let host = if self.server_name.is_empty() { host } else { &self.server_name };
+        handshake(Arc::new(config), stream, host, options).await
+    }
+
+    /// How to connect to servers that have to prove who they are.
+    ///
+    /// # Errors
+    /// As [`TlsConnector::config`].
+    pub async fn client_config(&self) -> Result<Arc<ClientConfig>, String> {
+        self.config(&TlsOptions::default()).await.map(Arc::new)
+    }
+
+    /// How to connect to servers that have to prove who they are, unless `options` say that anybody will do.
+    ///
+    /// # Errors
+    /// Our key can't be used, or does not belong to our certificate.
+    pub async fn config(&self, options: &TlsOptions) -> Result<ClientConfig, String> {
+        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let builder = self.protocols.client().map_err(|error| error.to_string())?.dangerous();
+        let builder = if options.skip_verify {
+            builder.with_custom_certificate_verifier(Arc::new(AnyServer))
+        } else {
+            let roots = Arc::clone(self.roots.get_or_init(system_roots).await);
+            builder.with_custom_certificate_verifier(Arc::new(TrustedServer { roots, verifies_name: true, algorithms }))
+        };
+        match &self.identity {
+            None => Ok(builder.with_no_client_auth()),
+            Some(own) => own
+                .resolver()
+                .map(|own| builder.with_client_cert_resolver(own))
+                .map_err(|error| format!("could not use the client certificate: {error}")),
+        }
+    }
+}
+
+async fn system_roots() -> Arc<TrustedRoots> {
+    let loaded = tokio::task::spawn_blocking(TrustedRoots::of_system).await;
+    Arc::new(loaded.unwrap_or_else(|_| TrustedRoots::none()))
+}
+
+/// Finishes a handshake over `stream` with the server that was dialled as `host`. It has to prove that name, or the one in
+/// `options`.
+///
+/// # Errors
+/// As [`TlsConnector::connect`].
+pub async fn handshake<S: Stream>(
+    config: Arc<ClientConfig>,
+    stream: S,
+    host: &str,
+    options: &TlsOptions,
+) -> Result<TlsStream<FirstBytes<S>>, String> {
+    let name = server_name(host, options)?;
+    let connecting = tokio_rustls::TlsConnector::from(config).connect(name.clone(), FirstBytes::of(stream));
+    connecting.into_fallible().await.map_err(|(error, stream)| explain(&error, stream.bytes(), &name))
+}
+
+fn server_name(host: &str, options: &TlsOptions) -> Result<ServerName<'static>, String> {
+    let name = if options.server_name.is_empty() { host } else { &options.server_name };
+    // `fe80::1%eth0`: the server knows nothing of our interfaces.
+    let bare = name.split_once('%').map_or(name, |(address, _)| address);
+    match ServerName::try_from(bare.to_owned()) {
+        Ok(name) => Ok(name),
+        // A name that can't be proven need not be where nothing is. Of an address the server is not told.
+        Err(_) if options.skip_verify => Ok(ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4])))),
+        Err(_) => Err(format!("tls: invalid server name {name:?}")),
+    }
+}

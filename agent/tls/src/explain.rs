@@ -1,0 +1,96 @@
+//! Why a handshake failed: in Go's words, and in plain ones where only lictor can't do it.
+
+use std::io;
+
+use agent_compat::go;
+use jiff::Timestamp;
+use rustls::pki_types::{ServerName, UnixTime};
+use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
+
+/// What answered does not speak TLS.
+pub const NOT_TLS: &str = "tls: first record does not look like a TLS handshake";
+
+const EXPIRED: &str = "x509: certificate has expired or is not yet valid";
+
+/// Where a server's greeting says which version it chose: after the heads of the record and of the message.
+const VERSION_AT: usize = 9;
+
+/// Says why there is no session with the server `name`, whose answer begins with `first`.
+pub fn explain(error: &io::Error, first: &[u8], name: &ServerName<'_>) -> String {
+    let Some(inner) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
+        return if error.kind() == io::ErrorKind::UnexpectedEof { "EOF".to_owned() } else { go::io_error(error) };
+    };
+    match inner {
+        Error::InvalidCertificate(error) => refused(error, name),
+        Error::InvalidMessage(InvalidMessage::InvalidContentType) => NOT_TLS.to_owned(),
+        Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13) => {
+            format!("tls: the server offers only {}, which lictor does not speak", version(first))
+        }
+        Error::AlertReceived(alert) => format!("remote error: tls: {}", told(*alert)),
+        Error::General(text) => text.clone(),
+        other => format!("tls: {other}"),
+    }
+}
+
+fn refused(error: &CertificateError, name: &ServerName<'_>) -> String {
+    use CertificateError::{
+        BadSignature, Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet,
+        NotValidYetContext, Other, UnknownIssuer,
+    };
+    match error {
+        // An authority of the same name has another key, as after `tls ca create` was run again.
+        UnknownIssuer | BadSignature => "x509: certificate signed by unknown authority".to_owned(),
+        Expired | NotValidYet => EXPIRED.to_owned(),
+        // A clock that is wrong is the usual reason on small hosts.
+        ExpiredContext { time, not_after } => {
+            format!("{EXPIRED}: current time {} is after {}", date(*time), date(*not_after))
+        }
+        NotValidYetContext { time, not_before } => {
+            format!("{EXPIRED}: current time {} is before {}", date(*time), date(*not_before))
+        }
+        NotValidForName | NotValidForNameContext { .. } => {
+            format!("x509: certificate is not valid for {}", name.to_str())
+        }
+        // As `openssl req -x509 -CA` makes those of servers.
+        Other(reason) if reason.0.to_string() == "CaUsedAsEndEntity" => {
+            "x509: the certificate is an authority's: lictor takes it from a server only if it is trusted itself"
+                .to_owned()
+        }
+        Other(reason) => format!("x509: {}", reason.0),
+        other => format!("x509: {other}"),
+    }
+}
+
+fn date(time: UnixTime) -> Timestamp {
+    i64::try_from(time.as_secs())
+        .ok()
+        .and_then(|seconds| Timestamp::from_second(seconds).ok())
+        .unwrap_or(Timestamp::MAX)
+}
+
+fn version(first: &[u8]) -> String {
+    match first.get(VERSION_AT..VERSION_AT + 2) {
+        Some([3, 0]) => "SSL 3.0".to_owned(),
+        Some([3, minor]) => format!("TLS 1.{}", minor - 1),
+        _ => "an old version of TLS".to_owned(),
+    }
+}
+
+/// What the server said. It can't choose what is not offered, so the two alerts about that say what is.
+fn told(alert: AlertDescription) -> String {
+    match alert {
+        AlertDescription::ProtocolVersion => {
+            "protocol version not supported: lictor speaks TLS 1.2 and 1.3, the server neither".to_owned()
+        }
+        AlertDescription::HandshakeFailure => "handshake failure: the server wants something that lictor does not \
+            speak, such as cipher suites with CBC or without ECDHE, or a client certificate"
+            .to_owned(),
+        AlertDescription::BadCertificate => "bad certificate".to_owned(),
+        AlertDescription::CertificateRequired => "certificate required".to_owned(),
+        AlertDescription::UnknownCA => "unknown certificate authority".to_owned(),
+        AlertDescription::UnrecognisedName => "unrecognized name".to_owned(),
+        AlertDescription::NoApplicationProtocol => "no application protocol".to_owned(),
+        AlertDescription::InternalError => "internal error".to_owned(),
+        other => format!("{other:?}"),
+    }
+}

@@ -1,0 +1,109 @@
+//! Certificates and keys in PEM files. They are read when somebody names them, and never kept open.
+
+use std::sync::Arc;
+
+use agent_compat::{go, text};
+use agent_core::state::tables::UnixMs;
+use rustls::crypto::ring;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, Error, InconsistentKeys};
+
+use super::certificate::Certificate;
+
+/// The cause and the remedy for a key that ring cannot sign with.
+pub(super) const UNSUPPORTED_KEY: &str =
+    "the key type is not supported: use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
+
+/// Who we are to those who ask: a certificate, those that lead from it to an authority, and its key.
+#[derive(Debug)]
+pub struct OwnCertificate {
+    /// Ours first.
+    pub chain: Vec<CertificateDer<'static>>,
+    /// Of the first.
+    pub key: PrivateKeyDer<'static>,
+}
+
+impl OwnCertificate {
+    /// Reads it from a file of certificates and a file with the key.
+    ///
+    /// # Errors
+    /// A file that can't be used.
+    pub fn read(certificate: &str, key: &str) -> Result<OwnCertificate, String> {
+        let chain = certificates(certificate)?;
+        if chain.is_empty() {
+            return Err(format!("{certificate} holds no certificate"));
+        }
+        Ok(OwnCertificate { chain, key: private_key(key)? })
+    }
+
+    /// The certificate in the form that rustls presents. rustls' own constructor rejects X.509 version 1.
+    pub(super) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Error> {
+        let key = ring::sign::any_supported_type(&self.key).map_err(|_| Error::General(UNSUPPORTED_KEY.to_owned()))?;
+        let leaf = self.leaf().ok_or(CertificateError::BadEncoding)?;
+        if key.public_key().is_some_and(|public| *public != *leaf.public_key) {
+            return Err(InconsistentKeys::KeyMismatch.into());
+        }
+        Ok(Arc::new(CertifiedKey::new(self.chain.clone(), key).into()))
+    }
+
+    /// The fields of the first certificate.
+    pub(super) fn leaf(&self) -> Option<Certificate> {
+        Certificate::read(self.chain.first()?)
+    }
+
+    /// When the first certificate of the chain expires.
+    pub(super) fn until_ms(&self) -> Option<UnixMs> {
+        self.leaf().map(|leaf| leaf.until_ms)
+    }
+
+    /// Takes it from the texts of such files.
+    ///
+    /// # Errors
+    /// They are none.
+    pub fn of_pem(chain: &str, key: &str) -> Result<OwnCertificate, String> {
+        let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
+        match (chain, key) {
+            (Ok(chain), Ok(key)) if !chain.is_empty() => Ok(OwnCertificate { chain, key }),
+            _ => Err("the certificate that was issued is damaged".to_owned()),
+        }
+    }
+}
+
+/// The certificates in a file, of which there may be none.
+///
+/// # Errors
+/// A file that can't be used.
+pub fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    let pem = read(file)?;
+    CertificateDer::pem_slice_iter(&pem)
+        .collect::<Result<_, _>>()
+        .map_err(|error| format!("could not read the certificates in {file}: {error}"))
+}
+
+/// Explains why a certificate cannot be presented.
+pub(super) fn unusable(error: &Error, cert_file: &str, key_file: &str) -> String {
+    match error {
+        Error::InconsistentKeys(_) => {
+            format!("the key in {key_file} does not belong to the certificate in {cert_file}")
+        }
+        Error::General(cause) => format!("could not use {cert_file} with {key_file}: {cause}"),
+        error => format!("could not use {cert_file} with {key_file}: {error}"),
+    }
+}
+
+fn private_key(file: &str) -> Result<PrivateKeyDer<'static>, String> {
+    PrivateKeyDer::from_pem_slice(&read(file)?).map_err(|error| format!("could not read the key in {file}: {error}"))
+}
+
+/// The bytes of a PEM file, without what an editor put around them.
+fn read(file: &str) -> Result<Vec<u8>, String> {
+    let bytes = std::fs::read(file).map_err(|error| format!("open {file}: {}", go::io_error(&error)))?;
+    Ok(match text::decode(&bytes) {
+        Ok(text) => text.into_owned().into_bytes(),
+        // Names in other encodings may stand between the blocks.
+        Err(_) => bytes,
+    })
+}

@@ -1,0 +1,188 @@
+//! Certificates of the service mesh: its authority, one that vouches for the next, and keys in the form that Consul gives them in.
+
+use agent_core::der::{BITS, BYTES, INTEGER, SEQUENCE, element, skip};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, KeyUsagePurpose, SanType, SerialNumber};
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use super::{Authority, Issued, Names, NewKey, Validity, field, key_pair, params, words};
+use crate::certificate::Certificate;
+
+/// What a certificate says of itself, as the API shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Marks {
+    /// By which it is known: the digest of its bytes.
+    pub id: String,
+    /// The number that its authority gave it.
+    pub serial: String,
+    /// The mark of its key.
+    pub key_id: String,
+}
+
+/// Makes an authority for a trust domain, with this key or a new one.
+///
+/// # Errors
+/// The key is of no use.
+pub fn root(
+    name: &str,
+    trust_domain: &str,
+    serial: u64,
+    key: Option<&str>,
+    validity: Validity,
+) -> Result<Issued, String> {
+    let key = match key {
+        Some(pem) => read_key(pem)?,
+        None => KeyPair::generate().map_err(words)?,
+    };
+    let mut wanted = vouching(params(name, validity)?, trust_domain)?;
+    wanted.serial_number = Some(SerialNumber::from(serial));
+    let certificate = wanted.self_signed(&key).map_err(words)?;
+    Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+}
+
+/// Has an authority vouch for the next one, so that whoever trusts the first alone trusts what the other signs.
+///
+/// # Errors
+/// One of them can't be read.
+pub fn vouch(before: &Issued, next: &Issued, trust_domain: &str, validity: Validity) -> Result<String, String> {
+    let next_certificate = certificate(&next.certificate)?;
+    let known = Certificate::read(&next_certificate).ok_or("the new root can't be read")?;
+    let mut wanted = vouching(params("", validity)?, trust_domain)?;
+    if let Some(id) = known.key_id {
+        wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(id);
+    }
+    wanted.use_authority_key_identifier_extension = true;
+    let signer = Authority::read(before.certificate.as_bytes(), before.key.as_bytes())?;
+    let made = signer.signed(&wanted, &read_key(&next.key)?, Some(&known.subject))?;
+    Ok(super::pem(&made))
+}
+
+/// Looks whether a root and its key, which somebody has brought, can sign.
+///
+/// # Errors
+/// Why they can't.
+pub fn check_root(root: &Issued, validity: Validity) -> Result<(), String> {
+    let signer = Authority::read(root.certificate.as_bytes(), root.key.as_bytes())?;
+    let name = "web.consul".to_owned();
+    signer.issue(&Names { common_name: name.clone(), dns_names: vec![name], ..Names::default() }, validity).map(drop)
+}
+
+fn vouching(mut wanted: CertificateParams, trust_domain: &str) -> Result<CertificateParams, String> {
+    wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let uri = format!("spiffe://{trust_domain}");
+    wanted.subject_alt_names = vec![SanType::URI(uri.as_str().try_into().map_err(|_| format!("{uri:?} is no URI"))?)];
+    Ok(wanted)
+}
+
+fn read_key(pem: &str) -> Result<KeyPair, String> {
+    let found = PrivateKeyDer::from_pem_slice(pem.as_bytes());
+    key_pair(&found.map_err(|error| format!("PrivateKey holds no key: {error}"))?)
+}
+
+fn certificate(pem: &str) -> Result<CertificateDer<'static>, String> {
+    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| format!("it holds no certificate: {error}"))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
+}
+
+/// What the first certificate of a text says of itself.
+///
+/// # Errors
+/// There is none.
+pub fn marks(pem: &str) -> Result<Marks, String> {
+    let certificate = certificate(pem)?;
+    let serial = || {
+        let (signed, _) = element(&certificate, SEQUENCE)?;
+        let (rest, _) = element(signed, SEQUENCE)?;
+        // The version comes first, where there is one.
+        element(skip(rest, 0xa0), INTEGER).map(|(number, _)| hex(number.strip_prefix(&[0]).unwrap_or(number)))
+    };
+    let key_id = Certificate::read(&certificate).and_then(|known| known.key_id).map(|id| hex(&id));
+    Ok(Marks {
+        id: hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &certificate).as_ref()),
+        serial: serial().unwrap_or_default(),
+        key_id: key_id.unwrap_or_default(),
+    })
+}
+
+/// The common name of the first certificate in a PEM string.
+pub fn common_name(pem: &str) -> Option<String> {
+    let der = certificate(pem).ok()?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
+    parsed.subject().iter_common_name().next()?.as_str().ok().map(str::to_owned)
+}
+
+impl NewKey {
+    /// Its text in the form that Consul uses, which some programs expect (RFC 5915).
+    pub fn ec_pem(&self) -> String {
+        /// The curve P-256, as the parameters of a key.
+        const CURVE: &[u8] = &[0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
+        let wrapped = self.0.serialize_der();
+        let inner = || {
+            let (all, _) = element(&wrapped, SEQUENCE)?;
+            let (_, rest) = element(all, INTEGER)?;
+            let (_, rest) = element(rest, SEQUENCE)?;
+            let (key, _) = element(element(rest, BYTES)?.0, SEQUENCE)?;
+            let (_, rest) = element(key, INTEGER)?;
+            element(rest, BYTES).map(|(secret, _)| secret.to_vec())
+        };
+        let Some(secret) = inner() else { return self.pem() };
+        let point = [&[0][..], self.0.public_key_raw()].concat();
+        let content = [field(INTEGER, &[1]), field(BYTES, &secret), CURVE.to_vec(), field(0xa1, &field(BITS, &point))];
+        let text = STANDARD.encode(field(SEQUENCE, &content.concat()));
+        let lines: Vec<&str> = text.as_bytes().chunks(64).filter_map(|line| std::str::from_utf8(line).ok()).collect();
+        format!("-----BEGIN EC PRIVATE KEY-----\n{}\n-----END EC PRIVATE KEY-----\n", lines.join("\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::PublicKeyData;
+
+    use super::*;
+    use crate::names_of_signer;
+
+    const LONG: Validity = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
+
+    #[test]
+    fn whoever_trusts_the_first_root_trusts_what_the_next_one_signs() {
+        let [old, new] = [1, 2].map(|serial| root(&format!("mesh {serial}"), "a.consul", serial, None, LONG).unwrap());
+        let vouched = vouch(&old, &new, "a.consul", LONG).unwrap();
+        let signer = Authority::read(new.certificate.as_bytes(), new.key.as_bytes()).unwrap();
+        let names = Names {
+            common_name: "web".to_owned(),
+            uris: vec!["spiffe://a.consul/svc/web".to_owned()],
+            ..Names::default()
+        };
+        let leaf = signer.issue(&names, LONG).unwrap();
+        let key = NewKey::of_pem(&leaf.key).unwrap();
+        let of = |root: &str| names_of_signer(root, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap());
+        assert_eq!(of(&new.certificate), Ok(names.uris.clone()));
+        assert!(of(&old.certificate).is_err(), "the chain is missing");
+        // The next root is an intermediate of the one before.
+        assert_eq!(
+            names_of_signer(&vouched, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap()),
+            Ok(names.uris)
+        );
+        assert_eq!(marks(&vouched).unwrap().key_id, marks(&new.certificate).unwrap().key_id);
+        assert_eq!(marks(&new.certificate).unwrap().serial, "02");
+    }
+
+    #[test]
+    fn a_key_is_read_back_from_consuls_form() {
+        let key = NewKey::generate().unwrap();
+        let text = key.ec_pem();
+        assert!(text.starts_with("-----BEGIN EC PRIVATE KEY-----\n"), "{text}");
+        assert_eq!(read_key(&text).unwrap().subject_public_key_info(), key.public());
+        let again = root("mesh", "a.consul", 7, Some(&text), LONG).unwrap();
+        assert!(check_root(&again, LONG).is_ok());
+        let other = root("mesh", "a.consul", 7, None, LONG).unwrap();
+        assert!(check_root(&Issued { key: other.key, ..again }, LONG).is_err());
+    }
+}

@@ -1,0 +1,139 @@
+//! TLS between services of the mesh. Whoever has a certificate may shake hands; whose it is, is looked at afterwards.
+
+use std::sync::Arc;
+
+use agent_core::mesh::proxy_policy::{TlsParameters, TlsPolicy};
+use agent_core::state::tables::UnixMs;
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
+
+use super::sites::{AnyAgent, names_by, names_on};
+use super::{OwnCertificate, TrustedRoots, life_of};
+
+/// What a service proves, and whom it believes.
+pub struct MeshTls {
+    /// For services that connect.
+    pub incoming: Arc<ServerConfig>,
+    /// For services that are connected to.
+    pub outgoing: Arc<ClientConfig>,
+    roots: MeshRoots,
+}
+
+/// The roots of one mesh, each with its expiry: path validation does not check that of a trust anchor.
+pub struct MeshRoots(Vec<(TrustedRoots, UnixMs)>);
+
+impl MeshRoots {
+    /// Takes them as PEM.
+    ///
+    /// # Errors
+    /// One is damaged.
+    pub fn new<'a>(roots: impl IntoIterator<Item = &'a str>) -> Result<MeshRoots, String> {
+        let read = |pem: &str| {
+            let root = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string())?;
+            let (_, until_ms) = life_of(pem).ok_or("could not read the expiry of a mesh root")?;
+            let mut trusted = TrustedRoots::none();
+            trusted.add(&root).map_err(|error| error.to_string())?;
+            Ok((trusted, until_ms))
+        };
+        roots.into_iter().map(read).collect::<Result<_, String>>().map(MeshRoots)
+    }
+
+    /// The names that a certificate is valid for.
+    ///
+    /// # Errors
+    /// No root has signed it; or it has expired.
+    pub fn names(&self, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
+        let now_ms = UnixTime::now().as_secs().saturating_mul(1000);
+        let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
+        let mut verified = Err("every root certificate of the mesh has expired".to_owned());
+        for (root, _) in current {
+            verified = verified.or_else(|_| names_by(root, chain));
+        }
+        verified
+    }
+}
+
+impl MeshTls {
+    /// Takes certificates and a key as PEM.
+    ///
+    /// # Errors
+    /// They are damaged.
+    pub fn new<'a>(
+        chain: &str,
+        key: &str,
+        roots: impl IntoIterator<Item = &'a str>,
+        policy: &TlsPolicy,
+    ) -> Result<MeshTls, String> {
+        let own = OwnCertificate::of_pem(chain, key)?;
+        let roots = MeshRoots::new(roots)?;
+        let incoming = incoming(&own, &policy.incoming).map_err(|error| error.to_string())?;
+        let outgoing = outgoing(&own, &policy.outgoing).map_err(|error| error.to_string())?;
+        Ok(MeshTls { incoming: Arc::new(incoming), outgoing: Arc::new(outgoing), roots })
+    }
+
+    /// The names that a certificate is valid for.
+    ///
+    /// # Errors
+    /// As [`MeshRoots::names`].
+    pub fn names(&self, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
+        self.roots.names(chain)
+    }
+}
+
+/// The names that a certificate gives itself: nothing is proven by them.
+pub fn claimed_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
+    chain.first().and_then(|first| names_on(first).ok()).unwrap_or_default()
+}
+
+fn incoming(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ServerConfig, rustls::Error> {
+    let provider = provider(allowed);
+    let verifier = Arc::new(AnyAgent(provider.signature_verification_algorithms));
+    let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions(allowed))?;
+    builder.with_client_cert_verifier(verifier).with_single_cert(own.chain.clone(), own.key.clone_key())
+}
+
+fn outgoing(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ClientConfig, rustls::Error> {
+    let provider = provider(allowed);
+    let verifier = Arc::new(AnyAgent(provider.signature_verification_algorithms));
+    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions(allowed))?.dangerous();
+    builder.with_custom_certificate_verifier(verifier).with_client_auth_cert(own.chain.clone(), own.key.clone_key())
+}
+
+fn versions(allowed: &TlsParameters) -> Vec<&'static SupportedProtocolVersion> {
+    [allowed.tls13.then_some(&TLS13), allowed.tls12.then_some(&TLS12)].into_iter().flatten().collect()
+}
+
+fn provider(allowed: &TlsParameters) -> Arc<CryptoProvider> {
+    let (mut provider, names) = (ring::default_provider(), &allowed.cipher_suites);
+    provider.cipher_suites.retain(|suite| {
+        suite.tls13().is_some() || names.is_empty() || names.iter().any(|name| suite.suite().as_str() == Some(name))
+    });
+    Arc::new(provider)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::issue::mesh::root;
+    use crate::issue::{Authority, Names, Validity};
+
+    #[test]
+    fn a_current_leaf_of_an_expired_root_is_rejected() {
+        let current = Validity { from_ms: 0, until_ms: (UnixTime::now().as_secs() + 3600) * 1000 };
+        for (validity, is_accepted) in [(current, true), (Validity { from_ms: 0, until_ms: 1000 }, false)] {
+            let root = root("mesh", "a.consul", 1, None, validity).unwrap();
+            let signer = Authority::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
+            let names = Names {
+                common_name: "web".to_owned(),
+                uris: vec!["spiffe://a.consul/web".to_owned()],
+                ..Names::default()
+            };
+            let leaf = signer.issue(&names, current).unwrap();
+            let chain = [CertificateDer::from_pem_slice(leaf.certificate.as_bytes()).unwrap()];
+            assert_eq!(MeshRoots::new([root.certificate.as_str()]).unwrap().names(&chain).is_ok(), is_accepted);
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! TLS of a listening port: its certificate, whose clients it takes, and both again whenever the files change.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_runtime::env::{self, BoxFuture, ListenAddress, Listener, Stream};
+use arc_swap::ArcSwapOption;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{Error, ServerConfig};
+use tokio::sync::Mutex;
+
+use super::accepted::{Accepted, PlainText};
+use super::files::unusable;
+use super::trusted_client::TrustedClient;
+use super::{Defect, Expiry, IssuedCertificate, OwnCertificate, Protocols, TrustedRoots};
+
+const NO_CERTIFICATE: &str = "there is no certificate: set cert_file and key_file";
+
+/// What a port shows to clients, and asks of them. Empty texts mean absent.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortTlsSettings {
+    /// The file with the certificate, and those that lead from it to an authority.
+    pub cert_file: String,
+    /// The file with its key.
+    pub key_file: String,
+    /// A file with the authorities of clients.
+    pub ca_file: String,
+    /// A folder of such files.
+    pub ca_path: String,
+    /// Whether clients must have a certificate of these authorities.
+    pub verify_incoming: bool,
+    /// The allowed versions and cipher suites.
+    pub protocols: Protocols,
+    /// How long a client may take to shake hands.
+    pub handshake_timeout: Duration,
+}
+
+/// The TLS of one port. Connections that are open keep what they began with.
+#[derive(Debug, Default)]
+pub struct PortTls {
+    /// `None` while there is no certificate that works: nobody is served then.
+    in_use: ArcSwapOption<InUse>,
+    /// Locked during a change, so that a reload and a renewal cannot undo each other.
+    /// `None` until settings were loaded: an issued certificate must not open the port without `verify_incoming`.
+    sources: Mutex<Option<Sources>>,
+}
+
+/// Where the certificate comes from. Files take precedence.
+#[derive(Clone, Debug)]
+struct Sources {
+    settings: PortTlsSettings,
+    issued: Option<IssuedCertificate>,
+}
+
+#[derive(Debug)]
+struct InUse {
+    config: Arc<ServerConfig>,
+    expiry: Expiry,
+    defect: Option<Defect>,
+}
+
+impl PortTls {
+    /// Reads the files, for new connections. Without a certificate the port stays closed until [`PortTls::hold`].
+    ///
+    /// # Errors
+    /// The file that can't be used, and why. What was read before stays in use.
+    pub async fn load(&self, settings: &PortTlsSettings) -> Result<(), String> {
+        let mut sources = self.sources.lock().await;
+        let issued = sources.as_ref().and_then(|sources| sources.issued.clone());
+        self.replace(&mut sources, Sources { settings: settings.clone(), issued }).await
+    }
+
+    /// Checks that [`PortTls::load`] would succeed, and changes nothing.
+    ///
+    /// # Errors
+    /// As [`PortTls::load`].
+    pub async fn check(&self, settings: &PortTlsSettings) -> Result<(), String> {
+        let issued = self.sources.lock().await.as_ref().and_then(|sources| sources.issued.clone());
+        self.build(Sources { settings: settings.clone(), issued }).await.map(drop)
+    }
+
+    /// Presents a certificate from `auto_encrypt`, unless there are files.
+    ///
+    /// # Errors
+    /// As [`PortTls::load`].
+    pub async fn hold(&self, issued: IssuedCertificate) -> Result<(), String> {
+        let mut sources = self.sources.lock().await;
+        let settings = sources.as_ref().ok_or("the HTTPS settings could not be loaded")?.settings.clone();
+        self.replace(&mut sources, Sources { settings, issued: Some(issued) }).await
+    }
+
+    /// When the certificates in use expire.
+    pub fn expiry(&self) -> Expiry {
+        self.in_use.load().as_ref().map(|in_use| in_use.expiry).unwrap_or_default()
+    }
+
+    async fn replace(&self, sources: &mut Option<Sources>, changed: Sources) -> Result<(), String> {
+        self.in_use.store(self.build(changed.clone()).await?.map(Arc::new));
+        *sources = Some(changed);
+        Ok(())
+    }
+
+    async fn build(&self, sources: Sources) -> Result<Option<InUse>, String> {
+        let built = tokio::task::spawn_blocking(move || sources.build()).await;
+        match (built.map_err(|error| error.to_string())??, self.in_use.load().is_some()) {
+            (None, true) => Err(NO_CERTIFICATE.to_owned()),
+            (Some(InUse { defect: Some(defect), .. }), true) => Err(defect.to_string()),
+            (built, _) => Ok(built),
+        }
+    }
+
+    /// The same listener, for clients that speak TLS. Whoever does not reads `refusal`.
+    pub fn secure(
+        self: &Arc<Self>,
+        listener: Box<dyn Listener>,
+        handshake_timeout: Duration,
+        refusal: &'static str,
+    ) -> Box<dyn Listener> {
+        Box::new(TlsListener { listener, tls: Arc::clone(self), handshake_timeout, refusal })
+    }
+
+    /// TLS for something else that listens: shows the same certificate, also after that has changed, speaks `protocol`, and asks no
+    /// client who it is.
+    ///
+    /// # Errors
+    /// rustls supports none of these versions.
+    pub fn beside(self: &Arc<Self>, protocol: &[u8], protocols: &Protocols) -> Result<Arc<ServerConfig>, Error> {
+        let builder = protocols.server()?.with_no_client_auth();
+        let certificate: Arc<dyn ResolvesServerCert> = Arc::<PortTls>::clone(self);
+        let mut config = builder.with_cert_resolver(certificate);
+        config.alpn_protocols = vec![protocol.to_vec()];
+        Ok(Arc::new(config))
+    }
+}
+
+impl ResolvesServerCert for PortTls {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.in_use.load().as_ref()?.config.cert_resolver.resolve(hello)
+    }
+}
+
+struct TlsListener {
+    listener: Box<dyn Listener>,
+    tls: Arc<PortTls>,
+    handshake_timeout: Duration,
+    refusal: &'static str,
+}
+
+impl Listener for TlsListener {
+    fn accept(&self) -> BoxFuture<'_, std::io::Result<env::Accepted>> {
+        Box::pin(async move {
+            let (stream, peer) = self.listener.accept().await?;
+            let config = self.tls.in_use.load().as_ref().map(|in_use| Arc::clone(&in_use.config));
+            let secured = Accepted::new(stream, config, self.handshake_timeout, PlainText::Refused(self.refusal));
+            Ok((Box::new(secured) as Box<dyn Stream>, peer))
+        })
+    }
+
+    fn local_address(&self) -> ListenAddress {
+        self.listener.local_address()
+    }
+}
+
+/// Fails if the files are unusable, or the certificate is outside its validity. Blocks.
+pub(super) fn inspect(settings: &PortTlsSettings) -> Result<(), String> {
+    let built = Sources { settings: settings.clone(), issued: None }.build()?;
+    built.and_then(|built| built.defect).map_or(Ok(()), |defect| Err(defect.to_string()))
+}
+
+impl Sources {
+    /// Reads the files that the settings name; `None` when there is no certificate.
+    fn build(&self) -> Result<Option<InUse>, String> {
+        let PortTlsSettings { cert_file, key_file, ca_file, ca_path, verify_incoming, protocols, .. } = &self.settings;
+        let own = match (cert_file.is_empty(), key_file.is_empty(), &self.issued) {
+            (false, false, _) => OwnCertificate::read(cert_file, key_file)?,
+            (true, true, Some(issued)) => OwnCertificate::of_pem(&issued.chain, &issued.key)?,
+            (true, true, None) => return Ok(None),
+            _ => return Err(NO_CERTIFICATE.to_owned()),
+        };
+        let mut expiry = Expiry { certificate_ms: own.until_ms(), ca_ms: None };
+        let builder = protocols.server().map_err(|error| error.to_string())?;
+        let builder = if *verify_incoming {
+            let roots = TrustedRoots::read_authorities(ca_file, ca_path)?;
+            let roots = roots.ok_or("verify_incoming needs the authorities of clients: set ca_file or ca_path")?;
+            expiry.ca_ms = roots.until_ms();
+            builder.with_client_cert_verifier(Arc::new(TrustedClient::mandatory(Arc::new(roots))))
+        } else {
+            builder.with_no_client_auth()
+        };
+        let resolver = own.resolver().map_err(|error| unusable(&error, cert_file, key_file))?;
+        let mut config = builder.with_cert_resolver(resolver);
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        let defect = Defect::of_dates(&own, cert_file).filter(|_| !cert_file.is_empty());
+        Ok(Some(InUse { config: Arc::new(config), expiry, defect }))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,61 @@
+//! Who signed a message, by a certificate that may have expired: agents that were off for long renew theirs that way.
+
+use std::time::Duration;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::{EndEntityCert, KeyUsage};
+
+use super::certificate::life_of;
+
+/// The names in the certificate `pem`, if `authority` has signed it and its owner the message. Both certificates are PEM.
+///
+/// # Errors
+/// What does not fit.
+pub fn names_of_signer(authority: &str, pem: &str, message: &[u8], signature: &[u8]) -> Result<Vec<String>, String> {
+    let read = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string());
+    let (authority, certificate) = (read(authority)?, read(pem)?);
+    let refused = |error: webpki::Error| format!("the certificate is not one of this data centre: {error}");
+    let anchor = webpki::anchor_from_trusted_cert(&authority).map_err(refused)?;
+    let signer = EndEntityCert::try_from(&certificate).map_err(refused)?;
+    // When it began it was good, whatever the time is now.
+    let (began_ms, _) = life_of(pem).ok_or("the certificate can't be read")?;
+    let began = UnixTime::since_unix_epoch(Duration::from_millis(began_ms));
+    let (algorithms, anchors) = (webpki::ALL_VERIFICATION_ALGS, [anchor]);
+    signer.verify_for_usage(algorithms, &anchors, &[], began, KeyUsage::client_auth(), None, None).map_err(refused)?;
+    signer
+        .verify_signature(webpki::ring::ECDSA_P256_SHA256, message, signature)
+        .map_err(|_| "the message was signed with another key than the certificate's".to_owned())?;
+    Ok(signer.valid_dns_names().chain(signer.valid_uri_names()).map(str::to_owned).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::issue::{Authority, Names, NewKey, Validity, authority};
+
+    #[test]
+    fn the_owner_of_an_expired_certificate_is_known_by_its_signature() {
+        let long = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
+        let [ours, theirs] = [authority("ours", &[], long).unwrap(), authority("theirs", &[], long).unwrap()];
+        let (key, other_key) = (NewKey::generate().unwrap(), NewKey::generate().unwrap());
+        let names = Names {
+            common_name: "client.dc1.consul".to_owned(),
+            dns_names: vec!["client.dc1.consul".to_owned()],
+            uris: vec!["spiffe://consul/agent/client/dc/dc1/id/n1".to_owned()],
+            ..Names::default()
+        };
+        let signer = Authority::read(ours.certificate.as_bytes(), ours.key.as_bytes()).unwrap();
+        let certificate = signer.sign(&key.public(), &names, Validity { from_ms: 1000, until_ms: 2000 }).unwrap();
+
+        let signed = |key: &NewKey| key.sign(b"message").unwrap();
+        let ask = |authority: &str, message: &[u8], signature: &[u8]| {
+            names_of_signer(authority, &certificate, message, signature)
+        };
+        let known = ask(&ours.certificate, b"message", &signed(&key)).unwrap();
+        assert_eq!(known, ["client.dc1.consul", "spiffe://consul/agent/client/dc/dc1/id/n1"]);
+        assert!(ask(&ours.certificate, b"another", &signed(&key)).is_err());
+        assert!(ask(&ours.certificate, b"message", &signed(&other_key)).is_err());
+        assert!(ask(&theirs.certificate, b"message", &signed(&key)).is_err());
+    }
+}

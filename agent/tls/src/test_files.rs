@@ -1,0 +1,58 @@
+//! Certificates as files, for tests of all that reads them.
+
+use std::fs;
+use std::path::PathBuf;
+
+use agent_runtime::env::Env;
+
+use super::issue::{Authority, Issued, Names, Validity, authority};
+
+const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+
+/// An authority, and a certificate that it gave to `localhost`, as files.
+pub struct Files {
+    folder: tempfile::TempDir,
+    pub ca: Issued,
+}
+
+impl Files {
+    pub fn new() -> Files {
+        let ca = authority("test", &[], Files::validity()).expect("an authority");
+        let files = Files { folder: tempfile::tempdir().expect("a folder"), ca };
+        files.write("ca.pem", &files.ca.certificate);
+        files.keep("leaf", &files.issue("localhost"));
+        files
+    }
+
+    /// Writes a certificate to `NAME.pem` and its key to `NAME.key`.
+    pub fn keep(&self, name: &str, made: &Issued) {
+        self.write(&format!("{name}.pem"), &made.certificate);
+        self.write(&format!("{name}.key"), &made.key);
+    }
+
+    fn validity() -> Validity {
+        let now_ms = Env::real().clock.wall_ms();
+        Validity { from_ms: now_ms - 1000, until_ms: now_ms + YEAR_MS }
+    }
+
+    pub fn issue(&self, name: &str) -> Issued {
+        self.issue_until(name, Files::validity().until_ms)
+    }
+
+    /// A certificate that ends then.
+    pub fn issue_until(&self, name: &str, until_ms: u64) -> Issued {
+        let authority = Authority::read(self.ca.certificate.as_bytes(), self.ca.key.as_bytes()).expect("it is one");
+        let (uris, dns_names) = [name.to_owned()].into_iter().partition(|name| name.contains(':'));
+        let names = Names { common_name: name.to_owned(), dns_names, uris, ..Names::default() };
+        let from_ms = Files::validity().from_ms.min(until_ms.saturating_sub(1000));
+        authority.issue(&names, Validity { from_ms, until_ms }).expect("a certificate")
+    }
+
+    pub fn path(&self, name: &str) -> String {
+        PathBuf::from(self.folder.path()).join(name).display().to_string()
+    }
+
+    pub fn write(&self, name: &str, text: &str) {
+        fs::write(self.path(name), text).expect("the folder is there");
+    }
+}

@@ -1,0 +1,60 @@
+//! Takes servers whose certificate one of the trusted roots has signed, or is one of them.
+
+use std::sync::Arc;
+
+use agent_core::ca::identity::{Name, is_never_server};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_name;
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, Error};
+
+use super::certificate::{Certificate, names};
+use super::roots::TrustedRoots;
+use super::signatures::verifies_signatures;
+
+/// The shortest RSA key whose signatures can be verified, in bits.
+const RSA_BITS_MIN: usize = 2048;
+
+/// Verifies as Go does, as far as `algorithms` go.
+#[derive(Debug)]
+pub struct TrustedServer {
+    pub roots: Arc<TrustedRoots>,
+    /// Whether the certificate has to name the host that was dialled.
+    pub verifies_name: bool,
+    pub algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for TrustedServer {
+    fn verify_server_cert(
+        &self,
+        sent: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let certificate = Certificate::read(sent).ok_or(CertificateError::BadEncoding)?;
+        if self.verifies_name && certificate.version < 3 {
+            return Err(Error::General(format!(
+                "x509: the certificate is of version {}, which names no host",
+                certificate.version
+            )));
+        }
+        self.roots.verify_server(sent, intermediates, now)?;
+        if self.verifies_name {
+            verify_server_name(&ParsedCertificate::try_from(sent)?, name)?;
+        } else if is_never_server(names(sent).iter().map(|name| Name::from(&**name))) {
+            return Err(Error::General("x509: the certificate was issued to a client agent or a service".to_owned()));
+        }
+        match certificate.rsa_bits {
+            Some(bits) if bits < RSA_BITS_MIN => Err(Error::General(format!(
+                "x509: the server's RSA key has {bits} bits, and lictor verifies none of less than {RSA_BITS_MIN}"
+            ))),
+            _ => Ok(ServerCertVerified::assertion()),
+        }
+    }
+
+    verifies_signatures!(algorithms);
+}

@@ -1,0 +1,13 @@
+//! ACLs fail closed: regression tests against real agents, and generated cases that are checked against a model
+//! (`property`) and against Consul (`differential`).
+
+mod agents;
+pub mod api;
+mod case;
+mod differential;
+mod enforcement;
+mod federation;
+mod policy;
+mod property;
+mod reads;
+mod writes;

@@ -1,0 +1,46 @@
+//! The manifests under `agent/` follow the layers in ARCHITECTURE.md.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use super::root;
+
+/// The dependencies of a crate, including those that it has through other crates under `agent/`.
+fn dependencies(name: &str) -> BTreeSet<String> {
+    let manifest = fs::read_to_string(root().join(format!("agent/{name}/Cargo.toml"))).expect("the crate exists");
+    let section = manifest.lines().skip_while(|line| *line != "[dependencies]").skip(1);
+    let names = section.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split(['.', ' ']).next());
+    let mut all = BTreeSet::new();
+    for dependency in names {
+        if all.insert(dependency.to_owned()) {
+            all.extend(dependency.strip_prefix("agent-").map(dependencies).unwrap_or_default());
+        }
+    }
+    all
+}
+
+fn assert_independent(crates: &[&str], banned: &[&str]) {
+    let of_daemon = dependencies("daemon");
+    for name in crates {
+        let found = dependencies(name);
+        for banned in banned {
+            assert!(of_daemon.contains(*banned), "{banned} is not a dependency of any crate");
+            assert!(!found.contains(*banned), "agent/{name} must not depend on {banned}");
+        }
+    }
+}
+
+#[test]
+fn the_rules_need_no_runtime() {
+    assert_independent(&["compat", "render", "core"], &["tokio", "hyper", "redb", "openraft", "wasmtime"]);
+}
+
+#[test]
+fn api_clients_build_without_raft_and_wasmtime() {
+    assert_independent(&["api", "cli", "template", "proxy"], &["openraft", "wasmtime"]);
+}
+
+#[test]
+fn the_cluster_and_dns_crates_build_without_wasmtime() {
+    assert_independent(&["cluster", "dns"], &["wasmtime"]);
+}

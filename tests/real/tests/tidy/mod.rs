@@ -1,0 +1,93 @@
+//! The tree keeps its own promises: every file says what it is for, and none is named after nothing.
+
+mod layers;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().expect("the tree is there")
+}
+
+fn files(folder: &Path, ending: &str, found: &mut Vec<PathBuf>) {
+    let entries = fs::read_dir(folder).expect("the tree is readable");
+    for path in entries.map(|entry| entry.expect("the tree is readable").path()) {
+        let name = path.file_name().expect("entries have names").to_string_lossy().into_owned();
+        if path.is_dir() && name != "target" && !name.starts_with('.') {
+            files(&path, ending, found);
+        } else if name.ends_with(ending) {
+            found.push(path);
+        }
+    }
+}
+
+fn all_files() -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for folder in ["agent", "plugins", "sdk", "tests"] {
+        files(&root().join(folder), ".rs", &mut found);
+    }
+    assert!(found.len() > 50, "only {} files found: looking in the wrong place", found.len());
+    found
+}
+
+#[test]
+fn every_file_says_what_it_is_for() {
+    let silent: Vec<_> = all_files()
+        .into_iter()
+        .filter(|path| !fs::read_to_string(path).expect("source is text").trim_start().starts_with("//!"))
+        .filter(|path| !path.to_string_lossy().contains("/fuzz/fuzz_targets/"))
+        .collect();
+    assert!(silent.is_empty(), "these do not open with `//!`: {silent:#?}");
+}
+
+#[test]
+fn no_file_is_named_after_nothing() {
+    let vague: Vec<_> = all_files()
+        .into_iter()
+        .filter(|path| {
+            matches!(
+                path.file_stem().and_then(|stem| stem.to_str()),
+                Some("util" | "utils" | "helper" | "helpers" | "common" | "manager" | "misc")
+            )
+        })
+        .collect();
+    assert!(vague.is_empty(), "name these after what they hold: {vague:#?}");
+}
+
+#[test]
+fn cargo_can_read_every_manifest() {
+    let mut manifests = Vec::new();
+    files(&root(), "Cargo.toml", &mut manifests);
+    // It looks at all of them when it installs from a repository.
+    let is_template = |path: &PathBuf| fs::read_to_string(path).expect("a manifest is text").contains("{{");
+    let templates: Vec<_> = manifests.into_iter().filter(is_template).collect();
+    assert!(templates.is_empty(), "name these otherwise, see `plugin new`: {templates:#?}");
+}
+
+#[test]
+fn the_rules_do_no_input_or_output() {
+    let mut rules = Vec::new();
+    for name in ["compat", "render", "core"] {
+        files(&root().join("agent").join(name).join("src"), ".rs", &mut rules);
+    }
+    for path in rules {
+        let text = fs::read_to_string(&path).expect("source is text");
+        // A generator that is handed in is fine; one that seeds itself is not.
+        let seeded = ["rand::rng()", "SysRng", "ThreadRng"];
+        let outside = ["std::fs", "std::net::Tcp", "std::net::Udp", "SystemTime::now", "std::time::Instant"];
+        for banned in outside.into_iter().chain(seeded) {
+            assert!(!text.contains(banned), "{} uses {banned}", path.display());
+        }
+    }
+}
+
+#[test]
+fn every_test_file_is_part_of_the_suite() {
+    let declared = include_str!("../main.rs");
+    for entry in fs::read_dir(root().join("tests/real/tests")).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_stem().unwrap().to_string_lossy();
+        let is_module = path.is_dir() || path.extension().is_some_and(|extension| extension == "rs");
+        assert!(!is_module || name == "main" || declared.contains(&format!("mod {name};")), "add {name} to main.rs");
+    }
+}
