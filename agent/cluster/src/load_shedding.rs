@@ -1,7 +1,7 @@
-//! Load shedding under `limits.memory`: which requests are refused, let go of while they wait, or must wait for others' bodies.
+//! Load shedding under `limits.memory`: rejects requests, ends blocking queries early and limits buffered bodies.
 //!
-//! The level is [`agent_core::pressure`]'s, set by [`agent_daemon::memory`]. An agent without a limit refuses nothing, and pays
-//! nothing for it. Refused connections are closed: what they hold is most of what there is to get back.
+//! The memory monitor sets the level, as defined by [`agent_core::pressure`]. Without a limit there is no overhead. The
+//! connections of rejected requests are closed, because they hold most of the reclaimable memory.
 
 pub mod rate;
 
@@ -126,7 +126,7 @@ impl LoadShedding {
         self.came_in(bytes.into());
         let room = limited.bodies.try_acquire_many(bytes);
         room.map(Some)
-            .map_err(|_| short("request bodies in transit use all the memory there is for them, and more are refused"))
+            .map_err(|_| short("request bodies in flight have reached their memory limit, and more are refused"))
     }
 
     /// Reserves memory for a body whose token is not known to have a write permission.

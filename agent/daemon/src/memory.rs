@@ -1,8 +1,7 @@
-//! This process's memory under `limits.memory`: what is given up before the kernel ends the process.
+//! Monitors the process's memory against `limits.memory`, to shed load before the kernel kills it.
 //!
-//! Looks once a second and whenever much came in, only where there is a limit. When to give up what is
-//! [`agent_core::pressure`]'s rule; this file measures, forgets what is kept, and tells [`agent_cluster::load_shedding`], which
-//! requests are judged by.
+//! If a limit is set, memory is measured every second and after large inputs. [`agent_core::pressure`] decides what to
+//! shed; this module evicts caches and sets the load shedding level.
 
 use std::fs::File;
 use std::io;
@@ -21,7 +20,7 @@ pub async fn keep_below(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
     let status = match File::open("/proc/self/status") {
         Ok(status) => status,
         Err(error) => {
-            tracing::error!(%error, "limits.memory has no effect: /proc/self/status can't be read");
+            tracing::error!(%error, "limits.memory has no effect: could not read /proc/self/status");
             return;
         }
     };

@@ -1,4 +1,4 @@
-//! The clients' side of DNS: questions about the catalog, asked of servers.
+//! DNS on a client agent: forwards catalog questions to the servers.
 //!
 //! ```text
 //! packet -> respond::relay -> no catalog needed: answered here
@@ -8,8 +8,7 @@
 //!                                                     -> nobody there: what is in the buffer
 //! ```
 //!
-//! The policy goes along with every question. Owns the bounds: how many questions wait for servers, and for how long.
-//! Knows no server.
+//! Every question carries the client's DNS policy. The number of pending questions and their duration are bounded.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Answers about services that wait, encoded, for the next question of the same kind.
+//! A cache of encoded service answers.
 //!
 //! ```text
 //! request -> key: flags, counts, question in lower case, OPT record without options
@@ -6,11 +6,9 @@
 //!   otherwise                                     -> core's shares, encoded      -> kept
 //! ```
 //!
-//! Nothing here outlives a change: the index of a service moves with whatever
-//! changes an answer about it, the policy is compared by identity, and what
-//! shows the time is kept for a second. Questions without shares, and answers that
-//! would have to be shortened, are left to `respond`. Each loop has a cache of its
-//! own, bounded in bytes, so there is no lock.
+//! An entry is never stale: a service's index changes with its answers, the policy is compared by identity, and records
+//! that contain the time expire after 1 second. `respond` handles uncacheable questions and truncated answers. Each
+//! receive loop has its own cache, bounded in bytes, so there is no lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

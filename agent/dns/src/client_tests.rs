@@ -302,7 +302,7 @@ fn a_server_refuses_what_no_client_sends_and_bounds_what_one_does() {
     let head = DnsHead { tcp: true, policy, resolved: None };
 
     for (head, packet, why) in [
-        (head.clone(), vec![0; MESSAGE_BYTES_MAX + 1], "a dns packet has at most 65535 bytes"),
+        (head.clone(), vec![0; MESSAGE_BYTES_MAX + 1], "the dns packet exceeds the limit of 65535 bytes"),
         (DnsHead { policy: [].into(), ..head.clone() }, vec![], "the dns policy cannot be read: "),
     ] {
         let refused = desk.answer("", &head, &packet, false).expect_err(why);

@@ -1,9 +1,8 @@
-//! DNS packets: what is read of a request, and how an answer is written.
+//! Decodes DNS requests and encodes answers.
 //!
-//! Requests are decoded by hickory; answers are written straight into the
-//! loop's buffer. Most records are about the name of the question, which is a
-//! two-byte pointer to where it stands in the packet. Names in SRV records are
-//! written in full (RFC 2782) and may be pointed to from later records.
+//! hickory decodes requests. Answers are written directly into the receive loop's buffer. Most records use a 2-byte
+//! compression pointer to the question name. SRV targets are written in full (RFC 2782), and later records may point to
+//! them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,8 +1,7 @@
-//! One instance's records as bytes that can stand anywhere in a packet.
+//! The encoded records of one service instance, relocatable within a packet.
 //!
-//! Names in additional records may be pointers to earlier names (RFC 1035,
-//! section 4.1.4). A piece knows where its pointers are and turns them to where its
-//! own records came to stand; it never points into another piece.
+//! Names in additional records may be compression pointers (RFC 1035, section 4.1.4). A fragment adjusts its pointers
+//! when it is copied, and never points into another fragment.
 
 /// A record of an answer with the additional records behind it.
 pub(super) struct Piece {

@@ -1,8 +1,7 @@
-//! A DNS policy as a client agent sends it to servers along with a question.
+//! The DNS policy that a client agent sends to a server with each question.
 //!
-//! Holds what answers depend on. Whom a client asks beyond the domain stays with the
-//! client: a server never contacts an address that came this way. Fields are
-//! only appended.
+//! It holds the settings that affect answers. Recursors stay on the client: a server never contacts an address that a
+//! client supplied. Fields are only appended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,8 +48,8 @@ pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
         return bytes.into();
     }
     tracing::warn!(
-        "dns_config.service_ttl is larger than the {POLICY_BYTES_MAX} bytes that a client sends to its servers, and is \
-         not used: give TTLs to prefixes instead"
+        "dns_config.service_ttl is ignored because it exceeds the {POLICY_BYTES_MAX} bytes that a client \
+         agent can send to its servers; use prefix wildcards to shorten it"
     );
     self::bytes(config, BTreeMap::new()).into()
 }
@@ -84,7 +83,7 @@ pub fn decode(bytes: &[u8]) -> Result<Policy, String> {
     }
     let wire: Wire = match postcard::take_from_bytes(bytes) {
         Ok((wire, [])) => wire,
-        Ok((_, rest)) => return Err(format!("{} bytes follow the dns policy", rest.len())),
+        Ok((_, rest)) => return Err(format!("the dns policy has {} trailing bytes", rest.len())),
         Err(why) => return Err(format!("the dns policy cannot be read: {why}")),
     };
     if wire.domain.len().max(wire.alt_domain.len()) > DOMAIN_BYTES_MAX {
@@ -152,7 +151,7 @@ mod tests {
         let long = encode(&DnsConfig { domain: "x".repeat(252), ..DnsConfig::default() });
         for (bytes, why) in [
             (&sound[..sound.len() - 1], "the dns policy cannot be read: "),
-            (&[&sound[..], &[0]].concat(), "1 bytes follow the dns policy"),
+            (&[&sound[..], &[0]].concat(), "the dns policy has 1 trailing bytes"),
             (&long, "the dns domain is longer than 251 bytes"),
             (&vec![0; POLICY_BYTES_MAX + 1], "the dns policy is larger than 32768 bytes"),
         ] {

@@ -1,9 +1,8 @@
-//! Asks other DNS servers: the client's own question, or names that an answer points to.
+//! Queries recursors, for external names and for the targets of CNAME records.
 //!
-//! A question goes on over the transport it came by, so a truncated reply
-//! reaches the client, who then comes back over TCP. Recursors that fail are
-//! passed over; the number of recursions and the time each takes are bounded.
-//! Where a recursor is, [`super::recursor_addresses`] knows.
+//! A question is forwarded over the transport that it arrived on, so a truncated reply reaches the client, which
+//! retries over TCP. Failing recursors are skipped. The number and duration of recursions are bounded.
+//! [`super::recursor_addresses`] resolves the recursors' addresses.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -101,7 +100,7 @@ impl Recursors {
                         return None;
                     }
                     Ok(Err(error)) => tracing::debug!(%recursor, %address, %error, "recursor failed"),
-                    Err(_) => tracing::debug!(%recursor, %address, "recursor did not answer in time"),
+                    Err(_) => tracing::debug!(%recursor, %address, "recursor timed out"),
                 }
                 tried.push(address);
             }

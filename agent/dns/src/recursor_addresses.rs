@@ -1,8 +1,7 @@
-//! The addresses of recursors: names are looked up when a question needs them, and an address of this agent itself is left out.
+//! Resolves recursor names on demand, and excludes the agent's own addresses.
 //!
-//! When to look again is the rule of [`agent_core::dns::recursor`]. Lookups run
-//! beside the questions, one name at a time: the system's resolver may hang, and
-//! takes one of the few threads for files and names.
+//! [`agent_core::dns::recursor`] decides when to resolve again. Lookups run in the background, one at a time, because
+//! the system resolver can hang and occupies one of the few blocking threads.
 
 use std::collections::BTreeMap;
 use std::io;

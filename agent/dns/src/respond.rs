@@ -1,8 +1,7 @@
-//! From a request packet to an answer packet, for whatever transport.
+//! Turns a request packet into an answer packet, for any transport.
 //!
-//! Answers come from the latest snapshot without waiting. What needs another
-//! server comes back as [`Next::Forward`] or [`Next::Resolve`] for the caller
-//! to do, which may then call again with what it found.
+//! Answers come from the latest state without waiting. If another server is needed, the caller receives
+//! [`Next::Forward`] or [`Next::Resolve`], performs the query, and may call again with the result.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

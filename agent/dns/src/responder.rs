@@ -1,7 +1,7 @@
-//! The servers' side of DNS for client agents: a question that came over RPC, answered from the catalog.
+//! Answers the DNS questions that client agents forward to a server.
 //!
-//! The client's policy decides how, as if its own agent had the catalog. Nobody
-//! else is asked: what needs recursors goes back to the client, who has its own.
+//! The answer follows the client's policy. Questions that need recursion go back to the client, which has its own
+//! recursors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -113,7 +113,7 @@ impl DnsResponder {
             return Err("this server has restarted and has not caught up with a leader yet".to_owned());
         }
         if packet.len() > MESSAGE_BYTES_MAX {
-            return Err(format!("a dns packet has at most {MESSAGE_BYTES_MAX} bytes"));
+            return Err(format!("the dns packet exceeds the limit of {MESSAGE_BYTES_MAX} bytes"));
         }
         let Policy { mut config, recursion } = policy::decode(&head.policy)?;
         config.wan_addresses = wan_addresses;

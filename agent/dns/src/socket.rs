@@ -1,9 +1,7 @@
-//! UDP sockets that answer from the address that was asked.
+//! UDP sockets that reply from the address that was queried.
 //!
-//! A socket on one address can't do otherwise. One on all addresses of the host
-//! would answer from whichever the route to the client begins with, and a client
-//! that asked at another one drops that. So the system says with every datagram
-//! where it arrived, and is told the same with the reply.
+//! A wildcard socket would otherwise use the source address of the route to the client, and the client would drop the
+//! reply. The kernel reports each datagram's destination address, which becomes the source of the reply.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Questions that come by a byte stream, each with its length in front, and the whole answers to them.
+//! Length-prefixed DNS messages over a byte stream.
 
 use std::io;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Answers what other agents ask of this server: by Raft, the HTTP API, the catalog and DNS.
+//! Handles the RPCs of other agents on a server: Raft, forwarded HTTP requests, catalog updates and DNS.
 //!
-//! The other end of a call is [`agent_cluster::rpc::Pool`] at whoever asks.
+//! Callers use the RPC connection pool.
 
 use std::sync::Arc;
 
@@ -123,7 +123,7 @@ impl Serve for AgentRequests {
                         .wan
                         .dns_or_seen(&datacenter, &question, &cache_key(&question), &token, &api.access.settings)
                         .await;
-                    answer.ok_or_else(|| format!("data centre {datacenter} does not answer"))
+                    answer.ok_or_else(|| format!("datacenter {datacenter} did not respond"))
                 }
                 Elsewhere::Query(query) => match api.wan.found_for(&query, &token).await {
                     Some(found) => dns.answer_found(&question.head, &question.packet, &query, found),
@@ -218,7 +218,7 @@ async fn answer_agent(
                 }
             };
             if !who.is_none_or(|who| may(who, Asks::Records { node }, datacenter)) {
-                return Err(format!("the certificate of this agent is not for node {node}"));
+                return Err(format!("the calling agent's certificate is not valid for node {node}"));
             }
             postcard::to_allocvec(&catalog.write_as(command, token, own_node).await)
         }

@@ -1,9 +1,7 @@
-//! `/v1/coordinate`: where members are on the map of round trips.
+//! `/v1/coordinate`: network coordinates.
 //!
-//! An agent answers with what it measured and was told by gossip. Nothing is
-//! written anywhere for it, so an idle data centre stays idle; Consul's servers
-//! write a batch every few seconds instead. The index is the time, so that it
-//! goes on after a restart.
+//! An agent serves the coordinates that it measured or received by gossip. Unlike Consul, it does not write them to
+//! Raft, so an idle datacenter stays idle. The index is derived from the time, so it keeps increasing after a restart.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -146,7 +144,7 @@ fn far_places(api: &ServerApi) -> BTreeMap<String, BTreeMap<String, Coordinate>>
 async fn update(_: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let node = first_value(&request.body).unwrap_or_default();
     request.require(Access::Write, Resource::Node(text_of(&node, "Node")))?;
-    Err(ApiError::internal("coordinates can't be set: members measure their own"))
+    Err(ApiError::internal("coordinates cannot be set: each agent computes its own"))
 }
 
 #[cfg(test)]

@@ -1,10 +1,7 @@
-//! Answers that are encoded once per change and shared by all who ask.
+//! A cache of response bodies, encoded once per change and shared by all requests.
 //!
-//! Owns the bodies of the lists that many clients ask for again and again:
-//! every one of a thousand watchers of a service gets the same bytes. A body is
-//! kept under what was asked and the index of the answer, and an index moves
-//! whenever its answer may have changed, so a kept body is never stale. Bounded
-//! in bytes; whatever is in here can be made again.
+//! All watchers of a service receive the same bytes. The key includes the query and its index, which changes whenever
+//! the result may have changed, so an entry is never stale. The cache is bounded in bytes.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,4 @@
-//! `/v1/event`: notices that every member hears once.
+//! `/v1/event`: user events, delivered once to every member.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Values of the moment, looked up when somebody asks for metrics.
+//! Gauges, computed when metrics are requested.
 //!
-//! Names and meaning are Consul's. Memory and tasks stand under the names of
-//! Go's heap and goroutines, so that dashboards keep working.
+//! Names and meanings are Consul's. Memory and tasks use the names of Go's heap and goroutine metrics, so existing
+//! dashboards keep working.
 
 use agent_cluster::wan::LinkView;
 use agent_core::gossip::{Counters, Stats};

@@ -1,4 +1,4 @@
-//! `/v1/health`: checks, and the instances whose health they decide.
+//! `/v1/health`: health checks and the health of service instances.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! `/v1/operator/keyring`: the keys that gossip is sealed with, asked of every member.
+//! `/v1/operator/keyring`: lists and changes the gossip keys of all members.
 //!
-//! There is one pool, the LAN; Consul's answers hold the WAN beside it.
+//! Only the LAN pool has a keyring; Consul also reports one for the WAN.
 
 use std::collections::BTreeMap;
 
@@ -127,7 +127,7 @@ fn refuse_failures(api: &Api, report: &KeyReport) -> Result<(), ApiError> {
         reasons.push(format!("{datacenter} (LAN) error: {answered}/{members} nodes reported success"));
     }
     reasons.extend(errors.iter().map(|(name, reason)| format!("{name}: {reason}")));
-    reasons.extend(silent.iter().map(|name| format!("{name}: no answer in time")));
+    reasons.extend(silent.iter().map(|name| format!("{name}: timed out")));
     if reasons.is_empty() { Ok(()) } else { Err(failures(&reasons)) }
 }
 

@@ -1,12 +1,10 @@
-//! `/v1/kv`: read, write and delete keys.
+//! `/v1/kv`: reads, writes and deletes keys.
 //!
-//! The rules are the state machine's; this file turns parameters into commands
-//! and records into Consul's JSON, straight from the shared records. Writes refuse
-//! the bad parameters of reads too, though they have no use for the good ones.
+//! The handlers turn parameters into commands and encode records as Consul's JSON without copying them. Writes also
+//! reject invalid read parameters.
 //!
-//! Keys are stored as written, with the empty segments that clients put in front
-//! or in between (`//config/app`). Consul redirects such a read to the clean key,
-//! so one that finds nothing under what was written looks there: see [`Names`].
+//! Keys are stored as written, including empty segments (`//config/app`). Consul redirects such a read to the
+//! normalized key, so a read that finds nothing falls back to that key: see [`Names`].
 
 use std::sync::Arc;
 

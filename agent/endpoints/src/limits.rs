@@ -1,4 +1,4 @@
-//! Bounds and habits of the API that configuration sets.
+//! Configurable limits and options of the HTTP API.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! `/v1/operator`: the servers as Raft sees them.
+//! `/v1/operator`: the Raft configuration.
 
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
@@ -78,7 +78,7 @@ async fn raft_remove_peer(api: &ServerApi, request: &Request) -> Result<Response
     };
     let server = found.map_err(ApiError::internal)?;
     if known.len() < 2 {
-        return Err(ApiError::internal("could not remove the server: it is the only one of the data centre"));
+        return Err(ApiError::internal("could not remove the server: it is the only server in the datacenter"));
     }
     change(api, &Change::Remove(server.id.clone())).await?;
     Ok(Response::empty(StatusCode::OK))

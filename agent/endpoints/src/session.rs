@@ -1,8 +1,7 @@
-//! `/v1/session`: leases that locks hang on.
+//! `/v1/session`: sessions, on which locks depend.
 //!
-//! The proposer decides the id here; whether node and checks exist is the state
-//! machine's to say. A renewal changes nothing in the state: it only tells the
-//! leader's timers.
+//! The handler generates the ID; the state machine validates the node and checks. A renewal only resets the leader's
+//! timer and does not change the state.
 
 use std::sync::Arc;
 

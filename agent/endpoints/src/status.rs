@@ -1,4 +1,4 @@
-//! `/v1/status`: who leads, who votes; and `/`, which says that there is an agent. Needs no leader and no token.
+//! `/v1/status` and `/`: the leader, the voters and liveness. These need no leader and no token.
 
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;

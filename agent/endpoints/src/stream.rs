@@ -1,11 +1,11 @@
-//! Answers that are pushed: one connection with an event for each change, in place of one question after the other.
+//! Streams the changes of blocking queries as server-sent events.
 //!
-//! Every read that can wait for a change can be followed: by `Accept: text/event-stream`, as browsers ask, or by `?stream`. Each event has the
-//! new answer, and its place as `id`; who comes back names the last one in `Last-Event-ID` and goes on from there, at any server. Values in
-//! between may be left out, the latest never. `/v1/kv/PREFIX?recurse` tells what changed alone (see `kv_since`), and `/v1/stream?q=PATH&q=…`
-//! follows several questions on one connection: each event is called after its question.
+//! Any blocking query can be streamed with `Accept: text/event-stream` or `?stream`. Each event has the new response
+//! and its position as `id`. A client resumes at any server with `Last-Event-ID`. Intermediate values may be skipped,
+//! but never the latest. `/v1/kv/PREFIX?recurse` sends only the changes (see `kv_since`). `/v1/stream?q=PATH&q=…`
+//! multiplexes queries and names each event after its query.
 //!
-//! The agent asks itself as any client would, so that tokens, filters and other data centres mean the same here.
+//! The stream calls the agent's own API, so tokens, filters and datacenters behave as in any other request.
 
 pub mod shared;
 
@@ -103,15 +103,14 @@ fn questions(request: &Request, last: &str) -> Result<Vec<Question>, ApiError> {
     }
     let asked: Vec<&str> = request.parameters("q").collect();
     if asked.is_empty() || asked.len() > QUESTIONS_MAX {
-        let text =
-            format!("name what to follow, 1 to {QUESTIONS_MAX} paths: /v1/stream?q=/v1/health/service/web&q=...");
+        let text = format!("specify 1 to {QUESTIONS_MAX} paths to stream: /v1/stream?q=/v1/health/service/web&q=...");
         return Err(ApiError::bad_request(text));
     }
     let mut places = last.split(',').map(|place| place.parse().unwrap_or(0));
     let question = |asked: &str| {
         let (path, query) = asked.split_once('?').unwrap_or((asked, ""));
         let query = parse_query(query).filter(|_| path.starts_with("/v1/") && path != "/v1/stream");
-        let query = query.ok_or_else(|| ApiError::bad_request(format!("{asked:?} can't be followed")))?;
+        let query = query.ok_or_else(|| ApiError::bad_request(format!("{asked:?} cannot be streamed")))?;
         Ok(Question::new(asked, path, &query, places.next().unwrap_or(0)))
     };
     asked.into_iter().map(question).collect()
@@ -157,7 +156,10 @@ async fn answer(api: &Api, question: &mut Question, asker: &Asker) -> Result<Opt
     let index = match (index, response.status) {
         (Some(index), StatusCode::OK | StatusCode::NOT_FOUND) => index,
         (None, status) if status.is_success() => {
-            return Err(ApiError::bad_request("this can't be followed: nobody can wait for its next answer").response());
+            return Err(ApiError::bad_request(
+                "this endpoint cannot be streamed: it does not support blocking queries",
+            )
+            .response());
         }
         _ => return Err(response),
     };
@@ -171,7 +173,7 @@ async fn answer(api: &Api, question: &mut Question, asker: &Asker) -> Result<Opt
     let is_json = response.headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
     let body = response.body.collect().await.unwrap_or_else(|never| match never {}).to_bytes();
     if std::str::from_utf8(&body).is_err() {
-        return Err(ApiError::bad_request("this can't be followed: it is no text").response());
+        return Err(ApiError::bad_request("this response cannot be streamed: it is not UTF-8 text").response());
     }
     if question.is_prefix && !is_first && body == NO_CHANGES {
         return Ok(None);

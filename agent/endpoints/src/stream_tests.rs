@@ -63,7 +63,7 @@ async fn every_new_answer_is_an_event() {
     late.until("data: 1\ndata: 2\ndata: 3\ndata: \n\n").await;
     let bytes = send(&api, Method::PUT, "/v1/kv/a", &[], b"\xff").await;
     assert_eq!(bytes.whole(), b"true");
-    late.until("event: error\ndata: this can't be followed: it is no text\n\n").await;
+    late.until("event: error\ndata: this response cannot be streamed: it is not UTF-8 text\n\n").await;
 }
 
 #[tokio::test]
@@ -99,10 +99,10 @@ async fn several_questions_share_a_connection() {
 async fn what_nobody_can_wait_for_is_refused() {
     let World { api, .. } = world().await;
     for (path, reason) in [
-        ("/v1/agent/self?stream", "this can't be followed"),
-        ("/v1/stream", "name what to follow"),
-        ("/v1/stream?q=/v1/stream", "can't be followed"),
-        ("/v1/stream?q=http://x/", "can't be followed"),
+        ("/v1/agent/self?stream", "this endpoint cannot be streamed"),
+        ("/v1/stream", "paths to stream"),
+        ("/v1/stream?q=/v1/stream", "cannot be streamed"),
+        ("/v1/stream?q=http://x/", "cannot be streamed"),
         ("/v1/kv/a?stream&consistent&stale", "conflicting"),
     ] {
         let answer = Follower::new(&api, path, "").await.until(reason).await;

@@ -1,4 +1,4 @@
-//! `translate_wan_addrs`: what other data centres answer, with the addresses at which their nodes and services are reached from here.
+//! `translate_wan_addrs`: substitutes WAN addresses in the responses of remote datacenters.
 
 use agent_core::state::catalog::WAN_TAGS;
 use agent_http::message::response::Content;
@@ -31,7 +31,7 @@ pub(super) async fn translated(request: &Request, pretty: bool, response: Respon
     let whole = response.body.whole_within(BYTES_MAX).await;
     let whole = whole.map_err(|why| ApiError::internal(format!("translate_wan_addrs: {why}")))?;
     let mut value: Value = serde_json::from_slice(&whole)
-        .map_err(|error| ApiError::internal(format!("the other data centre's answer is no whole JSON: {error}")))?;
+        .map_err(|error| ApiError::internal(format!("the remote datacenter's response is not valid JSON: {error}")))?;
     translate(&mut value);
     let body = Content::Whole(Response::json_body(request, pretty, &value).into());
     Ok(Response { body, ..response })

@@ -1,4 +1,4 @@
-//! A connection from its first request to its last answer.
+//! Serves one HTTP connection.
 
 use std::convert::Infallible;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! A body of an answer: whole, or as it comes.
+//! A response body, complete or streamed.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -68,7 +68,7 @@ impl Content {
         let mut whole = Vec::new();
         while let Some(piece) = pieces.recv().await {
             if whole.len() + piece.len() > bytes_max {
-                return Err(format!("the answer is larger than {bytes_max} bytes: ask for less at a time"));
+                return Err(format!("the response is larger than {bytes_max} bytes: request less data at a time"));
             }
             whole.extend_from_slice(&piece);
         }

@@ -1,7 +1,7 @@
-//! A future that is polled again at once when it wakes itself.
+//! A future that is polled again immediately when it wakes itself.
 //!
-//! hyper passes a request's body from one half of a connection to the other by waking the task that both run in. tokio would put that task behind
-//! all others, and wake a second worker in case the first one is busy.
+//! hyper passes a request body between the halves of a connection by waking their shared task. Tokio would move that
+//! task to the back of the queue and wake a second worker.
 
 use std::future::poll_fn;
 use std::pin::Pin;

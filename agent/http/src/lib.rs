@@ -1,7 +1,7 @@
-//! HTTP connections and messages: what every request passes through.
+//! HTTP connections and messages, without endpoints.
 //!
-//! hyper is generic, and is compiled where it is given its types. Here these are fixed, so that this crate alone decides how: the static
-//! binaries compile it for speed and the agent around it for size. Knows nothing of what is asked.
+//! hyper is generic and is compiled in the crate that instantiates it. Fixing its types here lets the shipped binaries
+//! optimize this hot path for speed and other crates for size.
 
 mod connection;
 mod content;

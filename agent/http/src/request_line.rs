@@ -1,10 +1,9 @@
-//! Lets requests pass whose line holds bytes that no URI may have: `curl '…/v1/agent/services?filter=Service=="web"'`.
+//! Accepts request lines with bytes that are invalid in a URI: `curl '…/v1/agent/services?filter=Service=="web"'`.
 //!
-//! hyper refuses them before anybody sees them, or takes what follows for a fragment; Consul does neither. [`RequestLines`]
-//! stands between the socket and hyper and percent-encodes such bytes of request lines as they pass. It does not read HTTP
-//! to know these lines: they are the first of a connection, and what comes after the end of a head when the service said
-//! that its request has no body. After a body, and for requests that came before their turn, a connection passes as it is:
-//! a wrong guess would change what is stored. Who keeps connections for that encodes, mostly.
+//! Consul accepts these, but hyper rejects them or parses a fragment. [`RequestLines`] sits between the socket and
+//! hyper and percent-encodes them. It does not parse HTTP: it rewrites only a connection's first line, and the line
+//! after a request that had no body. After a body or a pipelined request, all bytes pass unchanged, because a wrong
+//! guess would alter stored data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -1,10 +1,8 @@
-//! When to compact: counts what the log has grown by and says when a snapshot pays.
+//! Decides when log growth justifies a snapshot.
 //!
-//! A snapshot is due once the log outgrows the last snapshot, and never for less
-//! than four megabytes: so the disk holds a small multiple of the state, and a
-//! snapshot is rewritten only after as much again was logged. A start that found
-//! a long log to replay asks for one, too: the next start is quicker, and a
-//! server that rests takes no more room than its state.
+//! A snapshot is due when the log exceeds both 4 MB and the size of the last snapshot. This bounds disk usage and write
+//! amplification to a small multiple of the state. A start that replays a long log also requests one, which speeds up
+//! the next start and frees space.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

@@ -1,9 +1,8 @@
-//! The handle: write, read barrier, who leads, who votes.
+//! The Raft handle: writes, read barriers, leadership and membership.
 //!
-//! Owns the promise that a write is acknowledged once it is durable on a
-//! quorum and published at the leader, and never earlier. [`crate::start`]
-//! makes it, [`crate::members`] changes who the servers are, [`crate::serve`]
-//! answers other servers; nothing of openraft shows through it.
+//! A write is acknowledged only after it is durable on a quorum and published on the leader. [`crate::start`] creates
+//! the handle, [`crate::members`] changes the membership, and [`crate::serve`] handles other servers' messages. No
+//! openraft type is exposed.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -329,7 +328,7 @@ impl Consensus {
         }
         match &self.inner.raft.metrics().borrow_watched().running_state {
             Err(fatal) => explain(fatal),
-            Ok(()) => "raft is gone".to_owned(),
+            Ok(()) => "the raft task has exited".to_owned(),
         }
     }
 

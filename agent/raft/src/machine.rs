@@ -1,9 +1,7 @@
 //! openraft's state machine over `agent_core::state::apply`.
 //!
-//! Owns the writer's copy of the state. A batch of entries is applied to it,
-//! published once with every topic it touched, and only then answered: who is
-//! told that a write happened finds it in the [`Store`]. Holds no rule of its
-//! own and never waits.
+//! It owns the writable copy of the state. Each batch is applied, published once, and only then acknowledged, so an
+//! acknowledged write is always visible in the [`Store`].
 
 use std::collections::BTreeSet;
 use std::io;

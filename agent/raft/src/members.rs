@@ -1,9 +1,7 @@
-//! Who the servers are: forming a cluster, adding, promoting, demoting, removing, handing over the lead.
+//! Membership changes: bootstrap, add, promote, demote, remove and leadership transfer.
 //!
-//! Owns the order of the steps: the shortcut of a lone voter ends before
-//! anything is proposed, one change at a time, and a change that a dead leader
-//! left half-way is finished first. Every change may be asked of any server
-//! and asked again: what is already so is done.
+//! The single-voter fast path is disabled before any change is proposed. Changes run one at a time, and a change left
+//! incomplete by a failed leader is finished first. Every change is idempotent and can be requested on any server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

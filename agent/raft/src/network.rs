@@ -1,8 +1,7 @@
-//! openraft's network over a [`Transport`] that only moves bytes.
+//! openraft's network over a byte [`Transport`].
 //!
-//! Owns what Raft makes of an answer that does not come, where a server is
-//! reached that has moved, and how a snapshot is cut into pieces. Never opens a connection: the daemon brings the transport,
-//! and a server that is alone brings [`Alone`].
+//! It maps timeouts to Raft errors, locates servers whose address changed, and splits snapshots into chunks. The caller
+//! supplies the transport; a standalone server uses [`Alone`].
 
 use std::fmt;
 use std::future::Future;
@@ -198,7 +197,8 @@ impl Peer {
                 Received::Whole(response) => return Ok(response),
                 Received::From(offset) if offset != chunk.offset && offset < chunk.size_bytes => chunk.offset = offset,
                 Received::From(offset) => {
-                    let why = format!("asked for {offset} of {} bytes of a snapshot", chunk.size_bytes);
+                    let why =
+                        format!("the follower requested offset {offset} of a snapshot of {} bytes", chunk.size_bytes);
                     return Err(NetworkError::new(&TransportError::Broken(why)).into());
                 }
             }

@@ -1,6 +1,6 @@
-//! The proposals of a leader that are under way: counted, and held off while leadership is handed over.
+//! Counts the leader's proposals in flight, and blocks new ones during a leadership transfer.
 //!
-//! Costs a write two atomic additions. Knows nothing of Raft.
+//! The cost is two atomic additions per write.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -1,7 +1,6 @@
 //! Linearizable reads on any server.
 //!
-//! The leader is asked up to where a read must see the log, and the read waits
-//! until this server has applied that. Owns neither the state nor what is read.
+//! A read gets the read index from the leader and waits until this server has applied it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,14 +26,14 @@ impl Inner {
             async move {
                 match inner {
                     Some(inner) => inner.catch_up(mode).await,
-                    None => Some(Err(ReadError::Stopped("the agent is gone".to_owned()))),
+                    None => Some(Err(ReadError::Stopped("the agent is shutting down".to_owned()))),
                 }
             }
         });
         let expires = Instant::now() + self.hold_time;
         match tokio::time::timeout_at(expires, round).await {
             Ok(Some(answer)) => answer,
-            Ok(None) => Err(ReadError::Stopped("a read broke".to_owned())),
+            Ok(None) => Err(ReadError::Stopped("the read task failed".to_owned())),
             Err(_) => Err(ReadError::NoLeader),
         }
     }

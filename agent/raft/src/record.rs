@@ -1,9 +1,8 @@
-//! What is stored, byte for byte.
+//! The stored encoding of Raft records.
 //!
-//! Every record is `[version][postcard]` of a type of our own, so neither an
-//! upgrade of openraft nor one of redb changes what a file means. Fields and
-//! variants are only ever appended under a new version; the tests below pin
-//! the bytes. Reading never trusts: whatever does not parse is an error.
+//! Every record is `[version][postcard]` of a type defined here, so upgrading openraft or redb cannot change a file's
+//! meaning. Fields and variants are only appended, under a new version, and tests pin the bytes. A record that does not
+//! parse is an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -93,7 +92,7 @@ fn decode<'a, T: DeserializeOwned>(what: &str, bytes: &'a [u8]) -> io::Result<(T
     match bytes {
         [RECORD_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(|why| damaged(what, why)),
         [version, ..] => Err(damaged(what, format!("version {version} is not known"))),
-        [] => Err(damaged(what, "it is empty")),
+        [] => Err(damaged(what, "the record is empty")),
     }
 }
 

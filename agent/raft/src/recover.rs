@@ -1,19 +1,13 @@
-//! Makes the log of one server a data centre of its own, when most of the others are lost.
+//! Recovers from quorum loss by turning one stopped server's log into a new cluster.
 //!
-//! Without a quorum nobody can change who the servers are, so this is done on
-//! the disk of a server that is stopped. Everything its log holds is applied,
-//! also what was never known to be committed: it may have been, by those who
-//! are lost. What comes of it becomes a snapshot with this server as the only
-//! member, and the log before it is forgotten.
+//! The whole log is applied, including entries not known to be committed, because the lost servers may have committed
+//! them. The result becomes a snapshot with this server as the only member, and the log is discarded.
 //!
-//! **The cluster gets a new id.** Members of the old one may still come back,
-//! even a quorum of them, with entries that contradict this log under the same
-//! numbers. With the old id they would be let in, and histories would mix:
-//! with a new one, they and this server refuse each other's messages, and its
-//! leader does not add them.
+//! **The cluster gets a new ID.** Old members may return, even a quorum of them, with conflicting entries at the same
+//! indexes. The new ID makes both sides reject each other's messages, and the leader does not add them.
 //!
-//! One server is recovered, never several: two logs that were cut off at
-//! different places are not one history. The others begin empty and join.
+//! Only one server is recovered, because logs that end at different points are different histories. The others join
+//! with empty data directories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,8 +1,7 @@
-//! Many who ask the same at the same time share one answer.
+//! Batches concurrent identical requests into rounds that share one result.
 //!
-//! Who asks while a round is under way waits for the next one: an answer
-//! found before the question would be too old for a linearizable read. So any
-//! number of concurrent reads cost two round trips to the leader at most.
+//! A request that arrives during a round waits for the next one, because an earlier result would be too old for a
+//! linearizable read. Any number of concurrent reads therefore costs at most two round trips to the leader.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

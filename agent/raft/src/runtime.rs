@@ -1,10 +1,8 @@
-//! The async runtime as openraft sees it: tokio, made repeatable.
+//! A deterministic Tokio runtime adapter for openraft.
 //!
-//! Two things of stock tokio differ from run to run even on a paused clock:
-//! its random generator and the order in which a `watch` wakes its waiters.
-//! Here the generator can be seeded per thread ([`seed`]) and the watch wakes
-//! first come, first served; the rest is tokio's. One type serves production
-//! and simulation, so what is simulated is what runs.
+//! Even with a paused clock, Tokio's random generator and the wake order of `watch` vary between runs. Here the
+//! generator can be seeded per thread ([`seed`]) and watches wake in FIFO order. Production and simulation use the same
+//! type.
 
 use std::cell::Cell;
 use std::future::Future;

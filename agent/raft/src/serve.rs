@@ -1,8 +1,7 @@
-//! What this server answers to others.
+//! Handles Raft messages from other servers.
 //!
-//! Owns the checks in front of Raft: version, cluster, addressee; and the
-//! pieces of a snapshot until it is whole. Bounded: one snapshot at a time,
-//! and it is forgotten when its sender falls silent.
+//! It validates the version, cluster and recipient, and assembles incoming snapshots. Only one snapshot is received at
+//! a time, and it is discarded if the sender times out.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};

@@ -1,9 +1,7 @@
-//! Snapshots: a frozen state, encoded, and kept on the disk in pieces.
+//! Builds, stores and tracks Raft snapshots.
 //!
-//! Owns the bookkeeping of the current snapshot. A state is frozen by cloning
-//! it, which copies nothing, so applying goes on while it is encoded. The
-//! pieces go through the log's queue between other writes, and only the last
-//! op makes them the snapshot: a crash before it leaves the old one.
+//! Cloning the state copies no data, so entries are applied while it is encoded. Chunks share the log's write queue,
+//! and only the last operation activates the snapshot, so a crash before it leaves the previous one.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};

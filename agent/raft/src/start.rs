@@ -1,9 +1,7 @@
-//! From a disk to a running [`Consensus`].
+//! Starts a [`Consensus`] from a disk.
 //!
-//! Owns Raft's settings and the order of a start: read the disk, restore the
-//! state, bootstrap when asked, and for a server that is alone lead before
-//! anything is answered. Read `Settings` before changing a default: two of
-//! openraft's own are unsafe here.
+//! The order is: read the disk, restore the state, bootstrap if requested, and, on a single server, become leader
+//! before serving. Read `Settings` before changing a default: two of openraft's defaults are unsafe here.
 
 use std::fmt;
 use std::io;
@@ -293,7 +291,7 @@ fn not_initialized(error: ChangeError) -> StartError {
 async fn show_membership(raft: &Raft) -> Result<(), StartError> {
     let mut metrics = raft.server_metrics();
     while metrics.borrow_and_update().membership_config.membership().nodes().next().is_none() {
-        metrics.changed().await.map_err(|_| StartError::Stopped("it ended before it began".to_owned()))?;
+        metrics.changed().await.map_err(|_| StartError::Stopped("the raft task exited".to_owned()))?;
     }
     Ok(())
 }

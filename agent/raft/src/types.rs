@@ -1,8 +1,7 @@
-//! The types openraft is instantiated with.
+//! The types that openraft is instantiated with.
 //!
-//! Nothing of this leaves the crate: the daemon speaks of [`crate::Server`],
-//! commands and replies. What is *stored* has its own types in [`crate::record`],
-//! so an upgrade of openraft cannot change a file.
+//! They stay inside this crate. Stored data has separate types in [`crate::record`], so upgrading openraft cannot
+//! change a file.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

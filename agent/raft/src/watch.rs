@@ -1,8 +1,7 @@
-//! A watch channel that wakes its waiters first come, first served.
+//! A watch channel that wakes its waiters in FIFO order.
 //!
-//! Owns the latest value and the queue of those who wait for the next one.
-//! Tokio's own watch picks the waking order at random, which would make two
-//! runs of one seed differ. Never blocks longer than a copy of the value takes.
+//! Tokio's watch channel uses a random order, which would make two runs of one seed differ. The lock is held only while
+//! the value is copied.
 
 use std::collections::VecDeque;
 use std::future::Future;

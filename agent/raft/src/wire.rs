@@ -1,8 +1,7 @@
-//! What servers say to each other, as bytes.
+//! The wire format of Raft messages.
 //!
-//! Owns the envelope in front of every message and the bodies of those that
-//! are not Raft's own. A body of a newer version, for another server or of
-//! another cluster is refused before anything of it is looked at.
+//! It defines the envelope and the bodies that openraft does not. A message with a newer version, another recipient or
+//! another cluster is rejected before its body is decoded.
 
 use std::fmt;
 
@@ -112,7 +111,7 @@ pub(crate) fn open(bytes: &[u8]) -> Result<(Envelope, &[u8]), Refused> {
     match bytes {
         [WIRE_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(damaged),
         [version, ..] => Err(Refused::Version(*version)),
-        [] => Err(Refused::Damaged("it is empty".to_owned())),
+        [] => Err(Refused::Damaged("the message is empty".to_owned())),
     }
 }
 

@@ -1,7 +1,6 @@
-//! The loop around a listener: connections come in, end, and are let finish when the agent stops.
+//! The accept loop of a listener, with graceful shutdown.
 //!
-//! Knows nothing of what connections carry, nor whom to admit: the caller
-//! decides that, and spawns.
+//! The caller decides which connections to admit and spawns their tasks.
 
 use std::collections::BTreeMap;
 use std::future::Future;

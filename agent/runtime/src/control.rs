@@ -1,7 +1,6 @@
-//! What the API and signals ask of the agent as a whole: reload, leave.
+//! Reload and leave requests from the API and from signals.
 //!
-//! A request travels to the agent's main loop and comes back with its result.
-//! The loop itself is in [`agent_daemon::agent`].
+//! A request is sent to the agent's main loop, which returns the result.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The rights of tokens that were used lately.
+//! A cache of the permissions of recently used tokens.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The agent's own tokens: those that configuration or the API gives it for what it does itself.
+//! The agent's own tokens, set in the configuration or through the API.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -77,7 +77,7 @@ impl AgentTokens {
             }),
         };
         let kept = kept.unwrap_or_else(|error| {
-            tracing::error!(file = %file.display(), %error, "could not read the tokens that were set by the API: set them again");
+            tracing::error!(file = %file.display(), %error, "could not read the agent tokens that were set through the API; set them again");
             Map::new()
         });
         for (word, token) in &kept {

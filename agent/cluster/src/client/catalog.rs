@@ -1,4 +1,4 @@
-//! The catalog as a client's own services need it: written and read by whichever server answers.
+//! Catalog reads and writes for a client agent's local services, sent to any available server.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
-//! Counts how often something happened, for those who wait for the next time.
+//! An event counter that tasks can wait on.
 //!
-//! Owns the order in which they wake: first come, first served. Tokio's watch
-//! channel draws it by lot, and two runs of one simulation would differ.
+//! Waiters wake in FIFO order. Tokio's watch channel uses a random order, which would make simulations
+//! nondeterministic.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,4 +1,4 @@
-//! DNS questions that come in at a client and are answered by a server, or with what one answered before.
+//! Forwards a client agent's DNS questions to a server, and falls back to cached answers.
 
 use std::time::Duration;
 

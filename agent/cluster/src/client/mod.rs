@@ -1,4 +1,4 @@
-//! A client agent's way to the servers: it keeps no state but its own services, and asks for everything else.
+//! A client agent's access to the servers. A client stores only its local services and forwards everything else.
 //!
 //! ```text
 //! gossip's roster ── run ──▶ agent_core::client::server_list ──▶ Servers::ask ── rpc::Pool ──▶ a server
@@ -6,8 +6,8 @@
 //!                              http::by_server  dns.rs  catalog.rs ─┘
 //! ```
 //!
-//! Owns how long a question is held while no server answers, and the promise
-//! that one whose outcome is unknown is only asked again when that does no harm.
+//! This module decides how long a request is held while no server responds. A request with an unknown outcome is
+//! retried only if it is idempotent.
 
 mod catalog;
 mod count;
@@ -297,7 +297,7 @@ impl Servers {
             biased;
             answer = call => answer,
             () = self.gone(address) => Err(CallError::Lost("the server has left or failed".to_owned())),
-            () = too_slow => Err(CallError::Lost("the server did not answer in time".to_owned())),
+            () = too_slow => Err(CallError::Lost("timed out waiting for the server".to_owned())),
         }
     }
 
@@ -386,6 +386,6 @@ async fn introduce(pool: GossipHandle, datacenter: String) {
     let members = roster.members.iter().filter(|member| heard.contains(&*member.profile.name));
     let hosts: Vec<String> = members.take(INTRODUCED_MAX).map(|member| member.profile.address.to_string()).collect();
     if let Err(error) = pool.join(&hosts).await {
-        tracing::debug!(%error, "could not introduce this agent to the servers by gossip");
+        tracing::debug!(%error, "could not announce this agent to the servers by gossip");
     }
 }

@@ -1,4 +1,4 @@
-//! Answers that are kept for the time when whoever gave them can't be reached: servers, or other data centres.
+//! A cache of responses, served while the servers or a remote datacenter are unreachable.
 
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -98,7 +98,7 @@ impl SeenDns {
                 Some(answer)
             }
             Err(error) => {
-                tracing::debug!(%error, "nobody answers a DNS question, using cached answers");
+                tracing::debug!(%error, "no server responded to a DNS query; using cached answers");
                 self.kept().find(&key).map(|(answer, _)| answer)
             }
         }

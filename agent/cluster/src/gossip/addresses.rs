@@ -1,7 +1,4 @@
-//! From what an operator writes to addresses that can be joined.
-//!
-//! Takes addresses and host names, with or without a port. Looking up names is
-//! the only thing here that waits.
+//! Resolves join addresses: IP addresses and host names, with or without a port.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -35,7 +32,7 @@ fn literal(text: &str, default_port: u16) -> Option<SocketAddr> {
 
 async fn look_up(network: &dyn Network, host: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
     if host.split_whitespace().any(|word| word.starts_with("provider=")) {
-        return Err("discovery in clouds is not supported: name hosts".to_owned());
+        return Err("cloud auto-join is not supported; use host names or IP addresses".to_owned());
     }
     let (name, port) = match host.rsplit_once(':') {
         Some((name, port)) => (name, port.parse().map_err(|_| format!("invalid port {port:?}"))?),
@@ -85,7 +82,7 @@ mod tests {
             [
                 "Failed to resolve : lookup : no such host",
                 "Failed to resolve h:x: invalid port \"x\"",
-                "Failed to resolve provider=aws tag=x: discovery in clouds is not supported: name hosts",
+                "Failed to resolve provider=aws tag=x: cloud auto-join is not supported; use host names or IP addresses",
             ]
         );
     }

@@ -1,8 +1,7 @@
-//! What a pool keeps on disk: its keys, in Consul's format, and whom to look for at the next start.
+//! The gossip files: the keyring, in Consul's format, and the members to rejoin at the next start.
 //!
-//! Both lie in `serf/` of the data folder, readable by their owner alone, and
-//! are replaced whole, so that a crash leaves the old one or the new one.
-//! Peers are written when they change and not otherwise.
+//! Both are in `serf/` under the data directory, readable only by their owner, and replaced atomically. The member list
+//! is written only when it changes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -65,7 +64,7 @@ impl Files {
         let keys: Result<Vec<Key>, String> = texts.iter().map(|text| decode_key(text)).collect();
         let ring = KeyRing::new(keys.map_err(|error| explain(&error))?);
         if ring.is_empty() {
-            return Err(explain(&"it contains no keys: remove it or restore it"));
+            return Err(explain(&"the file contains no keys: remove it or restore it"));
         }
         if configured.is_some_and(|key| ring.primary() != Some(&key)) {
             tracing::warn!("Keyring file present, the `encrypt` key is ignored: {}", self.keys.display());

@@ -1,8 +1,7 @@
-//! What the rest of the agent can ask of its pool.
+//! The handle through which the agent uses its gossip pool.
 //!
-//! Cheap to clone. The roster and the events heard are published: reading them
-//! costs nothing and waiting for a change is a future. Everything else goes
-//! through the loop and comes back.
+//! It is cheap to clone. The roster and received events are read without locking and can be watched. All other
+//! operations are requests to the gossip task.
 
 use std::fmt;
 use std::net::SocketAddr;

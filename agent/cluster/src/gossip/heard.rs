@@ -1,7 +1,7 @@
-//! The user events that concern this agent, and the index that clients wait from.
+//! The user events that apply to this agent, and their index for blocking queries.
 //!
-//! Every member passes every event on; one with filters concerns only the
-//! members whose node, services and tags match them.
+//! Every member forwards every event. An event with filters applies only to members whose node, services and tags
+//! match.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The loop around the gossip machine: sockets, files, and a handle for the rest of the agent.
+//! Runs the gossip state machine: sockets, files, and a handle for the rest of the agent.
 //!
 //! ```text
 //!  UDP 8301 ──────────────┐            ┌─> roster: who is in the pool, published when it changes
@@ -7,8 +7,7 @@
 //!  time ──────────────────┘            └─> the log (notes.rs)
 //! ```
 //!
-//! Every rule is in [`agent_core::gossip`]; this room decides nothing about
-//! members. What comes from outside is bounded in number, size and time.
+//! All protocol rules are in [`agent_core::gossip`]. Network input is bounded in count, size and time.
 
 mod addresses;
 mod files;
@@ -79,7 +78,8 @@ impl fmt::Display for StartError {
         match self {
             StartError::Bind { address, error } if error.kind() == io::ErrorKind::AddrInUse => write!(
                 f,
-                "could not listen for gossip on {address}: bind: address already in use: stop what listens there or set ports.serf_lan"
+                "could not listen for gossip on {address}: bind: address already in use: stop the process that \
+                 uses the port or set ports.serf_lan"
             ),
             StartError::Bind { address, error } => write!(f, "could not listen for gossip on {address}: {error}"),
             StartError::File(reason) => f.write_str(reason),

@@ -1,7 +1,6 @@
-//! What happens in a pool, as lines of the log.
+//! Logs gossip events.
 //!
-//! Members that come and go in Consul's words, which people search for; what
-//! is refused as warnings. Decides nothing.
+//! Membership changes use Consul's wording, which operators search for. Rejected input is logged as a warning.
 
 use agent_core::gossip::{Event, Member, Note};
 
@@ -44,17 +43,19 @@ pub(super) fn note(note: &Note) {
             tracing::warn!(%address, "refused an address outside serf_lan_allowed_cidrs");
         }
         Note::NameConflict { name, ours, theirs } => {
-            tracing::error!(node = %name, holder = %ours, refused = %theirs, "two members claim one name: rename one of them");
+            tracing::error!(node = %name, holder = %ours, refused = %theirs, "two members claim the same node name: rename one of them");
         }
         Note::IdConflict { name, holder } => {
-            tracing::error!(node = %name, holder = %holder, "two members claim one node id: the later one is refused");
+            tracing::error!(node = %name, holder = %holder, "two members claim the same node ID: the newer member is rejected");
         }
         Note::DatagramsBlocked { name, address } => {
             tracing::warn!(node = %name, %address, "Was able to connect over TCP but UDP probes failed, network may be misconfigured");
         }
         Note::Refuted { accuser } => tracing::warn!(from = %accuser, "Refuting a suspect message"),
         Note::Suspected { name } => tracing::info!(node = %name, "Suspect node has failed, no acks received"),
-        Note::PoolFull { name } => tracing::error!(node = %name, "refused a member: the pool is full"),
+        Note::PoolFull { name } => {
+            tracing::error!(node = %name, "rejected a member: the gossip pool has reached its size limit")
+        }
         Note::ExchangeRefused { address, reason } => {
             tracing::warn!(%address, %reason, "a member refused to exchange gossip state");
         }

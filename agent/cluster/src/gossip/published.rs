@@ -1,7 +1,6 @@
-//! A value that one publishes and many wait for.
+//! A value with one publisher and many subscribers.
 //!
-//! Owns the order in which they wake: first come, first served, so that two
-//! runs of one simulation agree. Reading takes no lock and waits for nobody.
+//! Subscribers wake in FIFO order, which keeps simulations deterministic. Reads take no lock.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Joins the peers of the last run, once, when an agent starts.
+//! Rejoins the members of the previous run, once at startup.
 
 use std::net::SocketAddr;
 

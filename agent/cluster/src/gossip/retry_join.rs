@@ -1,8 +1,7 @@
-//! Joins the addresses of `retry_join`, and keeps the agent in its cluster.
+//! Joins the `retry_join` addresses, and rejoins after losing the cluster.
 //!
-//! They are asked until one answers, and again whenever this agent has lost
-//! every agent that it needs: hosts are replaced, and names lead to other
-//! addresses than before.
+//! The addresses are tried until one responds, and again whenever the agent has lost all the members that it needs,
+//! because hosts are replaced and names can resolve to new addresses.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -1,9 +1,6 @@
-//! What gossip's members are to the catalog and to Raft.
+//! Converts gossip members into the inputs of catalog reconciliation and autopilot.
 //!
-//! Turns names, addresses and tags into the members of
-//! [`agent_core::leader::reconcile`] and the servers of [`agent_core::leader::autopilot`].
-//! Members of another data centre and servers whose tags make no sense are
-//! left out.
+//! Members of other datacenters and servers with invalid tags are ignored.
 
 use std::net::SocketAddr;
 

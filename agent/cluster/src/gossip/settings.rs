@@ -1,6 +1,4 @@
-//! What a pool is started with, from the agent's configuration.
-//!
-//! Owns the tags by which Consul's agents know each other. Reads no files.
+//! Gossip settings derived from the agent's configuration, including Consul's member tags.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -161,7 +159,7 @@ impl PoolSettings {
         let address = SocketAddr::new(self.advertise.ip(), port);
         let tags = Tags::new(self.identity.tags()).unwrap_or_else(|error| {
             // Only a very long name of a data centre makes them too large; without tags nobody knows what we are.
-            tracing::error!(%error, "the tags of this agent do not fit: choose a shorter name for the data centre");
+            tracing::error!(%error, "this agent's gossip tags are too large: choose a shorter datacenter name");
             Tags::default()
         });
         gossip::Config {

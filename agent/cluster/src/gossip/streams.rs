@@ -1,8 +1,7 @@
-//! Streams of a pool: one frame there, one frame back.
+//! Gossip over TCP: one request frame and one response frame per connection.
 //!
-//! Owns their bounds: how many at a time, how many of one address, how long,
-//! and how many may be large. What a peer only announces costs no memory.
-//! What the frames say is the machine's business.
+//! Limits the total and per-address connections, their duration, and the number of large frames. Memory is allocated
+//! for bytes received, not for the announced length.
 
 use std::collections::BTreeMap;
 use std::io;

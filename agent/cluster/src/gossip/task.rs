@@ -1,6 +1,6 @@
-//! The loop: what happens becomes an input of the machine, and its outputs are performed.
+//! The gossip task: feeds inputs to the state machine and performs its outputs.
 //!
-//! Owns the sockets and who waits for which answer. Holds no rule of the pool.
+//! It owns the sockets and the pending requests, and contains no protocol rules.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -116,7 +116,7 @@ pub(super) async fn run(parts: Parts, published: Published, mut stop: watch::Rec
                 Ok((size, from)) => Wake::Datagram(from, buffer[..size].to_vec()),
                 Err(error) => {
                     // Such as the news that an earlier datagram found nobody.
-                    tracing::trace!(%error, "could not receive a datagram");
+                    tracing::trace!(%error, "could not receive a gossip packet");
                     Wake::Nothing
                 }
             },
@@ -207,7 +207,7 @@ impl Task {
     async fn send(&self, to: SocketAddr, bytes: &[u8]) {
         if let Err(error) = self.socket.send(bytes, to).await {
             // Losing a datagram is harmless; the machine notices what matters.
-            tracing::trace!(%to, %error, "could not send a datagram");
+            tracing::trace!(%to, %error, "could not send a gossip packet");
         }
     }
 

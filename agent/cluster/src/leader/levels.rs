@@ -1,8 +1,8 @@
-//! The level of the data centre on this server: whether it is reached, who wants it, who is in the way.
+//! The datacenter's feature level: whether a level is reached, requested, or blocked by older agents.
 //!
-//! The rules are in [`agent_core::level`]. A wish travels as a gossip tag, and the leader alone raises the level, in the
-//! loop that also adds servers: so no older server gets in between. A tag needs no message that an older leader would
-//! not know, and reaches the next leader as well. Nobody writes anything as long as nobody wants a level.
+//! The rules are in [`agent_core::level`]. Only the leader raises the level, in the loop that also adds servers, so an
+//! older server cannot join in between. A request is a gossip tag, which older leaders ignore and later leaders also
+//! see. Nothing is written until a level is requested.
 
 use std::fmt;
 use std::sync::Arc;
@@ -39,7 +39,11 @@ impl fmt::Display for Older {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Older { level, agents } = self;
         let (release, agents) = (release(*level), agents.join(", "));
-        write!(f, "every agent must run lictor {release} first; older, or not heard yet: {agents}")
+        write!(
+            f,
+            "every agent must run lictor {release} first; these agents are older or have not reported a \
+         version: {agents}"
+        )
     }
 }
 
@@ -181,7 +185,10 @@ mod tests {
         levels.want(1);
         levels.saw(view(&[("n1", 1), ("n2", 0), ("n3", 0)]));
         let older = levels.reach(1).await.unwrap_err();
-        assert_eq!(older.to_string(), "every agent must run lictor 0.2 first; older, or not heard yet: n2, n3");
+        assert_eq!(
+            older.to_string(),
+            "every agent must run lictor 0.2 first; these agents are older or have not reported a version: n2, n3"
+        );
         assert_eq!(levels.wish(), 1);
     }
 }

@@ -1,8 +1,7 @@
-//! What only the leader does: registers members, ends sessions, forgets tombstones and documents that have expired.
+//! The leader's duties: registers members, expires sessions and documents, and reaps tombstones.
 //!
-//! The rules are in `agent_core::{reconcile, session_timer, tombstone_timer, document_timer}`;
-//! this loop tells them what happened and proposes what they ask for. While
-//! another server leads it only listens.
+//! The rules are state machines in `agent_core`. This loop feeds them events and proposes their commands. On a follower
+//! it only waits for leadership.
 
 pub mod levels;
 pub mod propose;
@@ -224,7 +223,8 @@ impl Duties {
                 session_timer::Output::Expire(id) => {
                     tracing::debug!(session = %id, "Session TTL expired");
                     let command = Command::SessionDestroy { id };
-                    timed(deps, Timer::SessionInvalidate, propose(deps, command, "end an expired session")).await;
+                    timed(deps, Timer::SessionInvalidate, propose(deps, command, "invalidate an expired session"))
+                        .await;
                 }
             }
         }
@@ -246,7 +246,7 @@ impl Duties {
         let (now, wall_ms) = (deps.env.now(), deps.env.clock.wall_ms());
         let due = deps.store.read(|state| self.documents.step(now, document_timer::Input::Leads(state, wall_ms)));
         if let Some(document_timer::Output::Expire(command)) = due {
-            propose(deps, command, "remove what has expired").await;
+            propose(deps, command, "remove expired records").await;
         }
     }
 }

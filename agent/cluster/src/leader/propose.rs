@@ -1,5 +1,6 @@
-//! Every command this agent proposes goes through here: it is held back while older agents would not understand it, and is
-//! counted and timed. Also makes what proposals carry beside it.
+//! The single path by which this agent proposes commands.
+//!
+//! It holds back commands that older agents cannot read, records metrics, and generates proposal IDs and timestamps.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -1,9 +1,7 @@
-//! The loop that forms a cluster and cares for its servers.
+//! The loop that bootstraps a cluster and runs autopilot.
 //!
-//! Tells the rules of [`agent_core::leader::autopilot`] what gossip and Raft see, and
-//! does what they say: one change of the membership at a time. The first leader
-//! writes the settings down for all. A lone server that hears of no other
-//! sleeps until it does.
+//! It passes the gossip and Raft state to autopilot and applies one membership change at a time. The first leader
+//! stores the autopilot configuration. A single server sleeps until it discovers another.
 
 mod health;
 mod level;

@@ -1,9 +1,7 @@
-//! Where the servers are now, by node id.
+//! The current addresses of servers, by node ID.
 //!
-//! Owns the answer to Raft's question of where a member is, which the
-//! membership does not know when addresses changed while servers were off.
-//! Read from gossip's roster, and again when that has changed: Raft asks for
-//! every message.
+//! The Raft membership is outdated if addresses changed while servers were down. Raft looks up an address for every
+//! message, so the map is cached until the gossip roster changes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

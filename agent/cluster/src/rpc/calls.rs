@@ -1,8 +1,7 @@
-//! The side of a connection that asks: who waits for which answer.
+//! The client side of an RPC connection: matches responses to pending calls.
 //!
-//! Owns the certainty that callers need when a connection ends: a request that
-//! was never handed to the system has certainly not been received. Answers to
-//! nobody, since whoever asked has given up, are dropped.
+//! When a connection ends, each caller learns whether its request may have been received. Responses to canceled calls
+//! are dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +53,7 @@ impl Answer {
             (ReplyHead::Done, payload) => Ok(payload),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
             (ReplyHead::Http { .. } | ReplyHead::Dns(_), _) => {
-                Err(CallError::Lost("the answer is of the wrong kind".to_owned()))
+                Err(CallError::Lost("unexpected response type".to_owned()))
             }
         }
     }
@@ -340,7 +339,7 @@ impl Asking {
             _ => false,
         });
         if full {
-            Err(FrameError::Damaged("the peer sent more of a streamed answer than its credit allows".to_owned()))
+            Err(FrameError::Damaged("the peer exceeded the flow control window of a streamed response".to_owned()))
         } else {
             Ok(())
         }

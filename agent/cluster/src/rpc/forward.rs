@@ -1,7 +1,6 @@
-//! The asking side: HTTP requests and DNS questions, answered by a server as if they had come in there.
+//! Forwards HTTP requests and DNS questions to a server, which handles them like local ones.
 //!
-//! A client keeps no state: what it is asked goes over whole, and what comes
-//! back is passed on as it comes. Knows how messages of HTTP travel, and no rule of HTTP.
+//! Requests are sent whole, and responses are streamed back as they arrive.
 
 use std::net::SocketAddr;
 
@@ -83,7 +82,7 @@ impl Pool {
             (ReplyHead::Http { status, headers }, body) => (status, header_map(&headers, answer.message()), body),
             (ReplyHead::Refused(why), _) => return Err(CallError::Refused(why.into_owned())),
             (ReplyHead::Done | ReplyHead::Dns(_), _) => {
-                return Err(CallError::Lost("the answer is not an HTTP response".to_owned()));
+                return Err(CallError::Lost("the server did not return an HTTP response".to_owned()));
             }
         };
         let status = StatusCode::from_u16(status).map_err(|error| CallError::Lost(error.to_string()))?;
@@ -113,12 +112,12 @@ impl Pool {
         let answer = self.call(to, Lane::Requests, &head, packet).await?;
         match answer.open()? {
             (ReplyHead::Dns(_), packet) if packet.len() > MESSAGE_BYTES_MAX => {
-                Err(CallError::Lost("the answer is longer than a DNS message may be".to_owned()))
+                Err(CallError::Lost("the server's response exceeds the maximum DNS message size".to_owned()))
             }
             (ReplyHead::Dns(head), packet) => Ok(DnsAnswer { head, packet }),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
             (ReplyHead::Done | ReplyHead::Http { .. }, _) => {
-                Err(CallError::Lost("the answer is not a DNS answer".to_owned()))
+                Err(CallError::Lost("the server did not return a DNS response".to_owned()))
             }
         }
     }

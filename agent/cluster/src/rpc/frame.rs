@@ -1,8 +1,7 @@
-//! What requests and answers say: the head of a message, in front of its payload.
+//! The heads of RPC requests and responses.
 //!
-//! The head is small and says what the payload is. How messages travel is told
-//! in `wire.rs`; whatever comes in is bounded there before it is kept, and a
-//! peer of another version is turned away before anything is read.
+//! A head is small and describes the payload that follows. `wire.rs` defines the framing, bounds all input, and rejects
+//! other protocol versions.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -212,7 +211,7 @@ impl fmt::Display for FrameError {
             FrameError::Foreign => f.write_str("the peer does not speak lictor's RPC protocol"),
             FrameError::TooLarge(max) => write!(f, "RPC message is larger than {max} bytes"),
             FrameError::Damaged(why) => write!(f, "RPC message cannot be decoded: {why}"),
-            FrameError::Silent => f.write_str("the peer stopped answering"),
+            FrameError::Silent => f.write_str("the peer stopped responding"),
             FrameError::Broken(why) => write!(f, "RPC connection broke: {why}"),
         }
     }

@@ -1,10 +1,8 @@
-//! One connection, whichever side opened it: what waits to be written, and the task that reads and writes.
+//! The send queue and I/O task of one RPC connection, on either side.
 //!
-//! Everything that is ready leaves with one write: whoever has something to
-//! say puts it into [`Out`] and wakes the task, which lets others that are ready
-//! do so too before it writes. Owns the order of what leaves, keep-alive, and
-//! the pause of a reader whose peer takes no answers. What frames mean is the
-//! business of [`Side`], in `calls.rs` and `serving.rs`.
+//! Senders add frames to [`Out`] and wake the task, which yields once so that all ready frames leave in one write. The
+//! task also handles ordering, keep-alives and backpressure. [`Side`], implemented in `calls.rs` and `serving.rs`,
+//! interprets the frames.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -339,7 +337,7 @@ impl<T: Send> Link<T> {
         while timeout(TAKE_TIMEOUT, &mut room).await.is_err() {
             let now = self.lock().out.taken;
             if std::mem::replace(&mut taken, now) == now {
-                return Err(FrameError::Broken("the peer is not reading its answers".to_owned()));
+                return Err(FrameError::Broken("the peer is not reading its responses".to_owned()));
             }
         }
         let mut state = self.lock();

@@ -1,4 +1,4 @@
-//! Agents talk to servers, and servers to each other: frames over TCP on port 8300.
+//! RPC from agents to servers: multiplexed frames over TCP on port 8300.
 //!
 //! ```text
 //! transport.rs  Raft's messages ─┐                                        ┌─ Consensus::handle
@@ -6,12 +6,10 @@
 //!                                        wire.rs: frames   frame.rs: what messages say
 //! ```
 //!
-//! Requests and answers carry numbers, so thousands of blocking queries share a
-//! connection, and whatever is ready leaves with one write. A peer has three connections or four, so that a heartbeat never waits
-//! behind a snapshot or a flood of queries. Who speaks another version or
-//! belongs to another data centre or cluster is turned away with the first
-//! request, before anything is acted upon. `address_book.rs` says where a
-//! member of Raft's is now. `tunnel.rs` has connections that carry something else.
+//! Requests have IDs, so thousands of blocking queries share a connection. Each peer has 3 or 4 connections, so a
+//! heartbeat never waits behind a snapshot or a burst of queries. A peer with another protocol version, datacenter or
+//! cluster is rejected at its first request. `address_book.rs` locates Raft members, and `tunnel.rs` proxies mesh
+//! connections.
 
 mod address_book;
 mod calls;

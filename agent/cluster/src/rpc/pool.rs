@@ -1,8 +1,7 @@
-//! The side that asks: connections to peers, opened when needed and kept.
+//! The pool of outgoing RPC connections, opened on demand.
 //!
-//! Owns one connection per peer and lane, a second one for many requests, the pause after one that failed, and
-//! the certainty that callers need: whether a request that was not answered can
-//! have been received. Bounded by its callers: it queues nothing of its own.
+//! It keeps one connection per peer and lane, adds a second under load, and backs off after a failure. An error states
+//! whether the request may have been received. The pool has no queue of its own.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -90,7 +89,7 @@ pub async fn enrol(stream: Box<dyn Stream>, request: Bytes) -> Result<Bytes, Cal
     let calling = Calling::start(stream);
     match timeout(ENROL_TIMEOUT, calling.call(&Head::Enrol, request)).await {
         Ok(answer) => answer?.done(),
-        Err(_) => Err(CallError::Lost("no answer in time".to_owned())),
+        Err(_) => Err(CallError::Lost("timed out".to_owned())),
     }
 }
 
@@ -192,7 +191,7 @@ impl Pool {
     /// [`CallError`].
     pub async fn call(&self, to: SocketAddr, lane: Lane, head: &Head<'_>, payload: Bytes) -> Result<Answer, CallError> {
         if payload.len() > PAYLOAD_BYTES_MAX {
-            return Err(CallError::NotSent(format!("a request has at most {PAYLOAD_BYTES_MAX} bytes")));
+            return Err(CallError::NotSent(format!("the request exceeds the limit of {PAYLOAD_BYTES_MAX} bytes")));
         }
         let peer = self.peer(to);
         let (line, _waiting) = peer.choose(lane);
@@ -264,7 +263,7 @@ impl Pool {
         if opening.not_before.is_some_and(|at| Instant::now() < at) {
             return Err(opening.why.clone());
         }
-        match timeout(CONNECT_TIMEOUT, self.open(to)).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+        match timeout(CONNECT_TIMEOUT, self.open(to)).await.unwrap_or_else(|_| Err("timed out".to_owned())) {
             Ok(open) => {
                 *opening = Opening::default();
                 let calling = Arc::clone(&open.calling);

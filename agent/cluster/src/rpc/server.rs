@@ -1,8 +1,7 @@
-//! The side that is asked: reads requests off port 8300 and hands them to [`Serve`].
+//! The RPC listener: reads requests on port 8300 and passes them to [`Serve`].
 //!
-//! Owns the checks of a connection's first request and all bounds: connections,
-//! streams, sizes, and the bytes of all requests together. Knows nothing of
-//! what the requests mean.
+//! It validates each connection's first request, and limits connections, streams, message sizes and total buffered
+//! bytes.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -79,7 +78,7 @@ pub trait Serve: Send + Sync + 'static {
 
     /// Gives a certificate to an agent that has none yet, or one that ends soon. `request` says why it may have one.
     fn enrol(&self, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
-        Box::pin(std::future::ready(Err("this server makes no certificates".to_owned())))
+        Box::pin(std::future::ready(Err("this server does not issue certificates".to_owned())))
     }
 
     /// Lets a data centre in that comes with an invitation: from then on this authority proves its servers.
@@ -90,7 +89,7 @@ pub trait Serve: Send + Sync + 'static {
         _secret: [u8; 16],
         _authority: Vec<u8>,
     ) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(std::future::ready(Err("this server lets no other data centre in".to_owned())))
+        Box::pin(std::future::ready(Err("this server does not accept WAN invitations".to_owned())))
     }
 
     /// Has another data centre answer a DNS question that is about it; `None` for all other questions.
@@ -113,7 +112,7 @@ pub trait Serve: Send + Sync + 'static {
         _packet: Bytes,
         _wan_addresses: bool,
     ) -> BoxFuture<'_, Result<DnsAnswer, String>> {
-        Box::pin(std::future::ready(Err("this server serves no other datacenter".to_owned())))
+        Box::pin(std::future::ready(Err("WAN federation is not enabled on this server".to_owned())))
     }
 
     /// Opens a connection to a proxy of the service mesh, for another data centre or for the peer of this name.
@@ -122,12 +121,12 @@ pub trait Serve: Send + Sync + 'static {
         _peer: Option<Arc<str>>,
         _to: ProxyAddress<'_>,
     ) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
-        Box::pin(std::future::ready(Err("this server has no service mesh".to_owned())))
+        Box::pin(std::future::ready(Err("the service mesh is not enabled on this server".to_owned())))
     }
 
     /// Lets a peer in whose certificate has proven its servers. Returns its name.
     fn peer(&self, _who: Introduction) -> BoxFuture<'static, Result<String, String>> {
-        Box::pin(std::future::ready(Err("this server has no peers".to_owned())))
+        Box::pin(std::future::ready(Err("cluster peering is not enabled on this server".to_owned())))
     }
 
     /// Takes what a peer has said of itself.
@@ -141,7 +140,7 @@ pub trait Serve: Send + Sync + 'static {
         _place: super::tunnel::Place,
         _to: ProxyAddress<'_>,
     ) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
-        Box::pin(std::future::ready(Err("this server has no service mesh".to_owned())))
+        Box::pin(std::future::ready(Err("the service mesh is not enabled on this server".to_owned())))
     }
 
     /// Answers a DNS question, at once.
@@ -460,12 +459,13 @@ impl RequestHandler {
         let who = self.identity.tls.principal(proof);
         if who.is_some() && proof.names().is_none() {
             return Err(format!(
-                "agent {node} shows no certificate, and verify_incoming asks for one: start it with an invitation, or with verify_outgoing, ca_file, cert_file and key_file"
+                "agent {node} presented no certificate, but verify_incoming requires one: start it with an \
+                 invitation, or with verify_outgoing, ca_file, cert_file and key_file"
             ));
         }
         let ours = &self.identity.datacenter;
         if !datacenter.eq_ignore_ascii_case(ours) {
-            return Err(format!("agent {node} belongs to data centre {datacenter}, this server to {ours}"));
+            return Err(format!("agent {node} belongs to datacenter {datacenter}, but this server belongs to {ours}"));
         }
         if let Some(who) = who.as_ref().filter(|who| !may(who, Asks::Query, ours)) {
             return Err(not_allowed(who));
@@ -480,5 +480,5 @@ impl RequestHandler {
 }
 
 fn not_allowed(who: &Principal) -> String {
-    format!("the certificate of this agent does not allow that: it is {who}")
+    format!("the calling agent's certificate does not permit this request: it identifies {who}")
 }

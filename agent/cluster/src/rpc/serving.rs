@@ -1,9 +1,8 @@
-//! The side of a connection that is asked: which requests are being worked on, and how their answers leave.
+//! The server side of an RPC connection: tracks requests in flight and sends their responses.
 //!
-//! A request that can be answered at once is, without a task of its own; what
-//! waits gets one, which ends when whoever asked gives up or is gone (but for
-//! Raft's messages: what was begun is finished). Owns the bounds of one
-//! connection. What the requests mean is the business of `server.rs`.
+//! A request that completes immediately needs no task. Any other gets a task, which is aborted if the caller cancels or
+//! disconnects; Raft messages always run to completion. This module enforces the per-connection limits, and `server.rs`
+//! dispatches the requests.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -199,7 +198,7 @@ impl Serving {
         }
         match timeout(READ_TIMEOUT, self.handler.budget.clone().acquire_many_owned(kib)).await {
             Ok(permit) => Ok(permit.expect("it is never closed")),
-            Err(_) => Err(FrameError::Broken("no memory for another request became free in time".to_owned())),
+            Err(_) => Err(FrameError::Broken("timed out waiting for memory to buffer the request".to_owned())),
         }
     }
 
@@ -241,7 +240,7 @@ impl Serving {
         })?;
         match is_full {
             Some(false) => self.begin(id, message, whole, permit).await,
-            Some(true) => self.refuse(id, "too many requests at once on one connection".to_owned()),
+            Some(true) => self.refuse(id, "too many concurrent requests on one connection".to_owned()),
             None => {}
         }
         Ok(())
@@ -315,7 +314,7 @@ impl Serving {
             let credit = state.side.running.get(&id).and_then(|running| running.credit.as_ref());
             match credit {
                 Some(credit) if credit.available_permits() >= PIECES_MAX => {
-                    Err(FrameError::Damaged("the peer granted more credit than a stream can have".to_owned()))
+                    Err(FrameError::Damaged("the peer granted a flow control window above the limit".to_owned()))
                 }
                 Some(credit) => {
                     credit.add_permits(1);

@@ -1,4 +1,4 @@
-//! Raft's messages over the pool.
+//! Raft's transport over the RPC connection pool.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

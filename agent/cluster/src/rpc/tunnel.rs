@@ -1,6 +1,6 @@
-//! Connections that a server opens far away for a client agent: after a question and its answer, one on port 8300 carries what comes.
+//! Mesh tunnels: after one request and response, a connection on port 8300 becomes a raw byte stream.
 //!
-//! Proxies on clients reach services of other data centres and of peers in this way: the links with those are the servers'.
+//! Only servers have WAN connections, so proxies on client agents use tunnels to reach remote datacenters and peers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -95,7 +95,7 @@ impl Pool {
                 Err(error) => Err(CallError::Lost(error.to_string())),
             }
         };
-        let late = |_| Err(CallError::Lost("the server did not answer in time".to_owned()));
+        let late = |_| Err(CallError::Lost("timed out waiting for the server".to_owned()));
         timeout(OPEN_TIMEOUT, opening).await.unwrap_or_else(late)
     }
 }
@@ -123,7 +123,7 @@ pub(super) async fn or_frames(
     match read {
         Ok(Ok(_)) if first == BEGIN => {
             if let Err(error) = carry(handler, (stream, slot), proof, deadline).await {
-                tracing::debug!(%error, "a connection for a client's proxy came to nothing");
+                tracing::debug!(%error, "could not open a mesh tunnel for a client agent's proxy");
             }
             None
         }

@@ -1,10 +1,8 @@
-//! The frames of a connection on port 8300, and how a message is put together from them.
+//! RPC framing and message reassembly.
 //!
-//! Each side begins with [`PREAMBLE`]. After that come frames: `[length of the
-//! body][kind][id][body]`, where the id is the request's that the frame is
-//! about. What does not fit into one frame takes turns with others, so nothing
-//! small waits behind something large. Pure: bytes in, frames or a reason out,
-//! and never more memory than arrived.
+//! Each side starts with [`PREAMBLE`], followed by frames: `[body length][kind][request ID][body]`. The frames of a
+//! large message are interleaved with others, so small messages do not wait behind it. The parser does no I/O and
+//! allocates only for bytes received.
 
 use super::frame::FrameError;
 
@@ -139,11 +137,11 @@ impl Partial {
     /// It is longer than `max` bytes, would fit into a frame, or does not say how long it is.
     pub fn size(body: &[u8], max: usize) -> Result<usize, FrameError> {
         let Some((size, _)) = body.split_first_chunk::<SIZE_BYTES>() else {
-            return Err(FrameError::Damaged("a message without its length".to_owned()));
+            return Err(FrameError::Damaged("a message has no length prefix".to_owned()));
         };
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
             // Each takes room from the budget, so there can't be many.
-            ..=BODY_BYTES_MAX => Err(FrameError::Damaged("a message was split that fits into one frame".to_owned())),
+            ..=BODY_BYTES_MAX => Err(FrameError::Damaged("a message that fits in one frame was split".to_owned())),
             size if size > max => Err(FrameError::TooLarge(max)),
             size => Ok(size),
         }

@@ -1,12 +1,9 @@
-//! The leader's care for the servers: who follows, who gets a vote, who goes.
+//! Autopilot: the leader's rules for adding, promoting and removing servers.
 //!
-//! [`Autopilot`] compares the servers that gossip knows with those in Raft's
-//! membership and says what to change, one step at a time. A server that
-//! appears follows first and gets its vote once it was healthy for a while, so
-//! that one which flaps costs no quorum. One that left goes at once; one that
-//! died goes only while those that remain are still a majority of what was
-//! there, unless another one came in its place under its name. See Consul's
-//! "Autopilot" page. [`founders`] is the rule by which a new cluster begins.
+//! [`Autopilot`] compares the servers in gossip with the Raft membership and returns one change at a time. A new server
+//! starts as a non-voter and is promoted after a stabilization period, so a flapping server cannot cost the quorum. A
+//! server that left is removed immediately. A failed server is removed only if a majority remains, or if another server
+//! has taken its name. See Consul's "Autopilot" page. [`founders`] selects the initial servers of a new cluster.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

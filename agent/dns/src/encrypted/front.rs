@@ -1,6 +1,6 @@
-//! Stands in front of hickory-server's listeners: takes connections in, as many as there are places, and relays them.
+//! Accepts a bounded number of connections and proxies them to hickory-server's listeners.
 //!
-//! Whoever has not said anything yet has a place of another kind, so that a crowd of silent ones drives out only its like.
+//! Connections that have sent nothing use a separate set of slots, so they cannot evict active connections.
 
 use std::net::SocketAddr;
 

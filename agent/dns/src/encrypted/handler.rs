@@ -1,4 +1,4 @@
-//! Our answers as hickory-server wants them.
+//! Adapts the agent's DNS answers to hickory-server's handler interface.
 
 use hickory_server::net::runtime::Time;
 use hickory_server::proto::op::{Header, HeaderCounts, Message};

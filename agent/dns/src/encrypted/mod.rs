@@ -1,4 +1,4 @@
-//! DNS over TLS, HTTPS and QUIC, for programs that ask across a network where others could listen.
+//! DNS over TLS, HTTPS and QUIC.
 //!
 //! ```text
 //! front.rs  accepts TCP, bounded ── over loopback ──▶ hickory-server: TLS, HTTPS ── handler.rs ──┐
@@ -6,8 +6,8 @@
 //! places.rs the bound: the oldest connection makes room for the next
 //! ```
 //!
-//! hickory-server takes any number of connections, and its listener for QUIC shakes hands with one client after the other, so that
-//! a silent one would keep all others waiting. So our listeners stand in front of the former, and in place of the latter.
+//! hickory-server does not limit connections, so a bounded proxy sits in front of it. Its QUIC listener performs
+//! handshakes sequentially, so one stalled client would block all others; the agent uses its own.
 
 mod front;
 mod handler;
@@ -105,7 +105,7 @@ pub(super) async fn start(
     if !addresses.tls.is_empty() || !addresses.https.is_empty() {
         loops.spawn(async move {
             if let Err(error) = server.block_until_done().await {
-                tracing::error!(%error, "DNS over TLS and HTTPS has ended");
+                tracing::error!(%error, "the DNS over TLS and HTTPS server has stopped");
             }
         });
     }

@@ -1,4 +1,4 @@
-//! How many connections are served at a time. Who keeps many open and says nothing can't lock others out: the oldest makes room.
+//! Limits concurrent connections. The oldest connection is evicted, so idle clients cannot lock others out.
 
 use std::collections::VecDeque;
 use std::future::Future;

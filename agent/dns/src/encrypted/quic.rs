@@ -1,4 +1,4 @@
-//! DNS over QUIC (RFC 9250): each question has a stream of its own.
+//! DNS over QUIC (RFC 9250), with one stream per question.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};

@@ -1,4 +1,4 @@
-//! `/v1/agent/check`: the checks that this agent registered, and what clients say of TTL checks.
+//! `/v1/agent/check`: local check registration and TTL updates.
 
 use agent_api::definition::{Defaults, Fields, Source, decode_check, warnings_of};
 use agent_core::filter::{Family, Filter, FilterError};

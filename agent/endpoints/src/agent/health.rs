@@ -1,4 +1,4 @@
-//! `/v1/agent/health/service`: the health of this agent's own services, told by the status code.
+//! `/v1/agent/health/service`: the health of local services, reported in the status code.
 
 use std::sync::Arc;
 

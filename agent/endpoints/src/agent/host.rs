@@ -1,4 +1,4 @@
-//! `/v1/agent/host`: the machine that the agent runs on, under the names that Consul's answer has.
+//! `/v1/agent/host`: host information, with Consul's field names.
 
 use std::collections::BTreeMap;
 use std::fs;

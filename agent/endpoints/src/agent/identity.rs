@@ -1,4 +1,4 @@
-//! `/v1/agent/self` and `version`: who this agent is and how it is doing.
+//! `/v1/agent/self` and `version`: the agent's identity, configuration and statistics.
 
 use std::collections::BTreeMap;
 

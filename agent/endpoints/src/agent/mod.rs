@@ -1,4 +1,4 @@
-//! `/v1/agent`: what any agent answers about itself, its services and checks, and its pool.
+//! `/v1/agent`: endpoints about the local agent, its services and checks, and its gossip pool.
 
 pub(super) mod check;
 pub(super) mod health;

@@ -1,4 +1,4 @@
-//! `/v1/agent/plugins`: the plugins of this agent and how their replacement goes.
+//! `/v1/agent/plugins`: local plugins and their rollout status.
 
 use agent_http::message::authorize::Access;
 use agent_http::message::{ApiError, Request, Response};

@@ -1,4 +1,4 @@
-//! `/v1/agent/members`, `join` and `force-leave`: the pool as this agent sees it.
+//! `/v1/agent/members`, `join` and `force-leave`: this agent's view of the gossip pool.
 
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
@@ -40,7 +40,7 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
 async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
     if is_wan(request) {
         let Api::Server(server) = api else {
-            return Err(ApiError::internal("only servers join other data centres: ask one of them"));
+            return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));
         };
         if request.rest().trim_start().starts_with(agent_core::ca::invitation::PREFIX) {
             // Accepting an invitation trusts the CA of another datacenter, just as creating one does.

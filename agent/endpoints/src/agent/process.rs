@@ -1,4 +1,4 @@
-//! `/v1/agent`: what concerns the process as a whole: reload, leave, maintenance, metrics, log.
+//! `/v1/agent`: reload, leave, maintenance, metrics and log streaming.
 
 use agent_core::local::Input;
 use agent_http::message::authorize::{Access, Resource};
@@ -86,7 +86,7 @@ async fn monitor(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let word = request.parameter("loglevel").filter(|word| !word.is_empty()).unwrap_or("info");
     let level =
         Level::parse(word).ok_or_else(|| ApiError::bad_request(format!("Bad request: Unknown log level: {word}")))?;
-    let log = api.log.as_ref().ok_or_else(|| ApiError::internal("this agent has no log to follow"))?;
+    let log = api.log.as_ref().ok_or_else(|| ApiError::internal("log streaming is not available on this agent"))?;
     let lines = log.follow(level, request.has("logjson"));
     let (sender, chunks) = mpsc::channel(MONITOR_LINES);
     tokio::spawn(forward(lines, sender));

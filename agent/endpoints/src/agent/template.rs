@@ -1,4 +1,4 @@
-//! `/v1/agent/templates`: the files that this agent renders, and how each of them does.
+//! `/v1/agent/templates`: the status of the templates that this agent renders.
 
 use agent_http::message::authorize::Access;
 use agent_http::message::{ApiError, Request, Response};

@@ -1,4 +1,4 @@
-//! The health of this agent's own services in one word, for load balancers that ask it.
+//! The aggregated health status of local services, for load balancers.
 
 use std::sync::Arc;
 

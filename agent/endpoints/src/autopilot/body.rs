@@ -1,8 +1,7 @@
-//! The body of `PUT /v1/operator/autopilot/configuration`, refused in the words of Go's decoder.
+//! Decodes the body of `PUT /v1/operator/autopilot/configuration`, with Go's error messages.
 //!
-//! Names are taken in any case, and one that is not known is refused: a
-//! misspelt setting would otherwise become zero. Durations are texts, or
-//! numbers of nanoseconds.
+//! Field names are case-insensitive. Unknown fields are rejected, because a misspelled setting would otherwise become
+//! zero. Durations are strings or numbers of nanoseconds.
 
 use agent_compat::duration;
 use agent_compat::go::{Fault, json_field_error, json_type_error, strconv_error};

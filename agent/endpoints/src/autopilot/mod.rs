@@ -1,4 +1,4 @@
-//! `/v1/operator/autopilot`: how the leader cares for the servers, and how they are doing.
+//! `/v1/operator/autopilot`: autopilot configuration and server health.
 
 mod body;
 

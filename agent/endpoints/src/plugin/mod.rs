@@ -1,9 +1,8 @@
-//! `/v1/plugins`, `/v1/plugin`: plugins and their files, as the servers keep them.
+//! `/v1/plugins` and `/v1/plugin`: the replicated plugin store. Consul has no equivalent.
 //!
-//! A file goes up and down in chunks, so that nothing bigger crosses between
-//! agents. The rules are the state machine's ([`agent_core::state::plugin`]);
-//! this file has one more: where `plugin_trust` is set, only files signed by one
-//! of its keys are published. Not Consul's: there is nothing there to resemble.
+//! Files are transferred in chunks, which bounds the messages between agents. The rules are in
+//! [`agent_core::state::plugin`]. In addition, if `plugin_trust` is set, only files signed by one of its keys can be
+//! published.
 
 pub mod fetch;
 pub mod files;
@@ -95,7 +94,7 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let offset = uint(request, "offset")?.ok_or_else(|| missing("offset"))?;
     // The log would keep what the state machine refuses.
     if request.body.len() as u64 > CHUNK_BYTES {
-        let (bytes, text) = (request.body.len(), format!("and may have {CHUNK_BYTES}"));
+        let (bytes, text) = (request.body.len(), format!("but the limit is {CHUNK_BYTES}"));
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the chunk has {bytes} bytes, {text}")));
     }
     let bytes = request.body[..].into();
@@ -119,7 +118,8 @@ async fn chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         barrier(api, Consistency::Default).await?;
         found = api.store.read(|state| piece(state, &digest, offset));
     }
-    let (size, bytes) = found.ok_or_else(|| ApiError::not_found(format!("there is no file {digest} at {offset}")))?;
+    let (size, bytes) =
+        found.ok_or_else(|| ApiError::not_found(format!("plugin file {digest} has no chunk at offset {offset}")))?;
     let mut response = Response::text(StatusCode::OK, bytes);
     response.set_header("content-type", "application/octet-stream");
     response.set_header(SIZE_HEADER, &size.to_string());

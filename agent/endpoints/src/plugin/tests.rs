@@ -99,7 +99,7 @@ async fn what_does_not_fit_is_refused_with_the_reason() {
         (put("?offset=a&size=1"), b"x", 400, "the parameter offset is not a number: strconv.ParseUint: parsing \"a\""),
         (put("?offset=262144&size=300000"), b"x", 409, "the file is not complete: send the chunk at offset 0 next"),
         (put("?offset=0&size=16777217"), b"x", 400, "the file has 16777217 bytes, and a plugin may have 16777216"),
-        (put("?offset=0&size=262145"), &long, 413, "the chunk has 262145 bytes, and may have 262144"),
+        (put("?offset=0&size=262145"), &long, 413, "the chunk has 262145 bytes, but the limit is 262144"),
         (put("?offset=0&size=5"), b"bogus", 400, "the uploaded file has digest sha256:"),
         (
             "PUT /v1/plugin/name/Redis".to_owned(),

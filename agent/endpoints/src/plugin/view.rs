@@ -1,4 +1,4 @@
-//! Plugins as JSON: what the API answers, and what the command line and other agents read back.
+//! The JSON representation of plugins, shared by the API, the CLI and other agents.
 
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::Signature;

@@ -1,4 +1,4 @@
-//! Prepared queries as clients write them. Owns names and types of members; what makes sense is for [`Query::check`].
+//! Decodes prepared query definitions. [`Query::check`] validates them.
 
 use agent_api::definition::{DecodeError, Fields, Source};
 use agent_core::query::{Dns, Failover, Query, Template, Wanted};

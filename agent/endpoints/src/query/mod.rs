@@ -1,4 +1,4 @@
-//! `/v1/query`: prepared queries, and what they find: here, or in the data centres that they name.
+//! `/v1/query`: manages and executes prepared queries, with failover to other datacenters.
 
 mod body;
 
@@ -183,7 +183,9 @@ async fn write(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> R
     }
     let applied = api.write(Command::Documents(vec![DocumentOp::Put { document, cas: Some(cas) }])).await?;
     match applied.reply {
-        Reply::Bool(false) => Err(ApiError::new(StatusCode::CONFLICT, "somebody has changed it meanwhile: try again")),
+        Reply::Bool(false) => {
+            Err(ApiError::new(StatusCode::CONFLICT, "the prepared query was modified concurrently: try again"))
+        }
         _ => Ok(()),
     }
 }

@@ -1,8 +1,8 @@
-//! The end of a connection whose client may still be sending.
+//! Lingering close, for a client that may still be sending.
 //!
-//! The system resets a connection that is closed while bytes are unread or still on their way, and then the client can lose
-//! the answer that came before. So after the last answer only the agent's own side is closed. What still comes is read and
-//! thrown away until the client closes too: within bounds of bytes and time, and without memory for it.
+//! The kernel resets a connection that is closed with unread data, and the client can then lose the last response. The
+//! agent therefore closes only its write side, and discards input until the client closes or a byte or time limit is
+//! reached.
 
 use std::future::poll_fn;
 use std::io;

@@ -1,7 +1,6 @@
-//! Reads requests off sockets and writes responses, within bounds.
+//! The HTTP listener: reads requests and writes responses, within limits.
 //!
-//! One task a connection. A client that goes away drops the task, and with it
-//! whatever the handler was waiting for. Knows nothing of endpoints.
+//! Each connection has one task. A disconnect drops the task and cancels its handler.
 
 mod linger;
 mod origin;

@@ -1,6 +1,6 @@
-//! Pages of other sites, in a browser that reaches this agent, change nothing here.
+//! Rejects cross-origin writes from browsers.
 //!
-//! A browser sends some requests for any page and only keeps the answer from it. It says which page that is in `Origin`.
+//! A browser sends some requests for any page and only hides the response. The `Origin` header identifies the page.
 
 use agent_http::message::ApiError;
 use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, HeaderMap, HeaderName, ORIGIN};
@@ -37,7 +37,8 @@ pub(super) fn check(method: &Method, headers: &HeaderMap, limits: &Limits) -> Re
         return Ok(());
     }
     let refusal = format!(
-        "a page of another site may change nothing here: to let {origin:?}, set Access-Control-Allow-Origin to it in http_config.response_headers"
+        "cross-origin write rejected: to allow {origin:?}, set Access-Control-Allow-Origin to that origin \
+         in http_config.response_headers"
     );
     Err(ApiError::new(StatusCode::FORBIDDEN, refusal))
 }

@@ -1,7 +1,7 @@
-//! The next event of a question: all streams that ask the same from the same place by the same token wait for it together.
+//! Shares one pending event among all streams with the same query, position and token.
 //!
-//! Thousands of clients may follow one prefix. The question is asked and the event is made once for them, by a task that ends when the
-//! last of them is gone. Who lags behind has another place, and so waits for another event.
+//! Thousands of clients may watch one prefix. One task runs the query and encodes the event, and stops when its last
+//! subscriber is gone. A lagging stream has a different position and waits for a different event.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;

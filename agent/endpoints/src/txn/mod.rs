@@ -1,8 +1,7 @@
-//! `/v1/txn`: several operations, all or none.
+//! `/v1/txn`: atomic transactions.
 //!
-//! A transaction that only reads is run against a snapshot and never enters the
-//! log; its answer has the headers of a read. What an operation means and why
-//! it fails is the state machine's to say.
+//! A read-only transaction runs against the current state, never enters the log, and returns the headers of a read. The
+//! state machine defines the operations and their errors.
 
 pub mod body;
 

@@ -1,7 +1,7 @@
-//! The files of the web UI, as `build.rs` has put them into the binary, or from a folder.
+//! Serves the web UI's files, embedded by `build.rs` or read from a directory.
 //!
-//! They are below a name made of all their bytes, so that browsers keep them for good and never mix old and new; only the page
-//! that names them is asked for each time. They are sent as they are stored, compressed: every browser reads that.
+//! Asset paths contain a content hash, so browsers cache them indefinitely and never mix versions; only the index page
+//! is revalidated. Embedded files are stored and sent compressed.
 
 use std::io;
 use std::path::{Component, Path};

@@ -1,4 +1,4 @@
-//! Links as Consul's UI has them, in bookmarks, dashboards and chats: each leads to the page that shows the same.
+//! Redirects links to Consul's UI to the equivalent pages.
 
 use agent_compat::go::escape_path;
 

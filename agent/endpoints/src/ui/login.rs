@@ -1,4 +1,4 @@
-//! `/v1/internal/ui/login`: signing in to the pages with a token, and out.
+//! `/v1/internal/ui/login`: signs in to the web UI with a token, and signs out.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
     let body = request_body(&request.body)?;
     let token = text_of(&body, "Token").trim();
     if token.is_empty() {
-        return Err(ApiError::bad_request("Token is missing: give the secret ID of an ACL token"));
+        return Err(ApiError::bad_request("Token is missing: provide the secret ID of an ACL token"));
     }
     if api.access.recovery(token).is_none() {
         let answer = asked_by(api, request, "/v1/acl/token/self", token).await?;

@@ -1,4 +1,4 @@
-//! The web UI: its files, who has signed in to it, and what only its pages ask for.
+//! The web UI: its files, sessions and internal endpoints.
 
 mod files;
 mod links;

@@ -1,7 +1,7 @@
-//! Who has signed in to the pages of this agent.
+//! Web UI sessions.
 //!
-//! The browser holds a random name in a cookie that no script reads; the token stays here, in memory. The cookie counts only
-//! beside a header that pages of other sites can't send: by itself a browser sends cookies for any page.
+//! The browser holds a random session ID in an HttpOnly cookie; the token stays in the agent's memory. The cookie is
+//! accepted only with a header that cross-origin pages cannot send.
 //!
 //! Browsers also send the cookie to every other port of the host. Changing ACLs therefore requires a second value, the
 //! page key, which the page stores for its own origin. [`super::scope`] limits everything else.

@@ -1,4 +1,4 @@
-//! Checks.
+//! JSON views of health checks.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Places on the map of round trips.
+//! The JSON view of network coordinates.
 
 use agent_core::coordinate::{Coordinate, DIMENSIONS};
 use serde::Serialize;

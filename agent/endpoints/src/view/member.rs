@@ -1,4 +1,4 @@
-//! Members of the pool, as Consul's gossip shows them.
+//! The JSON view of gossip members.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,9 +1,7 @@
-//! Records as Consul prints them.
+//! JSON views of records, in Consul's format.
 //!
-//! Views borrow records and are serialised straight into the answer. Which
-//! fields are printed, in which order, and whether emptiness is `null`, `[]`,
-//! `{}` or nothing at all follows the real Consul 1.8.7, field by field: client
-//! libraries in several languages depend on it. Never decides what is listed.
+//! Views borrow records and serialize directly into the response. The fields, their order and their empty forms
+//! (`null`, `[]`, `{}` or omitted) match Consul 1.8.7, because client libraries depend on them. Views do not filter.
 
 mod check;
 mod coordinate;

@@ -1,4 +1,4 @@
-//! Nodes.
+//! The JSON view of nodes.
 
 use agent_core::state::tables::{Index, Node};
 use serde::Serialize;

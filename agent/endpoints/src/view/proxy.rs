@@ -1,7 +1,6 @@
-//! The `Proxy` and `Connect` parts of services.
+//! The `Proxy` and `Connect` fields of services.
 //!
-//! The catalog and the agent print upstreams differently: the catalog spells
-//! out an empty data centre and configuration, the agent leaves them away.
+//! Catalog endpoints include an upstream's empty datacenter and configuration; agent endpoints omit them.
 
 use agent_api::definition::{MeshGateway, Proxy, Upstream};
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! Service instances, in the four forms Consul has for them.
+//! Consul's four JSON views of a service instance.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! May this token do that? Every handler asks. The questions are those of [`agent_core::acl`].
+//! The permission checks that handlers apply to a request's token. The rules are in [`agent_core::acl`].
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,9 +1,8 @@
-//! JSON bodies, refused in the words of Go's decoder.
+//! Decodes JSON request bodies, with Go's error messages.
 //!
-//! Clients print these texts, and some match on them. Like Go's stream decoder
-//! it reads the first value and ignores what follows. Unlike it, it reads what
-//! Windows makes of a text: a byte order mark, or UTF-16. The depth of a body is
-//! bounded by the parser, its size by the route.
+//! Some clients match on these messages. Like Go's stream decoder, it reads the first value and ignores the rest. It
+//! also accepts a byte order mark and UTF-16, which Windows tools produce. The parser bounds the depth, and the route
+//! bounds the size.
 
 use std::borrow::Cow;
 
@@ -29,7 +28,7 @@ pub fn request_body(body: &[u8]) -> Result<Value, ApiError> {
 pub fn first_value(body: &[u8]) -> Result<Value, String> {
     let (text, replaced) = decode(body)?;
     if let Some(why) = replaced {
-        tracing::warn!("letters of a request's JSON are replaced by U+FFFD: {why}");
+        tracing::warn!("replaced invalid characters in a JSON request body with U+FFFD: {why}");
     }
     if text.trim_ascii().is_empty() {
         return Err("EOF".to_owned());

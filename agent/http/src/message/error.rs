@@ -1,6 +1,6 @@
-//! What went wrong, as clients see it: the one place that turns errors into responses.
+//! API errors and their conversion to responses.
 //!
-//! Consul answers errors in plain text, and most of them with 500; clients match on both.
+//! Consul returns errors as plain text, mostly with status 500. Clients match on both.
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
-//! HTTP messages as handlers know them: requests, responses, errors and JSON, without sockets and endpoints.
+//! Requests, responses, errors and JSON, independent of sockets and endpoints.
 //!
-//! Agents also pass them on to each other.
+//! Agents also forward these messages to each other.
 
 pub mod authorize;
 pub mod decode;

@@ -1,10 +1,8 @@
-//! The paths that Go's router does not take as they come.
+//! Path normalization, compatible with Go's router.
 //!
-//! Like it we answer 301 to a path with empty or dot segments, naming the clean
-//! one, and to a prefix without its slash, naming it with one. Clients built
-//! against Consul have come to rely on both. Where it would do harm we don't: a
-//! write is answered as if its path were clean, since clients that follow leave
-//! its body behind, and keys are taken as they come.
+//! A path with empty or dot segments, or a prefix without its trailing slash, gets a 301 to the normalized path. Consul
+//! clients rely on both. There are two exceptions: a write is served directly, because clients drop the body on a
+//! redirect, and KV keys are used as written.
 
 use agent_compat::go::escape_path;
 use hyper::{Method, StatusCode};

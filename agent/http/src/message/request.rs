@@ -1,4 +1,4 @@
-//! A request, taken apart: path, query parameters, token, body. URL escapes are undone once, here.
+//! A parsed request: path, query parameters, token and body. URL escapes are decoded once, here.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,4 @@
-//! Records in memory: the disk of `-dev`, and the image a simulated disk works on.
-//!
-//! Owns ordered maps of bytes; forgets everything with the process.
+//! In-memory storage, for `-dev` and as the contents of a simulated disk.
 
 use std::collections::BTreeMap;
 use std::io;

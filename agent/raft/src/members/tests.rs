@@ -476,7 +476,7 @@ async fn messages_that_are_not_for_us_are_refused() {
         (heartbeat(Envelope { to: 9, ..ours }), Refused::OtherServer),
         (newer, Refused::Version(WIRE_VERSION + 1)),
         (long, Refused::Damaged("1 unexpected bytes after its end".into())),
-        (Vec::new(), Refused::Damaged("it is empty".into())),
+        (Vec::new(), Refused::Damaged("the message is empty".into())),
     ];
 
     for (message, refused) in cases {

@@ -1,7 +1,7 @@
-//! Sends metrics to collectors as they come in: to statsd and dogstatsd by datagrams, to statsite on a connection.
+//! Sends metrics to statsd and DogStatsD over UDP, and to statsite over TCP.
 //!
-//! What comes in during a moment is sent together: counters as their sum, times one by one, since collectors take quantiles of them.
-//! Gauges follow every ten seconds. A collector that can't be reached misses what it would have been sent: nothing is kept for it.
+//! Values are batched briefly. Counters are summed; timings are sent individually, because collectors compute
+//! quantiles. Gauges are sent every 10 seconds. Nothing is buffered for an unreachable collector.
 
 use std::fmt::Write as _;
 use std::io;
@@ -111,12 +111,12 @@ impl Link {
         let sent = timeout(SEND_TIMEOUT, self.try_send(&packets)).await;
         let address = &self.collector.address;
         match sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(()) if self.is_lost => tracing::info!(address, "metrics are sent again"),
+            Ok(()) if self.is_lost => tracing::info!(address, "resumed sending metrics"),
             Ok(()) => {}
             Err(error) => {
                 self.socket = None;
                 if !self.is_lost {
-                    tracing::warn!(address, %error, "could not send metrics: going on without until the collector is back");
+                    tracing::warn!(address, %error, "could not send metrics: discarding them until the collector is reachable");
                 }
                 self.is_lost = true;
                 return;

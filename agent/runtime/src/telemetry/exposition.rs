@@ -1,7 +1,6 @@
-//! How metrics are written: Consul's JSON and the Prometheus text format.
+//! Encodes metrics as Consul's JSON and in the Prometheus text format.
 //!
-//! Field order and number forms are those of Consul 1.8.7. Knows nothing of
-//! where values come from.
+//! Field order and number formats match Consul 1.8.7.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

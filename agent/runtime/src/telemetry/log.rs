@@ -1,10 +1,8 @@
-//! Log lines: one format for people, one for machines, one writer thread.
+//! Formats log lines as text or JSON, and writes them on one thread.
 //!
-//! `2026-01-02T15:04:05.000Z [INFO]  agent: message: key=value`, or one JSON
-//! object a line with `@level`, `@message`, `@module`, `@timestamp`, as Consul
-//! writes them. Lines go to standard output, to a file with rotation, to syslog,
-//! and to whoever follows `/v1/agent/monitor`. A writer that can't keep up costs lines
-//! (they are counted and reported), never time.
+//! The formats are Consul's: `2026-01-02T15:04:05.000Z [INFO]  agent: message: key=value`, or one JSON object per line
+//! with `@level`, `@message`, `@module` and `@timestamp`. Lines go to standard output, a rotated file, syslog and
+//! `/v1/agent/monitor`. A slow output never blocks the agent: lines are dropped, counted and reported.
 
 use std::fmt::{self, Write as _};
 use std::io::{self, Write as _};

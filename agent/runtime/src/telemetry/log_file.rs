@@ -1,8 +1,7 @@
-//! The log file, and the next one when it is too big or too old.
+//! The log file, rotated by size and age.
 //!
-//! Named as Consul names them: `-log-file=/var/log/agent.log` writes
-//! `/var/log/agent-<nanoseconds>.log`, each file called after the moment it was
-//! begun. Only files that carry such a name are ever removed.
+//! As in Consul, `-log-file=/var/log/agent.log` writes `/var/log/agent-<nanoseconds>.log`, named after its creation
+//! time. Only files that match this pattern are ever removed.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -113,7 +112,7 @@ fn begin(folder: &Path, stem: &str, extension: &str, now_ms: u64) -> io::Result<
             opened => return Ok((path, opened?)),
         }
     }
-    Err(io::Error::new(io::ErrorKind::AlreadyExists, "too many log files of one moment"))
+    Err(io::Error::new(io::ErrorKind::AlreadyExists, "too many log files with the same timestamp"))
 }
 
 #[cfg(test)]

@@ -1,10 +1,8 @@
-//! The metrics of one agent: where values go in, and what is shown of them.
+//! The metrics registry of one agent.
 //!
-//! Every series has its place from the start and its memory from its first value
-//! on, so recording allocates nothing, looks nothing up and shares no lock with
-//! another series. `/v1/agent/metrics` shows the ten-second interval that ended
-//! last, the Prometheus form everything since the start. Gauges are not kept:
-//! whoever reads brings them.
+//! Every series has a fixed slot and allocates only for its first value, so recording needs no lookup and shares no
+//! lock with another series. `/v1/agent/metrics` reports the last complete 10-second interval; the Prometheus format
+//! reports totals since startup. The reader supplies the gauges.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -1,8 +1,7 @@
-//! What an operator sees of a running agent: log lines and metrics.
+//! Logs and metrics. Nothing here blocks the caller.
 //!
-//! [`log`] formats lines as Consul's users know them and hands them to one
-//! writer thread; [`metrics`] keeps counters and timers of ten-second intervals,
-//! [`exposition`] writes them, and [`collector`] sends them to where they are gathered. Nothing here blocks the caller.
+//! [`log`] formats lines like Consul and passes them to a writer thread. [`metrics`] aggregates counters and timers,
+//! [`exposition`] encodes them, and [`collector`] sends them to external collectors.
 
 pub mod collector;
 pub mod exposition;

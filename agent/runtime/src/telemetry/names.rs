@@ -1,7 +1,6 @@
-//! What is counted and timed, and under which names it is shown.
+//! The names of counters and timers.
 //!
-//! Names and meaning are Consul's (its telemetry page). They are fixed here, and
-//! so is their number: nothing that a client sends can make a new one.
+//! Names and meanings follow Consul's telemetry page. The set is fixed, so no request can create a new series.
 
 /// Something that is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Where log lines go beside the console: a file, and the log daemon of this machine.
+//! Log outputs other than the console: a file and syslog.
 
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};

@@ -1,9 +1,7 @@
-//! One series of values: what came in during the running interval, the one before, and since the start.
+//! One metric series: the current interval, the previous interval and the total since startup.
 //!
-//! Intervals have numbers (wall time divided by their length), and a series looks
-//! at them only when a value comes in or somebody reads. Nothing has to tick, so
-//! an idle agent stays idle. Threads write to parts of their own, because memory
-//! that two processors write in turns costs more than everything else here.
+//! Intervals are numbered by wall time and advance only on a read or write, so an idle agent needs no timer. Each
+//! thread writes to its own shard to avoid cache line contention.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};

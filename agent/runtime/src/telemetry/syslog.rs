@@ -1,4 +1,4 @@
-//! The log daemon of this machine: a datagram for each line, as syslog(3) sends them.
+//! Sends each log line to the local syslog daemon as a datagram, like syslog(3).
 
 use std::io;
 use std::os::unix::net::UnixDatagram;
@@ -35,7 +35,7 @@ impl SyslogOptions {
         let wanted = facility.to_ascii_uppercase();
         let number = FACILITIES.iter().position(|known| *known == wanted).filter(|_| !wanted.is_empty());
         let facility = number
-            .ok_or_else(|| format!("syslog has no facility {facility:?}: write LOCAL0 to LOCAL7, DAEMON or USER"))?;
+            .ok_or_else(|| format!("unknown syslog facility {facility:?}: use LOCAL0 to LOCAL7, DAEMON or USER"))?;
         Ok(SyslogOptions { facility, name: name.to_owned() })
     }
 }
@@ -65,7 +65,10 @@ impl Syslog {
     /// Why lines are lost, if nobody listens now.
     pub(super) fn complaint(&self) -> Option<String> {
         let error = UnixDatagram::unbound().and_then(|socket| socket.connect(&self.path)).err()?;
-        Some(format!("syslog gets no lines until somebody listens at {}: {error}", self.path.display()))
+        Some(format!(
+            "could not connect to syslog at {}, discarding lines until it is available: {error}",
+            self.path.display()
+        ))
     }
 
     /// Sends a line without the time, which the daemon knows.
@@ -93,7 +96,7 @@ mod tests {
         let path = folder.path().join("log");
         let options = SyslogOptions::new("local3", "lictor").expect("it is a facility");
         let syslog = Syslog::at(&path, &options).expect("a socket");
-        assert!(syslog.complaint().is_some_and(|text| text.contains("until somebody listens")));
+        assert!(syslog.complaint().is_some_and(|text| text.contains("could not connect to syslog")));
         let daemon = UnixDatagram::bind(&path).expect("a socket");
         assert_eq!(syslog.complaint(), None);
         let heard = |daemon: &UnixDatagram| {

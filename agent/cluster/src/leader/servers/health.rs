@@ -1,8 +1,6 @@
-//! The servers' health and autopilot's settings, for the loop and for the API.
+//! Server health and autopilot settings, shared by the autopilot loop and the API.
 //!
-//! The loop of [`super`] writes down what it saw; whoever asks gets that
-//! together with what Raft and gossip show at this moment. Holds no rule:
-//! those are in [`agent_core::leader::autopilot`].
+//! A report combines the loop's history with the current Raft and gossip state.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! Raises the level of the data centre when somebody wants that and everybody understands it.
+//! Raises the datacenter's feature level once it is requested and all agents support it.
 
 use std::collections::BTreeSet;
 
@@ -21,11 +21,11 @@ pub(super) async fn follow(deps: &Deps, roster: &Roster, leads: bool) {
     if let Some(level) = view.due(now).filter(|_| leads) {
         tracing::info!(
             level,
-            "all agents run lictor {} or later: the data centre uses what it brought",
+            "all agents run lictor {} or later: its features are now enabled in this datacenter",
             release(level)
         );
         if let Err(error) = propose::raise(&deps.consensus, &deps.store, &deps.metrics, level).await {
-            tracing::warn!(%error, "could not raise the level of the data centre: will try again");
+            tracing::warn!(%error, "could not raise the datacenter's feature level: will retry");
         }
     }
     deps.levels.saw(view);

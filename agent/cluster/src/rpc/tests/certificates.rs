@@ -46,7 +46,7 @@ async fn agents_without_a_certificate_are_served_until_one_is_asked_for() {
 
     assert!(ask(&proving, address).await.is_ok());
     let refused = ask(&plain, address).await.unwrap_err().to_string();
-    assert!(refused.contains("agent n shows no certificate"), "{refused}");
+    assert!(refused.contains("agent n presented no certificate"), "{refused}");
 }
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn a_server_that_waits_for_the_built_in_ca_uses_no_plain_connections() {
         AgentTlsSettings { is_server: true, verify_incoming: true, verify_outgoing: true, ..Default::default() };
     let waiting = agent(&tls(&waiting).await);
     let ((strict, _), (plain, _)) = (start_as(waiting.clone()).await, start_as(identity("dc1", Some(7))).await);
-    assert!(ask(&pool(), strict).await.unwrap_err().to_string().contains("shows no certificate"));
+    assert!(ask(&pool(), strict).await.unwrap_err().to_string().contains("presented no certificate"));
     assert!(ask(&Pool::new(Env::real(), waiting), plain).await.unwrap_err().to_string().contains("verify_outgoing"));
 }
 
@@ -120,7 +120,9 @@ async fn an_issued_client_certificate_is_no_server_even_without_verify_server_ho
     files.keep("client", &files.issue("spiffe://consul/agent/client/dc/dc1/id/n"));
     let server = agent(&tls(&AgentTlsSettings { verify_incoming: true, ..settings(&files, "leaf") }).await);
     let client = agent(&tls(&settings(&files, "client")).await);
-    for (from, to, reason) in [(&client, &server, "does not allow that"), (&server, &client, "issued to a client")] {
+    for (from, to, reason) in
+        [(&client, &server, "does not permit this request"), (&server, &client, "issued to a client")]
+    {
         let (address, _) = start_as(to.clone()).await;
         let refused = ask(&Pool::new(Env::real(), from.clone()), address).await.unwrap_err().to_string();
         assert!(refused.contains(reason), "{refused}");

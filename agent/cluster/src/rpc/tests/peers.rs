@@ -6,7 +6,7 @@ use super::*;
 async fn other_data_centres_and_clusters_are_turned_away_before_anything_is_sent() {
     let (address, counts) = start(Echo::default()).await;
     let cases = [
-        (identity("dc2", None), "agent n belongs to data centre dc2, this server to dc1"),
+        (identity("dc2", None), "agent n belongs to datacenter dc2, but this server belongs to dc1"),
         (identity("dc1", Some(8)), "server n belongs to another cluster: start it with an empty -data-dir"),
     ];
 

@@ -1,8 +1,7 @@
-//! How the servers are doing, for `/v1/operator/autopilot/health`.
+//! The server health report for `/v1/operator/autopilot/health`.
 //!
-//! Owns what "healthy" means for the whole: every server is, and how many
-//! voters may still die. The leader tells it what it sees now and what it
-//! remembers; a server it has not looked at yet counts from this moment.
+//! A cluster is healthy if every server is. The report combines the leader's current view with its history; a server
+//! without history counts as stable from now.
 
 use std::collections::BTreeMap;
 
