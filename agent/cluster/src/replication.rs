@@ -1,7 +1,7 @@
-//! Copies keys, and what access control goes by, from other data centres as configuration asks for it. Only the leader does.
+//! Replicates keys, ACLs and config entries from other datacenters. Runs only on the leader.
 //!
-//! Each copy has a task that asks the other data centre what has changed, waits there for the next change, and writes what
-//! `agent_core::replication` finds missing. Where it goes on from is in memory alone: a new leader compares everything once.
+//! Each source has a task that watches it with a blocking query and writes the changes that `agent_core::replication`
+//! plans. The replicated index is held only in memory, so a new leader starts with a full comparison.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -46,7 +46,7 @@ const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 const FAILURES_TOLD: u32 = 3;
 
 /// Why an answer is not copied.
-const UNREAD: &str = "the answer is not understood";
+const UNREAD: &str = "could not decode the source datacenter's response";
 
 /// What replication works with.
 pub struct Deps {
@@ -172,7 +172,7 @@ impl What {
         let news = postcard::from_bytes(news).map_err(|_| UNREAD)?;
         let (commands, in_the_way) = records::plan(news, collections, datacenter, state);
         for name in in_the_way {
-            tracing::warn!(%datacenter, "{name} is not copied: something else has its name here. Rename one of them");
+            tracing::warn!(%datacenter, "{name} is not replicated because a local record has the same name: rename one of them");
         }
         Ok(commands)
     }
@@ -288,7 +288,7 @@ impl Copy {
         // A link that is being opened or has just ended is there again in a moment.
         if progress.failures == FAILURES_TOLD {
             let (datacenter, path) = (self.what.datacenter(), self.what.path());
-            tracing::warn!(%datacenter, %path, %error, "nothing is copied from another data centre");
+            tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");
         }
         progress.failed_ms = Some(now_ms);
         progress.behind_since.get_or_insert_with(Instant::now);
@@ -309,7 +309,7 @@ impl Copy {
         }
         let mut progress = self.progress();
         if progress.failures >= FAILURES_TOLD {
-            tracing::info!(datacenter = %self.what.datacenter(), path = %self.what.path(), "another data centre is copied again");
+            tracing::info!(datacenter = %self.what.datacenter(), path = %self.what.path(), "replication from another datacenter has resumed");
         }
         let succeeded_ms = Some(deps.env.clock.wall_ms());
         let filtered = is_partial || progress.filtered && !News::is_reset(&news);
@@ -325,7 +325,7 @@ impl Copy {
     async fn ask(&self, deps: &Deps, from: u64) -> Result<(u64, Bytes, bool), String> {
         let wait = if from > 0 { format!("&index={from}&wait={WAIT}") } else { String::new() };
         let path = format!("{}&since={from}{wait}", self.what.path());
-        let uri = path.parse().map_err(|_| format!("{path:?} is no path"))?;
+        let uri = path.parse().map_err(|_| format!("invalid replication path {path:?}"))?;
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);
         let request = request.map_err(|error| error.to_string())?;
         let request = Request { authorizer: Authorizer::new(deps.access.token(TokenUse::Replication)), ..request };
@@ -340,7 +340,7 @@ impl Copy {
         let body = response.body.whole_within(BYTES_MAX).await?;
         match (status, index) {
             (StatusCode::OK, Some(index)) => Ok((index, body, is_partial)),
-            (StatusCode::OK, None) => Err("the answer has no index".to_owned()),
+            (StatusCode::OK, None) => Err("the source datacenter's response has no X-Consul-Index header".to_owned()),
             (status, _) => Err(format!("{status}: {}", String::from_utf8_lossy(&body).trim_end())),
         }
     }

@@ -1,4 +1,4 @@
-//! The server's end of a TLS connection. It shakes hands when it is first read, so that no loop that accepts waits for it.
+//! The server side of a TLS connection. The handshake runs on first use, so that it never blocks an accept loop.
 
 use std::future::Future;
 use std::io::{self, IoSlice};
@@ -93,7 +93,9 @@ impl Accepted {
         Ok(match (begun.first.first().copied(), self.config.take()) {
             (None, _) => State::Plain(begun),
             (Some(HANDSHAKE), Some(config)) => State::Handshake(Box::new(TlsAcceptor::from(config).accept(begun))),
-            (Some(HANDSHAKE), None) => return Err(io::Error::other("there is no certificate to show to a client")),
+            (Some(HANDSHAKE), None) => {
+                return Err(io::Error::other("cannot accept a TLS connection: no certificate is loaded"));
+            }
             (Some(_), _) => match self.plain_text {
                 PlainText::Refused(_) => State::Refusing(begun, 0),
                 PlainText::Served => State::Plain(begun),
@@ -150,7 +152,7 @@ impl Accepted {
                         unreachable!()
                     };
                     self.state = State::Refused(begun);
-                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the client speaks no TLS")));
+                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the client did not use TLS")));
                 }
                 State::Refused(_) | State::Over => return Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
                 State::Open(_) | State::Plain(_) => break,

@@ -1,6 +1,6 @@
-//! TLS between agents, on port 8300: what this one shows to others, whom it believes, and both again whenever the files change.
+//! TLS between agents on port 8300: this agent's certificate and trusted CAs, both reloadable.
 //!
-//! Connections that are open keep what they began with; whoever keeps them asks [`AgentTls::changes`] when to open new ones.
+//! Open connections keep their configuration. [`AgentTls::changes`] notifies their owners when to reconnect.
 //!
 //! The `verify_*` settings apply from the first connection. They depend on no replicated state and on no gossip tag.
 
@@ -262,7 +262,7 @@ async fn connect(
         Ok(session) => Ok(Box::new(session)),
         Err(why) if why != NOT_TLS => Err(why),
         Err(_) if matches!(outgoing, Outgoing::Preferred(_)) => dial().await,
-        Err(_) => Err("the server speaks no TLS: set cert_file and key_file there".to_owned()),
+        Err(_) => Err("the server does not have TLS enabled: set cert_file and key_file on the server".to_owned()),
     }
 }
 

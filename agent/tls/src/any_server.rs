@@ -1,4 +1,4 @@
-//! Takes whatever server answers, for those who ask for that: `tls_skip_verify`, `CONSUL_HTTP_SSL_VERIFY=false`.
+//! A verifier that accepts any server, for `tls_skip_verify` and `CONSUL_HTTP_SSL_VERIFY=false`.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -1,4 +1,4 @@
-//! A connection that was looked at: its first bytes say what is spoken.
+//! A stream that replays the bytes that were read to detect its protocol.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Opens TLS over connections that are there: the configuration for a server, and the handshake.
+//! The TLS client: builds its configuration and performs the handshake over an open connection.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Why a handshake failed: in Go's words, and in plain ones where only lictor can't do it.
+//! Error messages for failed handshakes. They match Go's, except for limitations that only lictor has.
 
 use std::io;
 
@@ -24,7 +24,7 @@ pub fn explain(error: &io::Error, first: &[u8], name: &ServerName<'_>) -> String
         Error::InvalidCertificate(error) => refused(error, name),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => NOT_TLS.to_owned(),
         Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13) => {
-            format!("tls: the server offers only {}, which lictor does not speak", version(first))
+            format!("tls: the server offers only {}, which lictor does not support", version(first))
         }
         Error::AlertReceived(alert) => format!("remote error: tls: {}", told(*alert)),
         Error::General(text) => text.clone(),
@@ -53,7 +53,7 @@ fn refused(error: &CertificateError, name: &ServerName<'_>) -> String {
         }
         // As `openssl req -x509 -CA` makes those of servers.
         Other(reason) if reason.0.to_string() == "CaUsedAsEndEntity" => {
-            "x509: the certificate is an authority's: lictor takes it from a server only if it is trusted itself"
+            "x509: the server presented a CA certificate as its own: add it to the trusted CAs, or reissue it with CA:FALSE"
                 .to_owned()
         }
         Other(reason) => format!("x509: {}", reason.0),
@@ -80,10 +80,10 @@ fn version(first: &[u8]) -> String {
 fn told(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::ProtocolVersion => {
-            "protocol version not supported: lictor speaks TLS 1.2 and 1.3, the server neither".to_owned()
+            "protocol version not supported: the server supports neither TLS 1.2 nor TLS 1.3".to_owned()
         }
-        AlertDescription::HandshakeFailure => "handshake failure: the server wants something that lictor does not \
-            speak, such as cipher suites with CBC or without ECDHE, or a client certificate"
+        AlertDescription::HandshakeFailure => "handshake failure: the server may require a client certificate, or \
+            an unsupported cipher suite (with CBC or without ECDHE)"
             .to_owned(),
         AlertDescription::BadCertificate => "bad certificate".to_owned(),
         AlertDescription::CertificateRequired => "certificate required".to_owned(),

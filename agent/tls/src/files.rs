@@ -1,4 +1,4 @@
-//! Certificates and keys in PEM files. They are read when somebody names them, and never kept open.
+//! Reads certificates and keys from PEM files. The files are never held open.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ impl OwnCertificate {
     pub fn read(certificate: &str, key: &str) -> Result<OwnCertificate, String> {
         let chain = certificates(certificate)?;
         if chain.is_empty() {
-            return Err(format!("{certificate} holds no certificate"));
+            return Err(format!("{certificate} contains no certificate"));
         }
         Ok(OwnCertificate { chain, key: private_key(key)? })
     }
@@ -67,7 +67,7 @@ impl OwnCertificate {
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
         match (chain, key) {
             (Ok(chain), Ok(key)) if !chain.is_empty() => Ok(OwnCertificate { chain, key }),
-            _ => Err("the certificate that was issued is damaged".to_owned()),
+            _ => Err("could not parse the issued certificate or its key".to_owned()),
         }
     }
 }

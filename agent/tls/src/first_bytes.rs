@@ -1,4 +1,4 @@
-//! A stream that remembers how what was read from it begins: rustls does not tell which version a server chose.
+//! A stream that records the first bytes read, because rustls does not report which unsupported version a server chose.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

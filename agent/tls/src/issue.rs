@@ -1,4 +1,4 @@
-//! Makes certificates: an authority, and those that it signs. Knows nothing of who may have which.
+//! Creates CAs and signs certificates. Callers are responsible for authorization.
 
 pub mod mesh;
 
@@ -126,10 +126,10 @@ impl Authority {
     /// What is wrong with either.
     pub fn read(certificate: &[u8], key: &[u8]) -> Result<Authority, String> {
         let found = CertificateDer::from_pem_slice(certificate);
-        let certificate = found.map_err(|error| format!("the CA file holds no certificate: {error}"))?;
+        let certificate = found.map_err(|error| format!("the CA file contains no certificate: {error}"))?;
         let found = PrivateKeyDer::from_pem_slice(key);
-        let key = key_pair(&found.map_err(|error| format!("the CA's key file holds no key: {error}"))?)?;
-        let fields = Certificate::read(&certificate).ok_or("the CA file holds no valid X.509 certificate")?;
+        let key = key_pair(&found.map_err(|error| format!("the CA key file contains no private key: {error}"))?)?;
+        let fields = Certificate::read(&certificate).ok_or("the CA file contains no valid X.509 certificate")?;
         let mut issuer = CertificateParams::default();
         if let Some(id) = fields.key_id {
             issuer.key_identifier_method = KeyIdMethod::PreSpecified(id);
@@ -151,8 +151,7 @@ impl Authority {
     /// # Errors
     /// As [`Authority::issue`], and for a key of an unknown kind.
     pub fn sign(&self, public_key: &[u8], names: &Names, validity: Validity) -> Result<String, String> {
-        let key =
-            PublicKey::read(public_key).ok_or("the certificate could not be made: its key is of an unknown kind")?;
+        let key = PublicKey::read(public_key).ok_or("could not issue the certificate: unsupported public key type")?;
         self.certify(&key, names, validity)
     }
 
@@ -171,12 +170,12 @@ impl Authority {
     fn certify(&self, key: &impl PublicKeyData, names: &Names, validity: Validity) -> Result<String, String> {
         let mut wanted = params(&names.common_name, validity)?;
         for name in &names.dns_names {
-            let name = name.as_str().try_into().map_err(|_| format!("{name:?} is no DNS name"))?;
+            let name = name.as_str().try_into().map_err(|_| format!("{name:?} is not a valid DNS name"))?;
             wanted.subject_alt_names.push(SanType::DnsName(name));
         }
         wanted.subject_alt_names.extend(names.addresses.iter().copied().map(SanType::IpAddress));
         for uri in &names.uris {
-            let uri = uri.as_str().try_into().map_err(|_| format!("{uri:?} is no URI"))?;
+            let uri = uri.as_str().try_into().map_err(|_| format!("{uri:?} is not a valid URI"))?;
             wanted.subject_alt_names.push(SanType::URI(uri));
         }
         wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
@@ -209,7 +208,7 @@ impl Authority {
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_millis(validity.from_ms));
         for name in &names.dns_names {
             let host = name.strip_prefix("*.").map_or_else(|| name.clone(), |parent| format!("any.{parent}"));
-            let server = ServerName::try_from(host).map_err(|_| format!("{name:?} is no DNS name"))?;
+            let server = ServerName::try_from(host).map_err(|_| format!("{name:?} is not a valid DNS name"))?;
             match verifier.verify_server_cert(certificate, &[], &server, &[], now) {
                 Ok(_) => {}
                 Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
@@ -232,11 +231,11 @@ fn params(common_name: &str, validity: Validity) -> Result<CertificateParams, St
 
 fn date(at_ms: UnixMs) -> Result<OffsetDateTime, String> {
     let seconds = i64::try_from(at_ms / 1000).map_err(|error| error.to_string())?;
-    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| "a certificate can't hold for so long".to_owned())
+    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| "the certificate's expiry date is out of range".to_owned())
 }
 
 fn words(error: rcgen::Error) -> String {
-    format!("the certificate could not be made: {error}")
+    format!("could not issue the certificate: {error}")
 }
 
 /// Signs a certificate again with other names. rcgen cannot encode repeated or multi-valued name parts, and an issuer

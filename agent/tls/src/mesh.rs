@@ -1,4 +1,4 @@
-//! TLS between services of the mesh. Whoever has a certificate may shake hands; whose it is, is looked at afterwards.
+//! mTLS between mesh services. The handshake accepts any certificate, and the caller verifies it afterwards.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Connects to a server of which nothing is known but the digest of the authority that proves it: by an invitation.
+//! Connects to a server whose CA is known only by its digest, as in an invitation.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ impl ServerCertVerifier for PinnedServer {
     ) -> Result<ServerCertVerified, Error> {
         let authority = intermediates.iter().find(|found| Digest::of(found) == self.authority);
         let authority = authority.ok_or_else(|| {
-            Error::General("the server is not proven by the authority that the invitation names".to_owned())
+            Error::General("the server's certificate is not signed by the CA in the invitation".to_owned())
         })?;
         let mut roots = TrustedRoots::none();
         roots.add(authority)?;

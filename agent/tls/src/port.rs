@@ -1,4 +1,4 @@
-//! TLS of a listening port: its certificate, whose clients it takes, and both again whenever the files change.
+//! TLS for a listening port: its certificate and the trusted client CAs, both reloadable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -182,7 +182,7 @@ impl Sources {
         let builder = protocols.server().map_err(|error| error.to_string())?;
         let builder = if *verify_incoming {
             let roots = TrustedRoots::read_authorities(ca_file, ca_path)?;
-            let roots = roots.ok_or("verify_incoming needs the authorities of clients: set ca_file or ca_path")?;
+            let roots = roots.ok_or("verify_incoming needs a CA to verify clients: set ca_file or ca_path")?;
             expiry.ca_ms = roots.until_ms();
             builder.with_client_cert_verifier(Arc::new(TrustedClient::mandatory(Arc::new(roots))))
         } else {

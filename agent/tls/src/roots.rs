@@ -1,4 +1,4 @@
-//! Whom to trust: authorities, and servers whose own certificate is among them.
+//! The trust store: CAs and individually pinned certificates.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -73,9 +73,7 @@ impl TrustedRoots {
         }
         if trusted.authorities.is_empty() && !has_self_signed {
             let named = if file.is_empty() { folder } else { file };
-            return Err(format!(
-                "{named} holds no authority, but certificates of hosts: name the file of the authority"
-            ));
+            return Err(format!("{named} contains only host certificates: use the file with the CA certificate"));
         }
         Ok(Some(trusted))
     }

@@ -1,4 +1,4 @@
-//! The part that rustls' verifiers have in common: that whoever shows a certificate has its key.
+//! Handshake signature verification, shared by all certificate verifiers.
 
 /// The methods of a verifier that checks signatures by the algorithms in this field of it.
 macro_rules! verifies_signatures {

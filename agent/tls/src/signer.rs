@@ -1,4 +1,5 @@
-//! Who signed a message, by a certificate that may have expired: agents that were off for long renew theirs that way.
+//! Identifies the signer of a message by a certificate that may have expired, so that an agent can renew after a long
+//! outage.
 
 use std::time::Duration;
 
@@ -15,17 +16,17 @@ use super::certificate::life_of;
 pub fn names_of_signer(authority: &str, pem: &str, message: &[u8], signature: &[u8]) -> Result<Vec<String>, String> {
     let read = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string());
     let (authority, certificate) = (read(authority)?, read(pem)?);
-    let refused = |error: webpki::Error| format!("the certificate is not one of this data centre: {error}");
+    let refused = |error: webpki::Error| format!("the certificate was not issued by this datacenter's CA: {error}");
     let anchor = webpki::anchor_from_trusted_cert(&authority).map_err(refused)?;
     let signer = EndEntityCert::try_from(&certificate).map_err(refused)?;
     // When it began it was good, whatever the time is now.
-    let (began_ms, _) = life_of(pem).ok_or("the certificate can't be read")?;
+    let (began_ms, _) = life_of(pem).ok_or("could not parse the certificate")?;
     let began = UnixTime::since_unix_epoch(Duration::from_millis(began_ms));
     let (algorithms, anchors) = (webpki::ALL_VERIFICATION_ALGS, [anchor]);
     signer.verify_for_usage(algorithms, &anchors, &[], began, KeyUsage::client_auth(), None, None).map_err(refused)?;
     signer
         .verify_signature(webpki::ring::ECDSA_P256_SHA256, message, signature)
-        .map_err(|_| "the message was signed with another key than the certificate's".to_owned())?;
+        .map_err(|_| "the request was not signed with the certificate's key".to_owned())?;
     Ok(signer.valid_dns_names().chain(signer.valid_uri_names()).map(str::to_owned).collect())
 }
 

@@ -1,5 +1,5 @@
-//! TLS between data centres. Whoever has a certificate may shake hands; whose it is, is looked at afterwards, for a data centre that
-//! was invited is not known before it has said so.
+//! mTLS between datacenters. The TLS handshake accepts any certificate, and the caller verifies it afterwards: an
+//! invited datacenter is unknown until it presents its invitation.
 
 use std::sync::Arc;
 
@@ -102,7 +102,7 @@ pub fn names_by_authority(authority: &CertificateDer<'_>, chain: &[CertificateDe
 }
 
 pub(super) fn names_by(roots: &TrustedRoots, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
-    let (first, intermediates) = chain.split_first().ok_or("there is no certificate")?;
+    let (first, intermediates) = chain.split_first().ok_or("no certificate was presented")?;
     roots.verify_server(first, intermediates, UnixTime::now()).map_err(|error| error.to_string())?;
     names_on(first)
 }

@@ -1,4 +1,4 @@
-//! Takes servers whose certificate one of the trusted roots has signed, or is one of them.
+//! Accepts servers whose certificate is signed by a trusted CA, or is itself trusted.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ impl ServerCertVerifier for TrustedServer {
         let certificate = Certificate::read(sent).ok_or(CertificateError::BadEncoding)?;
         if self.verifies_name && certificate.version < 3 {
             return Err(Error::General(format!(
-                "x509: the certificate is of version {}, which names no host",
+                "x509: a version {} certificate has no subject alternative names, so the hostname cannot be verified",
                 certificate.version
             )));
         }
@@ -50,7 +50,7 @@ impl ServerCertVerifier for TrustedServer {
         }
         match certificate.rsa_bits {
             Some(bits) if bits < RSA_BITS_MIN => Err(Error::General(format!(
-                "x509: the server's RSA key has {bits} bits, and lictor verifies none of less than {RSA_BITS_MIN}"
+                "x509: the server's RSA key has {bits} bits, but at least {RSA_BITS_MIN} are required"
             ))),
             _ => Ok(ServerCertVerified::assertion()),
         }

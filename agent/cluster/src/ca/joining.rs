@@ -1,4 +1,5 @@
-//! The new agent's side: from an invitation to a certificate, and from one certificate to the next.
+//! The applicant's side: requests a certificate with an invitation, with `auto_encrypt`, or with its previous
+//! certificate.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -139,7 +140,9 @@ async fn ask_each(
             let stream = env.network.connect(server).await.map_err(|error| error.to_string())?;
             connect_to_authority(stream, authority, &applicant.server_name).await
         };
-        let stream = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+        let stream = timeout(CONNECT_TIMEOUT, connecting)
+            .await
+            .unwrap_or_else(|_| Err("the connection attempt timed out".to_owned()));
         let answer = match stream {
             Ok(stream) => enrol(stream, request.clone().into()).await,
             Err(why) => Err(CallError::NotSent(why)),
@@ -152,18 +155,18 @@ async fn ask_each(
         }
     }
     match reasons.is_empty() {
-        true => Err("no server is known".to_owned()),
+        true => Err("no known servers".to_owned()),
         false => Err(format!("no server answered: {}", reasons.join("; "))),
     }
 }
 
 fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, String> {
     let answer: EnrolAnswer =
-        serde_json::from_slice(answer).map_err(|error| format!("the server's answer is damaged: {error}"))?;
+        serde_json::from_slice(answer).map_err(|error| format!("could not decode the server's response: {error}"))?;
     if let Trust::Authority(authority) = trust
         && digest(&answer.authority)? != authority
     {
-        return Err("the server's answer names another authority".to_owned());
+        return Err("the server returned a certificate from an unexpected CA".to_owned());
     }
     let chain = format!("{}{}", answer.certificate, answer.authority);
     let issued = IssuedCertificate { chain, key: key.pem(), authority: answer.authority, holders: Holders::AllServers };
@@ -174,5 +177,5 @@ fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, 
 /// The digest of a certificate in PEM.
 fn digest(authority: &str) -> Result<Digest, String> {
     let read = CertificateDer::from_pem_slice(authority.as_bytes());
-    read.map(|authority| Digest::of(&authority)).map_err(|error| format!("the authority is damaged: {error}"))
+    read.map(|authority| Digest::of(&authority)).map_err(|error| format!("could not parse the CA certificate: {error}"))
 }

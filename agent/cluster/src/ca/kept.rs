@@ -1,6 +1,6 @@
-//! The certificate that an agent was given, on its disk: `tls/agent.pem` in the data folder, for its owner alone.
+//! Stores an issued certificate under `tls/` in the data directory, readable only by its owner.
 //!
-//! One file with the key, the certificate and the authority, in this order, so that they change together.
+//! One file contains the key, the certificate and the CA, in that order, so that they are replaced atomically.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,10 @@ impl KeptCertificate {
             Err(error) => return Err(format!("could not read {}: {error}", self.path.display())),
         };
         let (Some(chain), Some(authority)) = (text.find(BEGIN), text.rfind(BEGIN)) else {
-            return Err(format!("{} holds no certificate: remove it and invite this agent again", self.path.display()));
+            return Err(format!(
+                "{} contains no certificate: remove the file and invite this agent again",
+                self.path.display()
+            ));
         };
         let part = |part: &str| part.to_owned();
         Ok(Some(IssuedCertificate {

@@ -1,14 +1,14 @@
-//! Certificates of the data centre's own authority: how an agent gets its first one, and the next before that ends.
+//! Issues and renews agent certificates from the datacenter's built-in CA.
 //!
 //! ```text
 //! joining.rs  a new agent with an invitation ──┐
-//! renewal.rs  a client whose certificate ends ─┴─ rpc::enrol ──▶ answer.rs on any server
-//! server.rs   a server makes its own: the authority is in its state
-//! kept.rs     what is on the disk meanwhile
-//! site.rs     other data centres, which keep authorities of their own
+//! renewal.rs  a client that renews ────────────┴─ rpc::enrol ──▶ answer.rs on any server
+//! server.rs   a server issues its own certificate, because the CA is in its state
+//! kept.rs     certificate files
+//! site.rs     admits other datacenters, which have their own CAs
 //! ```
 //!
-//! The rules are in [`agent_core::ca::enrollment`]. Requests and answers are JSON, so that both may gain members.
+//! The rules are in [`agent_core::ca::enrollment`]. Requests and responses are JSON, so that fields can be added.
 
 pub mod joining;
 pub mod kept;

@@ -1,4 +1,4 @@
-//! A client's certificate is renewed at half its life, and kept on its disk. With `auto_encrypt` its first one comes the same way.
+//! Renews a client's certificate at half its lifetime and stores it. With `auto_encrypt`, also requests the first one.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -74,7 +74,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
                 held = Some(issued.agent);
             }
             Err(error) => {
-                tracing::warn!(%error, "could not get a certificate for this agent: trying again");
+                tracing::warn!(%error, "could not get a certificate for this agent; retrying");
                 (wait, pause) = (pause, (pause * 2).min(PAUSE_MAX));
             }
         }
@@ -146,6 +146,6 @@ async fn install(deps: &Deps, issued: &Credentials) {
 
 fn report(installed: Result<(), String>) {
     if let Err(error) = installed {
-        tracing::error!(%error, "the new certificate of this agent can't be used");
+        tracing::error!(%error, "could not load this agent's new certificate");
     }
 }

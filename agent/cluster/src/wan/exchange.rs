@@ -1,7 +1,7 @@
-//! What is said on a stream between two servers: an envelope with a question, and an answer. Each question has its own stream.
+//! The WAN wire format. Each request and its response use one QUIC stream.
 //!
-//! Both are a length, a head in postcard, and a payload. The body of an HTTP response follows its answer up to the end of the
-//! stream. Whoever asks keeps his half open for as long as he waits.
+//! A message is a length, a postcard header and a payload. An HTTP response body follows its message until the stream
+//! ends. The requester keeps its half of the stream open while it waits.
 
 use std::borrow::Cow;
 use std::io;
@@ -139,7 +139,7 @@ pub async fn read(stream: &mut (impl AsyncRead + Unpin + ?Sized)) -> io::Result<
 pub async fn read_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), bytes_max: usize) -> io::Result<Bytes> {
     let length = stream.read_u32().await? as usize;
     if length > bytes_max {
-        return Err(io::Error::other("the message is too large"));
+        return Err(io::Error::other("the WAN message is too large"));
     }
     let mut message = Vec::new();
     // Grows with what really comes.

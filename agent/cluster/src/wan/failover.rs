@@ -1,4 +1,4 @@
-//! Prepared queries that have found nothing here, carried out by the data centres that they name.
+//! Prepared query failover to other datacenters, and DNS lookups of a peer's services.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,11 +42,11 @@ impl Wan {
         let others = query.elsewhere(&nearest).into_iter().filter(|other| *other != self.identity.datacenter);
         for datacenter in others {
             found.failovers += 1;
-            let late = |_| Err(ApiError::internal("it did not answer in time"));
+            let late = |_| Err(ApiError::internal("the remote datacenter did not respond in time"));
             match timeout(TIMEOUT, self.carried_out(query, token, &datacenter)).await.unwrap_or_else(late) {
                 Ok(instances) => (found.instances, found.datacenter) = (instances, Some(datacenter)),
                 Err(error) => {
-                    tracing::warn!(query = %query.name, %datacenter, %error, "a data centre did not answer for a prepared query")
+                    tracing::warn!(query = %query.name, %datacenter, %error, "prepared query failover to a datacenter failed")
                 }
             }
             if !found.instances.is_empty() {
@@ -74,7 +74,7 @@ impl Wan {
         let target = format!("/v1/health/{family}/{}?{}", escape_path(&wanted.service), encode_query(&tags));
         let question = format!("{} {target}", wanted.failover.peer);
         let asked = async {
-            let uri: Uri = target.parse().map_err(|_| ApiError::bad_request("it is no name"))?;
+            let uri: Uri = target.parse().map_err(|_| ApiError::bad_request("invalid service name"))?;
             let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None)?;
             let answer = self.http(Far::Peer(&wanted.failover.peer), &request, false).await;
             answer.map_err(|error| ApiError::internal(error.to_string()))

@@ -1,4 +1,4 @@
-//! Asks another data centre or a peer: one of its servers after the other, each by the best way that leads there.
+//! Sends a request to another datacenter or a peer. Tries its servers in turn, each over the best route.
 
 use std::future::Future;
 use std::pin::pin;
@@ -134,7 +134,7 @@ impl Wan {
             match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
                 ReplyHead::Done => Ok(stream),
                 ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
-                _ => Err(CallError::Lost("the answer is of the wrong kind".to_owned())),
+                _ => Err(CallError::Lost("unexpected response to a proxy connection request".to_owned())),
             }
         };
         ask_each(links, far, true, Some(ANSWER_TIMEOUT), ask).await
@@ -173,7 +173,7 @@ impl Wan {
         match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)? {
             (ReplyHead::Dns(head), packet) => Ok(DnsAnswer { head, packet }),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
-            _ => Err(CallError::Lost("the answer is not a DNS answer".to_owned())),
+            _ => Err(CallError::Lost("unexpected response to a DNS query".to_owned())),
         }
     }
 
@@ -198,7 +198,7 @@ where
     if !is_known(to, links) {
         return Err(FarError::NoPath);
     }
-    let mut failure = Unanswered::Unreachable(format!("no way leads to {to}"));
+    let mut failure = Unanswered::Unreachable(format!("no route to {to}"));
     let until = limit.map(|limit| Instant::now() + limit);
     for (server, path) in paths(links, to).await.into_iter().take(SERVERS_MAX) {
         let answered = match until {
@@ -211,7 +211,7 @@ where
         match answered {
             Ok(answer) => return Ok(answer),
             Err(error) => {
-                tracing::debug!(%server, %error, "a server of another cluster did not answer");
+                tracing::debug!(%server, %error, "request to a remote server failed");
                 failure = Unanswered::of(error, reads);
                 if matches!(failure, Unanswered::Unknown(_)) {
                     break;
@@ -280,7 +280,9 @@ async fn http_by(path: Path, head: &HttpHead<'_>, body: &Bytes, is_answered_soon
             Ok(Response { status, headers, body: body_of(stream).await.map_err(lost)? })
         }
         ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
-        ReplyHead::Done | ReplyHead::Dns(_) => Err(CallError::Lost("the answer is not an HTTP response".to_owned())),
+        ReplyHead::Done | ReplyHead::Dns(_) => {
+            Err(CallError::Lost("unexpected response to an HTTP request".to_owned()))
+        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! The first stream of a link: whoever opened it says who it is, and both judge what the other's certificate proves.
+//! The handshake on the first stream of a WAN connection. Each side verifies the other's identity against its
+//! certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,7 @@ where
     let mut failure = reasons.into_iter().next().unwrap_or_default();
     for address in found {
         let dialled = timeout(DIAL_TIMEOUT, dialer.dial(address)).await;
-        match dialled.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+        match dialled.unwrap_or_else(|_| Err("the connection attempt timed out".to_owned())) {
             Ok(uplink) => match greeted(uplink.clone()).await {
                 Ok(by) => return Ok((by, uplink)),
                 Err(why) => {
@@ -104,7 +105,7 @@ pub(super) async fn greet(
     let (server, known) = match taken::<ReplyHead<'_>>(&answer)? {
         (ReplyHead::Done, said) => taken::<Server>(&said)?,
         (ReplyHead::Refused(why), _) => return Err(why.into_owned()),
-        _ => return Err("the server does not speak the protocol between data centres".to_owned()),
+        _ => return Err("unexpected response to the WAN handshake".to_owned()),
     };
     judge(links, &proven, &server)?;
     links.learn(&known)?;
@@ -136,13 +137,16 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &SiteTls) 
                 let (name, id) = super::peers::welcome(links, uplink, stream, *who).await?;
                 return Ok(Come::Peer(name, id));
             }
-            _ => return Err("it did not say who it is".to_owned()),
+            _ => return Err("the connection did not start with a WAN handshake".to_owned()),
         };
         let ours = (links.deps.cluster)();
         if greeting.server.datacenter == links.me().datacenter
             && ours.zip(greeting.cluster).is_some_and(|(ours, theirs)| ours != theirs)
         {
-            let why = format!("another cluster calls itself {} too: rename one of them", greeting.server.datacenter);
+            let why = format!(
+                "two different clusters use the datacenter name {}: rename one of them",
+                greeting.server.datacenter
+            );
             write(&mut stream, &refusal(why.clone()), &[]).await.map_err(|error| error.to_string())?;
             return Err(why);
         }
@@ -164,7 +168,9 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &SiteTls) 
         let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await;
         judged.map(|()| Come::Server(Box::new(greeting.server)))
     };
-    timeout(GREETING_TIMEOUT, welcoming).await.unwrap_or_else(|_| Err("it did not say who it is in time".to_owned()))
+    timeout(GREETING_TIMEOUT, welcoming)
+        .await
+        .unwrap_or_else(|_| Err("timed out waiting for the WAN handshake".to_owned()))
 }
 
 /// Who has come, after its data centre was let in if it was invited.
@@ -184,7 +190,7 @@ async fn admit(
 /// Whether a server may be who it says.
 fn judge(links: &Links, proven: &Proven, server: &Server) -> Result<(), String> {
     if !proven.is(&server.name, &server.datacenter) {
-        return Err(format!("its certificate is not for {}", server.name));
+        return Err(format!("the remote server's certificate is not valid for {}", server.name));
     }
     let me = links.me();
     if server.id == me.id {
@@ -194,7 +200,7 @@ fn judge(links: &Links, proven: &Proven, server: &Server) -> Result<(), String> 
         known.name == server.name && known.id != server.id && *status == Status::Alive
     };
     if links.members().iter().any(is_twin) {
-        return Err(format!("another server called {} is there: rename one of them", server.name));
+        return Err(format!("another server named {} is already in the WAN pool: rename one of them", server.name));
     }
     Ok(())
 }

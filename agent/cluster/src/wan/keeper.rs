@@ -1,4 +1,5 @@
-//! Keeps this server linked: opens the port, dials whom [`agent_core::wan::Dialling`] names, and takes in whoever may come.
+//! Maintains this server's WAN connections: opens the port, dials the targets that [`agent_core::wan`] selects, and
+//! accepts authenticated servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -107,8 +108,8 @@ impl Keeper {
         let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
         let key = key.await.map_err(|error| error.to_string())??;
         let quic = Quic::listen(settings.bind, &settings.allowed, &tls, &key)
-            .map_err(|error| format!("could not listen for other data centres on {}: {error}", settings.bind))?;
-        tracing::info!(address = %settings.bind, "Started server for other data centres");
+            .map_err(|error| format!("could not listen for WAN connections on {}: {error}", settings.bind))?;
+        tracing::info!(address = %settings.bind, "Started WAN server");
         let links = Links::new(wan.env.clone(), wan.identity.clone(), wan.me(), deps);
         let mut dialling = Dialling::new(settings.retry_interval);
         for text in &settings.join {
@@ -174,7 +175,7 @@ impl Keeper {
         }
         match dialled {
             Ok((server, uplink)) => self.hold(&server, uplink, true),
-            Err(why) if is_news => tracing::warn!(address, "could not link with a server: {why}"),
+            Err(why) if is_news => tracing::warn!(address, "could not open a WAN connection: {why}"),
             Err(_) => {}
         }
     }
@@ -245,7 +246,7 @@ impl Keeper {
             Err(error) => Err(error),
         };
         if let Err(error) = renewed {
-            tracing::error!(%error, "other data centres are shown the certificate from before");
+            tracing::error!(%error, "could not load the new WAN certificate; still using the previous one");
         }
     }
 
@@ -268,7 +269,7 @@ async fn receive(links: Arc<Links>, tls: Arc<SiteTls>, newcomer: Newcomer, _slot
         Ok(come) => Some((come, uplink)),
         Err(why) => {
             if why != ITSELF {
-                tracing::warn!(address = %uplink.address(), "turned away a server of another cluster: {why}");
+                tracing::warn!(address = %uplink.address(), "rejected a WAN connection: {why}");
             }
             uplink.close(&why);
             None

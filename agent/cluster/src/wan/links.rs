@@ -1,4 +1,4 @@
-//! The links there are, and the pool of all servers: what it wants sent goes out here, by whatever way leads there.
+//! The open WAN connections. Drives the WAN gossip pool and routes its messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -167,8 +167,8 @@ impl Links {
 
     /// A way with its first link.
     fn path(&self, way: &Way) -> Result<Path, String> {
-        let (first, behind) = way.through.split_first().ok_or("this server is no other")?;
-        let uplink = self.link(first).ok_or_else(|| format!("the link with {first} has ended"))?;
+        let (first, behind) = way.through.split_first().ok_or("the WAN route is empty")?;
+        let uplink = self.link(first).ok_or_else(|| format!("the WAN connection to {first} is closed"))?;
         Ok(Path { uplink, behind: behind.to_vec(), rtt_us: way.rtt_us })
     }
 
@@ -255,7 +255,7 @@ impl Links {
     /// Takes a link with a server that has proven who it is.
     pub fn add(self: &Arc<Self>, server: &Server, uplink: Uplink, is_ours: bool) {
         let datacenter = Arc::clone(&server.datacenter);
-        tracing::info!(server = %server.name, address = %uplink.address(), "linked with a server");
+        tracing::info!(server = %server.name, address = %uplink.address(), "WAN connection established");
         let link = Link { uplink, datacenter, since: Instant::now(), is_ours };
         self.open().entry(Arc::clone(&server.name)).or_default().push(link);
         self.links_changed();
@@ -268,7 +268,7 @@ impl Links {
             links.retain(|link| !link.uplink.has_ended());
             if links.is_empty() {
                 open.remove(name);
-                tracing::warn!(server = name, "lost the link with a server: {why}");
+                tracing::warn!(server = name, "WAN connection lost: {why}");
             }
         }
         drop(open);
@@ -296,17 +296,21 @@ impl Links {
             stepped
         };
         if let Err(error) = result {
-            tracing::debug!(%error, "a message of the pool of data centres was not taken");
+            tracing::debug!(%error, "ignored an invalid WAN gossip message");
         }
         let mut has_rejoined = false;
         for output in outputs {
             match output {
                 Output::Send { to, bytes } => self.send(&to.name, bytes),
                 Output::Up(server) => {
-                    tracing::info!(server = %server.name, "a server of the pool of data centres is there")
+                    tracing::info!(server = %server.name, "server joined the WAN pool")
                 }
-                Output::Gone(server) if server.leaves => tracing::info!(server = %server.name, "a server has left"),
-                Output::Gone(server) => tracing::warn!(server = %server.name, "no way leads to a server any more"),
+                Output::Gone(server) if server.leaves => {
+                    tracing::info!(server = %server.name, "server left the WAN pool")
+                }
+                Output::Gone(server) => {
+                    tracing::warn!(server = %server.name, "server in the WAN pool is unreachable; marked as failed")
+                }
                 Output::Changed(_) => {}
                 Output::Rejoined => has_rejoined = true,
             }
@@ -371,13 +375,13 @@ impl Links {
             let answer = super::exchange::read(&mut stream).await.map_err(|error| error.to_string())?;
             match taken::<ReplyHead<'_>>(&answer)? {
                 (ReplyHead::Done, known) => self.learn(&known),
-                _ => Err("the server did not tell what it knows".to_owned()),
+                _ => Err("the server rejected the WAN state sync".to_owned()),
             }
         };
         match timeout(MESSAGE_TIMEOUT, exchanging).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(server = %name, %error, "could not exchange with a server"),
-            Err(_) => tracing::debug!(server = %name, "a server did not tell in time what it knows"),
+            Ok(Err(error)) => tracing::debug!(server = %name, %error, "WAN state sync failed"),
+            Err(_) => tracing::debug!(server = %name, "WAN state sync timed out"),
         }
     }
 

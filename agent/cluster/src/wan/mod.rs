@@ -1,17 +1,22 @@
-//! Links with other data centres: their servers are asked by name, over QUIC, also where only one side can open connections.
+//! WAN federation over QUIC. Servers are addressed by name, and only one side needs to accept inbound connections.
 //!
 //! ```text
-//! keeper.rs    dials others and takes them in                              reset_key.rs: what outlives a restart
-//! greeting.rs  who is at the other end, and whether it may be            trust.rs: by which authority
-//! quic.rs      connections, by quinn                                    room.rs: how much a link may have on its way
-//! links.rs     the links there are, and the pool of all servers, which is stepped here
-//! exchange.rs  what is said on a stream: to whom, through whom, and what
-//! far.rs       asks a data centre or a peer, by one way after the other     names.rs: the same for DNS
-//! serving.rs   answers such questions, or passes them on
-//! peers.rs     links with peers, which are no data centres of ours
+//! keeper.rs     dials and accepts connections
+//! greeting.rs   the handshake
+//! trust.rs      which CA is trusted for which datacenter
+//! quic.rs       the QUIC endpoint
+//! room.rs       congestion control
+//! reset_key.rs  the stateless reset key
+//! links.rs      open connections and the WAN gossip pool
+//! exchange.rs   the wire format
+//! far.rs        requests to a datacenter or a peer
+//! failover.rs   prepared query failover
+//! serving.rs    serves or relays incoming requests
+//! peers.rs      connections to cluster peers
 //! ```
 //!
-//! The rules are in [`agent_core::wan`]. Nothing is opened, and next to no memory is taken, before another data centre is wanted.
+//! The rules are in [`agent_core::wan`]. The port stays closed, and almost no memory is used, until federation or
+//! peering is configured.
 
 pub mod exchange;
 mod failover;
@@ -60,7 +65,7 @@ const SEEN_BYTES_MAX: usize = 1 << 20;
 const JOINS_MAX: usize = 16;
 
 /// Why a server can't be linked with others.
-pub const PORT_IS_OFF: &str = "ports.serf_wan is off on this server";
+pub const PORT_IS_OFF: &str = "ports.serf_wan is disabled on this server";
 
 /// The port between data centres, unless another one is configured.
 pub const PORT: u16 = 8302;
@@ -270,7 +275,7 @@ impl Wan {
         self.want();
         let (reply, joined) = oneshot::channel();
         let join = Join { address: address.to_owned(), reply };
-        self.joins.try_send(join).map_err(|_| refused("too many addresses wait to be joined"))?;
+        self.joins.try_send(join).map_err(|_| refused("too many WAN joins are pending: try again later"))?;
         joined.await.unwrap_or_else(|_| Err(refused("the agent is shutting down")))
     }
 
@@ -281,7 +286,7 @@ impl Wan {
     pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), String> {
         self.wanted().await;
         let joins = self.to_join.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let joins = joins.ok_or("links are kept already")?;
+        let joins = joins.ok_or("the WAN connector is already running")?;
         keeper::run(&self, deps, joins).await
     }
 

@@ -1,4 +1,4 @@
-//! DNS questions about other data centres.
+//! DNS queries for other datacenters.
 
 use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;

@@ -1,4 +1,4 @@
-//! Connections between data centres, by quinn. Nothing but this file and `room.rs` knows it.
+//! The QUIC endpoint and its connections. Hides quinn from the rest of the WAN code.
 
 use std::convert::Infallible;
 use std::io;

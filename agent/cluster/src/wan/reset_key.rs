@@ -1,5 +1,5 @@
-//! The key by which a server that has restarted tells others that their links with it are gone. Without it they would wait half a
-//! minute for a silent link to end, and so it is kept on disk.
+//! The QUIC stateless reset key. It is stored on disk so that a restarted server can reset its old connections. Other
+//! servers would otherwise wait for the 30-second idle timeout.
 
 use std::io;
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! How much a link may have on its way: always some dozens of questions.
+//! Congestion control with a minimum window of a few dozen requests.
 //!
-//! CUBIC takes every lost packet for a sign that the way is full. A radio link loses packets without being full: with one in twenty
-//! lost there would be room for five at a time, and questions would wait for each other.
+//! CUBIC treats every lost packet as congestion, but radio links lose packets without being congested. At 5% loss the
+//! window would shrink to five packets, and requests would queue.
 
 #![expect(clippy::disallowed_types, reason = "the clock is that of quinn, which waits by it")]
 

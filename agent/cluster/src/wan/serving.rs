@@ -1,4 +1,4 @@
-//! Answers what other servers ask on a link, or passes it on to the server that it is for.
+//! Serves the requests on a WAN connection, or relays them to the next server on their route.
 
 use std::io;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
         streams.spawn(async move {
             // Whoever asked sees the stream end.
             if let Err(error) = answer(&links, &asked_by, peer, stream).await {
-                tracing::debug!(%error, "a question of another cluster was not answered");
+                tracing::debug!(%error, "could not serve a WAN request");
             }
         });
         // Whoever asks learns only a round trip later that a stream has ended.
@@ -118,13 +118,13 @@ async fn begin(
         uplink.used();
     }
     if peer.is_some() && (!through.is_empty() || !matches!(asks, Asks::Http(_) | Asks::Proxy(_))) {
-        let why = "a peer may ask about services that are exported to it, and nothing else".to_owned();
+        let why = "a peer may only query services that are exported to it".to_owned();
         return write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words);
     }
     if let Some((next, rest)) = through.split_first() {
         let passed = match links.link(next).filter(|_| rest.len() < THROUGH_MAX) {
             Some(uplink) => uplink.open().await,
-            None => Err(format!("no link leads from {} to {next}", links.me().name)),
+            None => Err(format!("no WAN connection from {} to {next}", links.me().name)),
         };
         return match passed {
             Ok(mut onward) => {
@@ -136,8 +136,8 @@ async fn begin(
         };
     }
     match asks {
-        Asks::Peer(_) => return Err("it has said already who it is".to_owned()),
-        Asks::Greeting(_) => return Err("it has said already who it is".to_owned()),
+        Asks::Peer(_) => return Err("received a second handshake on a WAN connection".to_owned()),
+        Asks::Greeting(_) => return Err("received a second handshake on a WAN connection".to_owned()),
         Asks::Pool => links.step(Input::Message(payload.to_vec())),
         Asks::Exchange => {
             links.learn(&payload)?;

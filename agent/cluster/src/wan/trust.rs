@@ -1,4 +1,4 @@
-//! Whose certificate a server of another data centre has, and whether that one may be believed.
+//! Verifies a remote server's certificate and extracts its identity.
 
 use agent_core::ca::identity::{Name, Principal};
 use agent_core::plugin::digest::Digest;
@@ -29,7 +29,7 @@ fn server(names: &[String], ours: &Identity) -> Result<Proven, String> {
     let names = names.iter().map(|name| Name::from(&**name));
     match Principal::of(names, &ours.domain, &ours.datacenter) {
         Principal::Server { datacenter, node } => Ok(Proven { datacenter, node }),
-        other => Err(format!("its certificate is {other}, not a server's")),
+        other => Err(format!("a server certificate is required, but the remote certificate is {other}")),
     }
 }
 
@@ -52,7 +52,7 @@ pub(super) fn identify(
             return Ok(proven);
         }
     }
-    Err(format!("no authority that this data centre knows proves its certificate ({why})"))
+    Err(format!("could not verify the remote server's certificate with any trusted CA ({why})"))
 }
 
 /// Whether this certificate is a server's by this authority, which proves a peer's servers and nobody else. Those are called `server_name`.
@@ -67,7 +67,7 @@ pub(super) fn prove(authority: &[u8], chain: &[CertificateDer<'_>], server_name:
     };
     match server_name.starts_with("server.") && names.iter().any(is_it) {
         true => Ok(()),
-        false => Err(format!("its certificate is for {}, not for {server_name}", names.join(", "))),
+        false => Err(format!("the remote server's certificate is for {}, not for {server_name}", names.join(", "))),
     }
 }
 
@@ -78,6 +78,6 @@ pub(super) fn identify_by_digest(
     ours: &Identity,
 ) -> Result<Proven, String> {
     let sent = chain.iter().find(|certificate| Digest::of(certificate) == authority);
-    let sent = sent.ok_or("the server is not proven by the authority that the invitation names")?;
+    let sent = sent.ok_or("the server's certificate is not signed by the CA in the invitation")?;
     server(&names_by_authority(sent, chain)?, ours)
 }

@@ -1,7 +1,7 @@
-//! Who gets a certificate of the data centre's own authority: whoever is invited, once, and whoever has one, until it is
-//! revoked.
+//! Decides which agents get a certificate from the built-in CA. An invitation can be used once. A certificate can be
+//! renewed until its node is revoked.
 //!
-//! Owns the records of authorities, invitations and revocations, and the rules. Makes no keys and signs nothing.
+//! Defines the records for CAs, invitations and revocations. Generates no keys and signs nothing.
 
 mod names;
 
@@ -95,9 +95,11 @@ pub enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Refusal::Unknown => "the invitation is not known here: it is of another data centre, or expired long ago",
-            Refusal::WrongSecret => "the invitation was changed",
-            Refusal::Used => "the invitation was used by another agent: each is good for one",
+            Refusal::Unknown => {
+                "unknown invitation: it was issued by another datacenter, or expired more than a week ago"
+            }
+            Refusal::WrongSecret => "the invitation's secret is incorrect",
+            Refusal::Used => "the invitation was used by another agent: create a new one with `lictor invite`",
             Refusal::Late => "the invitation has expired",
             Refusal::Role { server: true } => "the invitation is for a server: start the agent with -server",
             Refusal::Role { server: false } => {
@@ -105,10 +107,10 @@ impl fmt::Display for Refusal {
             }
             Refusal::Revoked => "the node's certificate was revoked: invite it again",
             Refusal::Guest { site: true } => {
-                "the invitation is for another data centre: give it to that one's servers as -retry-join-wan"
+                "the invitation is for WAN federation: pass it to the joining datacenter's servers with -retry-join-wan"
             }
             Refusal::Guest { site: false } => {
-                "the invitation is for an agent: invite a data centre with `lictor invite -wan`"
+                "the invitation is for an agent: invite a datacenter with `lictor invite -wan`"
             }
         })
     }

@@ -1,6 +1,6 @@
-//! An invitation: one line of text that lets a new machine into a data centre.
+//! The text format of an invitation, which lets a new agent or datacenter join.
 //!
-//! Owns the line itself. Whether it is still good is decided by the servers, in [`crate::ca::enrollment`].
+//! Servers decide whether an invitation is still valid: see [`crate::ca::enrollment`].
 
 use std::fmt;
 use std::net::IpAddr;
@@ -74,8 +74,8 @@ impl Invitation {
     /// What is wrong with it, and what to do.
     pub fn parse(line: &str) -> Result<Invitation, String> {
         let line: String = line.chars().filter(|letter| !letter.is_whitespace()).collect();
-        let incomplete = "the invitation is cut off or changed: copy the whole line that `lictor invite` printed";
-        let digits = line.strip_prefix(PREFIX).ok_or_else(|| format!("an invitation begins with {PREFIX}"))?;
+        let incomplete = "the invitation is truncated or corrupted: copy the whole line that `lictor invite` printed";
+        let digits = line.strip_prefix(PREFIX).ok_or_else(|| format!("an invitation must start with {PREFIX}"))?;
         let bytes = URL_SAFE_NO_PAD.decode(digits).map_err(|_| incomplete)?;
         match bytes.split_first() {
             Some((&VERSION, rest)) if rest.len() > CHECK_BYTES => {
@@ -86,7 +86,7 @@ impl Invitation {
                 postcard::from_bytes(body).map_err(|_| incomplete.to_owned())
             }
             Some((&version, _)) if version > VERSION => {
-                Err("the invitation was made by a newer lictor: install that version here first".to_owned())
+                Err("the invitation was created by a newer lictor version: upgrade this agent first".to_owned())
             }
             _ => Err(incomplete.to_owned()),
         }
@@ -123,9 +123,9 @@ mod tests {
         assert_eq!(Invitation::parse(&format!("{first}\r\n   {second}\n")), Ok(invitation()));
         for length in PREFIX.len()..line.len() {
             let refused = Invitation::parse(&line[..length]).unwrap_err();
-            assert!(refused.contains("cut off"), "{length}: {refused}");
+            assert!(refused.contains("truncated"), "{length}: {refused}");
         }
-        assert!(Invitation::parse("10.0.0.1").unwrap_err().contains("begins with"));
+        assert!(Invitation::parse("10.0.0.1").unwrap_err().contains("must start with"));
     }
 
     #[test]

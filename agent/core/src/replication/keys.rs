@@ -1,4 +1,4 @@
-//! Keys below a prefix of another data centre.
+//! Plans the replication of a key prefix from another datacenter.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -89,8 +89,9 @@ impl Rule {
         let mut there = BTreeSet::new();
         for Entry { key, flags, value } in news.changed {
             let Some(here) = self.here(&key) else { continue };
-            let value =
-                STANDARD.decode(value.unwrap_or_default()).map_err(|error| format!("value of {key}: {error}"))?;
+            let value = STANDARD
+                .decode(value.unwrap_or_default())
+                .map_err(|error| format!("could not decode the value of {key}: {error}"))?;
             let known = state.kv_look(&here).value;
             if known.is_none_or(|known| known.flags != flags || known.value[..] != value[..]) {
                 ops.push(KvOp::Set(KvWrite { key: here.clone(), value: Arc::from(value), flags }));
@@ -123,13 +124,15 @@ impl Rule {
 pub fn check(rules: &[Rule], datacenter: &str) -> Result<(), String> {
     for (place, rule) in rules.iter().enumerate() {
         if rule.datacenter.is_empty() || rule.datacenter.eq_ignore_ascii_case(datacenter) {
-            return Err(format!("replicate[{place}].datacenter: name the other data centre that the keys come from"));
+            return Err(format!(
+                "replicate[{place}].datacenter: must name the source datacenter, which cannot be the local one"
+            ));
         }
         for (before, other) in rules[..place].iter().enumerate() {
             let (one, other) = (rule.destination(), other.destination());
             if one.starts_with(other) || other.starts_with(one) {
                 return Err(format!(
-                    "replicate[{place}]: {one:?} and {other:?} of replicate[{before}] hold the same keys here: give each a destination of its own"
+                    "replicate[{place}]: destination {one:?} overlaps destination {other:?} of replicate[{before}]: use separate prefixes"
                 ));
             }
         }

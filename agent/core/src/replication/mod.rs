@@ -1,6 +1,6 @@
-//! What is copied from other data centres: from what changed there to the writes that are missing here.
+//! Replication between datacenters: turns the source's changes into local writes.
 //!
-//! What is here already is not written again, so that comparing costs nothing on disk.
+//! Records that already match are not written again, so a full comparison causes no disk writes.
 
 pub mod keys;
 pub mod records;

@@ -1,6 +1,6 @@
-//! What the primary data centre has of access control and of the service mesh, copied to this one.
+//! Plans the replication of ACL records and config entries from the primary datacenter.
 //!
-//! A copy names the data centre that it comes from. What was made here stays as it is, whatever the other one has.
+//! A replica names its source datacenter. Locally created records are never changed.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
-//! Which servers this one opens links to, and when it tries again.
+//! Decides which servers to open WAN connections to, and when to retry.
 //!
-//! Those that are configured, a second server of each data centre behind them, and siblings with a greater name. Dials nobody: whoever
-//! steps this says what became of each attempt.
+//! The targets are the configured addresses, a second server in each of their datacenters, and the local servers with a
+//! greater name. The caller dials and reports the outcome of each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -339,6 +339,6 @@ mod tests {
         dialling.due(at(0), &BTreeSet::new());
         assert!(dialling.ended(at(0), "hub", Outcome::Failed("no answer".to_owned())));
         assert_eq!(dialling.deadline(&BTreeSet::new()), None);
-        assert!(dialling.add("lictor-invitation:x", Origin::Asked).expect_err("it is cut off").contains("cut off"));
+        assert!(dialling.add("lictor-invitation:x", Origin::Asked).expect_err("it is cut off").contains("truncated"));
     }
 }

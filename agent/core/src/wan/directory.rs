@@ -1,4 +1,4 @@
-//! Who is linked with whom, and the quickest ways from one server to all others.
+//! The graph of WAN connections, and the lowest-latency routes from one server to all others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

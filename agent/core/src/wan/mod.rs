@@ -1,13 +1,13 @@
-//! The servers of all data centres: who there is, who is linked with whom, and which way leads where.
+//! WAN federation rules: membership, connections and routes between the servers of all datacenters.
 //!
 //! ```text
-//! pool.rs       members, kept by foca: who is up, who has failed, who has left
-//! dialling.rs   which links this server opens, and when it tries again
-//! directory.rs  links, which travel as foca's broadcasts: ways through other servers for those whom we can't reach directly
+//! pool.rs       membership and failure detection, using foca
+//! dialling.rs   which connections this server opens, and when it retries
+//! directory.rs  routes through other servers, from connection lists that are broadcast by gossip
 //! ```
 //!
-//! A data centre behind a router that lets nobody in is probed by way of a server that it is linked with. So "failed" means that
-//! no way leads there.
+//! A datacenter behind NAT is probed through a server that it is connected to. A server is therefore marked as failed
+//! only if no route reaches it.
 
 pub mod dialling;
 pub mod directory;

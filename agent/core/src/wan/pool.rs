@@ -1,7 +1,7 @@
-//! The members of the pool, as one server sees them: foca behind the shape of our machines.
+//! One server's view of the WAN gossip pool: a state machine around foca.
 //!
-//! Owns what foca 2.0 leaves open: timers, the spreading of news while there are any, a new life after a restart, and links as its
-//! broadcasts. Messages are for servers, not for addresses: whoever steps this machine finds the way.
+//! Adds what foca 2.0 leaves to its caller: timers, gossip while updates are pending, a new incarnation after a
+//! restart, and broadcasts of connection lists. Messages are addressed to server names, and the caller routes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

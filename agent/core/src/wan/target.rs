@@ -14,7 +14,7 @@ pub enum Far<'a> {
 impl fmt::Display for Far<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Far::Site(name) => write!(f, "data centre {name}"),
+            Far::Site(name) => write!(f, "datacenter {name}"),
             Far::Peer(name) => write!(f, "peer {name}"),
         }
     }

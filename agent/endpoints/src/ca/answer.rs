@@ -40,13 +40,14 @@ enum Credential {
 /// Why there is no certificate, for the log of the applicant.
 pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> {
     let request: EnrolRequest = serde_json::from_slice(request)
-        .map_err(|error| format!("the request for a certificate is damaged: {error}"))?;
-    let public_key = STANDARD.decode(&request.public_key).map_err(|error| format!("the key is damaged: {error}"))?;
+        .map_err(|error| format!("could not decode the certificate request: {error}"))?;
+    let public_key = STANDARD
+        .decode(&request.public_key)
+        .map_err(|error| format!("could not decode the public key in the certificate request: {error}"))?;
     check_request(api, &request)?;
     // The invitation or token may be a moment old, and this server a moment behind.
     barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?;
-    let authority =
-        api.store.read(|state| issuer(state, &request)).ok_or("this data centre has no authority of its own")?;
+    let authority = api.store.read(|state| issuer(state, &request)).ok_or("this datacenter has no built-in CA")?;
     let credential = authorize(api, &authority.certificate, &request, &public_key).await?;
 
     let signer = Authority::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
@@ -117,7 +118,9 @@ async fn authorize(
 
 async fn authorize_auto_encrypt(api: &ServerApi, request: &EnrolRequest) -> Result<(), String> {
     if !api.servers.tls().settings().gives_certificates {
-        return Err("an agent needs an invitation: run `lictor invite` on a member".to_owned());
+        return Err(
+            "an agent needs an invitation to get a certificate: run `lictor invite` on a cluster member".to_owned()
+        );
     }
     let resolved = api.access.resolve(&api.store, &request.token).await.map_err(|unknown| unknown.to_string())?;
     match resolved.is_none_or(|resolved| resolved.rights.allows(Access::Write, Resource::Node(&request.node))) {
@@ -158,13 +161,14 @@ fn is_invited_client(
     node: &str,
     public_key: &[u8],
 ) -> Result<bool, String> {
-    let signature =
-        STANDARD.decode(&renewed.signature).map_err(|error| format!("the signature is damaged: {error}"))?;
+    let signature = STANDARD
+        .decode(&renewed.signature)
+        .map_err(|error| format!("could not decode the signature in the renewal request: {error}"))?;
     let names = names_of_signer(authority, &renewed.certificate, public_key, &signature)?;
     let (datacenter, domain) = (&api.identity.datacenter, &api.identity.domain);
     let owner = Principal::of(names.iter().map(|name| Name::from(&**name)), domain, datacenter);
     if owner != (Principal::Client { datacenter: datacenter.to_ascii_lowercase(), node: Some(node.to_owned()) }) {
-        return Err(format!("the certificate is not one of node {node}: invite it again"));
+        return Err(format!("the certificate was not issued to node {node}: invite the node again"));
     }
     // Certificates from 0.6 have no marker, but servers with a cert_file invite no agents.
     Ok(api.servers.tls().settings().cert_file.is_empty() && !names.iter().any(|name| name == AUTO_ENCRYPT_URI))
@@ -184,7 +188,7 @@ async fn sign_for_https(
     let (now_ms, lifetime) = (api.env.clock.wall_ms(), api.limits.certificate_lifetime);
     if api.mesh_authority.is_some() {
         let mesh = crate::mesh::authority::authority(api).await.map_err(|error| error.to_string())?.content.known;
-        let root = mesh.active().ok_or("the mesh has no root")?;
+        let root = mesh.active().ok_or("the mesh CA has no active root certificate")?;
         // A replaced root stays trusted for one leaf TTL.
         let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
         let signer = Authority::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;

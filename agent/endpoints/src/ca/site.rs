@@ -1,4 +1,4 @@
-//! Lets other data centres in: each has an authority of its own, which is trusted in its name alone.
+//! Admits invited datacenters to the WAN federation. Each has its own CA, which is trusted only for that datacenter.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ pub async fn admit(
 ) -> Result<(), String> {
     let ours = &api.identity.datacenter;
     if datacenter.eq_ignore_ascii_case(ours) {
-        return Err(format!("both data centres are called {ours}: give one of them another name"));
+        return Err(format!("both datacenters are named {ours}: rename one of them"));
     }
     barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?;
     loop {
@@ -51,7 +51,7 @@ pub async fn admit(
             _ => {
                 tracing::warn!(
                     datacenter,
-                    "let another data centre in: without access control it may read and write everything here"
+                    "a datacenter joined the WAN federation; unless ACLs are enabled, it can read and write all data here"
                 );
                 return Ok(());
             }

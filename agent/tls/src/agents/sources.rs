@@ -17,7 +17,7 @@ use crate::trusted_server::TrustedServer;
 use crate::{Defect, Expiry, OwnCertificate, SiteTls, TlsConnector, TrustedRoots};
 
 pub(super) const NO_SERVER_CA: &str =
-    "verify_outgoing needs the authorities of servers: set ca_file or ca_path, or join by an invitation";
+    "verify_outgoing needs a CA to verify servers: set ca_file or ca_path, or join with an invitation";
 
 /// Where certificates come from. Files take precedence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Sources {
         }
         let own = certificates(cert_file)?;
         let signer = certificates(ca_file)?.into_iter().find(|authority| names_by_authority(authority, &own).is_ok());
-        signer.map(Some).ok_or_else(|| format!("no authority in {ca_file} has signed the certificate in {cert_file}"))
+        signer.map(Some).ok_or_else(|| format!("no CA in {ca_file} has signed the certificate in {cert_file}"))
     }
 
     pub fn for_sites(&self) -> Result<Option<SiteTls>, String> {
@@ -83,7 +83,7 @@ impl Sources {
             let issued = CertificateDer::from_pem_slice(issued.authority.as_bytes());
             authority = authority.or(Some(issued.map_err(|error| error.to_string())?));
         }
-        let authority = authority.ok_or("other data centres need the authority of this one: set ca_file")?;
+        let authority = authority.ok_or("WAN federation requires this datacenter's CA certificate: set ca_file")?;
         Ok(Some(SiteTls::new(own, roots, authority)))
     }
 
@@ -147,8 +147,8 @@ impl Sources {
                 self.issued.as_ref().map(|issued| OwnCertificate::of_pem(&issued.chain, &issued.key)).transpose()
             }
             (false, false) => OwnCertificate::read(cert_file, key_file).map(Some),
-            (true, false) => Err("there is a key_file, but no cert_file".to_owned()),
-            (false, true) => Err("there is a cert_file, but no key_file".to_owned()),
+            (true, false) => Err("key_file is set, but cert_file is not".to_owned()),
+            (false, true) => Err("cert_file is set, but key_file is not".to_owned()),
         }
     }
 

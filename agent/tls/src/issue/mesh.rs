@@ -1,4 +1,4 @@
-//! Certificates of the service mesh: its authority, one that vouches for the next, and keys in the form that Consul gives them in.
+//! Service mesh certificates: root CAs, cross-signing, and private keys in Consul's encoding.
 
 use agent_core::der::{BITS, BYTES, INTEGER, SEQUENCE, element, skip};
 use base64::Engine;
@@ -49,7 +49,7 @@ pub fn root(
 /// One of them can't be read.
 pub fn vouch(before: &Issued, next: &Issued, trust_domain: &str, validity: Validity) -> Result<String, String> {
     let next_certificate = certificate(&next.certificate)?;
-    let known = Certificate::read(&next_certificate).ok_or("the new root can't be read")?;
+    let known = Certificate::read(&next_certificate).ok_or("could not parse the new root certificate")?;
     let mut wanted = vouching(params("", validity)?, trust_domain)?;
     if let Some(id) = known.key_id {
         wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(id);
@@ -74,17 +74,18 @@ fn vouching(mut wanted: CertificateParams, trust_domain: &str) -> Result<Certifi
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let uri = format!("spiffe://{trust_domain}");
-    wanted.subject_alt_names = vec![SanType::URI(uri.as_str().try_into().map_err(|_| format!("{uri:?} is no URI"))?)];
+    wanted.subject_alt_names =
+        vec![SanType::URI(uri.as_str().try_into().map_err(|_| format!("{uri:?} is not a valid URI"))?)];
     Ok(wanted)
 }
 
 fn read_key(pem: &str) -> Result<KeyPair, String> {
     let found = PrivateKeyDer::from_pem_slice(pem.as_bytes());
-    key_pair(&found.map_err(|error| format!("PrivateKey holds no key: {error}"))?)
+    key_pair(&found.map_err(|error| format!("PrivateKey contains no PEM-encoded key: {error}"))?)
 }
 
 fn certificate(pem: &str) -> Result<CertificateDer<'static>, String> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| format!("it holds no certificate: {error}"))
+    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| format!("no PEM-encoded certificate found: {error}"))
 }
 
 fn hex(bytes: &[u8]) -> String {

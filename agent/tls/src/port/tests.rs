@@ -123,7 +123,7 @@ async fn bad_files_are_named_and_change_nothing() {
         (with(&cert, &other), format!("the key in {other} does not belong to the certificate in {cert}")),
         (
             PortTlsSettings { verify_incoming: true, ca_file: String::new(), ..settings.clone() },
-            "verify_incoming needs the authorities of clients: set ca_file or ca_path".to_owned(),
+            "verify_incoming needs a CA to verify clients: set ca_file or ca_path".to_owned(),
         ),
     ] {
         assert_eq!(PortTls::load(&tls, &settings).await, Err(reason));
