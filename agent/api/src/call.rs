@@ -1,4 +1,4 @@
-//! A call of the HTTP API and its answer, whoever carries them: a connection, or the agent within itself.
+//! Requests and responses of the HTTP API, independent of the transport.
 
 use std::time::Duration;
 
@@ -78,7 +78,7 @@ impl Answer {
     /// # Errors
     /// A body that is not JSON.
     pub fn json(&self) -> Result<Value, String> {
-        serde_json::from_slice(&self.body).map_err(|error| format!("the agent's answer is not JSON: {error}"))
+        serde_json::from_slice(&self.body).map_err(|error| format!("the agent's response is not valid JSON: {error}"))
     }
 }
 

@@ -1,8 +1,7 @@
-//! The keys of a lock or semaphore, in the form that Consul's clients share.
+//! Distributed locks and semaphores, in the key layout that Consul's clients use.
 //!
-//! A lock is one key, held by a session. A semaphore is a key with the holders
-//! as JSON, changed by compare-and-set, beside a key of each contender. A key
-//! of another use is never changed. Knows no program and prints nothing.
+//! A lock is one key, held by a session. A semaphore is one key that lists the holders as JSON and is updated by
+//! check-and-set, plus one key per contender. A key that is used for anything else is never modified.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,6 +1,4 @@
-//! The program that runs containers, Docker or Podman, asked by its API on a Unix socket.
-//!
-//! Each question has a connection of its own, which ends with its answer.
+//! A client for the Docker or Podman API on a Unix socket. Each request uses a new connection.
 
 use std::path::PathBuf;
 
@@ -129,7 +127,7 @@ impl Engine {
         }
         let output = printed(started.into_body(), output_bytes_max).await?;
         let Ended { exit_code } = self.answer(Method::GET, &format!("/exec/{id}/json"), None).await?;
-        Ok(Ran { output, code: exit_code.ok_or("the command has not ended")? })
+        Ok(Ran { output, code: exit_code.ok_or("the container engine reported no exit code for the command")? })
     }
 
     async fn answer<T: for<'a> Deserialize<'a>>(
@@ -166,7 +164,8 @@ async fn decoded<T: for<'a> Deserialize<'a>>(response: Response<Incoming>) -> Re
     if !response.status().is_success() {
         return Err(refusal(response).await);
     }
-    serde_json::from_slice(&whole(response).await?).map_err(|error| format!("the engine's answer: {error}"))
+    serde_json::from_slice(&whole(response).await?)
+        .map_err(|error| format!("invalid response from the container engine: {error}"))
 }
 
 /// In the engine's words: `{"message": "..."}`.
@@ -175,7 +174,7 @@ async fn refusal(response: Response<Incoming>) -> String {
     let body = whole(response).await.unwrap_or_default();
     let message =
         serde_json::from_slice::<Value>(&body).ok().and_then(|body| Some(body["message"].as_str()?.to_owned()));
-    message.unwrap_or_else(|| format!("the engine answered {status}"))
+    message.unwrap_or_else(|| format!("the container engine returned {status}"))
 }
 
 /// The end of what a command prints: each piece has eight bytes in front, whose last four are its length.
@@ -216,7 +215,7 @@ impl Changes {
                     _ => continue,
                 }
             }
-            let frame = self.body.frame().await.ok_or("the engine has ended")?;
+            let frame = self.body.frame().await.ok_or("the container engine closed the event stream")?;
             if let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() {
                 self.read.extend(data);
             }
@@ -233,7 +232,7 @@ impl Changes {
                 Ok(Some(event))
             }
             Some(Err(error)) if error.is_eof() && self.read.len() <= EVENT_BYTES_MAX => Ok(None),
-            Some(Err(error)) => Err(format!("the engine's events: {error}")),
+            Some(Err(error)) => Err(format!("invalid event from the container engine: {error}")),
             None => Ok(None),
         }
     }

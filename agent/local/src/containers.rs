@@ -1,8 +1,8 @@
-//! Services that appear with their containers: what registrator does, in the agent.
+//! Registers the services of running containers, as Registrator does.
 //!
-//! Follows the engine's events and keeps what is registered here equal to what runs. Which services a container has is
-//! [`agent_core::container`]'s business. They are kept on disk like those that clients register, so that a restart of the agent loses none;
-//! what has ended meanwhile is removed once the engine answers.
+//! Watches the container engine's events; [`agent_core::container`] derives the services. They are persisted like API
+//! registrations, so they survive an agent restart. Services of containers that stopped meanwhile are removed once the
+//! engine responds.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -47,7 +47,7 @@ impl Source {
                 pause = PAUSE_MIN;
             }
             if !is_lost {
-                tracing::warn!(%error, "could not follow containers: their services stay as they are until the engine is back");
+                tracing::warn!(%error, "could not watch containers: their services are unchanged until the container engine responds");
             }
             is_lost = true;
             sleep(pause).await;
@@ -63,7 +63,7 @@ impl Source {
         for id in &running {
             self.look_at(id).await;
         }
-        tracing::info!(containers = running.len(), "services follow containers");
+        tracing::info!(containers = running.len(), "watching containers for services");
         *is_lost = false;
         loop {
             let id = changes.next().await?;
@@ -87,7 +87,7 @@ impl Source {
             Ok(container) => container,
             // The others are looked at all the same.
             Err(error) => {
-                tracing::warn!(container = mark(id), %error, "could not look at a container: its services stay as they are");
+                tracing::warn!(container = mark(id), %error, "could not inspect a container: its services are unchanged");
                 return;
             }
         };

@@ -1,11 +1,8 @@
-//! What the agent keeps on its own disk beside Raft: registered services and checks, TTL states, its node id.
+//! Agent state outside Raft: registered services and checks, TTL states, and the node ID.
 //!
-//! One small JSON file with a checksum per record, named by a hash of its id, under
-//! `services/`, `checks/` and `checks/state/` of the data directory. Files are
-//! replaced atomically (write beside, sync, rename), so a crash leaves the old
-//! one or the new one. A file that cannot be read is kept aside with a warning
-//! and costs nothing but itself. Everything here blocks: call it on a thread
-//! that may.
+//! Each record is a small JSON file with a checksum, named by a hash of its ID, in `services/`, `checks/` or
+//! `checks/state/` of the data directory. Files are replaced atomically, so a crash leaves the old or the new content.
+//! An unreadable file is renamed with a warning and does not affect the others. All functions block.
 
 mod consul;
 
@@ -97,11 +94,11 @@ impl Persist {
                 let kept = record.and_then(|record| self.store(&record, since_ms).map_err(|error| error.to_string()));
                 match kept.and_then(|()| fs::rename(&path, &aside).map_err(|error| error.to_string())) {
                     Ok(()) => tracing::info!(
-                        "{} was registered with Consul; its file is now {}",
+                        "imported the Consul registration {} and renamed the file to {}",
                         path.display(),
                         aside.display()
                     ),
-                    Err(error) => warn!("could not take over {}, which Consul has written: {error}", path.display()),
+                    Err(error) => warn!("could not import the Consul registration {}: {error}", path.display()),
                 }
             }
         }
@@ -150,7 +147,7 @@ impl Persist {
         if !has_log(&self.data_dir).map_err(|error| named(&self.data_dir, &error))? {
             if self.data_dir.join("raft/raft.db").exists() {
                 let why = format!(
-                    "data_dir {} has the data of a Consul server: set another one, and bring the data with `lictor import-consul`",
+                    "data_dir {} has the data of a Consul server: use another directory, and migrate the data with `lictor import-consul`",
                     self.data_dir.display()
                 );
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
@@ -171,7 +168,7 @@ impl Persist {
                 let id = text.trim();
                 let invalid = |_| {
                     let why = format!(
-                        "{} does not hold a UUID ({id:?}): restore it, or remove it to get a new id",
+                        "{} does not contain a UUID ({id:?}): restore the file, or remove it to get a new node ID",
                         path.display()
                     );
                     io::Error::new(io::ErrorKind::InvalidData, why)
@@ -260,7 +257,10 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     let bytes = read_bounded(path)?;
     let stored: Stored<T> = serde_json::from_slice(&bytes)?;
     if stored.version > VERSION {
-        return Err(io::Error::other(format!("format {} is newer than this agent's {VERSION}", stored.version)));
+        return Err(io::Error::other(format!(
+            "format version {} is newer than the supported version {VERSION}",
+            stored.version
+        )));
     }
     if let Some(expected) = stored.crc32
         && bytes.trim_ascii_end().strip_suffix(ending(expected).as_bytes()).map(checksum) != Some(expected)
@@ -279,7 +279,7 @@ fn keep_aside(path: &Path, error: &io::Error) {
     let aside = path.with_extension("corrupt");
     warn!("could not read {}: {error}; moved to {}", path.display(), aside.display());
     if let Err(error) = fs::rename(path, &aside) {
-        warn!("could not move {} aside: {error}", path.display());
+        warn!("could not rename the unreadable file {}: {error}", path.display());
     }
 }
 
@@ -439,6 +439,6 @@ mod tests {
         assert_eq!(persist.node_id(|| id.to_lowercase()).unwrap(), id.to_lowercase());
         assert_eq!(persist.node_id(|| unreachable!()).unwrap(), id.to_lowercase());
         fs::write(persist.data_dir.join("node-id"), "nonsense").unwrap();
-        assert!(persist.node_id(|| unreachable!()).unwrap_err().to_string().contains("does not hold a UUID"));
+        assert!(persist.node_id(|| unreachable!()).unwrap_err().to_string().contains("does not contain a UUID"));
     }
 }

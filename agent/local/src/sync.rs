@@ -1,8 +1,7 @@
-//! The loop around local state: runs checks, and syncs what changed to the catalog.
+//! The event loop of local state: runs checks and syncs changes to the catalog.
 //!
-//! Owns the [`Local`] machine. Holds no rules: an event comes in, the machine
-//! steps, its outputs are performed. Others talk to it through [`LocalHandle`].
-//! Slow work (probes, files, the catalog) runs beside the loop and reports back.
+//! The rules are in the [`Local`] state machine; this loop feeds it events and executes its outputs. Other modules use
+//! [`LocalHandle`]. Probes, disk writes and catalog requests run in separate tasks and report back.
 
 mod catalog;
 mod keeper;

@@ -1,4 +1,4 @@
-//! The users and groups of this host, by name or by number.
+//! Looks up users and groups by name or numeric ID.
 
 use std::fs;
 

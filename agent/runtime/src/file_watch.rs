@@ -1,7 +1,6 @@
-//! Tells when a file may have changed: inotify on its folder, so that a file that is replaced by another is noticed as well.
+//! Detects file changes with inotify. It watches the parent directory, so it also notices a replaced file.
 //!
-//! Costs nothing while nothing changes. Folders that the kernel can't watch
-//! (network file systems changed from elsewhere) are read again on reload.
+//! An idle watch uses no CPU. Remote changes on a network file system are not detected and require a reload.
 
 use std::ffi::{CStr, OsString};
 use std::io;
@@ -33,7 +32,7 @@ impl FileWatch {
     /// # Errors
     /// The folder is not there or can't be watched.
     pub fn new(path: &Path) -> io::Result<FileWatch> {
-        let name = path.file_name().ok_or_else(|| io::Error::other("the path names no file"))?.to_owned();
+        let name = path.file_name().ok_or_else(|| io::Error::other("the path has no file name"))?.to_owned();
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         FileWatch::of(folder, Some(name))
     }

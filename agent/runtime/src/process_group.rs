@@ -1,4 +1,4 @@
-//! A program of the agent with all that it starts in turn: the process group that it leads, which ends as one.
+//! Kills a child process together with its descendants.
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Child;

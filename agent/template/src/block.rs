@@ -1,4 +1,4 @@
-//! The keys of a configuration block, taken out one by one; what is left at the end is unknown.
+//! Reads a configuration block key by key. Keys that remain at the end are reported as unknown.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl Block {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
             Some(value @ (Value::Number(_) | Value::Bool(_))) => Ok(Some(value.to_string())),
-            Some(other) => self.wrong(key, "a text", &other),
+            Some(other) => self.wrong(key, "a string", &other),
         }
     }
 
@@ -133,10 +133,10 @@ impl Block {
                 let texts: Option<Vec<String>> = items.iter().map(|item| item.as_str().map(str::to_owned)).collect();
                 match texts {
                     Some(texts) => Ok(Some(texts)),
-                    None => self.wrong(key, "a list of texts", &Value::Array(items)),
+                    None => self.wrong(key, "a list of strings", &Value::Array(items)),
                 }
             }
-            Some(other) => self.wrong(key, "a list of texts", &other),
+            Some(other) => self.wrong(key, "a list of strings", &other),
         }
     }
 

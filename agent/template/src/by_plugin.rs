@@ -1,5 +1,5 @@
-//! Files that a renderer plugin makes: rendered when the agent starts, when something that the plugin read changes, and when
-//! another version of it serves.
+//! Templates with a renderer plugin. They render at startup, when data that the plugin read changes, and when a new
+//! plugin version becomes active.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;

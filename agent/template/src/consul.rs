@@ -1,4 +1,4 @@
-//! How the agent is reached that templates read from: the block `consul`.
+//! The `consul` block: how templates connect to the agent.
 
 use std::time::Duration;
 
@@ -112,7 +112,7 @@ pub fn consul(mut block: Block) -> Result<Consul, String> {
     consul.token = block.text("token")?;
     consul.token_file = block.text("token_file")?;
     if let Some(namespace) = block.text("namespace")?.filter(|name| !matches!(name.as_str(), "" | "default")) {
-        return Err(format!("consul.namespace: there is no namespace {namespace:?}, only \"default\""));
+        return Err(format!("consul.namespace: namespace {namespace:?} is not supported: use \"default\""));
     }
     block.finish()?;
     Ok(consul)

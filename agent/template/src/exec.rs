@@ -1,4 +1,4 @@
-//! The program that a configuration block names, and how it is told, timed and ended.
+//! The `exec` block: a command with its environment, signals and timeouts.
 
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ pub fn signal(block: &mut Block, key: &'static str, usual: Option<Signal>) -> Re
         Some("" | "SIGNULL") => Ok(None),
         Some(name) => match signal_of(name) {
             Some(signal) => Ok(Some(signal)),
-            None => Err(format!("{}: there is no signal {name:?}; write one such as \"SIGHUP\"", block.name(key))),
+            None => Err(format!("{}: unknown signal {name:?}; use a name such as \"SIGHUP\"", block.name(key))),
         },
     }
 }

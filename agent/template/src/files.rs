@@ -1,4 +1,4 @@
-//! Writes rendered files: in one step, so that nobody ever reads half of one.
+//! Writes rendered files atomically, so that readers never see a partial file.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -84,7 +84,7 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<Staged>, String> {
     if !folder.exists() {
         match target.create_dirs {
             true => fs::create_dir_all(folder).map_err(said)?,
-            false => return Err(format!("{shown}: its folder is missing, and create_dest_dirs is off")),
+            false => return Err(format!("{shown}: the parent directory does not exist and create_dest_dirs is false")),
         }
     }
     let staged =
@@ -184,7 +184,7 @@ fn back_up(path: &Path) -> io::Result<()> {
 pub fn extra(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), String> {
     let path = Path::new(&file.path);
     if fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink()) {
-        return Err(format!("{}: is a symbolic link, which is not written through", file.path));
+        return Err(format!("{}: refusing to write through a symbolic link", file.path));
     }
     within(&file.path, sandbox)?;
     let mut text = Vec::new();
@@ -286,7 +286,7 @@ mod tests {
         let refused = write(&target(folder.path().to_owned()), b"1").expect_err("it is a folder");
         assert_eq!(refused, format!("{shown}: is a directory"));
         let missing = Target { create_dirs: false, ..target(folder.path().join("a/b")) };
-        assert!(write(&missing, b"1").expect_err("there is no folder").contains("its folder is missing"));
+        assert!(write(&missing, b"1").expect_err("there is no folder").contains("parent directory does not exist"));
         let nobody = Target { user: "no-such-user".to_owned(), ..target(folder.path().join("c")) };
         assert_eq!(write(&nobody, b"1"), Err(format!("{shown}/c: there is no user \"no-such-user\"")));
         assert!(!folder.path().join("c").exists());

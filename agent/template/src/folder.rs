@@ -1,4 +1,4 @@
-//! The files of a folder and of all folders in it.
+//! Lists the files of a directory recursively.
 
 use std::fs;
 use std::path::{Path, PathBuf};

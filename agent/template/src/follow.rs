@@ -1,6 +1,7 @@
-//! Asks for what templates read, and again whenever it changes.
+//! Watches the data that templates read.
 //!
-//! A task for each dependency. What it learns goes to the session, which drops the task when nothing reads that any more.
+//! Each dependency has one task, which sends updates to the runner. The runner stops the task when no template reads
+//! the dependency any more.
 
 use std::fs;
 use std::path::Path;
@@ -197,7 +198,9 @@ impl Follower {
             Dependency::Node { name, .. } if name.is_empty() => self.node_name().await?,
             _ => String::new(),
         };
-        let Some(asked) = question(&self.dependency, &node) else { return Err("it is no question".to_owned()) };
+        let Some(asked) = question(&self.dependency, &node) else {
+            return Err("the dependency has no API endpoint".to_owned());
+        };
         let reply = self.reply(asked).await?;
         let mut value = read(&self.dependency, reply.status, &reply.body)?;
         if *self.dependency == (Dependency::Datacenters { only_reachable: true }) {
@@ -229,7 +232,7 @@ impl Follower {
         let reply = self.ask.call(call_for(asked)).await?;
         let about = reply.json()?;
         let name = about["Config"]["NodeName"].as_str();
-        name.map(str::to_owned).ok_or_else(|| "the agent does not tell the name of its node".to_owned())
+        name.map(str::to_owned).ok_or_else(|| "the agent did not report its node name".to_owned())
     }
 
     /// Those data centres that answer.
@@ -269,7 +272,7 @@ fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {
     let found = within(path, sandbox)?;
     let size = fs::metadata(&found).map_err(|error| format!("stat {path}: {}", io_error(&error)))?.len();
     if size > FILE_BYTES_MAX {
-        return Err(format!("read {path}: {size} bytes are more than the {FILE_BYTES_MAX} allowed"));
+        return Err(format!("read {path}: the file size of {size} bytes exceeds the limit of {FILE_BYTES_MAX}"));
     }
     fs::read(&found).map_err(|error| format!("read {path}: {}", io_error(&error)))
 }

@@ -1,6 +1,6 @@
-//! Templates whose files are replaced together: checked first, then switched, reloaded, and taken back when that fails.
+//! Template groups. Their files are checked and replaced together, and rolled back if the reload fails.
 //!
-//! A group works in a task of its own, since a reload, its health check and the turns of other agents take a while.
+//! Each group runs in its own task, because the reload, the health check and the wait for other agents take time.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -83,7 +83,10 @@ impl Groups {
             let owes_reload = recovered.map_err(|error| error.to_string())??;
             if owes_reload {
                 let called = called(name);
-                (session.report)(Level::Warn, &format!("{called}: was interrupted, went back to the files before"));
+                (session.report)(
+                    Level::Warn,
+                    &format!("{called}: update was interrupted; restored the previous files"),
+                );
             }
             groups.insert(name.clone(), Running { places, latest: Arc::default(), owes_reload, is_busy: false });
         }
@@ -202,7 +205,9 @@ impl Work {
             };
             match taken {
                 Ok(keys) => break keys,
-                Err(reason) => self.warn(&format!("can't take its turn: {reason} (asked again after {ASK_AGAIN:?})")),
+                Err(reason) => {
+                    self.warn(&format!("could not acquire the reload lock: {reason} (retrying in {ASK_AGAIN:?})"))
+                }
             }
             tokio::select! {
                 biased;
@@ -215,13 +220,13 @@ impl Work {
             biased;
             replaced = &mut replacing => replaced,
             () = keys.keep_alive() => {
-                self.warn("its turn was lost while it replaced its files");
+                self.warn("lost the reload lock while replacing files");
                 replacing.await
             }
         };
         // The session ends by itself if this fails.
         if let Err(reason) = keys.release().await {
-            self.warn(&format!("can't end its turn: {reason}"));
+            self.warn(&format!("could not release the reload lock: {reason}"));
         }
         // Nobody needs the key between turns.
         let _ = keys.clean_up().await;
@@ -288,10 +293,10 @@ impl Work {
         on_disk(Switch::go_back).await?;
         let after = match &self.group.reload {
             Some(reload) => match run_line(reload, self.group.timeout, &self.variables).await {
-                Ok(()) => "went back to the files before".to_owned(),
-                Err(also) => format!("went back to the files before, and reloading those failed as well: {also}"),
+                Ok(()) => "restored the previous files".to_owned(),
+                Err(also) => format!("restored the previous files, but reloading them also failed: {also}"),
             },
-            None => "went back to the files before".to_owned(),
+            None => "restored the previous files".to_owned(),
         };
         Err(format!("{reason}; {after}"))
     }

@@ -1,4 +1,4 @@
-//! What the functions of templates ask of this machine.
+//! Gives template functions access to the host: environment, clock, DNS, files and external commands.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -72,7 +72,7 @@ impl Host for Machine {
         let status = child.wait().map_err(|error| failed(&io_error(&error)))?;
         let Ok(printed) = printed else { return Err(failed("did not finish in 30s")) };
         if printed.len() as u64 > PRINTED_MAX {
-            return Err(failed(&format!("it printed more than {PRINTED_MAX} bytes")));
+            return Err(failed(&format!("the output exceeds {PRINTED_MAX} bytes")));
         }
         match status.success() {
             true => Ok(printed),

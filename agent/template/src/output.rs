@@ -1,4 +1,4 @@
-//! What has been rendered becomes files, and commands run for those that have changed.
+//! Writes rendered templates to disk and runs the commands of those that changed.
 
 use std::collections::BTreeMap;
 

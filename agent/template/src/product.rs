@@ -1,4 +1,4 @@
-//! What a template has made, and its new files beside those that they are to replace.
+//! The output of a template, and its staging next to the files that it replaces.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -187,7 +187,7 @@ fn stay_in_folder(template: &TemplateSettings, product: &Product) -> Result<(), 
         fs::create_dir_all(folder).map_err(|error| format!("{folder}: {}", io_error(&error)))?;
     }
     for (path, _) in product.own() {
-        within(path, folder).map_err(|_| format!("{path}: leads out of {folder}, where all files of for_each stay"))?;
+        within(path, folder).map_err(|_| format!("{path}: the path is outside the for_each directory {folder}"))?;
     }
     Ok(())
 }
@@ -201,8 +201,9 @@ fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<Staged
     let list = Path::new(folder).join(format!(".{name}.for_each"));
     let said = |reason: String| format!("{}: {reason}", list.display());
     let before: BTreeSet<String> = match fs::read(&list) {
-        Ok(text) => serde_json::from_slice(&text)
-            .map_err(|error| said(format!("is no list of files ({error}): remove it to begin a new one")))?,
+        Ok(text) => serde_json::from_slice(&text).map_err(|error| {
+            said(format!("invalid list of generated files ({error}): delete it to start a new list"))
+        })?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
         Err(error) => return Err(said(io_error(&error))),
     };

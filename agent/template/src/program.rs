@@ -1,4 +1,4 @@
-//! Programs of templates: commands that run after a change, and the one that is supervised.
+//! Child processes of templates: commands that run after a change, and the supervised `exec` process.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};

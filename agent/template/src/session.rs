@@ -1,4 +1,4 @@
-//! Renders templates until it is told to stop: ties what is learned, the rules, files and programs together.
+//! The main loop: receives updates, renders templates, writes files and runs commands until it is stopped.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -303,7 +303,7 @@ impl Session {
                 return Err(format!("{dependency}: {reason}"));
             }
             News::Failed(dependency, reason, wait) => {
-                (self.report)(Level::Warn, &format!("{dependency}: {reason} (asked again after {wait:?})"));
+                (self.report)(Level::Warn, &format!("{dependency}: {reason} (retrying in {wait:?})"));
             }
             News::GivenUp(dependency, reason) => return Err(format!("{dependency}: {reason}")),
         }
@@ -354,7 +354,9 @@ fn by_plugin(
 ) -> Result<PluginTemplate, String> {
     let plugin = settings.renderer.clone();
     let Some((node, datacenter)) = identity else {
-        return Err(format!("template.renderer: plugin {plugin:?} renders only within an agent; try it by plugin run"));
+        return Err(format!(
+            "template.renderer: plugin {plugin:?} can only be used in an agent's configuration; test it with `lictor plugin run`"
+        ));
     };
     let (config, template) = (settings.config.clone(), contents(settings)?);
     let request = RenderRequest { config, template, node, datacenter };

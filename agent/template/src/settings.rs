@@ -1,4 +1,4 @@
-//! consul-template's configuration: what its HCL and JSON files and its flags say.
+//! consul-template's configuration, read from HCL or JSON files and from flags.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -217,7 +217,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
         None => None,
     };
     for (key, instead) in [
-        ("deduplicate", "each process asks for itself"),
+        ("deduplicate", "each process sends its own queries"),
         ("vault", "templates that read secrets need consul-template"),
         ("nomad", "templates that read Nomad need consul-template"),
     ] {
@@ -386,23 +386,27 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
     block.finish()?;
     if !found.for_each.is_empty() {
         if !found.renderer.is_empty() {
-            return Err(format!("{for_each}: a plugin makes as many files as it wants, and needs none"));
+            return Err(format!(
+                "{for_each}: cannot be combined with renderer; a plugin can generate several files itself"
+            ));
         }
         if !found.destination.contains("{{") || folder_of_all(&found.destination).is_none() {
             return Err(format!(
-                "{destination} must name a folder, and in it a file by its element, such as \"/etc/sites/{{{{ .Name }}}}.conf\""
+                "{destination} must be a fixed directory followed by a templated file name, such as \"/etc/sites/{{{{ .Name }}}}.conf\""
             ));
         }
     }
     if found.exec.is_some() && !found.group.is_empty() {
-        return Err(format!("{command}: the files of a group have one command for all: write it as its reload"));
+        return Err(format!(
+            "{command}: not allowed for a template in a group: set reload in the template_group block"
+        ));
     }
     match (found.source.is_empty(), found.contents.is_empty()) {
         _ if !found.renderer.is_empty() => Ok(found),
-        (false, false) => {
-            Err(format!("{source} and {contents} exclude each other: name a file, or write the template"))
+        (false, false) => Err(format!("{source} and {contents} are mutually exclusive: set only one of them")),
+        (true, true) => {
+            Err(format!("{source} is missing: set source to a template file, or contents to an inline template"))
         }
-        (true, true) => Err(format!("{source} is missing: name a file, or write the template as contents")),
         _ => Ok(found),
     }
 }
@@ -415,7 +419,7 @@ pub fn template_flag(written: &str) -> Result<Value, String> {
     let mut parts = written.splitn(3, ':');
     let source = parts.next().unwrap_or_default();
     if source.is_empty() {
-        return Err("-template needs the file of a template: source:destination:command".to_owned());
+        return Err("-template requires a source file, in the form source:destination:command".to_owned());
     }
     let mut template = json!({ "source": source });
     for key in ["destination", "command"] {
@@ -483,20 +487,20 @@ mod tests {
         for (text, expected) in [
             (
                 "template {\n  contents = \"x\"\n  for_each = \"services\"\n  destination = \"/etc/a\"\n}",
-                "config.hcl:4: template.destination must name a folder, and in it a file by its element, such as \"/etc/sites/{{ .Name }}.conf\"",
+                "config.hcl:4: template.destination must be a fixed directory followed by a templated file name, such as \"/etc/sites/{{ .Name }}.conf\"",
             ),
             (
                 "template_group \"web\" {}\ntemplate {\n  contents = \"x\"\n  command = \"true\"\n  template_group = \"web\"\n}",
-                "config.hcl:4: template.command: the files of a group have one command for all: write it as its reload",
+                "config.hcl:4: template.command: not allowed for a template in a group: set reload in the template_group block",
             ),
             ("consul {\n  adress = \"a\"\n}", "config.hcl:2: consul.adress is not a setting; did you mean address?"),
             (
                 "template {\n  destination = \"a\"\n}",
-                "config.hcl: template.source is missing: name a file, or write the template as contents",
+                "config.hcl: template.source is missing: set source to a template file, or contents to an inline template",
             ),
             (
                 "kill_signal = \"SIGFOO\"",
-                "config.hcl:1: kill_signal: there is no signal \"SIGFOO\"; write one such as \"SIGHUP\"",
+                "config.hcl:1: kill_signal: unknown signal \"SIGFOO\"; use a name such as \"SIGHUP\"",
             ),
             ("\nonce = 5", "config.hcl:2: once must be true or false, not 5"),
             ("wait = \"5s:1s\"", "config.hcl:1: wait: the maximum must not be less than the minimum"),

@@ -1,7 +1,7 @@
-//! Replaces several files together: all of them are new afterwards, or all are as before, also when the process is killed
-//! at any moment.
+//! Replaces several files as one transaction, even if the process is killed midway.
 //!
-//! A journal beside the first file says what is under way. Whoever finds one puts the files before back.
+//! A journal next to the first file records the replacement in progress. If the next run finds a journal, it restores
+//! the previous files.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -68,7 +68,7 @@ impl Switch {
     pub fn carry_out(&self) -> Result<(), String> {
         self.run(self.forward()).map_err(|reason| match self.go_back() {
             Ok(()) => reason,
-            Err(also) => format!("{reason}; and could not go back: {also}"),
+            Err(also) => format!("{reason}; the rollback also failed: {also}"),
         })
     }
 

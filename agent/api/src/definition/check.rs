@@ -1,9 +1,7 @@
 //! Check definitions.
 //!
-//! Shapes are read before anything is judged, so a value of the wrong type is
-//! reported ahead of a missing one. Which kind a check is follows from the fields
-//! that are set; when several are, the first in [`RawCheck::kind`]'s order wins,
-//! as in Consul.
+//! Types are checked before values, so a wrong type is reported ahead of a missing field. The fields that are set
+//! determine the kind of check. If several kinds match, the first in [`RawCheck::kind`] wins, as in Consul.
 
 use std::collections::BTreeMap;
 
@@ -205,7 +203,7 @@ impl RawCheck {
             }
             reason
         } else if self.plugin.is_empty() && !self.config.is_empty() {
-            "Config is for Plugin checks: name the plugin with Plugin"
+            "Config is only valid for plugin checks: set Plugin to the name of the plugin"
         } else if self.interval > 0 && self.ttl > 0 {
             "Interval and TTL cannot both be specified"
         } else if runs && self.interval <= 0 {

@@ -1,6 +1,4 @@
-//! Durations in definitions: Go's notation in a string, or a number.
-//!
-//! Signs and zero are kept: whether they make sense is for the caller to say.
+//! Durations in definitions: a string in Go's notation, or a number. The caller validates zero and negative values.
 
 use agent_compat::duration;
 use serde_json::{Number, Value};

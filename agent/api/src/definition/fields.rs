@@ -1,8 +1,7 @@
-//! Reads the fields of one JSON object the way Go's decoder and Consul's do together.
+//! Reads the fields of a JSON object by the rules of Consul's decoder.
 //!
-//! Names match whatever their case and underscores, `null` means absent unless
-//! one asks ([`Fields::is_null`]), unknown names are refused, and a value of another type is refused in the words of
-//! Go's decoder, which clients show. Knows no definition in particular.
+//! Names match regardless of case and underscores. `null` means absent (but see [`Fields::is_null`]). Unknown fields
+//! and wrong types are rejected with Go's error messages, which clients display.
 
 use std::collections::BTreeMap;
 

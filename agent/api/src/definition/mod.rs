@@ -1,10 +1,8 @@
-//! Service and check definitions as clients and files write them, decoded into specs.
+//! Decodes service and check definitions into [`agent_core::health::spec`].
 //!
-//! The one path from JSON to [`agent_core::health::spec`]: HTTP bodies, the
-//! `service` and `check` blocks of configuration files (as JSON values) and
-//! what `services register` reads all come through here. Owns defaults, floors
-//! and validation; never touches the agent's state, so it cannot say whether a
-//! service exists or scripts are allowed.
+//! HTTP bodies, `service` and `check` blocks, and the files of `services register` all use this module. It applies
+//! defaults and minimums, and validates fields. It has no access to the agent's state, so it does not check whether a
+//! service exists or whether script checks are enabled.
 
 mod check;
 mod duration;

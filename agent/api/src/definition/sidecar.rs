@@ -1,4 +1,4 @@
-//! The proxy that a service asks for with `sidecar_service`: what its definition leaves out comes from the service.
+//! The `sidecar_service` block. Fields that it omits are derived from the parent service.
 
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_core::local::sidecar::{PROXY, SUFFIX};

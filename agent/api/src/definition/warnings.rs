@@ -1,7 +1,4 @@
-//! Warnings about definitions that are taken all the same: parts that are left out or can't be run, and numbers that were read
-//! with a unit that they lack.
-//!
-//! Speaks of what is written, and decides nothing: that is done where a definition is decoded.
+//! Warnings about accepted definitions: ignored fields, unsupported checks, and durations without a unit.
 
 use serde_json::Value;
 
@@ -21,7 +18,9 @@ fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
         Some(format!("{}: {}", name(service, source), mistake.to_string().trim_end()))
     });
     let wrong: Vec<String> = wrong.collect();
-    (!wrong.is_empty()).then(|| format!("registered without the proxy of sidecar_service: {}", wrong.join("; ")))
+    (!wrong.is_empty()).then(|| {
+        format!("invalid sidecar_service; the service is registered without a sidecar proxy: {}", wrong.join("; "))
+    })
 }
 
 fn of_checks(definition: &Value, source: Source) -> Vec<String> {
@@ -44,7 +43,10 @@ fn of_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
     });
     let is_set = |name: &&str| fields.get(name).is_some_and(|value| value != "");
     let critical = ["OSService"].into_iter().filter(is_set).map(|name| {
-        format!("{owner}: {} has no effect: the check stays critical, run its command with args", fields.written(name))
+        format!(
+            "{owner}: {} has no effect and the check stays critical: use a script check (args) instead",
+            fields.written(name)
+        )
     });
     lacking.chain(critical).collect()
 }

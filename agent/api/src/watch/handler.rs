@@ -1,9 +1,7 @@
-//! What is done with news: a script that reads them on its standard input, or an HTTP request that carries them.
+//! Watch handlers: a script that reads the result on standard input, or an HTTP request with the result as its body.
 //!
-//! Owns how handlers are written and how scripts run. A handler runs to its
-//! end before the watch asks again. The agent kills one whose watch is dropped,
-//! with all that it has started; the command `watch` leaves one behind that
-//! does not end with it.
+//! A handler finishes before the watch queries again. When the agent stops a watch, it kills the handler's process
+//! group. The `watch` command forwards the signal instead, and does not wait for the handler.
 
 use std::collections::BTreeMap;
 use std::io;

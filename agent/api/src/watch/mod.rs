@@ -1,13 +1,7 @@
-//! Watches: a read that is asked again whenever its answer changes, and what is done with the answers.
+//! Watches: blocking queries that run a handler whenever their result changes.
 //!
-//! ```text
-//!  plan.rs      what to ask, from flags or from a `watches` block
-//!  progress.rs  which answers are news, and how long to wait after a failure
-//!  handler.rs   a script with the answer on its standard input, or an HTTP request
-//!  follow.rs    the loop of one watch inside the agent, which asks the agent itself
-//! ```
-//!
-//! The command `watch` uses all but the last.
+//! A [`Plan`] describes the query and a [`Handler`] the script or HTTP request. Both the agent's `watches` blocks and
+//! the `watch` command use them.
 
 pub mod handler;
 pub mod plan;

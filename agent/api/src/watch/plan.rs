@@ -1,6 +1,4 @@
-//! What a watch asks for: which read of the API, and which part of its answer.
-//!
-//! Owns the kinds of watches and their fields, in Consul's words. Sends nothing.
+//! The types of watches, their fields, and the API query behind each. Error messages match Consul's.
 
 use agent_compat::go::escape_path;
 use agent_core::gossip::user_event::index_of;
@@ -136,7 +134,7 @@ impl Plan {
                 return Err(format!("Unexpected response code: {status} ({})", text.trim_end()));
             }
         }
-        let value = serde_json::from_slice(body).map_err(|error| format!("the answer is not JSON: {error}"))?;
+        let value = serde_json::from_slice(body).map_err(|error| format!("the response is not valid JSON: {error}"))?;
         Ok(self.shown(seen, value))
     }
 

@@ -1,4 +1,4 @@
-//! How far a watch has come: which answers are news, and how long to wait after failures.
+//! The state of a watch: which responses are changes, and the backoff after failures.
 
 use std::time::Duration;
 

@@ -1,6 +1,4 @@
-//! The loop of one watch inside the agent. It asks the agent's own API.
-//!
-//! Ends when it is dropped.
+//! Runs one configured watch against the agent's own API. Dropping the future stops the watch.
 
 use std::sync::Arc;
 

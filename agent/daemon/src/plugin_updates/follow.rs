@@ -1,6 +1,6 @@
-//! The loop of one plugin: its source names a version, the rollout's rules say what to do, and it is done.
+//! The update loop of one plugin: feeds versions to the rollout state machine and executes its outputs.
 //!
-//! Ends when it is dropped. Compiling and trials run beside the loop, so a newer version is heard of meanwhile.
+//! Compilation and trials run in separate tasks, so a newer version is noticed meanwhile. Dropping the future stops it.
 
 use std::sync::Arc;
 
@@ -123,7 +123,7 @@ impl Loop {
             Err(_) => {
                 let (version, _) = self.rollout.candidate()?;
                 let reason =
-                    "the agent crashed while it loaded or tried this version: this is a bug in the agent".to_owned();
+                    "internal error while loading or testing this version: this is a bug in the agent".to_owned();
                 Some(Input::Refused { version: *version, reason })
             }
         }
@@ -170,7 +170,7 @@ impl Loop {
         // An agent that is shutting down registers nothing any more.
         let _ = self.deps.local.send(local::Input::Plugins(self.deps.plugins.known())).await;
         let (plugin, digest) = (&self.slot.name, version);
-        tracing::info!(%plugin, %digest, version = %loaded.plugin.description().version, "a plugin serves");
+        tracing::info!(%plugin, %digest, version = %loaded.plugin.description().version, "activated a plugin version");
     }
 
     /// Puts where the replacement stands on show.

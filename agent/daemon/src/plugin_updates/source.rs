@@ -1,7 +1,6 @@
-//! Where the versions of a plugin come from.
+//! Sources of plugin versions: a local file, or the cluster's plugin store.
 //!
-//! A source tells a version when asked first, and again whenever another may be wanted. It reads no file larger than a
-//! component may be.
+//! A source returns the current version first and then waits for changes. File sizes are bounded.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -139,18 +138,18 @@ impl StoreSource {
         let name = &self.name;
         let Some(published) = published else {
             return Err(format!(
-                "nothing is published as {name:?}: `lictor plugin push FILE -name {name}`, or set path"
+                "no plugin is published as {name:?}: run `lictor plugin push FILE -name {name}`, or set path"
             ));
         };
         match &self.pinned {
             Some(digest) => published
                 .pinned(digest)
                 .cloned()
-                .ok_or_else(|| format!("none of the files of {name:?} has the digest {digest}: push it again")),
+                .ok_or_else(|| format!("no published version of {name:?} has the digest {digest}: push it again")),
             None => published.wanted.ok_or_else(|| {
                 let said = &published.wanted_text;
                 format!(
-                    "the key lictor/plugins/{name} holds {said:?}, which is not the digest of any file of the plugin"
+                    "the key lictor/plugins/{name} contains {said:?}, which is not the digest of a published version"
                 )
             }),
         }

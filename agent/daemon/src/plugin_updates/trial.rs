@@ -1,4 +1,4 @@
-//! A new version of a plugin beside the one that serves: every check with both, without effect.
+//! Trial runs: compares the check results of a candidate version with the active one, without reporting them.
 
 use std::sync::Arc;
 

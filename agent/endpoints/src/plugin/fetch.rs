@@ -1,11 +1,7 @@
-//! Gets plugins from the servers: which file is to run, and the file itself.
+//! Downloads plugin records and files from the servers, through the agent's own API.
 //!
-//! Works on servers and on clients alike, by the agent's own API. A file is
-//! believed for its digest and its signature, wherever it comes from: also the
-//! copies on this agent's disk are checked each time they are read. What was
-//! last said about a plugin is kept beside them, so that an agent that starts
-//! while no server can be reached runs what it ran. Decides nothing about when
-//! to look and what to do with what was found.
+//! The digest and signature of a file are verified on every read, even from the disk cache. The latest record of each
+//! plugin is cached too, so an agent that starts without reachable servers runs the same version as before.
 
 use std::fmt;
 use std::path::Path;
@@ -42,10 +38,10 @@ pub enum FetchError {
 impl fmt::Display for FetchError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            FetchError::Unavailable(why) => write!(f, "could not ask the servers: {why}"),
+            FetchError::Unavailable(why) => write!(f, "could not query the servers: {why}"),
             FetchError::Missing(digest) => write!(f, "the servers have no file {digest}: push it again"),
             FetchError::Distrusted(digest, distrust) => {
-                write!(f, "{}, and is not run ({digest})", distrust_text(distrust))
+                write!(f, "{}; refusing to run {digest}", distrust_text(distrust))
             }
         }
     }
@@ -106,7 +102,7 @@ impl Fetcher {
     pub async fn published(&self, name: &str, past: Index) -> Result<(Index, Option<Published>), FetchError> {
         let wait = if past == 0 { String::new() } else { format!("?index={past}") };
         let response = self.ask(&format!("/v1/plugin/name/{name}{wait}")).await?;
-        let index = header(&response, names::INDEX.as_str()).ok_or_else(|| unavailable("the answer has no index"))?;
+        let index = header(&response, names::INDEX.as_str()).ok_or_else(|| unavailable("the response has no index"))?;
         if response.status == StatusCode::NOT_FOUND {
             self.forget(name).await;
             return Ok((index, None));
@@ -161,7 +157,7 @@ impl Fetcher {
                 return Err(FetchError::Missing(digest));
             }
             let size = header(&response, SIZE_HEADER).filter(|size| (1..=FILE_BYTES_MAX).contains(size));
-            let size = size.ok_or_else(|| unavailable("the answer lacks the size of the file"))?;
+            let size = size.ok_or_else(|| unavailable("the response has no valid file size"))?;
             let chunk = whole(response)?;
             bytes.extend_from_slice(&chunk);
             let have = bytes.len() as u64;

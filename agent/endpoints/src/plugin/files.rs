@@ -1,9 +1,8 @@
-//! Plugins' files on this agent's disk: copies of what the servers have.
+//! The disk cache of published plugins.
 //!
-//! `plugins/files/<hex digest>.wasm` and `plugins/names/<name>.json` of the data
-//! directory, readable by the agent alone. Files are replaced atomically. A copy
-//! that is not what its name says is removed. The copies used longest ago go
-//! when there are too many; whatever is here can be had again.
+//! It consists of `plugins/files/<hex digest>.wasm` and `plugins/names/<name>.json` in the data directory, readable
+//! only by the agent. Files are replaced atomically. A file that does not match its digest is removed, and the least
+//! recently used files are evicted. Everything can be downloaded again.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};

@@ -1,7 +1,7 @@
-//! Opening TCP connections, with errors as Go words them.
+//! Opens TCP connections. Error messages match Go's.
 //!
-//! All addresses of a name are tried, IPv4 and IPv6, within one time limit; the
-//! first error is the one that is told. Ports may be names of services.
+//! All IPv4 and IPv6 addresses of a name are tried within one deadline, and the first error is reported. A port may be
+//! a service name.
 
 use std::io;
 use std::net::SocketAddr;

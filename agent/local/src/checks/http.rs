@@ -1,8 +1,7 @@
-//! HTTP checks: 2xx passes, 429 warns, anything else is critical.
+//! HTTP checks: 2xx is passing, 429 is a warning, and anything else is critical.
 //!
-//! One connection per request, HTTP/1.1, up to ten redirects. Requests are written
-//! as Go's client writes them, names of headers in the check's own letters:
-//! some devices take no others. [`url`] reads addresses, [`answer`] what comes back.
+//! Each request uses a new HTTP/1.1 connection, and up to 10 redirects are followed. Requests look like those of Go's
+//! client. Header names keep their configured case, because some devices accept no other.
 
 mod answer;
 #[cfg(test)]

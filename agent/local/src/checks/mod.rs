@@ -1,9 +1,8 @@
-//! Probes: one file per kind of check. Each runs once and returns an outcome.
+//! Health check probes, one file per kind. A probe runs once and returns an outcome.
 //!
-//! [`Prober`] is the door: [`SystemProber`] is the operating system, the
-//! simulator brings its own. A probe never fails: whatever goes wrong is the
-//! outcome, in the words Consul (and Go below it) would use. It knows nothing
-//! of schedules, thresholds or the catalog.
+//! [`SystemProber`] implements [`Prober`] with real sockets and processes; the simulator has its own implementation. A
+//! probe never returns an error: a failure is a critical outcome with Consul's message. Scheduling, thresholds and the
+//! catalog are handled elsewhere.
 
 mod dial;
 mod docker;

@@ -1,8 +1,7 @@
-//! Script checks: a process whose exit code is the result.
+//! Script checks: the exit code of a process is the result.
 //!
-//! The process leads a group of its own; at the timeout, or when the run is
-//! called off, the whole group is killed. Output of both streams is taken in
-//! the order it was written, and only its end is kept.
+//! The process runs in its own process group, which is killed on timeout or cancellation. Standard output and standard
+//! error are captured in the order written, and only the tail is kept.
 
 use std::io;
 use std::os::fd::OwnedFd;

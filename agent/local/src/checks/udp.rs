@@ -1,4 +1,4 @@
-//! UDP checks: an answer passes, and so does silence; what the network refuses is critical.
+//! UDP checks: a response or a timeout is passing, and an ICMP error is critical.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The files in which a Consul agent keeps what was registered with it.
+//! Imports the service and check files from a Consul agent's data directory.
 
 use agent_api::definition::{Defaults, decode_check, decode_service};
 use agent_core::local::{Record, TtlState};

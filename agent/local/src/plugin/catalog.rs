@@ -1,4 +1,4 @@
-//! What renderers read, asked of an agent.
+//! The catalog and KV store as renderer plugins see them, read through the HTTP API.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What checks measured, kept until somebody asks for metrics.
+//! Stores the metrics that plugin checks report, for `/v1/agent/metrics`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

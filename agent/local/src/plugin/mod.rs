@@ -1,13 +1,6 @@
-//! The plugins of this agent: which are declared, which version of each serves, and running checks with them.
+//! The agent's plugins: their declarations, the active version of each, and running checks with them.
 //!
-//! ```text
-//!  settings.rs  the `plugin` blocks of the configuration
-//!  slot.rs      one plugin: the version that serves, and how its replacement goes
-//!  trust.rs     whose signatures are believed
-//!  measured.rs  what checks measured, for `/v1/agent/metrics`
-//! ```
-//!
-//! New versions come from [`agent_daemon::plugin_updates`]; running a component is `agent-wasm`'s.
+//! The daemon's `plugin_updates` module supplies new versions, and `agent-wasm` runs the components.
 
 pub mod catalog;
 mod measured;

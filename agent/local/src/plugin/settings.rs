@@ -1,7 +1,4 @@
-//! The `plugin` blocks of the configuration, read and checked.
-//!
-//! Owns their keys and how sizes are written. What a grant or a limit means is
-//! `agent-wasm`'s.
+//! Parses and validates `plugin` blocks. `agent-wasm` defines the meaning of grants and limits.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -84,9 +81,8 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
         (path, digest) if digest.is_empty() => Origin::File(path.into()),
         (path, digest) if path.is_empty() => Origin::Digest(Digest::parse(&digest)?),
         _ => {
-            return Err(
-                "path and digest can't both be set: the first is a file here, the second one in the cluster".to_owned()
-            );
+            return Err("path and digest can't both be set: use path for a local file, or digest for a published one"
+                .to_owned());
         }
     };
     let trials = match fields.get("trials") {
@@ -154,7 +150,7 @@ fn open<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>
     Fields::open(block, known, Source::File, "object").map_err(|error| {
         let reason = error.to_string();
         match reason.strip_prefix("invalid config key ") {
-            Some(key) => format!("unknown key {prefix}{key}; it may hold {}", known.join(", ")),
+            Some(key) => format!("unknown key {prefix}{key}; valid keys are {}", known.join(", ")),
             None => reason,
         }
     })
@@ -170,7 +166,7 @@ fn in_words(error: DecodeError) -> String {
 /// It is neither; the text names `key` and shows a right one.
 pub fn bytes(value: &Value, key: &str) -> Result<u64, String> {
     let wrong =
-        || format!("{key}: {value} is not a size; write bytes as a number, or a text such as \"512KiB\" or \"16MiB\"");
+        || format!("{key}: {value} is not a size; use a number of bytes, or a string such as \"512KiB\" or \"16MiB\"");
     if let Some(bytes) = value.as_u64() {
         return Ok(bytes);
     }
@@ -229,8 +225,8 @@ mod tests {
         for (block, expected) in [
             (r#"plugin "Redis" {}"#, r#"plugin "Redis": "Redis" is not a plugin name"#),
             (r#"plugin { path = "x" }"#, r#"plugin "path": "#),
-            (r#"plugin "a" { pth = "x" }"#, "unknown key pth; it may hold path, digest, allow, limits, trials"),
-            (r#"plugin "a" { allow { net = [] } }"#, "unknown key allow.net; it may hold network, urls"),
+            (r#"plugin "a" { pth = "x" }"#, "unknown key pth; valid keys are path, digest, allow, limits, trials"),
+            (r#"plugin "a" { allow { net = [] } }"#, "unknown key allow.net; valid keys are network, urls"),
             (r#"plugin "a" { allow { network = ["example.com:80"] } }"#, r#"allow.network "example.com:80""#),
             (r#"plugin "a" { limits { memory = "16MB" } }"#, r#"memory: "16MB" is not a size"#),
             (r#"plugin "a" { limits { memory = "1KiB" } }"#, "limits.memory must be 64 KiB to 1 GiB"),

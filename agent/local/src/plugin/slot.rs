@@ -1,4 +1,4 @@
-//! One plugin: what is declared of it, the version that serves, and what is shown of its replacement.
+//! One declared plugin: its settings, its active version, and the status of its rollout.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -91,7 +91,7 @@ impl Slot {
         let State { refused, source_error, candidate, .. } = self.state();
         match (source_error, refused, candidate) {
             (Some(reason), _, _) | (None, Some((_, reason)), _) => reason,
-            (None, None, Some(_)) => "it is still loading".to_owned(),
+            (None, None, Some(_)) => "still loading".to_owned(),
             (None, None, None) => "no version is known yet".to_owned(),
         }
     }

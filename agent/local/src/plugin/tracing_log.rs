@@ -1,4 +1,4 @@
-//! The lines that plugins write, in the agent's log.
+//! Forwards the log lines of plugins to the agent's log.
 
 use agent_wasm::{LogLevel, LogLine, PluginLog};
 

@@ -1,7 +1,6 @@
-//! Keys and signatures of plugins as texts, and what is said about files that are not to be trusted.
+//! Text formats of plugin keys and signatures in `plugin_trust`, the API and `.sig` files.
 //!
-//! Owns the forms in configuration (`plugin_trust`), in the API and in `.sig`
-//! files. What they mean is [`agent_core::plugin::signature`]'s.
+//! Verification is in `plugin::signature`.
 
 use agent_core::plugin::signature::{Distrust, PublicKey, Signature};
 use base64::Engine;
@@ -26,7 +25,7 @@ pub fn parse_key(text: &str) -> Result<PublicKey, String> {
     let bytes = STANDARD.decode(text.trim()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
     let shown: String = text.chars().take(80).collect();
     bytes.map(PublicKey).ok_or_else(|| {
-        format!("{shown:?} is not a public key: write 32 bytes in base 64, as `lictor plugin keygen` prints them")
+        format!("{shown:?} is not a public key: expected 32 bytes in base64, as printed by `lictor plugin keygen`")
     })
 }
 
@@ -42,7 +41,7 @@ pub fn signature_text(signature: &Signature) -> String {
 pub fn parse_signature(key: &str, signature: &str) -> Result<Signature, String> {
     let key = parse_key(key)?;
     let bytes = STANDARD.decode(signature.trim()).ok().and_then(|bytes| <[u8; 64]>::try_from(bytes).ok());
-    let bytes = bytes.ok_or("the signature is not 64 bytes in base 64")?;
+    let bytes = bytes.ok_or("the signature is not 64 bytes in base64")?;
     Ok(Signature::new(key, &bytes))
 }
 
@@ -59,7 +58,7 @@ pub fn parse_sig_file(text: &str) -> Result<Signature, String> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match words[..] {
         [SIG_FILE, key, signature] => parse_signature(key, signature),
-        _ => Err(format!("it is not a plugin signature: the first word must be {SIG_FILE}")),
+        _ => Err(format!("the file is not a plugin signature: the first word must be {SIG_FILE}")),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The catalog as the loop needs it: read one node, write commands, know when either may work again.
+//! The catalog operations of anti-entropy: read a node, write commands, and detect a change of servers.
 
 use std::sync::Arc;
 

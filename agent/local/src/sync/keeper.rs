@@ -1,4 +1,4 @@
-//! Keeps records on disk beside the loop, in order, and answers requests once theirs are there.
+//! Writes local state to disk in order, in a background task. A request completes once its records are written.
 
 use agent_core::local::{Persisted, Record};
 use agent_core::state::tables::{CheckId, ServiceId};
@@ -73,7 +73,7 @@ impl Keeper {
 impl Job {
     fn finish(self, kept: Result<(), String>) {
         if let Err(why) = &kept {
-            error!("could not persist: {why}");
+            error!("could not persist a service or check: {why}");
         }
         if let Some(answer) = self.answer {
             // Whoever asked may have gone.

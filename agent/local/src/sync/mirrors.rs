@@ -1,4 +1,4 @@
-//! Follows the catalog's records of nodes: of those that alias checks mirror, and of this agent's own.
+//! Watches the catalog records of this node and of the nodes that alias checks refer to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Probes on the way: so many at once and no more, each within its own task, each with a result whatever happens.
+//! Runs probes with bounded concurrency. Each has its own task and yields a result even if it panics.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -44,7 +44,7 @@ impl Runs {
             let _permit = permits.acquire_owned().await;
             tracing::trace!(check = %spec.id, "running a check");
             let outcome = contained(&*prober, &spec).await;
-            tracing::trace!(check = %spec.id, status = outcome.status.as_str(), "a check ran");
+            tracing::trace!(check = %spec.id, status = outcome.status.as_str(), "check finished");
             // The loop that asked may have ended.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
         });

@@ -1,4 +1,4 @@
-//! Where confd's keys come from when that is not the agent: the environment, and files.
+//! The `env` and `file` backends of confd.
 
 use std::fs;
 use std::path::{Path, PathBuf};

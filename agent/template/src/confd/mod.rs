@@ -1,5 +1,5 @@
-//! What confd does: template resources in TOML, keys from the agent, the environment or files, checks before a file is
-//! replaced and commands after it.
+//! confd compatibility: template resources in TOML, the `consul`, `env` and `file` backends, and the check and reload
+//! commands.
 
 mod keys;
 mod process;

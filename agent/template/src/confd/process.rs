@@ -1,4 +1,4 @@
-//! Renders confd's resources: once, every so often, or whenever their keys change.
+//! Renders confd resources: once, at an interval, or whenever their keys change.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -226,7 +226,9 @@ impl Confd {
     }
 
     async fn fetch(&self, dependency: &Dependency) -> Result<Value, String> {
-        let Some(question) = question(dependency, "") else { return Err("it is no question".to_owned()) };
+        let Some(question) = question(dependency, "") else {
+            return Err("the dependency has no API endpoint".to_owned());
+        };
         let reply = self.ask.call(call_for(question)).await.map_err(|reason| format!("{dependency}: {reason}"))?;
         read_answer(dependency, reply.status, &reply.body).map_err(|reason| format!("{dependency}: {reason}"))
     }

@@ -1,4 +1,4 @@
-//! Template resources: the files of `conf.d`, of which each makes one file of a template.
+//! Template resources: each file in `conf.d` describes one template and its destination.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,7 +49,7 @@ pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
     let shown = path.display();
     let bytes = fs::read(path).map_err(|error| format!("{shown}: {}", io_error(&error)))?;
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!("{shown}: {} bytes are more than the {FILE_BYTES_MAX} allowed", bytes.len()));
+        return Err(format!("{shown}: the file size of {} bytes exceeds the limit of {FILE_BYTES_MAX}", bytes.len()));
     }
     let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
@@ -59,7 +59,7 @@ pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
     })?;
     match serde_json::to_value(table) {
         Ok(Value::Object(keys)) => Ok(keys),
-        _ => Err(format!("{shown}: it has a value that is none of configuration")),
+        _ => Err(format!("{shown}: the file contains an unsupported TOML value")),
     }
 }
 
@@ -83,7 +83,7 @@ fn read_one(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String
     let mut all = Block::new(read_toml(file)?);
     let named = |reason: String| format!("{}: {reason}", file.display());
     let block = all.block("template").map_err(named)?;
-    let block = block.ok_or_else(|| named("it has no [template]".to_owned()))?;
+    let block = block.ok_or_else(|| named("the [template] section is missing".to_owned()))?;
     decode(block, folder, prefix).map_err(named)
 }
 

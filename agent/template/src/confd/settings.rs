@@ -1,4 +1,4 @@
-//! confd's own configuration: its flags, and `confd.toml` behind them.
+//! confd's global settings. Flags override `confd.toml`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -97,9 +97,9 @@ fn decode(block: &mut Block) -> Result<Settings, String> {
     let backend = match backend.as_str() {
         "consul" => Backend::Consul,
         "env" => Backend::Env,
-        "file" if paths.is_empty() => return Err("the backend file needs -file".to_owned()),
+        "file" if paths.is_empty() => return Err("the file backend requires -file".to_owned()),
         "file" => Backend::File { paths: paths.into_iter().map(PathBuf::from).collect(), filter },
-        other => return Err(format!("there is no backend {other:?}, only consul, env and file")),
+        other => return Err(format!("unsupported backend {other:?}: use consul, env or file")),
     };
     let mut nodes = block.texts("node")?.unwrap_or_default();
     nodes.extend(block.texts("nodes")?.unwrap_or_default());
@@ -108,7 +108,7 @@ fn decode(block: &mut Block) -> Result<Settings, String> {
     let mut warnings = Vec::new();
     for key in ["srv-domain", "srv-record"] {
         if block.text(key)?.is_some_and(|text| !text.is_empty()) {
-            warnings.push(format!("{key} has no effect: name the agent by -node"));
+            warnings.push(format!("{key} has no effect: set the agent's address with -node"));
         }
     }
     let given = |text: Option<String>| text.filter(|text| !text.is_empty());

@@ -1,9 +1,8 @@
-//! Reads answers over HTTP/1 as small devices send them.
+//! Lenient parsing of HTTP/1 responses, for embedded devices.
 //!
-//! What counts is the status line. Of the headers those are looked at that say how
-//! long the body is and where a redirect leads; whatever else is wrong with them
-//! (spaces before a colon, folded lines, odd letters, no colon at all) is no
-//! reason to call a service sick. Heads and bodies are bounded.
+//! The status line determines the result. Only the headers for body length and redirects are read. Malformed headers (a
+//! space before the colon, folded lines, invalid characters, no colon) do not fail the check. Headers and bodies have
+//! size limits.
 
 use std::io;
 
@@ -73,7 +72,7 @@ async fn read_one(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Stri
         match &bytes[line_at..] {
             b"\n" | b"\r\n" => break,
             [.., b'\n'] => {}
-            _ if stream.limit() == 0 => return Err(format!("its head is longer than {HEAD_BYTES_MAX} bytes")),
+            _ if stream.limit() == 0 => return Err(format!("the response headers exceed {HEAD_BYTES_MAX} bytes")),
             _ => return Err(broken("unexpected EOF".to_owned())),
         }
     }
@@ -242,7 +241,7 @@ mod tests {
             assert_eq!(read(answer.as_bytes()).await, Err(error.to_owned()), "{answer}");
         }
         let endless = "HTTP/1.1 200 OK\r\nX: ".to_owned() + &"y".repeat(HEAD_BYTES_MAX as usize);
-        assert_eq!(read(endless.as_bytes()).await, Err("its head is longer than 1048576 bytes".to_owned()));
+        assert_eq!(read(endless.as_bytes()).await, Err("the response headers exceed 1048576 bytes".to_owned()));
     }
 
     #[tokio::test]

@@ -1,7 +1,7 @@
-//! URLs as people write them into checks, and devices into redirects.
+//! Lenient parsing of the URLs in checks and redirects.
 //!
-//! What may not stand in a request line (spaces, quotes, letters outside ASCII) is
-//! escaped on the way out, as browsers do. Mistakes are told in Go's words.
+//! Characters that are invalid in a request line (spaces, quotes, non-ASCII) are escaped, as browsers do. Error
+//! messages match Go's.
 
 /// What a URL says of where to ask, and for what.
 #[derive(Clone, Debug, PartialEq, Eq)]
