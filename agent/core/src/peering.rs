@@ -1,7 +1,8 @@
-//! Peers: other clusters that may ask about the services that are exported to them, and that export some to this one.
+//! Cluster peering: independent clusters that export services to each other.
 //!
-//! A peer is none of our data centres: it has an authority of its own, which proves its servers and nobody else, and its data centre may be
-//! called as ours is. One side makes a [`Token`], the other comes with it. What is exported stands in the entry `exported-services`.
+//! A peer is not a federated datacenter. Its CA authenticates only its own servers, and its datacenter may have the
+//! same name as the local one. One side generates a [`Token`] and the other redeems it. The `exported-services` config
+//! entry lists what a peer may query.
 
 mod admission;
 
@@ -24,45 +25,45 @@ use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 
-/// How the ids of peers begin among the authorities.
+/// The prefix of peering IDs in the `Authority` collection.
 pub const PEER_PREFIX: &str = "peer/";
 
 /// The entry that says what is exported.
 const EXPORTS: (&str, &str) = ("exported-services", "default");
 
-/// What is known of a peer beside its name.
+/// The stored fields of a peering.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Peer {
-    /// By what this cluster knows it: a UUID, which it is told in the token.
+    /// The local ID of the peering, a UUID that the token contains.
     #[serde(rename = "ID")]
     pub id: String,
-    /// By what it knows this cluster.
+    /// The peer's ID for the peering.
     #[serde(rename = "PeerID")]
     pub peer_id: String,
-    /// What proves its servers: a certificate as DER in base 64. Empty until it has come.
+    /// The CA certificate of the peer's servers, as Base64 DER. Empty until the peering is established.
     pub authority: String,
-    /// What its servers' certificates are for, such as `server.dc1.consul`.
+    /// The name in its servers' certificates, such as `server.dc1.consul`.
     pub server_name: String,
-    /// Where its servers are; none where it comes by itself.
+    /// The addresses of its servers; empty if the peer dials.
     pub addresses: Vec<String>,
-    /// What its data centre is called.
+    /// The peer's datacenter.
     pub datacenter: String,
-    /// What names of its service mesh end in; empty where it has none.
+    /// The trust domain of its mesh; empty if it has none.
     pub trust_domain: String,
-    /// Of the secret in a token that nobody has used yet.
+    /// The digest of the secret in an unused token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<Digest>,
-    /// What people noted.
+    /// User-defined metadata.
     pub meta: BTreeMap<String, String>,
 }
 
-/// A peer as it is kept.
+/// A peering with its name and Raft indexes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Kept {
-    /// What this cluster calls it.
+    /// The local name of the peer.
     pub name: String,
-    /// What is known of it.
+    /// The stored content.
     pub content: Content<Peer>,
     /// When it appeared.
     pub create_index: Index,
@@ -70,20 +71,20 @@ pub struct Kept {
     pub modify_index: Index,
 }
 
-/// Who comes to a peer.
+/// The handshake message of the dialing cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// By what the peer knows the cluster that comes.
+    /// The accepting cluster's ID for the peering.
     pub to: String,
-    /// By what the cluster that comes knows the peer.
+    /// The dialing cluster's ID for the peering.
     pub from: String,
-    /// The secret of the token; empty for a cluster that has come before.
+    /// The token's secret; empty on a reconnection.
     pub secret: String,
-    /// What proves the servers of the cluster that comes: a certificate as DER.
+    /// The CA certificate of the dialing servers, as DER.
     pub authority: Vec<u8>,
-    /// What their certificates are for.
+    /// The name in their certificates.
     pub server_name: String,
-    /// What both tell each other.
+    /// The dialing cluster's description of itself.
     pub about: About,
 }
 
@@ -94,34 +95,34 @@ impl fmt::Debug for Introduction {
     }
 }
 
-/// What a cluster tells a peer of itself.
+/// A cluster's description of itself, exchanged in the handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
-    /// What its data centre is called.
+    /// The datacenter.
     pub datacenter: String,
-    /// What names of its service mesh end in; empty where it has none.
+    /// The trust domain of its mesh; empty if it has none.
     pub trust_domain: String,
 }
 
-/// What lets another cluster in as a peer, once. It is a text in base 64.
+/// A single-use peering token, encoded as Base64 JSON.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Token {
-    /// What proves the servers that made it: certificates as PEM.
+    /// The CA certificates of the accepting servers, as PEM.
     #[serde(rename = "CA")]
     pub authorities: Vec<String>,
-    /// Where they are.
+    /// Their addresses.
     pub server_addresses: Vec<String>,
-    /// What their certificates are for, such as `server.dc1.consul`.
+    /// The name in their certificates, such as `server.dc1.consul`.
     pub server_name: String,
-    /// By what they know the peer that comes.
+    /// The accepting cluster's ID for the peering.
     #[serde(rename = "PeerID")]
     pub peer_id: String,
-    /// What proves that it may.
+    /// The secret that authorizes the first connection.
     pub establishment_secret: String,
-    /// Whom they speak for.
+    /// The location of the accepting cluster.
     pub remote: Remote,
-    /// By what such servers speak with each other. Tokens of Consul have none.
+    /// The peering protocol. Consul's tokens have none.
     pub protocol: String,
 }
 
@@ -132,19 +133,19 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Whom servers speak for.
+/// The location of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Remote {
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
 }
 
-/// What tokens of ours say of the protocol.
+/// The protocol name in generated tokens.
 pub const PROTOCOL: &str = "lictor/1";
 
 impl Token {
-    /// The text.
+    /// Encodes the token.
     ///
     /// # Panics
     /// Never: it is plain data.
@@ -153,37 +154,42 @@ impl Token {
         STANDARD.encode(serde_json::to_vec(self).expect("it is plain data"))
     }
 
-    /// Reads the text; blanks and line breaks in it don't count, for terminals put them there.
+    /// Decodes a token, ignoring the whitespace that terminals insert.
     ///
     /// # Errors
-    /// What is wrong with it, and what to do.
+    /// The token is malformed or uses another protocol.
     pub fn parse(text: &str) -> Result<Token, String> {
         let text: String = text.chars().filter(|letter| !letter.is_whitespace()).collect();
-        let incomplete = "the token is cut off or changed: copy all that `lictor peering generate-token` printed";
+        let incomplete =
+            "the peering token is cut off or corrupted: copy the complete output of `lictor peering generate-token`";
         let bytes = STANDARD.decode(&text).or_else(|_| URL_SAFE.decode(&text)).map_err(|_| incomplete)?;
         let token: Token = serde_json::from_slice(&bytes).map_err(|_| incomplete)?;
         match () {
             () if token.peer_id.is_empty() || token.authorities.is_empty() => Err(incomplete.to_owned()),
             () if token.protocol.is_empty() => {
-                Err("the token is Consul's: a peer of lictor is lictor as well".to_owned())
+                Err("the peering token was generated by Consul: lictor can only peer with other lictor clusters"
+                    .to_owned())
             }
             () if token.protocol != PROTOCOL => {
-                Err("the token was made by a newer lictor: install that version here first".to_owned())
+                Err("the peering token was generated by a newer version of lictor: upgrade this cluster first"
+                    .to_owned())
             }
             () => Ok(token),
         }
     }
 }
 
-/// Whether a peer can be called so: the name is a part of names in DNS.
+/// Validates a peer name, which must be a DNS label.
 ///
 /// # Errors
-/// Why not.
+/// The name is invalid.
 pub fn check_name(name: &str) -> Result<(), String> {
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     match (1..=63).contains(&name.len()) && name.bytes().all(fits) && !name.starts_with('-') && !name.ends_with('-') {
         true => Ok(()),
-        false => Err(format!("{name:?} can't be a peer's name: take 1 to 63 small letters, digits and hyphens")),
+        false => Err(format!(
+            "{name:?} is not a valid peer name: use 1 to 63 lowercase letters, digits and hyphens, with no hyphen at either end"
+        )),
     }
 }
 
@@ -195,7 +201,7 @@ impl Kept {
     }
 }
 
-/// Writes a peer down, if its record still has this index; zero means that there must be none.
+/// The check-and-set operation that stores a peering. Index zero creates it.
 ///
 /// # Panics
 /// Never: a struct is an object.
@@ -223,7 +229,7 @@ impl State {
         Kept::of(&self.document(Collection::Authority, &format!("{PEER_PREFIX}{}", name.to_lowercase())).value?)
     }
 
-    /// The peer whose service mesh has this trust domain. Our own is nobody else's.
+    /// The peer whose mesh has this trust domain. The local trust domain never belongs to a peer.
     pub fn peer_of(&self, trust_domain: &str) -> Option<Kept> {
         let is_ours = self
             .mesh_authority()
@@ -250,7 +256,7 @@ impl State {
         services.filter(is_for).filter_map(|service| service["Name"].as_str().map(str::to_owned)).collect()
     }
 
-    /// The services that are exported to a peer and that there are.
+    /// The registered services that are exported to a peer.
     pub fn exported(&self, peer: &str) -> BTreeSet<String> {
         let written = self.written_exports(peer);
         let all = self.service_list(&BTreeMap::new()).value;
@@ -269,7 +275,7 @@ impl State {
         self.written_exports(peer).iter().any(is_it)
     }
 
-    /// What a peer may see: the exported services, those who speak for them in the mesh, and the nodes that they are on.
+    /// A peer's permissions: read access to the exported services, their proxies and their nodes.
     pub fn rights_of_peer(&self, peer: &str) -> Resolved {
         let mut rules = vec![Rule::all(Kind::Node, Grant::Read)];
         let mut see = |name: &str| rules.push(Rule::exact(Kind::Service, name, Grant::Read));

@@ -1,4 +1,4 @@
-//! What handlers work with: what every agent has, and what only servers or only clients have beside it.
+//! The context of handlers: the parts that every agent has, and those specific to servers and client agents.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -34,37 +34,37 @@ use super::stream::shared::NextEvents;
 use super::ui::sessions::Sessions;
 use super::{Encoded, Limits};
 
-/// Who this agent is.
+/// The names, addresses and role of this agent.
 #[derive(Clone, Debug, Default)]
 pub struct AgentIdentity {
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
-    /// The domain of DNS, which names in certificates end in, too.
+    /// The DNS domain, which is also the suffix of names in certificates.
     pub domain: String,
     /// The node name.
     pub node_name: String,
-    /// The node id: a UUID in text form.
+    /// The node ID, a UUID.
     pub node_id: String,
-    /// The address others reach it at.
+    /// The advertised address.
     pub address: String,
-    /// The port of its servers' RPC.
+    /// The server RPC port.
     pub rpc_port: u16,
-    /// The port of LAN gossip.
+    /// The LAN gossip port.
     pub serf_port: u16,
     /// Whether it is a server.
     pub server: bool,
     /// Whether it may elect itself.
     pub bootstrap: bool,
-    /// What else `DebugConfig` of `/v1/agent/self` says of the configuration, by Consul's names.
+    /// Additional fields of `DebugConfig` in `/v1/agent/self`, under Consul's names.
     pub shown: serde_json::Map<String, serde_json::Value>,
 }
 
-/// What a reload may change of this agent, as far as the API shows or minds it.
+/// The reloadable settings that the API uses.
 #[derive(Clone, Debug)]
 pub struct Adjustable {
     /// The node's metadata.
     pub meta: BTreeMap<String, String>,
-    /// Connections of one client address at a time.
+    /// The limit on concurrent connections from one client address.
     pub connections_per_client_max: usize,
 }
 
@@ -74,92 +74,92 @@ impl Default for Adjustable {
     }
 }
 
-/// What every agent answers with: itself, and the pool it is a member of.
+/// The handler context that every agent has.
 pub struct AgentApi {
-    /// The outside world.
+    /// The clock, network and source of randomness.
     pub env: Env,
-    /// Who this agent is.
+    /// The names, addresses and role of this agent.
     pub identity: AgentIdentity,
-    /// Bounds and habits.
+    /// The limits and options of the API.
     pub limits: Limits,
-    /// What may change while the agent runs.
+    /// The reloadable settings.
     pub adjustable: ArcSwap<Adjustable>,
-    /// What this agent registered.
+    /// The locally registered services and checks.
     pub local: LocalHandle,
     /// The LAN pool.
     pub gossip: GossipHandle,
-    /// What the agent does as a whole.
+    /// Requests a reload or shutdown.
     pub control: ControlHandle,
-    /// Where it is counted.
+    /// The agent's metrics.
     pub metrics: Arc<Metrics>,
-    /// The plugins of this agent; `None` where there can't be any (the simulator).
+    /// The agent's plugins; `None` in the simulator.
     pub plugins: Option<Arc<Plugins>>,
-    /// How its templates do.
+    /// The status of the agent's templates.
     pub templates: Arc<TemplateStates>,
-    /// The log to follow; `None` where the process has none of its own (the simulator).
+    /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
     /// The certificates between agents.
     pub agent_tls: Arc<AgentTls>,
     /// The certificates for HTTPS and encrypted DNS.
     pub https_tls: Arc<PortTls>,
-    /// Who may do what.
+    /// Resolves ACL tokens.
     pub access: Arc<AccessControl>,
-    /// What is given up for want of memory.
+    /// Rejects requests under memory pressure.
     pub shedding: LoadShedding,
-    /// Who has signed in to the web UI.
+    /// The login sessions of the web UI.
     pub sessions: Sessions,
-    /// What streams wait for.
+    /// The pending events that streams share.
     pub next_events: NextEvents,
     /// The outcome of scheduled backups, if they are configured.
     pub backup: ArcSwapOption<BackupStatus>,
-    /// The certificates of services that were asked for here.
+    /// The cached leaf certificates.
     pub leaves: super::mesh::leaf::Leaves,
 }
 
-/// What a server answers with beside that: the replicated state.
+/// The handler context of a server.
 pub struct ServerApi {
-    /// What it has in common with clients.
+    /// The part in common with client agents.
     pub agent: AgentApi,
     /// The replicated state.
     pub store: Arc<Store>,
-    /// How it is changed.
+    /// The Raft node.
     pub consensus: Consensus,
-    /// Reaches the other servers.
+    /// Connections to the other servers.
     pub servers: Pool,
-    /// Answers that many ask for.
+    /// The cache of encoded responses.
     pub encoded: Encoded,
-    /// Tells the leader's timers that a session was renewed.
+    /// Notifies the leader's timers that a session was renewed.
     pub renewed: mpsc::Sender<SessionId>,
-    /// How the leader cares for the servers.
+    /// Autopilot's view of the servers.
     pub server_health: Arc<ServerHealth>,
-    /// What the agents of the data centre understand.
+    /// The feature level of the datacenter.
     pub levels: Arc<Levels>,
-    /// Reaches other data centres.
+    /// Connections to other datacenters and peers.
     pub wan: Arc<Wan>,
-    /// What is copied from them.
+    /// Replication from other datacenters.
     pub replication: Arc<Replication>,
-    /// What the authority of the service mesh begins with, as JSON; `None` where there is to be no mesh.
+    /// The initial configuration of the mesh CA, as JSON; `None` if the mesh is not enabled.
     pub mesh_authority: Option<Secret>,
 }
 
-/// What a client answers with beside that: servers that know more.
+/// The handler context of a client agent.
 pub struct ClientApi {
-    /// What it has in common with servers.
+    /// The part in common with servers.
     pub agent: AgentApi,
-    /// Whom it asks.
+    /// The servers to which requests are forwarded.
     pub servers: Arc<Servers>,
 }
 
-/// Everything a handler may touch, by what the agent is.
+/// The handler context, by the agent's role.
 pub enum Api {
     /// A server.
     Server(Arc<ServerApi>),
-    /// A client, which has servers answer whatever is not about itself.
+    /// A client agent, which forwards every request that is not about itself.
     Client(Arc<ClientApi>),
 }
 
 impl Api {
-    /// Forgets what was kept to be quicker, or for the time without servers.
+    /// Evicts all cached responses.
     pub fn forget(&self) {
         match self {
             Api::Server(server) => {

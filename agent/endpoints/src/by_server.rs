@@ -1,9 +1,8 @@
-//! HTTP requests that another agent answers: a server for a client, the leader for a server.
+//! Forwards HTTP requests: from a client agent to a server, and from a server to the leader, another datacenter or a
+//! peer.
 //!
-//! Owns what of the API's rules a client has to know for that: what may be
-//! asked again, how long a blocking query may take, and which of the answers
-//! kept from better times may stand in when no server can be reached (those to
-//! `?stale` queries, with their age in the headers).
+//! This module decides which requests may be retried and how long they may take. While no server is reachable, a
+//! `?stale` query receives the cached response, with its age in the headers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,17 +26,17 @@ use super::read::{Consistency, ReadOptions};
 use super::routes::elsewhere;
 use super::{ClientApi, ServerApi, question_of};
 
-/// What a server says that has no leader. Nothing was read or written.
+/// The response of a server without a leader. Nothing was read or written.
 const NO_LEADER: &[u8] = b"No cluster leader";
 
-/// What a server says whose Raft has ended, before the rest of it has.
+/// The response of a server whose Raft node has stopped during shutdown.
 const STOPPED: &[u8] = b"raft has stopped";
 
 impl ClientApi {
-    /// Has a server answer.
+    /// Forwards a request to a server.
     ///
     /// # Errors
-    /// None could; 500 in Consul's words.
+    /// 500 with Consul's message if no server responds.
     pub async fn by_server(&self, request: &Request) -> Result<Response, ApiError> {
         let servers = &self.servers;
         let options = match request.method {
@@ -117,7 +116,7 @@ impl ClientApi {
 const RIGHTS_TIME: Duration = Duration::from_secs(2);
 
 impl ClientApi {
-    /// What a token may do, as a server says, or as one said last.
+    /// The permissions of a token, from a server or from the cache.
     ///
     /// # Errors
     /// There is no such token.
@@ -177,7 +176,8 @@ fn rejects_token(request: &Request, response: &Response) -> bool {
 }
 
 impl ServerApi {
-    /// Has another data centre answer. While none of its servers can be reached, a `?stale` query gets what was answered last.
+    /// Forwards a request to another datacenter. While it is unreachable, a `?stale` query receives the cached
+    /// response.
     ///
     /// # Errors
     /// It is not known, or can't be reached; 500 in Consul's words.
@@ -185,7 +185,7 @@ impl ServerApi {
         self.by_far(Far::Site(datacenter), request).await
     }
 
-    /// The same for whoever is far away.
+    /// Forwards a request to another datacenter or a peer.
     ///
     /// # Errors
     /// As [`ServerApi::by_site`].
@@ -218,7 +218,7 @@ impl ServerApi {
         }
     }
 
-    /// Has the leader answer, where it is another server. `None` when it is this one, or nobody.
+    /// Forwards a request to the leader. Returns `None` if this server is the leader or there is none.
     ///
     /// # Errors
     /// The leader could not be reached.

@@ -1,5 +1,5 @@
-//! Invites new agents, and revokes those that are to stay away. The data centre's authority is made with the first
-//! invitation.
+//! Endpoints that invite new agents and block certificate renewal for a node. The first invitation creates the agent
+//! CA.
 
 use std::time::Duration;
 
@@ -32,10 +32,10 @@ pub(super) const ROUTES: &[Route] = &[
         .reaching(Reach::Ours),
 ];
 
-/// How long an invitation is good that does not say.
+/// The default lifetime of an invitation.
 const TTL_DEFAULT: Duration = Duration::from_secs(3600);
 
-/// The longest it may be good.
+/// The longest lifetime of an invitation.
 const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// How long the authority holds.
@@ -49,7 +49,7 @@ const AUTHORITY_EARLIER_MS: u64 = 2 * 365 * 24 * 3600 * 1000;
 #[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
 struct Wanted {
     server: bool,
-    /// For another data centre.
+    /// Invites another datacenter.
     wan: bool,
     #[serde(rename = "TTL")]
     ttl: String,
@@ -81,13 +81,14 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
             .ok_or_else(|| bad(format!("TTL {text:?} must be a duration from 1s to 720h")))?,
     };
     if wanted.wan && wanted.server {
-        return Err(bad("an invitation is for a server or for a data centre, not for both".to_owned()));
+        return Err(bad("an invitation is for a server or for a datacenter, not for both".to_owned()));
     }
     if wanted.wan && api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_IS_OFF));
     }
     if api.servers.tls().has_files() && !wanted.wan {
-        let why = "the certificates of this data centre come from files: make one for the new agent with `lictor tls cert create`";
+        let why =
+            "this datacenter uses certificates from files: create one for the new agent with `lictor tls cert create`";
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
     let authority = Digest::of(&proving(api).await?);
@@ -151,7 +152,7 @@ pub(crate) async fn proving(api: &ServerApi) -> Result<CertificateDer<'static>, 
     }
     let authority = authority(api).await?;
     let certificate = CertificateDer::from_pem_slice(authority.certificate.as_bytes());
-    certificate.map_err(|error| ApiError::internal(format!("the authority is damaged: {error}")))
+    certificate.map_err(|error| ApiError::internal(format!("the stored agent CA certificate is invalid: {error}")))
 }
 
 fn decode(body: &[u8]) -> Result<Wanted, String> {
@@ -177,13 +178,15 @@ pub async fn authority(api: &ServerApi) -> Result<Authority, ApiError> {
     // Another server may have been quicker.
     api.write(Command::Documents(vec![found(made)])).await?;
     barrier(api, Consistency::Default).await?;
-    api.store.read(State::authority).ok_or_else(|| ApiError::internal("the authority is gone again"))
+    api.store
+        .read(State::authority)
+        .ok_or_else(|| ApiError::internal("the CA was removed while it was being created: try again"))
 }
 
 async fn revoke_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let node = request.rest();
     if node.is_empty() {
-        return Err(ApiError::bad_request("Bad request: name a node"));
+        return Err(ApiError::bad_request("Bad request: missing node name"));
     }
     api.write(Command::Documents(vec![revoke(node)])).await?;
     Ok(Response::json(request, api.limits.pretty, &true))

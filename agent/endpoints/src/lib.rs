@@ -1,8 +1,8 @@
-//! The HTTP API, on hyper, in Consul's manner.
+//! The Consul-compatible HTTP API.
 //!
-//! [`routes`] is the table of every endpoint; [`server`] reads requests off
-//! sockets; [`read`] holds what reads have in common (consistency, blocking);
-//! the families are one file or folder each. [`handle`] is the whole API without sockets.
+//! [`routes`] is the table of endpoints, [`server`] reads requests from sockets, and [`read`] implements consistency
+//! modes and blocking queries. Each endpoint family has one file or directory. [`handle`] serves a request without a
+//! socket.
 
 pub mod acl;
 mod admission;
@@ -72,7 +72,7 @@ pub async fn handle(api: &Api, mut request: Request) -> Response {
     respond(api, &mut request).await
 }
 
-/// Answers one request that the caller keeps: the future of a query that waits stays small.
+/// Serves a borrowed request, which keeps the future of a blocking query small.
 pub async fn respond(api: &Api, request: &mut Request) -> Response {
     match request.method {
         Method::GET | Method::HEAD => finish(api, request).await,
@@ -104,9 +104,9 @@ async fn finish(api: &Api, request: &mut Request) -> Response {
     response
 }
 
-/// Answers a request that another agent passed on, which did already what an agent does to requests that come in.
+/// Serves a request that another agent has admitted and forwarded.
 ///
-/// Thousands of queries may wait here, so each way to answer has a future of its own, which is no larger than it needs.
+/// Thousands of queries may block here, so each case has its own future of the smallest size.
 pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<'static, Response> {
     if let Err(error) = api.shedding.admit(&request) {
         return Box::pin(std::future::ready(error.last_response()));
@@ -133,7 +133,7 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
 }
 
 fn note_finished(request: &Request) {
-    tracing::trace!(method = %request.method, url = %request.shown_url(), from = %request.shown_peer(), agent = request.agent.as_deref(), "Request of another agent finished");
+    tracing::trace!(method = %request.method, url = %request.shown_url(), from = %request.shown_peer(), agent = request.agent.as_deref(), "Forwarded request finished");
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! The agent's own API, asked in process: no socket, no parsing of what was just written.
+//! Calls the agent's own HTTP API in process, without a socket.
 //!
-//! Watches and plugins ask this way. Nothing here is bound to a connection: to drop the future is to hang up.
+//! Watches, templates and plugins use it. Dropping the future cancels the request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,30 +23,30 @@ use hyper::header::{HeaderMap, HeaderName};
 
 use crate::{Api, respond_to_agent};
 
-/// Asks the API of this agent. Cheap to clone.
+/// An in-process client of this agent's API. Cheap to clone.
 #[derive(Clone)]
 pub struct OwnApi {
     api: Arc<Api>,
-    /// What its calls are made with; empty for the agent's own token.
+    /// The token for requests; empty for the agent's default token.
     token: String,
 }
 
 impl OwnApi {
-    /// A way to ask this API.
+    /// Creates a client that uses the agent's default token.
     pub fn new(api: Arc<Api>) -> OwnApi {
         OwnApi { api, token: String::new() }
     }
 
-    /// The same for calls with this token; empty for the agent's own.
+    /// A copy that uses this token; empty for the agent's default token.
     #[must_use]
     pub fn with_token(&self, token: &str) -> OwnApi {
         OwnApi { token: token.to_owned(), ..self.clone() }
     }
 
-    /// What a client of this agent would get: what its configuration blocks is blocked.
+    /// Sends a GET request as an HTTP client would. Blocked endpoints apply.
     ///
     /// # Errors
-    /// The path and query are no URI, or a parameter is written wrongly.
+    /// The path or query is malformed.
     pub async fn get(&self, path_and_query: &str, token: &str) -> Result<Response, ApiError> {
         Ok(crate::handle(&self.api, request(Method::GET, path_and_query, token, Bytes::new())?).await)
     }
@@ -75,22 +75,22 @@ impl OwnApi {
         }
     }
 
-    /// The agent's own data centre and the name of its node.
+    /// The agent's datacenter and node name.
     pub fn identity(&self) -> (&str, &str) {
         (&self.api.identity.datacenter, &self.api.identity.node_name)
     }
 
-    /// The plugins of the agent, where there can be any.
+    /// The agent's plugins; `None` in the simulator.
     pub fn plugins(&self) -> Option<&Arc<Plugins>> {
         self.api.plugins.as_ref()
     }
 
-    /// How the agent's templates do, for who asks.
+    /// The status of the agent's templates.
     pub fn templates(&self) -> &Arc<TemplateStates> {
         &self.api.templates
     }
 
-    /// What a server answers to agents: the configuration of this agent's own API does not matter.
+    /// Sends a GET request to a server with the agent token. Blocked endpoints do not apply.
     ///
     /// # Errors
     /// As [`OwnApi::get`]; on a client also when no server can be reached.
@@ -112,7 +112,7 @@ impl OwnApi {
             "GET" => self.get(&target, &self.token).await,
             method => {
                 let method = method.parse().map_err(|_| ApiError::bad_request("invalid method"))?;
-                // From where clients may write does not concern the agent itself.
+                // `allow_write_http_from` does not apply to the agent itself.
                 let token = match self.token.as_str() {
                     "" => self.api.access.token(TokenUse::Default),
                     token => token.to_owned(),
@@ -132,7 +132,7 @@ impl Caller for OwnApi {
             };
             let (index, last_contact) = (number(&names::INDEX), Duration::from_millis(number(&names::LAST_CONTACT)));
             let status = response.status.as_u16();
-            let Content::Whole(body) = response.body else { return Err("the answer never ends".to_owned()) };
+            let Content::Whole(body) = response.body else { return Err("unexpected streaming response".to_owned()) };
             Ok(Answer { status, index, last_contact, body })
         })
     }

@@ -1,13 +1,11 @@
-//! What reads have in common: data centre, consistency, blocking.
+//! Consistency modes and blocking queries, shared by all read endpoints.
 //!
-//! A blocking query subscribes to its topics before it looks, so no change falls
-//! between the look and the wait. It ends when its answer has moved past the
-//! client's index, when the wait is over, or when the client is gone: then its
-//! future is dropped, and the subscription with it.
+//! A blocking query subscribes to its topics before it reads, so it cannot miss a change. It ends when the result's
+//! index passes the client's index or the wait time is over. If the client disconnects, the future and its subscription
+//! are dropped.
 //!
-//! An index that is greater than any this data centre has had is from before its
-//! servers lost their data. Its query is answered soon instead of at the end of
-//! its wait: the smaller index in the answer tells the client to start over.
+//! An index above the datacenter's latest index predates a loss of the servers' data. Such a query returns early, and
+//! the smaller index in the response tells the client to start over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,11 +27,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{AgentApi, ServerApi, encoded};
 
-/// How long a query waits whose index is from before. Some clients keep to the greatest index they saw: they ask once a
-/// second then, not all the time.
+/// How long a query with an index from before a data loss is held. This limits clients that never lower their index to
+/// one request per second.
 pub(super) const FROM_BEFORE_PAUSE: Duration = Duration::from_secs(1);
 
-/// How soon a query looks again whose index may be from before, or from a server that is ahead of this one.
+/// How often a query is rechecked while its index is ahead of this server.
 const AHEAD_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long a stale read waits for a restarted server to regain the state that it had.

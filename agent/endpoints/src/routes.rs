@@ -1,9 +1,8 @@
-//! Every endpoint in one table.
+//! The route table and request dispatch.
 //!
-//! A pattern that ends in `/` takes everything below it, as Go's router does:
-//! what follows is [`Request::rest`]. `/` alone takes only itself. The longest
-//! pattern wins. An endpoint that does not speak a method answers 405 with
-//! `Allow`; `OPTIONS` lists the methods.
+//! As in Go's router, a pattern that ends in `/` matches every path below it, and the remainder is [`Request::rest`].
+//! The pattern `/` matches only itself. The longest pattern wins. An unsupported method returns 405 with `Allow`, and
+//! `OPTIONS` lists the methods.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -23,17 +22,17 @@ use super::{
     operator, plugin, query, session, snapshot, status, txn, ui, wan, wan_addresses,
 };
 
-/// What a handler comes to.
+/// The future that a handler returns.
 pub type Answering<'a> = BoxFuture<'a, Result<Response, ApiError>>;
 
-/// Answers a request.
+/// A handler, by the context that it needs.
 #[derive(Clone, Copy)]
 pub enum Handler {
-    /// Whatever agent is asked: it is about the agent itself, or its pool.
+    /// Runs on the agent that receives the request.
     Here(LocalHandler),
-    /// Any member of the data centre that is asked: it is about its pool.
+    /// Runs on any member of the datacenter's gossip pool.
     Member(MemberHandler),
-    /// A server: it is about the replicated state. A client has one answer.
+    /// Runs on a server, because it needs the replicated state. Client agents forward the request.
     Server(ServerHandler),
 }
 
@@ -65,33 +64,33 @@ pub const SNAPSHOT_BYTES_MAX: usize = 63 << 20;
 /// The largest body of anything but a key or a transaction, in bytes.
 pub const OTHER_BYTES_MAX: usize = 1024 * 1024;
 
-/// What a request must be allowed to do before its handler sees it.
+/// The ACL permission that is checked before the handler runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// Nothing: even who has a token that does not exist may ask.
+    /// None. Even an unknown token is accepted.
     Nothing,
-    /// The handler asks: it depends on names in the request or in the answer, or nothing is needed.
+    /// The handler checks permissions, which depend on names in the request or the response.
     AskedByHandler,
     /// The same for every request.
     Fixed(Access, Resource<'static>),
-    /// That of the agent which answers.
+    /// The `agent` permission for the responding agent.
     OwnAgent(Access),
 }
 
-/// Who answers a request.
+/// Where a request is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// The agent that is asked. `?dc=` has no meaning: the request is about that agent, or its body names the data centre.
+    /// On the receiving agent. `?dc=` is ignored.
     Here,
-    /// This data centre alone: nobody elsewhere may ask for it.
+    /// Only in the local datacenter. Requests from other datacenters are rejected.
     Ours,
-    /// The data centre that `?dc=` names.
+    /// In the datacenter that `?dc=` names.
     Datacenter,
-    /// The leader of that data centre, which alone knows the answer.
+    /// On the leader of that datacenter.
     Leader,
-    /// That data centre, or the primary one if the record comes from there.
+    /// In that datacenter, or in the primary datacenter if the record is replicated from there.
     Primary,
-    /// That data centre, or the peer that `?peer=` names. Peers may ask for it, too: it is about services that may be exported to them.
+    /// In that datacenter, or by the peer that `?peer=` names. Peers may also call the route for exported services.
     Peers,
 }
 
@@ -103,34 +102,34 @@ pub struct Route {
     pub pattern: &'static str,
     /// The largest body it takes.
     pub body: BodyLimit,
-    /// What a request must be allowed to do.
+    /// The required ACL permission.
     pub right: Right,
-    /// Who answers.
+    /// Where the request is served.
     pub reach: Reach,
-    /// What answers it.
+    /// The handler.
     pub handler: Handler,
 }
 
 impl Route {
-    /// The same, for those who are allowed this.
+    /// Requires this permission.
     pub const fn needs(mut self, access: Access, resource: Resource<'static>) -> Route {
         self.right = Right::Fixed(access, resource);
         self
     }
 
-    /// The same, for those who are allowed this of the agent that answers.
+    /// Requires the `agent` permission for the responding agent.
     pub const fn needs_agent(mut self, access: Access) -> Route {
         self.right = Right::OwnAgent(access);
         self
     }
 
-    /// The same, for everybody.
+    /// Requires no valid token.
     pub const fn open(mut self) -> Route {
         self.right = Right::Nothing;
         self
     }
 
-    /// The same, answered by others.
+    /// Sets where the request is served.
     pub const fn reaching(mut self, reach: Reach) -> Route {
         self.reach = reach;
         self
@@ -325,8 +324,7 @@ fn may_come_from_there(api: &Api, request: &Request) -> bool {
         || from.is_some_and(|from| writers.iter().any(|network| network.contains(from)))
 }
 
-/// Finds the endpoint of a request that another agent passed on, and answers it. Where requests may come from and which
-/// endpoints are blocked was that agent's to say.
+/// Serves a forwarded request. The forwarding agent has already applied its source restrictions and blocked endpoints.
 pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Response {
     let Some((pattern, endpoint)) = find(&request.path) else { return Response::empty(StatusCode::NOT_FOUND) };
     request.rest_at = pattern.len();
@@ -352,7 +350,9 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
             let answered = answer_as_member(api, request, route, handler).await;
             shown(request, answered)
         }
-        Handler::Here(_) => ApiError::bad_request("this is answered by the agent that is asked").response(),
+        Handler::Here(_) => {
+            ApiError::bad_request("this endpoint is local to each agent and cannot be forwarded").response()
+        }
     }
 }
 
@@ -472,10 +472,10 @@ fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     acl::belongs_to(api, request)
 }
 
-/// The other data centre that a request is for, if it is for one. Fails where the token lacks the right.
+/// Checks the route's permission, and returns the remote datacenter that the request is for, if any.
 pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> Result<Option<&'a str>, ApiError> {
     if named_peer(request).is_some() && route.reach != Reach::Peers {
-        let why = format!("{} is never about a peer: leave ?peer= out", route.pattern);
+        let why = format!("{} does not support peers: remove the ?peer= parameter", route.pattern);
         return Err(ApiError::bad_request(why));
     }
     let elsewhere = elsewhere(api, request).filter(|_| route.reach != Reach::Here);
@@ -490,7 +490,7 @@ pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> 
         return Ok(None);
     }
     check_namespace(request)?;
-    // Whoever passed a request on has sent it here: if it went on, it could go round in circles.
+    // Forwarding a request again could create a loop.
     if elsewhere.is_some() && (route.reach == Reach::Ours || request.is_from_site) {
         return Err(no_path_to_datacenter());
     }

@@ -1,4 +1,4 @@
-//! What a proxy is to do, by the registration of its service.
+//! A proxy's listeners and upstreams, derived from its service registration.
 
 use std::net::IpAddr;
 
@@ -8,44 +8,44 @@ use agent_core::mesh::proxy_policy::{inbound_limit, upstream_limit};
 use agent_runtime::dial::joined;
 use serde_json::Value;
 
-/// Where a proxy listens where nobody says.
+/// The default bind address of the inbound listener.
 const EVERYWHERE: &str = "0.0.0.0";
 
-/// Where it listens for its own service.
+/// The default address of the local service and of upstream listeners.
 const HERE: &str = "127.0.0.1";
 
-/// What a proxy does.
+/// The configuration of one proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proxied {
-    /// The service that it stands for.
+    /// The name of the proxied service.
     pub service: String,
-    /// How others reach it; `None` where they don't.
+    /// The listener for other services, if there is one.
     pub inbound: Option<Inbound>,
-    /// What the service reaches.
+    /// The services that the proxied service connects to.
     pub upstreams: Vec<Upstream>,
 }
 
-/// Connections of others.
+/// The listener for mTLS connections from other services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inbound {
-    /// Where they come in, `IP:PORT`.
+    /// The bind address, as `IP:PORT`.
     pub listen: String,
-    /// Where the service is, `HOST:PORT`.
+    /// The address of the local service, as `HOST:PORT`.
     pub local: String,
     /// The connection limit in the registration.
     pub connections_max: Option<usize>,
 }
 
-/// A service that the proxied one reaches.
+/// A service that the proxied service connects to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upstream {
-    /// Its name.
+    /// The service name.
     pub service: String,
-    /// Where to look for it; empty for here.
+    /// The datacenter; empty for the local one.
     pub datacenter: String,
     /// The peer that exports it; empty for none.
     pub peer: String,
-    /// Where connections to it come in, `IP:PORT`.
+    /// The local bind address, as `IP:PORT`.
     pub listen: String,
     /// The connection limit in the registration.
     pub connections_max: Option<usize>,
@@ -56,13 +56,13 @@ fn or<'a>(text: &'a str, otherwise: &'a str) -> &'a str {
 }
 
 impl Proxied {
-    /// By a registered proxy: its address and port, and its `Proxy` as JSON text.
+    /// Reads a registered proxy: its address, its port and its stored `Proxy` field.
     #[must_use]
     pub fn new(address: &str, port: u16, proxy: &str) -> Proxied {
         let proxy = Proxy::from_json(proxy);
         let config = Value::Object(proxy.config.clone().unwrap_or_default());
         let (bind, own_port) = (text(&config, "bind_address"), text(&config, "bind_port"));
-        // A name stands for an address that may be another host's.
+        // A host name may resolve to another host's address.
         let own_address = address.parse::<IpAddr>().map_or(EVERYWHERE, |_| address);
         let listen = joined(or(&bind, own_address), or(&own_port, &port.to_string()));
         let local = joined(or(&proxy.local_service_address, HERE), proxy.local_service_port);

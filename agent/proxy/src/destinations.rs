@@ -1,4 +1,4 @@
-//! Where the connections to a service go: its discovery chain, and the instances of all that it leads to.
+//! Watches an upstream's discovery chain and the instances of each of its targets.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -68,7 +68,7 @@ impl Destinations {
 
     /// Where the next connection goes: the addresses of each destination that it may try, in their order. `drawn` is a random number.
     pub(super) async fn next(&self, drawn: u64) -> Result<Vec<(Destination, Vec<String>)>, String> {
-        let chain = heard(self.chain.clone()).await.ok_or("nobody says where it goes")?;
+        let chain = heard(self.chain.clone()).await.ok_or("timed out waiting for the discovery chain")?;
         let mut found = Vec::new();
         for destination in way(&chain, (drawn >> 11) as f64 / (1_u64 << 53) as f64) {
             let Some(instances) = self.instances(&destination) else { continue };

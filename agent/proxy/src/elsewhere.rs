@@ -1,4 +1,4 @@
-//! Data centres and peers have a mesh each: what proves the services of another one.
+//! Verifies certificates from other datacenters and peers, each of which has its own mesh CA.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -77,7 +77,7 @@ impl FarRoots {
             }
             // It does not answer: what it said last holds.
             (Err(_), Some((_, far))) => Ok(far),
-            (Err(error), None) => Err(format!("the roots of {} are not known: {error}", claimed.trust_domain)),
+            (Err(error), None) => Err(format!("could not fetch the CA roots of {}: {error}", claimed.trust_domain)),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The certificate of a proxy's service and the roots that others are judged by, as long as they hold.
+//! Watches a proxy's leaf certificate, the CA roots and the TLS policy.
 
 use std::sync::Arc;
 
@@ -35,8 +35,8 @@ impl Identity {
     /// What holds now; waits for the first.
     pub(super) async fn now(&self) -> Result<Arc<MeshTls>, String> {
         let mut heard = self.own.clone();
-        let found = heard.wait_for(Option::is_some).await.map_err(|_| "the proxy ends".to_owned())?;
-        found.clone().ok_or_else(|| "there is no certificate".to_owned())?
+        let found = heard.wait_for(Option::is_some).await.map_err(|_| "the proxy is stopping".to_owned())?;
+        found.clone().ok_or_else(|| "the proxy has no leaf certificate".to_owned())?
     }
 
     /// The names that the other side's certificate is valid for, wherever it is, and its peer; empty for a service of this cluster.

@@ -1,4 +1,4 @@
-//! Connections of other services: who comes proves who that is, and an agent says whether that one may.
+//! Inbound connections: authenticates the client with mTLS and checks intentions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -167,20 +167,23 @@ pub(super) async fn serve(
         let (lets_in, local) = (lets_in.clone(), inbound.local.clone());
         open.spawn(async move {
             if let Err(error) = connection(&lets_in, stream, &local).await {
-                tracing::debug!(service = &*lets_in.service, error, "a connection to the proxy came to nothing");
+                tracing::debug!(service = &*lets_in.service, error, "inbound proxy connection failed");
             }
         });
     };
-    accept::connections(listener, "a connection for a service", admit, std::future::pending(), DRAIN).await;
+    accept::connections(listener, "an inbound proxy connection", admit, std::future::pending(), DRAIN).await;
 }
 
 async fn connection(lets_in: &LetsIn, stream: Box<dyn Stream>, local: &str) -> Result<(), String> {
     let tls = lets_in.identity.now().await?;
     let shaken = timeout(HANDSHAKE_TIME, TlsAcceptor::from(Arc::clone(&tls.incoming)).accept(stream)).await;
-    let secured = shaken.map_err(|_| "it did not finish its handshake")?.map_err(|error| error.to_string())?;
+    let secured = shaken.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
     let (names, peer) =
         lets_in.identity.names(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
-    let uri = names.iter().find(|name| ServiceName::parse(name).is_some()).ok_or("its certificate names no service")?;
+    let uri = names
+        .iter()
+        .find(|name| ServiceName::parse(name).is_some())
+        .ok_or("the client certificate has no service identity")?;
     if !lets_in.allows(uri, &peer).await? {
         return Ok(());
     }

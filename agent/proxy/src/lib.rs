@@ -1,4 +1,4 @@
-//! Proxies of the service mesh: they carry the connections of a service to others and theirs to it, in TLS, and prove who is who.
+//! The built-in service mesh proxy, which forwards TCP connections between services over mTLS.
 //!
 //! ```text
 //! a service ──▶ outbound.rs ══ TLS ══▶ inbound.rs ──▶ another service
@@ -52,13 +52,13 @@ pub async fn run(
     let limits = limits::ConnectionLimits::watch(&mut tasks, Arc::clone(&api), &what.service);
     if let Some(inbound) = &what.inbound {
         let listener = listen(env, &inbound.listen).await?;
-        tracing::info!(service = what.service, address = %listener.local_address(), to = inbound.local, "Proxy takes connections");
+        tracing::info!(service = what.service, address = %listener.local_address(), to = inbound.local, "Proxy is listening for inbound connections");
         let lets_in = inbound::LetsIn::new(&mut tasks, Arc::clone(&api), env.clone(), identity.clone(), what);
         tasks.spawn(inbound::serve(listener, lets_in, inbound.clone(), limits.clone()));
     }
     for upstream in &what.upstreams {
         let listener = listen(env, &upstream.listen).await?;
-        tracing::info!(service = what.service, address = %listener.local_address(), to = upstream.service, "Proxy leads to a service");
+        tracing::info!(service = what.service, address = %listener.local_address(), to = upstream.service, "Proxy is listening for upstream connections");
         let destinations = destinations::Destinations::follow(&mut tasks, Arc::clone(&api), upstream);
         tasks.spawn(outbound::serve(
             listener,
@@ -76,7 +76,7 @@ pub async fn run(
 }
 
 async fn listen(env: &Env, address: &str) -> Result<Box<dyn agent_runtime::env::Listener>, String> {
-    let parsed = address.parse().map_err(|_| format!("{address:?} is no address to listen on: write IP:PORT"))?;
+    let parsed = address.parse().map_err(|_| format!("{address:?} is not a valid listen address: use IP:PORT"))?;
     env.network
         .listen(&ListenAddress::Tcp(parsed))
         .await

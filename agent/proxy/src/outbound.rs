@@ -1,4 +1,4 @@
-//! Connections of the proxy's own service to others: whoever answers must prove that it is the one that was asked for.
+//! Outbound connections: selects an instance of the upstream and verifies its identity.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,11 +50,11 @@ pub(super) async fn serve(
         open.spawn(async move {
             match reach(&*api, &env, &identity, &destinations).await {
                 Ok(other) => carry(stream, other).await,
-                Err(error) => tracing::warn!(error, "a connection to a service of the mesh came to nothing"),
+                Err(error) => tracing::warn!(error, "could not connect to the upstream service"),
             }
         });
     };
-    accept::connections(listener, "a connection to a service", admit, std::future::pending(), DRAIN).await;
+    accept::connections(listener, "an upstream connection", admit, std::future::pending(), DRAIN).await;
 }
 
 /// Opens a connection to the first instance that answers.
@@ -64,7 +64,7 @@ async fn reach(
     identity: &Identity,
     destinations: &Destinations,
 ) -> Result<TlsStream<Box<dyn Stream>>, String> {
-    let mut why = "the service has no instance in the mesh".to_owned();
+    let mut why = "the service has no healthy instance in the mesh".to_owned();
     for (destination, addresses) in destinations.next(env.random.u64()).await? {
         for address in addresses.iter().take(TRIES) {
             match open(api, env, identity, &destination, address).await {
@@ -111,7 +111,7 @@ async fn open(
     let nobody = ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4])));
     let shaking = TlsConnector::from(Arc::clone(&tls.outgoing)).connect(nobody, stream);
     let shaken = tokio::time::timeout(HANDSHAKE_TIME, shaking).await;
-    let secured = shaken.map_err(|_| "it did not finish its handshake")?.map_err(|error| error.to_string())?;
+    let secured = shaken.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
     let (names, peer) = identity.names(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
     let is_it = |name: &ServiceName| {
         let is_there = peer == destination.peer
@@ -120,6 +120,6 @@ async fn open(
     };
     match names.iter().filter_map(|name| ServiceName::parse(name)).any(|name| is_it(&name)) {
         true => Ok(secured),
-        false => Err(format!("its certificate is for {}", names.join(", "))),
+        false => Err(format!("the upstream presented a certificate for another service: {}", names.join(", "))),
     }
 }

@@ -1,4 +1,4 @@
-//! A question whose every new answer is wanted.
+//! A blocking query that retries until it has a new result.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ impl Question {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(question = self.call.path, %error, "the proxy has no answer and goes on with what it knows");
+                    tracing::warn!(question = self.call.path, %error, "blocking query failed; proxy is using cached data");
                     // Servers that have lost their data begin anew.
                     self.index = None;
                     tokio::time::sleep(pause).await;

@@ -1,4 +1,4 @@
-//! Connections to where people write `HOST:PORT`.
+//! Opens TCP connections to `HOST:PORT` addresses.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub fn joined(host: &str, port: impl std::fmt::Display) -> String {
 /// Opens a connection to `HOST:PORT`, whose host may be a name.
 ///
 /// # Errors
-/// Why there is none, in words.
+/// The address does not resolve, or the connection fails or times out.
 pub async fn connect(env: &Env, address: &str, limit: Duration) -> Result<Box<dyn Stream>, String> {
     let connecting = async {
         let parsed = match address.parse() {
@@ -21,11 +21,11 @@ pub async fn connect(env: &Env, address: &str, limit: Duration) -> Result<Box<dy
                 let (host, port) = address.rsplit_once(':').ok_or_else(|| format!("{address:?} has no port"))?;
                 let port = port.parse().map_err(|_| format!("{address:?} has no port"))?;
                 let found = env.network.look_up(host, port).await.map_err(|error| error.to_string())?;
-                *found.first().ok_or_else(|| format!("{host} has no address"))?
+                *found.first().ok_or_else(|| format!("{host} does not resolve to an IP address"))?
             }
         };
         env.network.connect(parsed).await.map_err(|error| error.to_string())
     };
     let connected = tokio::time::timeout(limit, connecting).await;
-    connected.map_err(|_| "it did not answer in time".to_owned())?.map_err(|error| format!("{address}: {error}"))
+    connected.map_err(|_| "the connection timed out".to_owned())?.map_err(|error| format!("{address}: {error}"))
 }

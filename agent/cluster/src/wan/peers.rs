@@ -1,7 +1,8 @@
-//! Links with peers. The side that came with a token opens them, from each of its servers to each that the token names; both sides ask by them.
+//! Connections to peers. Each server of the cluster that redeemed the peering token dials every server that the token
+//! lists. Both sides send requests over these connections.
 //!
-//! A peer is no member of the pool of data centres: it learns nothing of that, and every question of its servers is answered as that peer's
-//! (`serving.rs`). What proves a peer's servers proves nobody else.
+//! A peer is not a member of the WAN pool and learns nothing about it. Its requests have only that peer's permissions,
+//! and its CA authenticates only its own servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,28 +31,29 @@ use super::trust::prove;
 use super::{PORT_IS_OFF, Wan};
 use crate::rpc::frame::ReplyHead;
 
-/// The first pause after a link could not be opened or was lost; each next one is twice as long.
+/// The first backoff after a connection fails. It doubles with each failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The longest one.
+/// The longest backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// How long a peer may take to say who it is: it may write that down first.
+/// The handshake timeout, which allows for a Raft write on the peer.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What it may say, in bytes.
+/// The largest handshake response.
 const GREETING_BYTES_MAX: usize = 16 << 10;
 
 /// How long this server may take to open its port for the first peer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Links with one peer at a time.
+/// The limit on concurrent connections to one peer.
 const LINKS_MAX: usize = 64;
 
-/// Why the first link with a peer ends: those that stay are opened once both have written each other down.
+/// The close reason of the first connection. Permanent connections follow once both sides have stored the peering. The
+/// text is part of the wire protocol.
 const INTRODUCED: &str = "the peers know each other";
 
-/// The parameters that a peer is told; all others are about whoever asks.
+/// The query parameters that are forwarded to a peer.
 pub const PEER_PARAMETERS: [&str; 8] =
     ["consistent", "filter", "index", "node-meta", "passing", "stale", "tag", "wait"];
 
@@ -69,12 +71,12 @@ struct Open {
     uplink: Uplink,
 }
 
-/// How it stands with the links to a peer.
+/// The status of this server's connections to a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerLinks {
-    /// How many there are with this server.
+    /// The number of open connections.
     pub open: usize,
-    /// Why there is none; empty where nobody has tried.
+    /// The last failure; empty before the first attempt.
     pub failure: String,
 }
 
@@ -128,7 +130,7 @@ impl Peers {
     fn failed(&self, name: &str, why: String) {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         if failures.get(name) != Some(&why) {
-            tracing::warn!(peer = name, "there is no link with a peer: {why}");
+            tracing::warn!(peer = name, "not connected to peer: {why}");
             failures.insert(name.to_owned(), why);
         }
     }
@@ -198,7 +200,11 @@ async fn reach(links: Arc<Links>, target: Target) {
             Ok((about, uplink)) => {
                 pause = PAUSE;
                 if let Err(error) = links.deps.serve.peer_said(target.name.clone(), about).await {
-                    tracing::debug!(peer = target.name, error, "what a peer says of itself could not be written down");
+                    tracing::debug!(
+                        peer = target.name,
+                        error,
+                        "could not store the peer's datacenter and trust domain"
+                    );
                 }
                 hold(&links, (&target.name, &target.id), &target.address, uplink, true).await
             }
@@ -228,13 +234,13 @@ pub(super) async fn hold(
         let of_peer = all.entry(name.to_owned()).or_default();
         of_peer.retain(|open| !open.uplink.has_ended());
         if of_peer.len() >= LINKS_MAX {
-            let why = "this server has too many links with the peer".to_owned();
+            let why = "this server has too many connections to the peer".to_owned();
             uplink.close(&why);
             return why;
         }
         of_peer.push(open);
     }
-    tracing::info!(peer = name, server, "linked with a peer");
+    tracing::info!(peer = name, server, "connected to peer");
     links.peers.changed.send_replace(());
     let serving = serve(Arc::clone(links), uplink.clone(), Some(name.into()));
     let why = match is_ours {
@@ -275,7 +281,7 @@ async fn greet(
 ) -> Result<(About, Uplink), String> {
     let introduced = async |uplink: Uplink| {
         let introduced = timeout(GREETING_TIMEOUT, introduce(links, &uplink, tls, target, secret)).await;
-        introduced.unwrap_or_else(|_| Err("the server did not answer in time".to_owned()))
+        introduced.unwrap_or_else(|_| Err("the peering handshake timed out".to_owned()))
     };
     link(links, dialer, &target.address, introduced).await
 }
@@ -303,7 +309,7 @@ async fn introduce(
     match taken::<ReplyHead<'_>>(&answer)? {
         (ReplyHead::Done, said) => Ok(taken::<About>(&said)?.0),
         (ReplyHead::Refused(why), _) => Err(why.into_owned()),
-        _ => Err("the server does not speak the protocol between peers".to_owned()),
+        _ => Err("the server does not support the peering protocol".to_owned()),
     }
 }
 
@@ -337,10 +343,10 @@ pub(super) async fn welcome(
 }
 
 impl Wan {
-    /// Comes to a peer with its token. Returns what it says of itself. `from` is by what this cluster will know it.
+    /// Redeems a peering token and returns the peer's description of itself. `from` is the local ID of the peering.
     ///
     /// # Errors
-    /// None of its servers answers, or lets this cluster in.
+    /// No server of the peer responds or accepts the token.
     pub async fn come_to_peer(&self, token: &Token, authority: &[u8], from: &str) -> Result<About, String> {
         if self.port() == 0 {
             return Err(PORT_IS_OFF.to_owned());
@@ -351,10 +357,10 @@ impl Wan {
         is_open
             .map_err(|_| format!("port {} of this server is not open yet: try again", self.port()))?
             .map_err(|_| "the agent is shutting down")?;
-        let links = self.links.get().ok_or("this server has no links yet: try again")?;
+        let links = self.links.get().ok_or("the WAN listener of this server has not started yet: try again")?;
         let dialling = links.peers.dialling.borrow().clone();
         let (dialer, tls) = dialling.ok_or("this server has no certificate yet: try again")?;
-        let mut failure = "the token names no server".to_owned();
+        let mut failure = "the peering token contains no server address".to_owned();
         for address in &token.server_addresses {
             let target = Target {
                 name: String::new(),
@@ -375,14 +381,14 @@ impl Wan {
         Err(failure)
     }
 
-    /// How it stands with the links to a peer.
+    /// The status of the connections to a peer.
     pub fn peer_links(&self, name: &str) -> PeerLinks {
         let Some(links) = self.links.get() else { return PeerLinks::default() };
         let failures = links.peers.failures.lock().unwrap_or_else(PoisonError::into_inner);
         PeerLinks { open: links.peers.paths(name).len(), failure: failures.get(name).cloned().unwrap_or_default() }
     }
 
-    /// Waits for a link with a peer, but not for longer than this.
+    /// Waits up to `longest` for a connection to a peer.
     pub async fn until_linked(&self, name: &str, longest: Duration) {
         let Some(links) = self.links.get() else { return };
         let mut changed = links.peers.changed.subscribe();

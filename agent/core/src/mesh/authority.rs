@@ -1,6 +1,7 @@
-//! The authority of the service mesh, as it is kept, and the names that its certificates prove.
+//! The stored state of the mesh CA, and the SPIFFE IDs in its certificates.
 //!
-//! It is not the authority of the agents: that one makes them demand certificates of each other.
+//! The mesh CA is separate from the agent CA, so a service can never authenticate as an agent, and either root can be
+//! replaced alone.
 
 use agent_compat::duration;
 use agent_compat::go::unescape_path;
@@ -12,13 +13,13 @@ use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-/// The id of its document.
+/// The document ID.
 pub const ID: &str = "current";
 
-/// How long certificates of services hold where nobody says.
+/// The default lifetime of a leaf certificate.
 const LEAF_TTL_MS: u64 = 72 * 3600 * 1000;
 
-/// The bounds of what people may say, in Consul's words where it has them.
+/// The bounds of `LeafCertTTL`.
 const LEAF_TTL_MS_MIN: u64 = 3600 * 1000;
 const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 
@@ -28,46 +29,46 @@ const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
 /// The shortest time between two renewals of a leaf certificate.
 const LEAF_RENEWAL_MS_MIN: u64 = 60_000;
 
-/// A root: it signs, or it did, and is trusted as long as what it has signed may be in use.
+/// A root certificate. A replaced root stays trusted until its leaf certificates have expired.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Root {
     /// Its certificate, as PEM.
     pub certificate: String,
-    /// Its key; empty for one that has ended.
+    /// The private key; empty once the root has been replaced.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub private_key: String,
-    /// The certificate by which the root before vouches for it; empty for the first.
+    /// The certificate cross-signed by the previous root; empty for the first root.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub vouched: String,
-    /// Which one it is, from one on.
+    /// The serial number, starting at 1.
     pub serial: u64,
-    /// From when until when it holds.
+    /// The start of the validity period.
     pub from_ms: UnixMs,
-    /// See there.
+    /// The expiry.
     pub until_ms: UnixMs,
-    /// Until when it is trusted beside the next one; zero while it signs.
+    /// The end of trust in a replaced root; zero for the active root.
     #[serde(default)]
     pub trusted_until_ms: UnixMs,
 }
 
-/// All of it.
+/// The mesh CA.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Authority {
-    /// What names of services end in.
+    /// The trust domain in SPIFFE IDs.
     pub trust_domain: String,
-    /// What people have said, by the names of Consul's API.
+    /// The settings, under the names of Consul's API.
     #[serde(default)]
     pub config: Map<String, Value>,
-    /// The roots, the one that signs first.
+    /// The roots, with the active one first.
     pub roots: Vec<Root>,
 }
 
-/// The authority with the index to change it at.
+/// The mesh CA with its Raft indexes.
 #[derive(Clone)]
 pub struct Kept {
-    /// What is kept.
+    /// The stored content.
     pub content: Content<Authority>,
     /// When it appeared.
     pub create_index: Index,
@@ -76,7 +77,7 @@ pub struct Kept {
 }
 
 impl State {
-    /// The authority of the mesh, once somebody needed one.
+    /// The mesh CA, if it has been created.
     pub fn mesh_authority(&self) -> Option<Kept> {
         let document = self.document(Collection::MeshAuthority, ID).value?;
         let content = Content::parse(&document.text).ok()?;
@@ -96,7 +97,7 @@ impl Authority {
         self.roots.iter().filter(move |root| root.trusted_until_ms == 0 || now_ms < root.trusted_until_ms)
     }
 
-    /// How long certificates of services hold.
+    /// The lifetime of leaf certificates.
     #[must_use]
     pub fn leaf_ttl_ms(&self) -> u64 {
         leaf_ttl_ms(&self.config).unwrap_or(LEAF_TTL_MS)
@@ -110,7 +111,8 @@ impl Authority {
         self.active().is_some_and(|root| root.until_ms.saturating_sub(now_ms) <= window_ms)
     }
 
-    /// Has this root sign from now on. Those before it are trusted as long as what they have signed: change how long that holds later.
+    /// Activates a root. The previous root stays trusted for one leaf lifetime, so call this before changing
+    /// `LeafCertTTL`.
     pub fn begin(&mut self, root: Root, now_ms: UnixMs) {
         let trusted_until_ms = now_ms.saturating_add(self.leaf_ttl_ms());
         self.roots.retain(|root| root.trusted_until_ms == 0 || now_ms < root.trusted_until_ms);
@@ -131,15 +133,17 @@ pub fn leaf_renewal_ms(signed_ms: UnixMs, until_ms: UnixMs, received_ms: UnixMs)
     halfway_ms.max(received_ms + LEAF_RENEWAL_MS_MIN)
 }
 
-/// How long people say that certificates of services should hold.
+/// The configured lifetime of leaf certificates.
 ///
 /// # Errors
 /// Too short, too long, or no duration.
 pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
     let Some(said) = config.get("LeafCertTTL").filter(|said| !said.is_null()) else { return Ok(LEAF_TTL_MS) };
     let parsed = match said {
-        Value::String(text) => duration::parse(text).map_err(|_| format!("LeafCertTTL {text:?} is no duration"))?,
-        other => other.as_i64().ok_or_else(|| format!("LeafCertTTL {other} is no duration"))?,
+        Value::String(text) => {
+            duration::parse(text).map_err(|_| format!("LeafCertTTL {text:?} is not a valid duration"))?
+        }
+        other => other.as_i64().ok_or_else(|| format!("LeafCertTTL {other} is not a valid duration"))?,
     };
     let ms = u64::try_from(parsed / 1_000_000).unwrap_or(0);
     match ms {
@@ -149,7 +153,7 @@ pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
     }
 }
 
-/// Writes it, if nobody else has since.
+/// The check-and-set operation that stores the CA.
 ///
 /// # Panics
 /// Never: it is an object.
@@ -159,10 +163,10 @@ pub fn put(content: &Content<Authority>, cas: Index) -> DocumentOp {
     DocumentOp::Put { document: Box::new(Document::new(Collection::MeshAuthority, ID, text)), cas: Some(cas) }
 }
 
-/// A service as certificates name it.
+/// The SPIFFE ID of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceName {
-    /// What its cluster is called.
+    /// The trust domain of its mesh.
     pub trust_domain: String,
     /// Where it runs.
     pub datacenter: String,
@@ -181,7 +185,7 @@ impl ServiceName {
         )
     }
 
-    /// Whom a URI names; `None` when it is no service.
+    /// Parses a URI; `None` if it does not identify a service.
     #[must_use]
     pub fn parse(uri: &str) -> Option<ServiceName> {
         let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;

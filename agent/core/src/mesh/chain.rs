@@ -1,7 +1,7 @@
-//! The discovery chain: where connections to a service go, by the entries about it and all that these lead to.
+//! Compiles a service's discovery chain from its config entries and those that they refer to.
 //!
-//! A router leads to splitters, a splitter to resolvers, and a resolver to a target: instances of a service in a data centre. Nodes and targets
-//! have Consul's names and form.
+//! A router leads to splitters, a splitter to resolvers, and a resolver to a target: the instances of a service in one
+//! datacenter or peer. Nodes and targets have Consul's names and format.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::changed::Changed;
 use super::entry::{Entry, items, text_in};
 use super::shape::short;
 
-/// How long a connection may take to begin where nobody says.
+/// The default connect timeout.
 const CONNECT_TIMEOUT: &str = "5s";
 
 /// The kinds of entries that chains are made of.
@@ -21,22 +21,22 @@ pub const KINDS: [&str; 5] =
 /// Finds the entry of a kind with a name.
 pub type Find<'a> = dyn Fn(&str, &str) -> Option<Entry> + 'a;
 
-/// Which chain is wanted.
+/// The parameters of a compilation.
 #[derive(Clone, Debug, Default)]
 pub struct Question<'a> {
     /// The service.
     pub service: &'a str,
-    /// The data centre that it is looked for in.
+    /// The datacenter in which the service is resolved.
     pub datacenter: &'a str,
-    /// The data centre that is asked.
+    /// The local datacenter.
     pub here: &'a str,
-    /// What host names of the mesh end in.
+    /// The trust domain of the mesh.
     pub trust_domain: &'a str,
-    /// Another protocol than the entries say; empty for theirs.
+    /// Overrides the protocol, unless empty.
     pub protocol: String,
-    /// Another time to connect within; empty for that of the entries.
+    /// Overrides the connect timeout, unless empty.
     pub connect_timeout: String,
-    /// Another way to other data centres; empty for that of the entries.
+    /// Overrides the mesh gateway mode, unless empty.
     pub mesh_gateway: String,
 }
 
@@ -83,7 +83,7 @@ impl Target {
 /// Compiles the chain of a service.
 ///
 /// # Errors
-/// Entries that do not fit together.
+/// The entries are inconsistent.
 pub fn compile(find: &Find<'_>, question: &Question<'_>) -> Result<Chain, String> {
     let mut compiler = Compiler {
         find,
@@ -400,10 +400,10 @@ impl Chain {
     }
 }
 
-/// Looks whether entries still fit together after a change of those about `changed`: the chains that did must do so then.
+/// Verifies that every chain that compiled before a change still compiles.
 ///
 /// # Errors
-/// What does not fit any more.
+/// The first new compilation error.
 pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter: &str) -> Result<(), String> {
     fn book(entries: &[Entry]) -> BTreeMap<(&str, String), &Entry> {
         entries.iter().map(|entry| ((entry.kind, entry.name.to_lowercase()), entry)).collect()

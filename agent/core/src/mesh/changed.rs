@@ -1,15 +1,15 @@
-//! What whoever asks for a discovery chain wants otherwise than entries say, and the hash by which Consul's clients tell such chains apart.
+//! The overrides in a discovery chain request, and the `CustomizationHash` that identifies them.
 
 use agent_compat::duration;
 
-/// What has made a difference; empty where nothing has.
+/// The overrides that affected a chain. The other fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changed {
-    /// How other data centres are reached.
+    /// The mesh gateway mode.
     pub mesh_gateway: String,
-    /// What proxies speak.
+    /// The protocol.
     pub protocol: String,
-    /// How long a connection may take to begin.
+    /// The connect timeout.
     pub connect_timeout: String,
 }
 

@@ -1,4 +1,4 @@
-//! Configuration entries: what people say of services to all their proxies.
+//! Config entries: central configuration for services and their proxies.
 
 use serde_json::{Map, Value};
 
@@ -15,16 +15,16 @@ const GLOBAL: &str = "global";
 /// What entries of every kind may say besides their own members. Indexes are not theirs to say.
 const COMMON: [&str; 6] = ["Kind", "Name", "Namespace", "Partition", "CreateIndex", "ModifyIndex"];
 
-/// An entry.
+/// A config entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
-    /// What it is about, such as `service-defaults`.
+    /// The kind, such as `service-defaults`.
     pub kind: &'static str,
-    /// The service that it is about; `global` where it is about all.
+    /// The service name, or `global`.
     pub name: String,
-    /// The rest, by the names of Consul's API.
+    /// The remaining fields, under the names of Consul's API.
     pub members: Map<String, Value>,
-    /// The data centre that it was copied from; empty where it was written here.
+    /// The datacenter from which the entry was replicated; empty for a local entry.
     pub source: String,
     /// When it appeared.
     pub create_index: Index,
@@ -59,7 +59,7 @@ pub fn order(kind: &str) -> Vec<&'static str> {
 }
 
 impl Entry {
-    /// One that says nothing.
+    /// An entry without fields.
     #[must_use]
     pub fn new(kind: &'static str, name: &str) -> Entry {
         Entry {
@@ -72,10 +72,10 @@ impl Entry {
         }
     }
 
-    /// Reads what somebody has written.
+    /// Decodes an entry from a request or a configuration file.
     ///
     /// # Errors
-    /// Why it is none, in Consul's words.
+    /// The entry is malformed. The messages match Consul's.
     pub fn read(written: &Value) -> Result<Entry, String> {
         let written = match written {
             Value::Array(blocks) if blocks.len() == 1 => &blocks[0],
@@ -98,7 +98,7 @@ impl Entry {
         let kind = kind(wanted)?;
         for tenancy in ["Namespace", "Partition"] {
             if !matches!(text(tenancy), "" | "default") {
-                return Err(format!("there is no {tenancy} {:?}: leave it out, or write \"default\"", text(tenancy)));
+                return Err(format!("{tenancy} {:?} is not supported: remove it or use \"default\"", text(tenancy)));
             }
         }
         let (_, members) = KINDS.iter().find(|(known, _)| *known == kind).expect("it was found there");
@@ -112,7 +112,7 @@ impl Entry {
         Ok(Entry { members, ..Entry::new(kind, stored_name(kind, text("Name"))) })
     }
 
-    /// What a document says; `None` where a later version wrote it.
+    /// Decodes a stored entry; `None` if this version does not know its kind.
     #[must_use]
     pub fn of(document: &Document) -> Option<Entry> {
         let (kind, _) = document.id.split_once('/')?;
@@ -123,7 +123,7 @@ impl Entry {
         Some(Entry { members, source, create_index, modify_index, ..Entry::new(self::kind(kind).ok()?, &name) })
     }
 
-    /// Its id among the documents. The case of a service's name says nothing.
+    /// The document ID, which is case-insensitive.
     #[must_use]
     pub fn id(kind: &str, name: &str) -> String {
         // Consul's clients address the `mesh` entry as `mesh/mesh`.
@@ -235,7 +235,7 @@ mod tests {
             (json!([1, 2]), "'' expected a map, got 'slice'"),
             (
                 json!({"Kind": "service-defaults", "Name": "a", "Namespace": "b"}),
-                "there is no Namespace \"b\": leave it out, or write \"default\"",
+                "Namespace \"b\" is not supported: remove it or use \"default\"",
             ),
         ] {
             assert_eq!(Entry::read(&written), Err(why.to_owned()));

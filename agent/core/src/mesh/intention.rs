@@ -1,7 +1,7 @@
-//! Intentions: who may talk to whom.
+//! Intentions: the rules that allow or deny connections between services.
 //!
-//! They are kept as the `service-intentions` entries of their destinations, with one source for each. The most exact one counts: a destination
-//! by name before all of them, then a source by name before all of them.
+//! Each intention is stored as one source in the `service-intentions` entry of its destination. The most specific one
+//! applies: an exact destination wins over a wildcard, then an exact source over a wildcard.
 
 use std::collections::BTreeMap;
 
@@ -27,19 +27,19 @@ pub const ALL: &str = "*";
 pub struct Intention {
     /// A UUID.
     pub id: String,
-    /// Who talks.
+    /// The client service.
     pub source: Namespaced,
     /// The cluster that the source is in; empty for this one.
     pub peer: String,
-    /// To whom.
+    /// The destination service.
     pub destination: Namespaced,
     /// `allow` or `deny`; empty where it depends on the request.
     pub action: String,
     /// The field with a condition that proxies cannot evaluate. Such an intention denies.
     pub unsupported: Option<&'static str>,
-    /// What it is for.
+    /// The description.
     pub description: String,
-    /// What people noted.
+    /// User-defined metadata.
     pub meta: BTreeMap<String, String>,
     /// When it was made, as RFC 3339 has it.
     pub created_at: String,
@@ -194,7 +194,7 @@ impl Intention {
         all
     }
 
-    /// What writes it, in the place of `before`, which may be for other names.
+    /// The operations that store the intention and replace `before`, which may have another source or destination.
     ///
     /// # Errors
     /// There is another one for its names.
@@ -217,7 +217,7 @@ impl Intention {
         Ok(ops)
     }
 
-    /// What removes it; nothing when it is gone.
+    /// The operations that delete the intention.
     #[must_use]
     pub fn delete(&self, state: &State) -> Vec<DocumentOp> {
         let Some(mut entry) = Entry::find(state, KIND, &self.destination.entry()) else { return Vec::new() };
@@ -262,16 +262,16 @@ fn in_order(mut sources: Vec<Value>) -> Vec<Value> {
     sources
 }
 
-/// Whether a connection is let in, and why.
+/// The authorization decision for a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// Whether it is.
+    /// Whether the connection is allowed.
     pub allowed: bool,
-    /// In Consul's words; empty where no intention is about it.
+    /// The reason, in Consul's words; empty if no intention matches.
     pub reason: String,
 }
 
-/// Decides about a connection. Where no intention is about it, `otherwise` counts.
+/// Authorizes a connection. `otherwise` applies if no intention matches.
 #[must_use]
 pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Namespaced, otherwise: bool) -> Verdict {
     let of_namespace = Namespaced::new(&destination.namespace, ALL);
@@ -314,7 +314,7 @@ fn best_match(entry: &Entry, source: &Namespaced, peer: &str) -> Option<Intentio
 pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
     let sources = entry.list_of("Sources");
     if sources.is_empty() {
-        return Err("At least one source is required: name who may talk to it, or who may not".to_owned());
+        return Err("At least one source is required: list the services to allow or deny in Sources".to_owned());
     }
     let (mut checked, mut seen) = (Vec::new(), std::collections::BTreeSet::new());
     for (place, source) in sources.iter().enumerate() {
@@ -344,7 +344,8 @@ pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-/// Gives each source of an entry the id and the times by which the API of single intentions knows it: those that it had, or new ones.
+/// Assigns each source the ID and timestamps that the intentions API shows. Existing sources keep their ID and creation
+/// time.
 pub fn identify(entry: &mut Entry, before: Option<&Entry>, now: &str, uuid: impl Fn() -> String) {
     let known = before.map_or(&[][..], |before| before.list_of("Sources"));
     for source in entry.members.get_mut("Sources").and_then(Value::as_array_mut).into_iter().flatten() {

@@ -1,6 +1,6 @@
-//! The kinds of configuration entries and their members, by the names of Consul's API, 1.8's and later ones.
+//! The kinds of config entries and their fields, as named in the API of Consul 1.8 and later.
 //!
-//! What only Envoy can do is taken as it is, so that it comes back as it was written.
+//! Fields that only Envoy implements are stored and returned unchanged.
 
 use super::shape::Shape::{Any, Duration, Flag, Integer, List, Map, Number, Object, Text};
 use super::shape::Shown::{Always, IfSet};

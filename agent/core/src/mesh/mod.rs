@@ -1,8 +1,8 @@
-//! The service mesh: how services are called, found and let in. Rules alone; certificates and connections are the daemon's.
+//! The rules of the service mesh. This module performs no I/O and no cryptography.
 //!
-//! People write configuration [`entry`]s, whose members stand in [`kinds`] and are read by [`shape`]; [`rules`] says which make no sense.
-//! [`intention`] decides who may talk to whom. [`chain`] says where a service's connections go, and [`way`] where one of them does. [`authority`]
-//! keeps what proves who is who.
+//! [`entry`] decodes and stores config entries, and [`check`] validates them. [`intention`] authorizes connections.
+//! [`chain`] compiles discovery chains, and [`way`] routes one connection through a chain. [`authority`] holds the
+//! state of the mesh CA.
 //!
 //! [`permission`] lists the ACL permissions that an entry requires. [`proxy_policy`] reads the restrictions that
 //! proxies enforce, and [`unsupported`] finds those that they cannot enforce.

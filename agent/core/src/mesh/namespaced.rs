@@ -1,6 +1,7 @@
-//! Services by name and namespace, as intentions speak of them.
+//! Service names with a namespace, as used in intentions.
 //!
-//! Those of this cluster are all in one namespace. Others are kept for clients that write them, and let nobody in.
+//! All local services are in the `default` namespace. Intentions for other namespaces are stored but match no
+//! connection.
 
 use super::intention::ALL;
 

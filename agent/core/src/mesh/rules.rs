@@ -1,4 +1,4 @@
-//! What configuration entries must keep to, in Consul's words. What depends on other entries is [`super::chain`]'s.
+//! Validates a single config entry, with Consul's error messages. [`super::chain`] checks consistency between entries.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use crate::filter::{Family, Filter};
 /// The sum of the weights of a splitter.
 const WEIGHTS: f64 = 100.0;
 
-/// Checks an entry, and gives what it says the form in which it is kept.
+/// Validates an entry and normalizes it for storage.
 ///
 /// # Errors
-/// What makes no sense.
+/// Names the invalid field.
 pub fn check(entry: &mut Entry) -> Result<(), String> {
     if entry.name.is_empty() {
         return Err("Name is required".to_owned());

@@ -1,7 +1,7 @@
-//! Reads a value by a description of its members, as lenient as Consul is: names in any case and with underscores, numbers as texts, single
-//! objects for lists of one, as HCL writes blocks.
+//! Decodes a value by a schema, as leniently as Consul: field names in any case and with underscores, numbers as
+//! strings, and a single object in place of a list, as HCL blocks produce.
 //!
-//! What comes out has Consul's names and nothing that says nothing.
+//! The result uses Consul's field names and omits empty fields.
 
 use agent_compat::duration;
 use agent_compat::go::{error_list, json_kind};
@@ -241,7 +241,7 @@ fn integer(value: &Value) -> Result<Value, String> {
         Value::String(text) if text.is_empty() => Ok(0.into()),
         Value::String(text) => {
             let number = text.trim().parse::<i64>();
-            number.map(Value::from).map_err(|_| format!("cannot parse 'PATH' as int: {text:?} is no whole number"))
+            number.map(Value::from).map_err(|_| format!("cannot parse 'PATH' as int: {text:?} is not an integer"))
         }
         other => Err(mismatch(other, "int")),
     }

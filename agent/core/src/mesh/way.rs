@@ -1,4 +1,4 @@
-//! The way of one connection through a discovery chain, as a proxy takes it that reads no requests.
+//! Routes one TCP connection through a discovery chain.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Which clusters may come as a peer, and what is written down of them.
+//! Decides whether a cluster is accepted as a peer, and what is stored about it.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,20 +9,20 @@ use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::DocumentOp;
 
-/// Why a cluster is refused whose peering was deleted here. The other side knows it by these words.
+/// The rejection of a deleted peering. The text is part of the wire protocol.
 pub const DELETED: &str = "the peering was deleted there";
 
-/// A cluster that may come.
+/// An accepted peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Admitted {
-    /// What it is called here.
+    /// The local name of the peer.
     pub name: String,
-    /// What has to be written first, if anything is new.
+    /// The write that must succeed first, if anything changed.
     pub change: Option<DocumentOp>,
 }
 
 impl Kept {
-    /// What has to be written so that this is known of the peer, if it is news.
+    /// The write that stores `now`, unless it is already stored.
     fn change_to(&self, now: Peer) -> Option<DocumentOp> {
         let is_news = now != self.content.known;
         let content = Content { known: now, others: self.content.others.clone() };
@@ -31,11 +31,11 @@ impl Kept {
 }
 
 impl State {
-    /// Judges a cluster whose servers have proven to be those of the authority that they bring. It may come with the secret of a token that
-    /// nobody has used, or again as the one that used it.
+    /// Accepts a cluster that presents an unused token, or that has redeemed one before. The caller must have
+    /// authenticated the server against the CA in `who`.
     ///
     /// # Errors
-    /// Why it has to stay out.
+    /// The peering does not exist, the token is invalid, or the trust domain is in use.
     pub fn admit_peer(&self, who: &Introduction) -> Result<Admitted, String> {
         let peer = self.peers().into_iter().find(|peer| peer.content.known.id == who.to).ok_or(DELETED)?;
         let known = &peer.content.known;
@@ -43,14 +43,14 @@ impl State {
         let comes_again = known.authority == authority && known.peer_id == who.from;
         let has_secret = known.secret == Some(Digest::of(who.secret.as_bytes()));
         if !comes_again && !has_secret {
-            return Err("the token was used already, or a newer one was made: generate another".to_owned());
+            return Err("the token was used already or replaced by a newer one: generate another".to_owned());
         }
         let Peer { datacenter, trust_domain, .. } = self.peer_by_its_words(&peer.name, who.about.clone())?;
         let now = Peer {
             peer_id: who.from.clone(),
             authority,
             server_name: who.server_name.clone(),
-            // It comes by itself.
+            // The peer dials.
             addresses: Vec::new(),
             datacenter,
             trust_domain,
@@ -61,8 +61,8 @@ impl State {
         Ok(Admitted { name: peer.name, change })
     }
 
-    /// What is known of a peer from itself, if it may say so: a trust domain stands for one cluster, so that nobody speaks for the services of
-    /// another.
+    /// Validates a peer's description of itself. Trust domains must be unique, or one cluster could impersonate the
+    /// services of another.
     ///
     /// # Errors
     /// Another cluster has that trust domain.
@@ -74,12 +74,12 @@ impl State {
         let is_its =
             |peer: &Kept| peer.name != name && peer.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain);
         if !trust_domain.is_empty() && (is_ours || self.peers().iter().any(is_its)) {
-            return Err(format!("the trust domain {trust_domain} is that of another cluster, or of this one"));
+            return Err(format!("the trust domain {trust_domain} is already used by this cluster or another peer"));
         }
         Ok(Peer { datacenter, trust_domain, ..Peer::default() })
     }
 
-    /// What has to be written once a peer has said this of itself, if it is news.
+    /// The write that stores a peer's description of itself, if it changed.
     ///
     /// # Errors
     /// As [`State::peer_by_its_words`].

@@ -1,4 +1,5 @@
-//! Runs the proxies of an agent's own services (`connect { sidecars = true }`): each begins anew when its registration changes.
+//! Runs the proxies of an agent's services (`connect { sidecars = true }`), and restarts a proxy when its registration
+//! changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,16 +12,17 @@ use agent_proxy::{Proxied, run};
 use agent_runtime::env::Env;
 use tokio::task::{AbortHandle, JoinSet};
 
-/// How soon a proxy is tried again that could not listen: the one before it lets go of the port at any moment. Each next pause is twice as long.
+/// The first backoff after a proxy fails to listen. It is short because the previous proxy is about to release the
+/// port.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The longest pause.
+/// The longest backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// What a proxy was begun with: what it does, and the token of its service.
+/// The configuration and token with which a proxy was started.
 type Begun = (Proxied, String);
 
-/// Runs them for as long as it is polled.
+/// Runs the proxies for as long as it is polled.
 pub async fn supervise(local: LocalHandle, api: OwnApi, env: Env) {
     let mut tasks = JoinSet::new();
     let mut running: BTreeMap<String, (Begun, AbortHandle)> = BTreeMap::new();
@@ -40,7 +42,7 @@ pub async fn supervise(local: LocalHandle, api: OwnApi, env: Env) {
             }
             stays
         });
-        // Their listeners are closed before others take the ports.
+        // Wait for stopped proxies to release their ports.
         while tasks.len() > running.len() {
             tasks.join_next().await;
         }
@@ -61,7 +63,7 @@ async fn keep_running(api: OwnApi, env: Env, (what, token): Begun) {
         if let Err(error) = run(Arc::clone(&api) as _, &env, &what, std::future::pending()).await
             && pause >= Duration::from_secs(1)
         {
-            tracing::warn!(service = what.service, error, "the proxy of a service does not run");
+            tracing::warn!(service = what.service, error, "could not start the sidecar proxy; retrying");
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);

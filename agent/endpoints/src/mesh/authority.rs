@@ -1,4 +1,4 @@
-//! `/v1/connect/ca`: the authority of the service mesh. It is made when somebody first asks for it.
+//! `/v1/connect/ca`: the roots and configuration of the mesh CA, which is created on first use.
 
 use agent_core::mesh::authority::{Authority, Kept, Root, put};
 use agent_core::mesh::ca_config;
@@ -30,7 +30,7 @@ pub(super) const ROUTES: &[Route] = &[
 
 /// What is said where there is no mesh: Consul's words, and what to do.
 const NOT_ENABLED: &str =
-    "Connect must be enabled in order to use this endpoint: write connect { enabled = true } on the servers";
+    "Connect must be enabled in order to use this endpoint: set connect { enabled = true } on the servers";
 
 /// The member that the authority keeps for whoever sets it, and shows again as its state.
 const STATE: &str = "test_state";
@@ -52,14 +52,17 @@ pub async fn authority(api: &ServerApi) -> Result<Kept, ApiError> {
     let trust_domain = format!("{}.consul", cluster.unwrap_or_else(|| api.env.uuid()));
     let mut made = Authority { trust_domain, ..Authority::default() };
     let now_ms = api.env.clock.wall_ms();
-    let first = new_root(&made, &config, now_ms)
-        .map_err(|why| ApiError::internal(format!("connect.ca_config makes no root: {why}")))?;
+    let first = new_root(&made, &config, now_ms).map_err(|why| {
+        ApiError::internal(format!("could not create the mesh root certificate from connect.ca_config: {why}"))
+    })?;
     config.remove(KEY);
     made.config = config;
     made.begin(first, now_ms);
     // Another server may have been quicker.
     write(api, vec![put(&Content::new(made), 0)]).await?;
-    api.store.read(State::mesh_authority).ok_or_else(|| ApiError::internal("the authority is gone again"))
+    api.store
+        .read(State::mesh_authority)
+        .ok_or_else(|| ApiError::internal("the CA was removed while it was being created: try again"))
 }
 
 /// What names of the mesh end in.
@@ -151,7 +154,7 @@ async fn configure(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
             let canonical = |name: &str| ca_config::canonical_name(name).unwrap_or(name).to_owned();
             config.iter().map(|(name, value)| (canonical(name), value.clone())).collect()
         }
-        Some(_) => return Err(undecoded("Config is an object".to_owned())),
+        Some(_) => return Err(undecoded("Config must be an object".to_owned())),
     };
     let wrong = |why: String| ApiError::internal(format!("error configuring provider: {why}"));
     ca_config::check(&config).map_err(wrong)?;

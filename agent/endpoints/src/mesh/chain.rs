@@ -1,4 +1,4 @@
-//! `/v1/discovery-chain`: where connections to a service go.
+//! `/v1/discovery-chain`: the compiled routing configuration of a service.
 
 use agent_compat::duration;
 use agent_core::mesh::Entry;

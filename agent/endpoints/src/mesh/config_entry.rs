@@ -1,4 +1,4 @@
-//! `/v1/config`: configuration entries.
+//! `/v1/config`: config entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,7 +95,7 @@ pub(super) async fn bootstrap(api: Arc<ServerApi>, written: Vec<Value>) {
             };
             let Err(error) = is_there else { break };
             if api.consensus.has_leader() {
-                tracing::warn!(kind, name, %error, "an entry of config_entries.bootstrap could not be written");
+                tracing::warn!(kind, name, %error, "could not write a config entry from config_entries.bootstrap");
                 break;
             }
             tokio::time::sleep(PAUSE).await;

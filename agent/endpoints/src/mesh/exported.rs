@@ -1,4 +1,4 @@
-//! What is exported to peers, and what they export to this cluster.
+//! Queries for exported services: those sent to a peer, and those received from one.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::ServerApi;
 use crate::identify::identify;
 use crate::routes::{Route, ServerHandler};
 
-/// Has a peer answer. What it exports may be seen by whoever may see services of that name here.
+/// Forwards a query to a peer. The token needs read access to the local service of the same name.
 ///
 /// # Errors
 /// There is no such peer, or none of its servers answers.
@@ -29,7 +29,7 @@ pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
     authorize(request)?;
     if api.store.read(|state| state.peer(peer).is_none()) {
         return Err(ApiError::internal(format!(
-            "there is no peer {peer:?}: `lictor peering list` shows those there are"
+            "there is no peer {peer:?}: list the peers with `lictor peering list`"
         )));
     }
     let mut response = api.by_far(Far::Peer(peer), request).await?;
@@ -49,7 +49,8 @@ fn index_of(response: &Response) -> Index {
     response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok()).unwrap_or(0)
 }
 
-/// Answers a peer with what is exported to it. A change of that wakes its queries, and their indexes cover it.
+/// Serves a peer's query from the services exported to it. A change of the exports wakes the query and raises its
+/// index.
 ///
 /// # Errors
 /// Those of the handler.
@@ -83,7 +84,7 @@ pub async fn answer(
                 response.header(&names::INDEX, index.into());
                 return Ok(response);
             }
-            // An instance may have come with what speaks for it.
+            // A proxy may have been registered together with a new instance.
             Some(_) => request.query.retain(|(name, _)| name != "index"),
             None => {}
         }

@@ -1,4 +1,4 @@
-//! `/v1/connect/intentions`: who may talk to whom.
+//! `/v1/connect/intentions`: the rules that allow or deny connections between services.
 
 use agent_api::definition::{Fields, Source};
 use agent_core::filter::{Family, Filter};
@@ -83,7 +83,7 @@ fn view(one: &Intention) -> Value {
     view
 }
 
-/// Who may see either service's intentions sees what is between them.
+/// An intention is visible with read access to the intentions of its source or its destination.
 fn is_seen(request: &Request, one: &Intention) -> bool {
     [&one.source.name, &one.destination.name]
         .iter()
@@ -105,7 +105,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(found.json(api, request, &views))
 }
 
-/// What a client has written.
+/// Decodes the intention in the request body.
 fn written(request: &Request) -> Result<Intention, ApiError> {
     let undecoded = |why: String| ApiError::internal(format!("Failed to decode request body: {why}"));
     let body = first_value(&request.body).map_err(undecoded)?;
@@ -119,7 +119,7 @@ fn written(request: &Request) -> Result<Intention, ApiError> {
     }
     if known.get("Permissions").is_some_and(|given| given.as_array().is_none_or(|given| !given.is_empty())) {
         return Err(ApiError::internal(
-            "Permissions depend on the request: write them into a service-intentions entry",
+            "Permissions is not supported by this endpoint: use a service-intentions config entry",
         ));
     }
     for field in ["SourcePartition", "DestinationPartition"] {
@@ -144,7 +144,7 @@ fn require(api: &ServerApi, request: &Request, destination: &Namespaced) -> Resu
     require_write(api, request, &Entry::new(KIND, &destination.entry()))
 }
 
-/// Writes an intention in the place of the one before.
+/// Stores an intention, replacing `before`.
 async fn store(api: &ServerApi, mut one: Intention, before: Option<&Intention>) -> Result<(), ApiError> {
     one.check().map_err(ApiError::internal)?;
     one.updated_at = time(api.env.clock.wall_ms());
@@ -213,13 +213,13 @@ async fn remove(api: &ServerApi, request: &Request, before: &Intention) -> Resul
     if ops.is_empty() || write(api, ops).await? { Ok(()) } else { Err(overtaken()) }
 }
 
-/// A name that a query has to give.
+/// A required query parameter.
 fn parameter<'a>(request: &'a Request, name: &str) -> Result<&'a str, ApiError> {
     let given = request.parameter(name).filter(|given| !given.is_empty());
     given.ok_or_else(|| ApiError::internal(format!("required query parameter '{name}' not set")))
 }
 
-/// The same; a namespace may stand before it.
+/// A required query parameter of the form `[NAMESPACE/]NAME`.
 fn named(request: &Request, name: &str) -> Result<Namespaced, ApiError> {
     Namespaced::parse(parameter(request, name)?).map_err(|why| ApiError::bad_request(format!("{name} {why}")))
 }
@@ -252,7 +252,7 @@ async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     for (given, wanted) in [(&one.source, &source), (&one.destination, &destination)] {
         if !given.name.is_empty() && !given.is(wanted) {
             return Err(ApiError::bad_request(format!(
-                "Bad request: the body is about {given}, the query about {wanted}"
+                "Bad request: the request body names {given}, but the query names {wanted}"
             )));
         }
     }

@@ -1,6 +1,7 @@
-//! Certificates of services, and whether they let each other in.
+//! Endpoints for leaf certificates and connection authorization.
 //!
-//! The agent makes the key, and a server signs its public half. An agent keeps what it has until half of its life is over, or there is a new root.
+//! The agent generates the key and a server signs the public key. The agent caches a certificate for half of its
+//! lifetime, or until the root changes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -138,7 +139,9 @@ async fn current(api: &Api, service: &str, token: &str, authority: Index) -> Res
     let key = NewKey::generate().map_err(ApiError::internal)?;
     let body = json!({"Service": service, "PublicKey": STANDARD.encode(key.public())});
     let response = ask(api, Method::POST, "/v1/internal/connect/sign", token, body.to_string().into_bytes()).await?;
-    let Content::Whole(signed) = &response.body else { return Err(ApiError::internal("the answer never ends")) };
+    let Content::Whole(signed) = &response.body else {
+        return Err(ApiError::internal("unexpected streaming response"));
+    };
     let signed: Leaf = serde_json::from_slice(signed).map_err(|error| ApiError::internal(error.to_string()))?;
     let now_ms = api.env.clock.wall_ms();
     let fresh_ms = now_ms..leaf_renewal_ms(signed.index, signed.until_ms, now_ms);
@@ -187,7 +190,7 @@ async fn sign(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     barrier(api, Consistency::Default).await?;
     let kept = renewed(api, authority(api).await?).await?;
     let (known, now_ms) = (&kept.content.known, api.env.clock.wall_ms());
-    let root = known.active().ok_or_else(|| ApiError::internal("the mesh has no root"))?;
+    let root = known.active().ok_or_else(|| ApiError::internal("the mesh CA has no root certificate"))?;
     if root.until_ms <= now_ms {
         return Err(ApiError::internal(format!(
             "the mesh root certificate expired at {}: {REPLACE}",

@@ -1,4 +1,4 @@
-//! The service mesh: configuration entries, who may talk to whom, where connections go, and certificates.
+//! Service mesh endpoints: config entries, intentions, discovery chains, certificates and peering.
 
 pub mod authority;
 mod chain;
@@ -61,5 +61,5 @@ async fn write(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<bool, ApiError> 
 
 /// What is said where a condition of our own did not hold.
 fn overtaken() -> ApiError {
-    ApiError::new(StatusCode::CONFLICT, "somebody has changed it meanwhile: try again")
+    ApiError::new(StatusCode::CONFLICT, "another request changed the record at the same time: try again")
 }

@@ -1,4 +1,4 @@
-//! Connections to proxies, between data centres and between peers: those that come in, and those that go out.
+//! Tunnels proxy connections to and from other datacenters and peers.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -32,20 +32,20 @@ pub async fn open(
 ) -> Result<Box<dyn Stream>, String> {
     let ProxyAddress { service, host, port, token } = to;
     if host.contains(['"', '\\', '`']) {
-        return Err(format!("{host:?} is no host"));
+        return Err(format!("{host:?} is not a valid host"));
     }
     let at_host = format!(r#"Service.Address == "{host}" or (Service.Address == "" and Node.Address == "{host}")"#);
     let query =
         [("stale".to_owned(), String::new()), ("filter".to_owned(), format!("Service.Port == {port} and ({at_host})"))];
     let uri = format!("/v1/health/connect/{}?{}", escape_path(service).replace('/', "%2F"), encode_query(&query));
-    let uri = uri.parse().map_err(|_| format!("{service:?} is no service"))?;
+    let uri = uri.parse().map_err(|_| format!("{service:?} is not a valid service name"))?;
     let request =
         Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).map_err(|error| error.to_string())?;
     let authorizer = Authorizer::new(token.clone().into_owned());
     let request = Request { authorizer, is_from_site: true, of_peer: peer, ..request };
     let env = api.env.clone();
     let response = respond_to_agent(api, request).await;
-    let Content::Whole(body) = response.body else { return Err("the answer never ends".to_owned()) };
+    let Content::Whole(body) = response.body else { return Err("unexpected streaming response".to_owned()) };
     if response.status != StatusCode::OK {
         return Err(String::from_utf8_lossy(&body).into_owned());
     }

@@ -1,4 +1,4 @@
-//! Configuration entries and intentions in several data centres: the primary one has them, and the others copy them from there.
+//! Replication of config entries and intentions from the primary datacenter.
 
 use agent_core::mesh::entry::{Entry, kind};
 use agent_core::mesh::intention::{self, Intention};
@@ -32,8 +32,8 @@ async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     }
 }
 
-/// The data centre that a written entry or intention belongs to, if that is another one: the primary one has all but those that were made here
-/// before there was one.
+/// The primary datacenter, if the request changes an entry that it owns. It owns all entries except those created
+/// locally before replication began.
 pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.replication.entries_from().filter(|_| !request.is_from_site)?;
     let is_ours = about(api, request).is_some_and(|(kind, name)| {
