@@ -1,6 +1,4 @@
-//! Where the agent is: the notations of `-http-addr`, and how URLs to it are written.
-//!
-//! The URLs appear in error texts. Opens no socket.
+//! Parses `-http-addr` and formats the agent URLs that appear in error messages. Opens no socket.
 
 /// Where the agent listens.
 #[derive(Clone, Debug, PartialEq, Eq)]

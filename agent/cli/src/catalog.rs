@@ -18,23 +18,23 @@ const NODE_META: FlagSpec =
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "catalog",
-        synopsis: "List data centres, nodes and services",
-        about: "Lists the data centres, nodes and services of the catalog.",
+        synopsis: "List datacenters, nodes and services",
+        about: "Lists the datacenters, nodes and services of the catalog.",
         examples: &["catalog nodes -service=web", "catalog services -tags"],
         ..GROUP
     },
     Command {
         name: "catalog datacenters",
-        synopsis: "List the data centres",
-        about: "Lists the data centres that the agent knows, one a line.",
+        synopsis: "List the datacenters",
+        about: "Lists the known datacenters, one per line.",
         http: Http::Servers,
         run: Some(datacenters),
         ..BASE
     },
     Command {
         name: "catalog nodes",
-        synopsis: "List the nodes of a data centre",
-        about: "Lists the nodes of a data centre as a table: name, id, address, data centre.\nFlags that choose nodes can be combined.",
+        synopsis: "List the nodes of a datacenter",
+        about: "Lists the name, ID, address and datacenter of each node. Filter flags can be combined.",
         examples: &[
             "catalog nodes",
             "catalog nodes -detailed -node-meta rack=r1",
@@ -42,9 +42,13 @@ pub const COMMANDS: &[Command] = &[
         ],
         http: Http::Servers,
         flags: &[
-            FlagSpec::bool("detailed", "Also show full ids, tagged addresses and metadata."),
+            FlagSpec::bool("detailed", "Also show full IDs, tagged addresses and metadata."),
             FlagSpec::value("filter", "string", "Filter expression that nodes must match."),
-            FlagSpec::value("near", "string", "Node to sort by distance from; _agent is this agent's."),
+            FlagSpec::value(
+                "near",
+                "string",
+                "Sort by round-trip time from this node; _agent means the agent's own node.",
+            ),
             NODE_META,
             FlagSpec::value("service", "id or name", "Only nodes with an instance of this service."),
         ],
@@ -53,8 +57,8 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "catalog services",
-        synopsis: "List the services of a data centre",
-        about: "Lists the names of the services of a data centre, or of one node.",
+        synopsis: "List the services of a datacenter",
+        about: "Lists the names of the services of a datacenter, or of one node.",
         examples: &["catalog services -tags", "catalog services -node=db1"],
         http: Http::Servers,
         namespaced: true,

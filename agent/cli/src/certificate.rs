@@ -1,4 +1,4 @@
-//! `tls ca create` and `tls cert create`: certificates in the working folder, under the names that Consul gives them.
+//! `tls ca create` and `tls cert create`: write certificates to the current directory, with Consul's file names.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -23,64 +23,74 @@ const EARLIER_MS: u64 = 60 * 60 * 1000;
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "tls",
-        synopsis: "Make certificates for agents and clients",
-        about: "Makes certificates for agents and clients, as files in the working folder.",
+        synopsis: "Create a CA and TLS certificates",
+        about: "Creates a certificate authority (CA) and TLS certificates in the current directory.",
         examples: &["tls ca create", "tls cert create -server", "tls cert create -client"],
         ..GROUP
     },
     Command {
         name: "tls ca",
-        synopsis: "Make a certificate authority",
-        about: "Makes the authority that signs the certificates of a cluster.",
+        synopsis: "Manage the certificate authority (CA)",
+        about: "Creates the CA that signs a cluster's agent certificates.",
         examples: &["tls ca create"],
         ..GROUP
     },
     Command {
         name: "tls ca create",
-        synopsis: "Make a certificate authority",
-        about: "Writes an authority and its key. Every agent gets the first as ca_file. Whoever has\nthe second can make certificates that all agents believe: keep it offline.",
+        synopsis: "Create a CA",
+        about: "Writes a CA certificate and its private key. Configure the certificate as ca_file on every\n\
+            agent. Keep the key offline: it can sign certificates that all agents trust.",
         examples: &["tls ca create", "tls ca create -name-constraint -additional-name-constraint=example.com"],
         http: Http::No,
         flags: &[
-            FlagSpec::value("additional-name-constraint", "value", "Another domain that it may sign for.").repeated(),
-            FlagSpec::int("days", "Days that it holds. The default is five years."),
+            FlagSpec::value("additional-name-constraint", "value", "An additional domain that the CA may sign for.")
+                .repeated(),
+            FlagSpec::int("days", "Validity in days. The default is 5 years."),
             FlagSpec::value("domain", "string", "Domain of the cluster. The default is consul."),
-            FlagSpec::bool("name-constraint", "Let it sign only for the domain, localhost and those added."),
+            FlagSpec::bool(
+                "name-constraint",
+                "Restrict the CA to the cluster domain, localhost and any additional constraints.",
+            ),
         ],
         run: Some(ca_create),
         ..BASE
     },
     Command {
         name: "tls cert",
-        synopsis: "Make a certificate",
-        about: "Makes certificates that the authority of this folder signs.",
+        synopsis: "Manage TLS certificates",
+        about: "Creates certificates signed by the CA in the current directory.",
         examples: &["tls cert create -server"],
         ..GROUP
     },
     Command {
         name: "tls cert create",
-        synopsis: "Make a certificate",
-        about: "Writes a certificate and its key, signed by the authority that tls ca create made.\nA server's certificate makes a host a server of the cluster: only servers get one.",
+        synopsis: "Create a certificate",
+        about: "Writes a certificate and its private key, signed by the CA from `tls ca create`. A server\n\
+            certificate lets its holder act as a server, so install it only on servers.",
         examples: &["tls cert create -server -dc=dc1", "tls cert create -client", "tls cert create -cli"],
         http: Http::No,
         flags: &[
-            FlagSpec::value("additional-dnsname", "value", "Another name of the host. May be given several times.")
-                .repeated(),
+            FlagSpec::value(
+                "additional-dnsname",
+                "value",
+                "An additional DNS name for the certificate. May be given several times.",
+            )
+            .repeated(),
             FlagSpec::value(
                 "additional-ipaddress",
                 "value",
-                "Another address of the host. May be given several times.",
+                "An additional IP address for the certificate. May be given several times.",
             )
             .repeated(),
-            FlagSpec::value("ca", "file", "The authority. The default is DOMAIN-agent-ca.pem."),
-            FlagSpec::bool("cli", "For the command line and other programs that ask agents."),
-            FlagSpec::bool("client", "For a client agent."),
-            FlagSpec::int("days", "Days that it holds. The default is one year."),
-            FlagSpec::value("dc", "string", "Data centre of the agent. The default is dc1."),
+            FlagSpec::value("ca", "file", "The CA certificate. The default is DOMAIN-agent-ca.pem."),
+            FlagSpec::bool("cli", "Create a certificate for the CLI and other API clients."),
+            FlagSpec::bool("client", "Create a certificate for a client agent."),
+            FlagSpec::int("days", "Validity in days. The default is 1 year."),
+            FlagSpec::value("dc", "string", "Datacenter of the agent. The default is dc1."),
             FlagSpec::value("domain", "string", "Domain of the cluster. The default is consul."),
-            FlagSpec::value("key", "file", "The authority's key. The default is DOMAIN-agent-ca-key.pem."),
-            FlagSpec::value("node", "string", "Name of the server's node, to put it into the certificate, too."),
-            FlagSpec::bool("server", "For a server agent."),
+            FlagSpec::value("key", "file", "The CA's private key. The default is DOMAIN-agent-ca-key.pem."),
+            FlagSpec::value("node", "string", "Node name to include in a server certificate."),
+            FlagSpec::bool("server", "Create a certificate for a server agent."),
         ],
         run: Some(cert_create),
         ..BASE
@@ -126,7 +136,10 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     let mut addresses = Vec::new();
     for written in run.flags.all("additional-ipaddress") {
         let address = written.trim().parse::<IpAddr>();
-        addresses.push(address.map_err(|_| Failure::new(format!("-additional-ipaddress: {written:?} is no address")))?);
+        addresses.push(
+            address
+                .map_err(|_| Failure::new(format!("-additional-ipaddress: {written:?} is not a valid IP address")))?,
+        );
     }
     if kind != "cli" {
         addresses.push(IpAddr::from([127, 0, 0, 1]));
@@ -143,8 +156,8 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     let made = authority.and_then(|authority| authority.issue(&names, validity));
     let made = made.map_err(|why| Failure::new(format!("{why} ({ca}, {ca_key})")))?;
     if kind == "server" {
-        run.line("==> WARNING: Whoever has a server's certificate can become a server and read all that the");
-        run.line("    cluster keeps. Put it on servers alone, and store it as safely as the CA's key.");
+        run.line("==> WARNING: A server certificate lets its holder join as a server and read all cluster");
+        run.line("    data. Install it only on servers, and protect it like the CA's private key.");
     }
     run.line(&format!("==> Using {ca} and {ca_key}"));
     let (certificate, key) = free_names(&format!("{datacenter}-{kind}-{domain}"));

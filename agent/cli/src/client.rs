@@ -1,8 +1,6 @@
-//! The client of the commands: one HTTP/1.1 request per connection to the agent.
+//! The HTTP client of the commands: one HTTP/1.1 request per connection, over TCP, TLS or a Unix socket.
 //!
-//! Owns how a request reaches the agent (TCP, TLS or a Unix socket) and the
-//! texts of failures, which read as Consul's Go client words them. It knows no
-//! command and interprets no answer beyond its status.
+//! Error messages match those of Consul's Go client. Responses are interpreted only as far as their status.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -162,7 +160,7 @@ impl Client {
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX)
             .collect()
             .await
-            .map_err(|error| format!("could not read the answer of {url}: {error}"))?;
+            .map_err(|error| format!("could not read the response of {url}: {error}"))?;
         Ok(Answer { status, index: index.unwrap_or(0), last_contact, body: body.to_bytes() })
     }
 

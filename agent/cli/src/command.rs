@@ -1,4 +1,4 @@
-//! What a command is: its row in the table, its invocation, its failure.
+//! The types that define a command: its table row, its invocation and its failure.
 
 use std::io::Write;
 

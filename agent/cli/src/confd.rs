@@ -1,4 +1,4 @@
-//! `confd`: renders files as confd does, from its folder of templates and with its flags.
+//! `confd`: renders confd templates, with confd's directory layout and flags.
 
 use std::sync::Arc;
 
@@ -28,7 +28,8 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "confd",
     synopsis: "Render files from confd's templates",
     arguments: "[options]",
-    about: "Renders the templates of a folder that was made for confd, with the keys of the agent,\nof the environment or of files. A link named confd to this program does the same.",
+    about: "Renders the templates in a confd directory with keys from the agent, the environment or\n\
+        files. Running lictor through a link named confd has the same effect.",
     examples: &["confd -onetime -backend consul -node localhost:8500", "confd -watch -confdir /etc/confd"],
     http: Http::No,
     flags: FLAGS,
@@ -37,44 +38,44 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 const FLAGS: &[FlagSpec] = &[
-    FlagSpec::value("backend", "name", "Where keys come from: consul, env or file. The default is consul."),
-    FlagSpec::bool("basic-auth", "Send -username and -password to a proxy before the agent."),
-    FlagSpec::value("client-ca-keys", "file", "Certificate authorities to trust."),
+    FlagSpec::value("backend", "name", "Source of the keys: consul, env or file. The default is consul."),
+    FlagSpec::bool("basic-auth", "Send -username and -password to a proxy in front of the agent."),
+    FlagSpec::value("client-ca-keys", "file", "CA certificate file to trust."),
     FlagSpec::value("client-cert", "file", "Client certificate, for agents that require one."),
     FlagSpec::value("client-key", "file", "Private key of the client certificate."),
-    FlagSpec::value("confdir", "folder", "The folder with conf.d and templates. The default is /etc/confd."),
+    FlagSpec::value("confdir", "directory", "The directory with conf.d and templates. The default is /etc/confd."),
     FlagSpec::value(
         "config-file",
         "file",
-        "A file with settings for what no flag says. The default is /etc/confd/confd.toml.",
+        "Configuration file; flags override it. The default is /etc/confd/confd.toml.",
     ),
     FlagSpec::value(
         "file",
         "path",
-        "A YAML or JSON file, or a folder of them. Only for the backend file. May be given several times.",
+        "A YAML or JSON file, or a directory of them, for -backend=file. May be given several times.",
     )
     .repeated(),
-    FlagSpec::value("filter", "pattern", "Which files of such a folder. The default is *."),
-    FlagSpec::uint("interval", "Seconds until everything is looked at again. The default is 600."),
-    FlagSpec::bool("keep-stage-file", "Leave the new file beside the one that it replaced."),
-    FlagSpec::value("log-level", "level", "debug, info, warn or error. The default is info."),
+    FlagSpec::value("filter", "pattern", "Pattern that selects files in a -file directory. The default is *."),
+    FlagSpec::uint("interval", "Polling interval in seconds. The default is 600."),
+    FlagSpec::bool("keep-stage-file", "Keep the staged file next to the destination."),
+    FlagSpec::value("log-level", "level", "Log level: debug, info, warn or error. The default is info."),
     FlagSpec::value(
         "node",
         "address",
-        "Where the agent listens. The default is 127.0.0.1:8500. Environment: CONSUL_HTTP_ADDR.",
+        "Address of the agent. The default is 127.0.0.1:8500. Environment: CONSUL_HTTP_ADDR.",
     )
     .repeated(),
-    FlagSpec::bool("noop", "Only say what would change."),
-    FlagSpec::bool("onetime", "Do everything once, and end."),
-    FlagSpec::value("password", "value", "Password for a proxy before the agent."),
-    FlagSpec::value("prefix", "path", "What all keys begin with."),
-    FlagSpec::value("scheme", "name", "http or https. The default is http."),
-    FlagSpec::value("srv-domain", "name", "Accepted for confd, without effect."),
-    FlagSpec::value("srv-record", "name", "Accepted for confd, without effect."),
+    FlagSpec::bool("noop", "Report pending changes without applying them."),
+    FlagSpec::bool("onetime", "Render once and exit."),
+    FlagSpec::value("password", "value", "Password for -basic-auth."),
+    FlagSpec::value("prefix", "path", "Prefix to prepend to all keys."),
+    FlagSpec::value("scheme", "name", "URL scheme: http or https. The default is http."),
+    FlagSpec::value("srv-domain", "name", "Ignored: accepted for compatibility."),
+    FlagSpec::value("srv-record", "name", "Ignored: accepted for compatibility."),
     FlagSpec::bool("sync-only", "Run neither check_cmd nor reload_cmd."),
-    FlagSpec::value("username", "value", "User for a proxy before the agent."),
+    FlagSpec::value("username", "value", "User name for -basic-auth."),
     FlagSpec::bool("version", "Print the version."),
-    FlagSpec::bool("watch", "Follow changes, in place of looking every so often."),
+    FlagSpec::bool("watch", "Watch for changes instead of polling."),
 ];
 
 /// The settings that flags stand for: they have the same names.

@@ -1,6 +1,7 @@
-//! `debug`: what is worth knowing of an agent, in one file for whoever looks for a fault.
+//! `debug`: records an agent's state in one archive for troubleshooting.
 //!
-//! It has what the API shows of the agent, its host and its pool, and for a while its log and metrics. Tokens and encryption keys are in none of them.
+//! The archive has the agent's settings, host details and members, and its log and metrics over a period. It contains
+//! no tokens or encryption keys.
 
 use std::fs;
 use std::path::Path;
@@ -21,18 +22,20 @@ use super::signals::Signals;
 /// The row of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "debug",
-    synopsis: "Record what an agent does, for finding a fault",
-    about: "Writes an archive with the agent's settings, host and pool, and what it logs and measures\nfor a while. Tokens and encryption keys are not in it; names of keys and services may be. Needs\noperator:read where access is controlled.",
+    synopsis: "Record a debugging archive",
+    about: "Writes an archive with the agent's settings, host details and members, and its log and\n\
+        metrics over a period. It contains no tokens or encryption keys, but may contain the names\n\
+        of keys and services. With ACLs enabled, this requires operator:read.",
     examples: &["debug", "debug -interval=20s -duration=1m", "debug -capture=metrics -capture=agent"],
     flags: &[
         FlagSpec::value("duration", "string", "How long to record. This defaults to \"2m\"."),
-        FlagSpec::value("interval", "string", "The time between two looks at metrics. This defaults to \"30s\"."),
-        FlagSpec::value("output", "string", "The archive without .tar.gz, or the folder."),
-        FlagSpec::bool("archive", "Whether to write one archive and no folder. This defaults to true."),
+        FlagSpec::value("interval", "string", "Interval between metric samples. This defaults to \"30s\"."),
+        FlagSpec::value("output", "string", "Path of the archive (without .tar.gz) or of the output directory."),
+        FlagSpec::bool("archive", "Write an archive instead of a directory. This defaults to true."),
         FlagSpec::value(
             "capture",
             "string",
-            "One of agent, host, cluster, metrics and logs. May be given several times.",
+            "Data to capture: agent, host, cluster, metrics or logs. May be given several times.",
         )
         .repeated(),
     ],
@@ -64,7 +67,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     let (total, interval) = (length("duration", "2m")?, length("interval", "30s")?.max(Duration::from_secs(1)));
     let asked = run.flags.all("capture").to_vec();
     if let Some(unknown) = asked.iter().find(|asked| !PARTS.iter().any(|(part, _)| part == asked)) {
-        return Err(Failure::new(format!("-capture={unknown}: write agent, host, cluster, metrics or logs")));
+        return Err(Failure::new(format!("-capture={unknown}: expected agent, host, cluster, metrics or logs")));
     }
     let is_wanted = |part: &str| asked.is_empty() || asked.iter().any(|asked| asked == part);
     let began = SystemClock.wall_ms() / 1_000;
@@ -74,7 +77,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     for (part, path) in PARTS.into_iter().take(3).filter(|(part, _)| is_wanted(part)) {
         files.push((format!("{part}.json"), ask(&client, path)?));
     }
-    run.line(&format!("Recording for {}. An interrupt ends it early.", duration::format_ms(total.as_millis() as u64)));
+    run.line(&format!("Recording for {}. Press Ctrl-C to stop early.", duration::format_ms(total.as_millis() as u64)));
     let recorded = client.wait_for(record(&client, (total, interval), (is_wanted("metrics"), is_wanted("logs"))))?;
     files.extend(recorded);
     let to = write(&name, &files, !run.flags.is_set("archive") || run.flags.bool("archive"));

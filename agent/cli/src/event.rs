@@ -12,7 +12,8 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "event",
     synopsis: "Fire a user event",
     arguments: "[options] [payload]",
-    about: "Fires an event that every agent of the data centre receives once and hands to its\nwatches. Filters limit it to some of the agents.",
+    about: "Fires a user event. Every agent in the datacenter receives it once and passes it to its\n\
+        watches. Filters limit it to matching agents.",
     examples: &["event -name=deploy -service=web 1.2.3"],
     http: Http::Servers,
     flags: &[

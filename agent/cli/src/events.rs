@@ -1,4 +1,4 @@
-//! Answers that a server pushes: the events of a stream, one after the other.
+//! Reads server-sent events from a streaming response.
 
 use http_body_util::BodyExt;
 use hyper::body::Incoming;

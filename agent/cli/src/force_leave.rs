@@ -1,4 +1,4 @@
-//! `force-leave`: makes a failed member count as left.
+//! `force-leave`: marks a failed member as left.
 
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
@@ -13,7 +13,7 @@ pub const COMMANDS: &[Command] = &[Command {
     arguments: "[options] name",
     about: "Marks a failed member as left, so that the other members stop trying to reach it.\nA member that is alive refutes this.",
     examples: &["force-leave web-7", "force-leave -prune web-7"],
-    flags: &[FlagSpec::bool("prune", "Also remove it from the list of members at once.")],
+    flags: &[FlagSpec::bool("prune", "Also remove the member from the member list immediately.")],
     run: Some(force_leave),
     ..BASE
 }];

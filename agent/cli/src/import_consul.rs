@@ -20,12 +20,12 @@ const STATE_BYTES_MAX: u64 = 8 << 30;
 /// The row of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "import-consul",
-    synopsis: "Bring keys, services and tokens over from Consul",
+    synopsis: "Import a Consul snapshot",
     arguments: "[options] FILE",
     about: "Imports a file from `consul snapshot save`: keys, the catalog, ACLs, prepared queries, config\nentries, intentions and the mesh CA. Existing records are updated, and skipped ones are listed.\nExits with 1 if the servers rejected a record.",
     examples: &["import-consul -dry-run backup.snap", "import-consul backup.snap"],
     http: Http::Servers,
-    flags: &[FlagSpec::bool("dry-run", "Say what would be written, and write nothing.")],
+    flags: &[FlagSpec::bool("dry-run", "Show what would be imported without writing anything.")],
     run: Some(run),
     ..BASE
 }];

@@ -1,6 +1,4 @@
-//! `info`: the agent's own figures, as it keeps them.
-//!
-//! Prints whatever families and keys the agent gives; knows none of them.
+//! `info`: prints the agent's statistics, in whichever sections the agent reports.
 
 use serde_json::Value;
 

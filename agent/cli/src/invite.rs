@@ -1,4 +1,4 @@
-//! `invite` and `revoke`: who may become a member, and who may not stay one.
+//! `invite` and `revoke`: enroll a node, and block the renewal of its certificate.
 
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
@@ -12,25 +12,30 @@ use super::command::{BASE, Command, Failure, Invocation, text};
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "invite",
-        synopsis: "Let a new machine join",
-        about: "Prints an invitation: one line that makes one new machine a member, with a\ncertificate and the key of gossip. On that machine it is all that is needed:\n\n  lictor agent -data-dir=/var/lib/lictor -join=INVITATION\n\nThe first invitation makes the authority that signs the certificates.",
+        synopsis: "Create an invitation for a new agent",
+        about: "Prints a single-use invitation. A new agent uses it to join the cluster and to obtain\n\
+            its TLS certificate and the gossip key. On the new machine, run:\n\n\
+            \x20 lictor agent -data-dir=/var/lib/lictor -join=INVITATION\n\n\
+            The first invitation creates the CA that signs the agent certificates.",
         examples: &["invite", "invite -server -ttl=10m"],
         flags: &[
             FlagSpec::bool("server", "Invite a server. Requires acl = \"write\"."),
             FlagSpec::bool(
                 "wan",
-                "Invite another data centre: give the line to its servers as -retry-join-wan. Requires acl = \"write\".",
+                "Invite another datacenter: pass the invitation to its servers as -retry-join-wan. Requires acl = \
+                 \"write\".",
             ),
-            FlagSpec::value("ttl", "duration", "How long the invitation is good. The default is 1h."),
+            FlagSpec::value("ttl", "duration", "How long the invitation is valid. The default is 1h."),
         ],
         run: Some(invite),
         ..BASE
     },
     Command {
         name: "revoke",
-        synopsis: "Give a node no certificate any more",
+        synopsis: "Block certificate renewal for a node",
         arguments: "[options] node",
-        about: "Refuses the node its next certificate, so that the one it has is its last: after\n72 hours at most it is no member any more. Another invitation lets it in again.",
+        about: "Blocks certificate renewal for a node. The node loses access when its current certificate\n\
+            expires, by default within 72 hours. A new invitation lets it join again.",
         examples: &["revoke web-7"],
         run: Some(revoke),
         ..BASE
@@ -48,24 +53,29 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
     run.line(&line);
     let is_local = |server: &Entrance| server.address.is_loopback();
     if Invitation::parse(&line).is_ok_and(|invitation| invitation.servers.iter().all(is_local)) {
-        run.remark("The servers listen on loopback alone: only agents on this host can use the invitation. Start them with -bind.");
+        run.remark(
+            "The servers listen only on loopback, so only agents on this host can use the invitation. Start \
+            the servers with -bind.",
+        );
     }
     Ok(())
 }
 
 /// `revoke`.
 fn revoke(run: &mut Invocation) -> Result<(), Failure> {
-    let [node] = run.args() else { return Err(Failure::new(format!("Name one node.\n\n{}", run.help))) };
+    let [node] = run.args() else {
+        return Err(Failure::new(format!("Exactly one node name must be specified.\n\n{}", run.help)));
+    };
     let node = node.clone();
     let call = Call::new("PUT", format!("/v1/operator/revocation/{}", escape_path(&node)));
     let client = run.client()?;
     let revoked = client.send(call).and_then(Answer::ok);
     revoked.map_err(|error| Failure::new(format!("Error revoking: {error}")))?;
-    run.line(&format!("{node} gets no certificate any more"));
+    run.line(&format!("Certificate renewal is blocked for {node}"));
     // One that was lost long ago is in no list, and is revoked all the same.
     let known = client.json(Call::new("GET", format!("/v1/catalog/node/{}", escape_path(&node))));
     if known.is_ok_and(|known| known.is_null()) {
-        run.remark(&format!("No node is called {node:?} now. `lictor catalog nodes` shows those there are."));
+        run.remark(&format!("No node named {node:?} is registered. Run `lictor catalog nodes` to list the nodes."));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `join`: makes the agent join the pool of others.
+//! `join`: joins the agent to a cluster.
 
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
@@ -9,11 +9,12 @@ use super::command::{BASE, Command, Failure, Invocation};
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "join",
-    synopsis: "Join the cluster of other agents",
+    synopsis: "Join the agent to a cluster",
     arguments: "[options] address ...",
-    about: "Makes the agent join the gossip pool of the agents at these addresses. It is enough\nif one of them answers.",
+    about: "Joins the agent to the gossip pool of the agents at these addresses. Succeeds if at least\n\
+        one of them responds.",
     examples: &["join 10.0.0.5", "join server-1 server-2:8301"],
-    flags: &[FlagSpec::bool("wan", "Join servers of another data centre.")],
+    flags: &[FlagSpec::bool("wan", "Join servers of another datacenter.")],
     run: Some(join),
     ..BASE
 }];

@@ -1,4 +1,4 @@
-//! `keygen`: a new key for gossip, made here and told to nobody.
+//! `keygen`: generates a gossip key locally.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +12,7 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "keygen",
     synopsis: "Generate a gossip encryption key",
     arguments: "",
-    about: "Prints 32 random bytes in base 64, a key for the setting `encrypt`.",
+    about: "Prints a random 32-byte gossip key in base64, for the `encrypt` setting.",
     http: Http::No,
     run: Some(keygen),
     ..BASE

@@ -15,11 +15,14 @@ pub const COMMANDS: &[Command] = &[Command {
     flags: &[
         FlagSpec::value("install", "string", "Install this key on all members, which accept it from then on."),
         FlagSpec::bool("list", "List the keys and how many members have each."),
-        FlagSpec::bool("list-primary", "List the primary keys, with which members encrypt."),
-        FlagSpec::bool("local-only", "Ask the LAN alone. Only with -list and -list-primary."),
-        FlagSpec::int("relay-factor", "Accepted for compatibility, 0 to 5: lost answers are requested again instead."),
+        FlagSpec::bool("list-primary", "List the primary keys, which members use for encryption."),
+        FlagSpec::bool("local-only", "Query only the LAN pool. Requires -list or -list-primary."),
+        FlagSpec::int(
+            "relay-factor",
+            "Ignored: lost responses are requested again instead of being relayed. Must be 0 to 5.",
+        ),
         FlagSpec::value("remove", "string", "Remove this key from all members."),
-        FlagSpec::value("use", "string", "Make this installed key the primary one, with which members encrypt."),
+        FlagSpec::value("use", "string", "Make this installed key the primary key, which members use for encryption."),
     ],
     run: Some(keyring),
     ..BASE

@@ -1,4 +1,4 @@
-//! `leave`: makes the agent leave the cluster and end.
+//! `leave`: makes the agent leave the cluster gracefully and stop.
 
 use super::client::{Answer, Call};
 use super::command::{BASE, Command, Failure, Invocation};

@@ -1,4 +1,4 @@
-//! `lock`: runs a program while a lock is held.
+//! `lock`: runs a command while holding a lock.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -21,20 +21,22 @@ use super::signals::Signals;
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "lock",
-    synopsis: "Run a program while holding a lock",
+    synopsis: "Run a command while holding a lock",
     arguments: "[options] prefix child...",
-    about: "Acquires a lock at a key prefix, runs a program, and releases the lock.\nIf the lock is lost, the program is terminated, and killed after five seconds, with\nall processes that it has started.\nWith -n above 1 the lock is a semaphore with that many holders.",
+    about: "Acquires a lock at a key prefix, runs a command, and releases the lock. If the lock is\n\
+        lost, the command and all its child processes are terminated, and killed after 5 seconds.\n\
+        With -n above 1, the lock is a semaphore with that many holders.",
     examples: &["lock jobs/backup ./backup.sh", "lock -n=3 -timeout=10s jobs/import ./import.sh"],
     http: Http::Servers,
     flags: &[
-        FlagSpec::bool("child-exit-code", "Exit with 2 when the program exits with an error. The default is false."),
+        FlagSpec::bool("child-exit-code", "Exit with 2 if the command fails. The default is false."),
         FlagSpec::int("monitor-retry", "Number of retries, a second apart, when the lock cannot be read. (default 3)"),
         FlagSpec::int("n", "Number of processes that may hold the lock at a time. (default 1)"),
-        FlagSpec::value("name", "string", "Name of the session. By default made from the program."),
-        FlagSpec::bool("pass-stdin", "Pass standard input on to the program."),
-        FlagSpec::bool("shell", "Run the program in a shell. The default is true."),
+        FlagSpec::value("name", "string", "Name of the session. The default is derived from the command."),
+        FlagSpec::bool("pass-stdin", "Pass standard input to the command."),
+        FlagSpec::bool("shell", "Run the command in a shell. The default is true."),
         FlagSpec::value("timeout", "duration", "Time to wait for the lock; 0s waits forever."),
-        FlagSpec::value("try", "duration", "Another name of -timeout."),
+        FlagSpec::value("try", "duration", "Alias of -timeout."),
         FlagSpec::bool("verbose", "Print each step."),
     ],
     run: Some(lock),

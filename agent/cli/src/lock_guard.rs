@@ -1,7 +1,7 @@
-//! Ends the program of a `lock` that is killed itself, by `kill -9` or for want of memory: nobody else would.
+//! Stops the child of a `lock` process that is itself killed, by `kill -9` or the OOM killer.
 //!
-//! A shell waits for the end of a pipe that only this process holds open. The program starts in the shell's process group,
-//! so that there is no moment in which it runs unguarded.
+//! A shell waits for end of file on a pipe that only this process holds open. The child starts in the shell's process
+//! group, so it never runs unguarded.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;

@@ -1,6 +1,6 @@
-//! `maint`: maintenance of the node or of a service, begun, ended or shown.
+//! `maint`: enables, disables or lists maintenance mode for the node or a service.
 //!
-//! Which checks mean maintenance is told by their ids alone.
+//! Maintenance checks are recognized by their IDs.
 
 use agent_compat::go::{escape_path, quote};
 use agent_compat::goflag::FlagSpec;
@@ -12,13 +12,14 @@ use super::command::{BASE, Command, Failure, Invocation, text};
 pub const COMMANDS: &[Command] = &[Command {
     name: "maint",
     synopsis: "Manage maintenance mode",
-    about: "Puts a node or service into maintenance mode, which hides it from DNS and marks it\ncritical, or ends that mode. Without flags, lists the nodes and services in it.",
+    about: "Enables or disables maintenance mode for a node or service. Maintenance mode marks it\n\
+        critical and removes it from DNS results. Without flags, lists what is in maintenance.",
     examples: &["maint -enable -reason='new disk'", "maint -disable", "maint -enable -service=web"],
     flags: &[
         FlagSpec::bool("disable", "Disable maintenance mode."),
         FlagSpec::bool("enable", "Enable maintenance mode."),
         FlagSpec::value("reason", "string", "Reason for the maintenance, shown to operators."),
-        FlagSpec::value("service", "string", "Id of the service. The default is the whole node."),
+        FlagSpec::value("service", "string", "ID of the service. The default is the whole node."),
     ],
     run: Some(maint),
     ..BASE

@@ -1,4 +1,4 @@
-//! `members`: who is in the gossip pool.
+//! `members`: lists the members of the gossip pool.
 
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
@@ -11,14 +11,15 @@ use super::table;
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "members",
-    synopsis: "List the agents in the pool",
-    about: "Lists the agents that this one knows, with address and status.\nExits with 2 when none match.",
+    synopsis: "List the members of the cluster",
+    about: "Lists the members of the gossip pool with their address and status.\n\
+        Exits with 2 if no member matches.",
     examples: &["members", "members -status='^failed$'"],
     flags: &[
         FlagSpec::bool("detailed", "Show the tags."),
         FlagSpec::value("segment", "string", "Only members of this segment."),
         FlagSpec::value("status", "string", "Only members whose status matches this regular expression."),
-        FlagSpec::bool("wan", "List the servers of all data centres."),
+        FlagSpec::bool("wan", "List the servers of all datacenters."),
     ],
     run: Some(run),
     ..BASE

@@ -1,4 +1,4 @@
-//! `monitor`: the agent's log as it is written, until one of the two ends.
+//! `monitor`: streams the agent's log until either side stops.
 
 use std::io::Write;
 
@@ -11,11 +11,11 @@ use super::signals::Signals;
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "monitor",
-    synopsis: "Follow an agent's log",
+    synopsis: "Stream an agent's log",
     about: "Prints the agent's log as it is written, until interrupted.",
     examples: &["monitor -log-level=debug"],
     flags: &[
-        FlagSpec::bool("log-json", "As JSON."),
+        FlagSpec::bool("log-json", "Print log lines as JSON."),
         FlagSpec::value("log-level", "string", "The lowest level to show."),
     ],
     run: Some(monitor),

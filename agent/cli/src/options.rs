@@ -1,6 +1,6 @@
-//! Flags every HTTP command has, and the environment variables behind them.
+//! The flags and environment variables that all HTTP commands share.
 //!
-//! Turns them into the client's settings. Reads token files; sends nothing.
+//! Converts them to client settings. Reads token files and sends nothing.
 
 use agent_compat::go;
 use agent_compat::goflag::{FlagSpec, Parsed};
@@ -21,16 +21,8 @@ pub enum Http {
 }
 
 const AGENT_FLAGS: &[FlagSpec] = &[
-    FlagSpec::value(
-        "ca-file",
-        "value",
-        "File of certificate authorities to trust over HTTPS. Environment: CONSUL_CACERT.",
-    ),
-    FlagSpec::value(
-        "ca-path",
-        "value",
-        "Directory of files of certificate authorities to trust. Environment: CONSUL_CAPATH.",
-    ),
+    FlagSpec::value("ca-file", "value", "CA certificate file to trust for HTTPS. Environment: CONSUL_CACERT."),
+    FlagSpec::value("ca-path", "value", "Directory of CA certificates to trust for HTTPS. Environment: CONSUL_CAPATH."),
     FlagSpec::value(
         "client-cert",
         "value",
@@ -40,7 +32,8 @@ const AGENT_FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "http-addr",
         "address",
-        "Where the agent listens: host:port, http://host:port, https://host:port or unix://path. The default is http://127.0.0.1:8500. Environment: CONSUL_HTTP_ADDR; CONSUL_HTTP_SSL=true selects HTTPS.",
+        "Address of the agent: host:port, http://host:port, https://host:port or unix://path. The default \
+         is http://127.0.0.1:8500. Environment: CONSUL_HTTP_ADDR; CONSUL_HTTP_SSL=true selects HTTPS.",
     ),
     FlagSpec::value(
         "tls-server-name",
@@ -50,23 +43,23 @@ const AGENT_FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "token",
         "value",
-        "ACL token to send. Without one the agent uses its own. Environment: CONSUL_HTTP_TOKEN.",
+        "ACL token to send. Without one, the agent uses its default token. Environment: CONSUL_HTTP_TOKEN.",
     ),
     FlagSpec::value("token-file", "value", "File to read the ACL token from. Environment: CONSUL_HTTP_TOKEN_FILE."),
 ];
 
 const SERVER_FLAGS: &[FlagSpec] = &[
-    FlagSpec::value("datacenter", "value", "Data centre to ask. The default is the agent's own."),
+    FlagSpec::value("datacenter", "value", "Datacenter to query. The default is the agent's datacenter."),
     FlagSpec::bool(
         "stale",
-        "Let any server answer, which is faster and may be slightly out of date. The default is false.",
+        "Allow any server to respond, which is faster but may return stale data. The default is false.",
     ),
 ];
 
 /// The namespace flags, which accept `default` alone.
 pub const NAMESPACE_FLAGS: &[FlagSpec] = &[
-    FlagSpec::value("namespace", "default", "Namespace to use. There is one, named default."),
-    FlagSpec::value("partition", "default", "Partition to use. There is one, named default."),
+    FlagSpec::value("namespace", "default", "Namespace to use. Only \"default\" is supported."),
+    FlagSpec::value("partition", "default", "Partition to use. Only \"default\" is supported."),
 ];
 
 impl Http {

@@ -1,4 +1,4 @@
-//! JSON with members in an order that people expect.
+//! Serializes JSON objects with a fixed field order.
 
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;

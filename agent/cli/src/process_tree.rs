@@ -1,9 +1,8 @@
-//! The processes of a command's program: itself and all that it has started. They get its signals, and a lock is free only
-//! when all of them have ended.
+//! A child process and all its descendants. Signals go to all of them, and a lock is released only after all have
+//! exited.
 //!
-//! It is in another process group than ours: it leads one, or joins that of its guard. Only in the foreground of a terminal
-//! it stays in ours, so that it can read what is typed, and is stopped and continued with us; who belongs to it is looked up
-//! in `/proc` there.
+//! The child normally leads its own process group or joins that of its guard. In the foreground of a terminal it stays
+//! in our group, so that it can read input and follows job control; its descendants are then found through `/proc`.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! `reload`: makes the agent read its configuration again.
+//! `reload`: reloads the agent's configuration.
 
 use super::client::{Answer, Call};
 use super::command::{BASE, Command, Failure, Invocation};
@@ -8,7 +8,8 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "reload",
     synopsis: "Reload an agent's configuration",
     arguments: "",
-    about: "Makes the agent read its configuration files again. Settings that need a restart keep\ntheir values, and the agent's log names them.",
+    about: "Reloads the agent's configuration files. Settings that require a restart keep their values\n\
+        and are listed in the agent's log.",
     run: Some(reload),
     ..BASE
 }];

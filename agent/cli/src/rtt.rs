@@ -12,9 +12,10 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "rtt",
     synopsis: "Estimate the round-trip time between members",
     arguments: "[options] node1 [node2]",
-    about: "Estimates the round-trip time between two members from their network coordinates.\nThe second member is this agent unless named.",
+    about: "Estimates the round-trip time between two members from their network coordinates. The\n\
+        second member defaults to this agent.",
     examples: &["rtt web-1", "rtt web-1 db-1"],
-    flags: &[FlagSpec::bool("wan", "Between servers of data centres, named as node.datacenter.")],
+    flags: &[FlagSpec::bool("wan", "Use WAN coordinates. Specify servers as node.datacenter.")],
     run: Some(rtt),
     ..BASE
 }];

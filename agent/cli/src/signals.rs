@@ -1,7 +1,6 @@
-//! The signals that commands which run on heed: two ask for the end, a few mean nothing.
+//! Signal handling for long-running commands: two signals request shutdown, and a few are ignored.
 //!
-//! Owns which they are and how one is passed on to a program of the command. All others, and all of them in commands
-//! that do not listen, do what the system has them do.
+//! Also forwards signals to a child process. All other signals keep their default action.
 
 use rustix::process::Signal;
 use tokio::process::Child;

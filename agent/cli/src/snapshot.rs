@@ -1,4 +1,4 @@
-//! `snapshot`: saves the state of the servers to a file, restores it, and says what a file is.
+//! `snapshot`: saves, restores and inspects snapshots of the server state.
 
 use std::fs::File;
 use std::io;
@@ -18,8 +18,8 @@ use super::table;
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "snapshot",
-        synopsis: "Save, restore and inspect the state of the servers",
-        about: "Keys, services, sessions, tokens and all else that the servers keep, in one file.",
+        synopsis: "Save, restore and inspect snapshots",
+        about: "A snapshot is a backup of all server state, including keys, services, sessions and tokens.",
         examples: &["snapshot save backup.snap", "snapshot restore backup.snap", "snapshot inspect backup.snap"],
         ..GROUP
     },
@@ -27,7 +27,8 @@ pub const COMMANDS: &[Command] = &[
         name: "snapshot save",
         synopsis: "Save the state of the servers to a file",
         arguments: "[options] FILE",
-        about: "Writes all that the servers keep to a file that only its owner reads, for it holds every\nsecret. With -stale any server answers, also while none leads.",
+        about: "Saves all server state to a file. Only its owner can read the file, because it contains\n\
+            secrets. With -stale, any server can provide the snapshot, even without a leader.",
         examples: &["snapshot save backup.snap", "snapshot save -stale backup.snap"],
         http: Http::Servers,
         run: Some(save),
@@ -45,9 +46,9 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "snapshot inspect",
-        synopsis: "Show when a snapshot was saved, and how large it is",
+        synopsis: "Verify a snapshot and show its metadata",
         arguments: "FILE",
-        about: "Reads the whole file and compares it with its digests. No agent is asked.",
+        about: "Verifies the checksums of a snapshot file and shows its metadata. No agent is required.",
         examples: &["snapshot inspect backup.snap"],
         http: Http::No,
         run: Some(inspect),

@@ -1,4 +1,4 @@
-//! Text tables as Consul prints them. Knows nothing of what is in them.
+//! Formats text tables as Consul prints them.
 
 /// Columns as wide as their widest cell, two spaces between, nothing after the last.
 pub fn columns(rows: &[Vec<String>]) -> String {

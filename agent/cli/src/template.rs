@@ -1,6 +1,7 @@
-//! `template`: renders files as consul-template does, from its configuration and with its flags.
+//! `template`: renders files with consul-template's configuration and flags.
 //!
-//! Turns flags into a configuration, reaches the agent, and heeds signals. The work is done in [`agent_template`].
+//! Converts the flags to a configuration, connects to the agent and handles signals. [`agent_template`] does the
+//! rendering.
 
 use std::sync::Arc;
 
@@ -35,7 +36,9 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "template",
     synopsis: "Render files from templates whenever data changes",
     arguments: "[options]",
-    about: "Renders files from keys, services and nodes, and runs a command when one has changed.\nTakes the templates, the configuration and the flags of consul-template. A link named\nconsul-template to this program does the same.",
+    about: "Renders files from keys, services and nodes, and runs a command when a file changes.\n\
+        Accepts the templates, configuration and flags of consul-template. Running lictor through\n\
+        a link named consul-template has the same effect.",
     examples: &[
         "template -config config.hcl",
         "template -template 'nginx.ctmpl:/etc/nginx/nginx.conf:nginx -s reload'",
@@ -51,109 +54,118 @@ const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "config",
         "path",
-        "A file with the configuration, or a folder of them. May be given several times; the last one wins.",
+        "Configuration file or directory. May be given several times; later values override earlier ones.",
     )
     .repeated(),
     FlagSpec::value(
         "consul-addr",
         "address",
-        "Where the agent listens. The default is 127.0.0.1:8500. Environment: CONSUL_HTTP_ADDR.",
+        "Address of the agent. The default is 127.0.0.1:8500. Environment: CONSUL_HTTP_ADDR.",
     ),
-    FlagSpec::value("consul-auth", "user[:password]", "Credentials for a proxy before the agent."),
-    FlagSpec::bool("consul-retry", "Ask again when the agent can't be reached. The default is true."),
     FlagSpec::value(
-        "consul-retry-attempts",
-        "int",
-        "How often to ask again; 0 for as often as it takes. The default is 12.",
+        "consul-auth",
+        "user[:password]",
+        "Basic authentication credentials for a proxy in front of the agent.",
     ),
+    FlagSpec::bool("consul-retry", "Retry when the agent is unreachable. The default is true."),
+    FlagSpec::value("consul-retry-attempts", "int", "Maximum number of retries; 0 is unlimited. The default is 12."),
     FlagSpec::value(
         "consul-retry-backoff",
         "duration",
-        "How long to wait before that, twice as long each time. The default is 250ms.",
+        "Initial retry backoff, doubled after each attempt. The default is 250ms.",
     ),
-    FlagSpec::value("consul-retry-max-backoff", "duration", "The longest such wait. The default is 1m."),
-    FlagSpec::bool("consul-ssl", "Speak TLS to the agent."),
-    FlagSpec::value("consul-ssl-ca-cert", "file", "Certificate authorities to trust."),
-    FlagSpec::value("consul-ssl-ca-path", "folder", "A folder with files of them."),
+    FlagSpec::value("consul-retry-max-backoff", "duration", "Maximum retry backoff. The default is 1m."),
+    FlagSpec::bool("consul-ssl", "Connect to the agent over TLS."),
+    FlagSpec::value("consul-ssl-ca-cert", "file", "CA certificate file to trust."),
+    FlagSpec::value("consul-ssl-ca-path", "directory", "Directory of CA certificates to trust."),
     FlagSpec::value("consul-ssl-cert", "file", "Client certificate, for agents that require one."),
     FlagSpec::value("consul-ssl-key", "file", "Private key of the client certificate."),
     FlagSpec::value("consul-ssl-server-name", "name", "Host name that the agent's certificate must be valid for."),
-    FlagSpec::bool("consul-ssl-verify", "Check the agent's certificate. The default is true."),
+    FlagSpec::bool("consul-ssl-verify", "Verify the agent's certificate. The default is true."),
     FlagSpec::value("consul-token", "token", "ACL token to send. Environment: CONSUL_HTTP_TOKEN."),
     FlagSpec::value("consul-token-file", "file", "File to read the ACL token from."),
-    FlagSpec::value("consul-transport-dial-keep-alive", "duration", "Accepted for consul-template, without effect."),
-    FlagSpec::value("consul-transport-dial-timeout", "duration", "Accepted for consul-template, without effect."),
-    FlagSpec::bool("consul-transport-disable-keep-alives", "Accepted for consul-template, without effect."),
-    FlagSpec::value("consul-transport-max-idle-conns-per-host", "int", "Accepted for consul-template, without effect."),
-    FlagSpec::value(
-        "consul-transport-tls-handshake-timeout",
-        "duration",
-        "Accepted for consul-template, without effect.",
-    ),
-    FlagSpec::bool("dedup", "Accepted for consul-template, without effect."),
-    FlagSpec::value("default-left-delimiter", "text", "What begins an action in templates. The default is {{."),
-    FlagSpec::value("default-right-delimiter", "text", "What ends an action in templates. The default is }}."),
-    FlagSpec::bool("dry", "Print what would be written, and run nothing."),
+    FlagSpec::value("consul-transport-dial-keep-alive", "duration", "Ignored: accepted for compatibility."),
+    FlagSpec::value("consul-transport-dial-timeout", "duration", "Ignored: accepted for compatibility."),
+    FlagSpec::bool("consul-transport-disable-keep-alives", "Ignored: accepted for compatibility."),
+    FlagSpec::value("consul-transport-max-idle-conns-per-host", "int", "Ignored: accepted for compatibility."),
+    FlagSpec::value("consul-transport-tls-handshake-timeout", "duration", "Ignored: accepted for compatibility."),
+    FlagSpec::bool("dedup", "Ignored: accepted for compatibility."),
+    FlagSpec::value("default-left-delimiter", "text", "Left delimiter of template actions. The default is {{."),
+    FlagSpec::value("default-right-delimiter", "text", "Right delimiter of template actions. The default is }}."),
+    FlagSpec::bool("dry", "Print the rendered output without writing files or running commands."),
     FlagSpec::value(
         "exec",
         "command",
-        "A program to run once all files are there. It is told when they change, and gets the signals that this one is sent.",
+        "Command to run as a child process once all templates are rendered. It is reloaded when they \
+         change, and signals are forwarded to it.",
     ),
     FlagSpec::value(
         "exec-env-allowlist",
         "pattern",
-        "Variables of the environment that the program gets. May be given several times.",
+        "Environment variables to pass to the child process. May be given several times.",
     )
     .repeated(),
-    FlagSpec::value("exec-env-custom", "NAME=value", "A variable for the program. May be given several times.")
-        .repeated(),
+    FlagSpec::value(
+        "exec-env-custom",
+        "NAME=value",
+        "An additional environment variable for the child process. May be given several times.",
+    )
+    .repeated(),
     FlagSpec::value(
         "exec-env-denylist",
         "pattern",
-        "Variables that the program never gets. May be given several times.",
+        "Environment variables to withhold from the child process. May be given several times.",
     )
     .repeated(),
-    FlagSpec::bool("exec-env-pristine", "Give the program none of the variables of this environment."),
-    FlagSpec::value("exec-kill-signal", "signal", "What asks the program to end. The default is SIGINT."),
-    FlagSpec::value("exec-kill-timeout", "duration", "How long it then gets. The default is 30s."),
+    FlagSpec::bool("exec-env-pristine", "Do not let the child process inherit the environment."),
+    FlagSpec::value("exec-kill-signal", "signal", "Signal that stops the child process. The default is SIGINT."),
+    FlagSpec::value(
+        "exec-kill-timeout",
+        "duration",
+        "Time to wait for the child process to stop before killing it. The default is 30s.",
+    ),
     FlagSpec::value(
         "exec-reload-signal",
         "signal",
-        "What tells the program that files have changed. Without one it is started anew.",
+        "Signal to send to the child process when files change. Without one, it is restarted.",
     ),
-    FlagSpec::value("exec-splay", "duration", "The most to wait before that, chosen at random."),
-    FlagSpec::value("kill-signal", "signal", "What ends this program. The default is SIGINT."),
-    FlagSpec::value("log-file", "file", "A file, or a folder with a slash at its end, that messages also go to."),
-    FlagSpec::value("log-level", "level", "trace, debug, info, warn or err. The default is warn."),
-    FlagSpec::value("log-rotate-bytes", "int", "The size at which a new file is begun; 0 for never, the default."),
-    FlagSpec::value("log-rotate-duration", "duration", "The age at which a new file is begun. The default is 24h."),
-    FlagSpec::value("log-rotate-max-files", "int", "How many old files stay: 0 for all, the default, and -1 for none."),
-    FlagSpec::value("max-stale", "duration", "How old data may be for any server to give it. The default is 2s."),
-    FlagSpec::bool("once", "End when everything has been rendered."),
-    FlagSpec::bool("parse-only", "Read the templates, and end."),
-    FlagSpec::value("pid-file", "file", "Where to write the process id."),
+    FlagSpec::value("exec-splay", "duration", "Maximum random delay before signaling the child process."),
+    FlagSpec::value("kill-signal", "signal", "Signal that stops this command. The default is SIGINT."),
+    FlagSpec::value("log-file", "file", "Also log to this file, or to this directory if the path ends with a slash."),
+    FlagSpec::value("log-level", "level", "Log level: trace, debug, info, warn or err. The default is warn."),
     FlagSpec::value(
-        "reload-signal",
-        "signal",
-        "What makes this program read its configuration again. The default is SIGHUP.",
+        "log-rotate-bytes",
+        "int",
+        "Size in bytes at which the log file is rotated. The default is 0, no limit.",
     ),
-    FlagSpec::value("retry", "duration", "Another name of -consul-retry-backoff."),
+    FlagSpec::value("log-rotate-duration", "duration", "Age at which the log file is rotated. The default is 24h."),
+    FlagSpec::value(
+        "log-rotate-max-files",
+        "int",
+        "Number of rotated log files to keep: 0 keeps all (default), -1 keeps none.",
+    ),
+    FlagSpec::value("max-stale", "duration", "Maximum staleness of data read from a follower. The default is 2s."),
+    FlagSpec::bool("once", "Render all templates once and exit."),
+    FlagSpec::bool("parse-only", "Parse the templates and exit."),
+    FlagSpec::value("pid-file", "file", "File to write the process ID to."),
+    FlagSpec::value("reload-signal", "signal", "Signal that reloads the configuration. The default is SIGHUP."),
+    FlagSpec::value("retry", "duration", "Alias of -consul-retry-backoff."),
     FlagSpec::bool("syslog", "Send messages to syslog too."),
-    FlagSpec::value("syslog-facility", "name", "What they are filed under there. The default is LOCAL0."),
-    FlagSpec::value("syslog-name", "name", "What they are marked with there. The default is consul-template."),
+    FlagSpec::value("syslog-facility", "name", "Syslog facility. The default is LOCAL0."),
+    FlagSpec::value("syslog-name", "name", "Syslog tag. The default is consul-template."),
     FlagSpec::value(
         "template",
         "source:destination:command",
-        "A template, where it goes, and what runs when it has changed. May be given several times.",
+        "A template file, its destination, and a command to run after a change. May be given several times.",
     )
     .repeated(),
-    FlagSpec::bool("template-error-fatal", "End when a template goes wrong. The default is true."),
+    FlagSpec::bool("template-error-fatal", "Exit when a template fails. The default is true."),
     FlagSpec::bool("v", "Print the version."),
     FlagSpec::bool("version", "Print the version."),
     FlagSpec::value(
         "wait",
         "min[:max]",
-        "How long to collect changes before a file is written. The maximum is four times the minimum unless it is given.",
+        "Time to wait for further changes before writing a file. The maximum defaults to 4 times the minimum.",
     ),
 ];
 
@@ -255,7 +267,7 @@ fn template(run: &mut Invocation) -> Result<(), Failure> {
     loop {
         let settings = load(&paths, &keys).map_err(|reason| wrong(reason, WRONG_CONFIGURATION))?;
         if settings.templates.is_empty() && settings.exec.is_none() {
-            let reason = "there is no template: name one by -template, or in a file by -config".to_owned();
+            let reason = "no template is configured: use -template, or -config with a template block".to_owned();
             return Err(wrong(reason, WRONG_CONFIGURATION));
         }
         for warning in &settings.warnings {
@@ -280,7 +292,7 @@ fn carry_out(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
     let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
     let variables = variables(&client);
     let client = Arc::new(Client::new(client).map_err(failed)?);
-    let log = CommandLog::open(&settings.log).map_err(|error| failed(format!("can't log: {error}")))?;
+    let log = CommandLog::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
     let settings = Arc::new(settings);
     let session = Session {
         settings: settings.clone(),

@@ -1,6 +1,4 @@
-//! TLS from a command to the agent: what the flags and the environment say about it.
-//!
-//! Reads the files they name before anything is sent.
+//! The TLS settings of a command, from its flags and environment. The files are read before any request is sent.
 
 use agent_core::health::spec::TlsOptions;
 use agent_tls::{OwnCertificate, TlsConnector, TrustedRoots};

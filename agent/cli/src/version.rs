@@ -1,4 +1,4 @@
-//! `version`: whose interface this is, and which lictor.
+//! `version`: prints the compatible Consul version and the lictor version.
 
 use agent_compat::goflag::FlagSpec;
 use agent_core::API_VERSION;

@@ -1,6 +1,6 @@
-//! `watch`: prints what is watched, or runs a program whenever it changes.
+//! `watch`: prints the watched data, or runs a command whenever it changes.
 //!
-//! Goes on through failures of the agent, and ends well when it is asked to end.
+//! Retries while the agent is unavailable, and exits successfully on a shutdown signal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,10 +26,12 @@ use super::signals::{Signals, pass_on};
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "watch",
-    synopsis: "Run a program when data changes",
+    synopsis: "Run a command when data changes",
     arguments: "[options] [child...]",
-    about: "Watches keys, services, nodes, checks or events. Without a program it prints the\ncurrent data and exits. With one it runs the program on every change, with the data as\nJSON on standard input and the index in CONSUL_INDEX.",
-    examples: &["watch -type=key -key=app/colour", "watch -type=service -service=web ./reload-proxy"],
+    about: "Watches keys, services, nodes, checks or events. Without a command, prints the current\n\
+        data and exits. Otherwise runs the command on every change, with the data as JSON on\n\
+        standard input and the index in CONSUL_INDEX.",
+    examples: &["watch -type=key -key=app/color", "watch -type=service -service=web ./reload-proxy"],
     http: Http::Servers,
     flags: &[
         FlagSpec::value("key", "string", "The key to watch. Only for type key."),
@@ -37,7 +39,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::value("passingonly", "[true|false]", "Only instances whose checks pass. Only for type service."),
         FlagSpec::value("prefix", "string", "Prefix of the keys to watch. Only for type keyprefix."),
         FlagSpec::value("service", "string", "The service to watch. For types service and checks."),
-        FlagSpec::bool("shell", "Run the program in a shell. The default is true."),
+        FlagSpec::bool("shell", "Run the command in a shell. The default is true."),
         FlagSpec::value("state", "string", "The state of checks to watch. Only for type checks."),
         FlagSpec::value(
             "tag",
@@ -112,7 +114,7 @@ async fn follow(
     loop {
         let Ok(answer) = signals.unless_asked(source.next(progress.index())).await else { return Ok(()) };
         if std::mem::take(&mut source.is_unable) {
-            run.remark("This server can't push changes: it is asked again after each.");
+            run.remark("This server does not support streaming; using blocking queries instead.");
         }
         match answer {
             Ok((index, value)) => {
@@ -177,9 +179,9 @@ impl<'a> Source<'a> {
         };
         let Some(Event { index, data }) = events.next().await? else {
             self.events = None;
-            return Err("the server has ended the stream".to_owned());
+            return Err("the server closed the stream".to_owned());
         };
-        let answer = serde_json::from_str(&data).map_err(|error| format!("the answer is not JSON: {error}"))?;
+        let answer = serde_json::from_str(&data).map_err(|error| format!("the response is not valid JSON: {error}"))?;
         let answer = if matches!(self.plan.kind, Kind::KeyPrefix(_)) { self.with_changes(answer) } else { answer };
         Ok((index, self.plan.shown(seen, answer)))
     }

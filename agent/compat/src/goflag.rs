@@ -1,10 +1,7 @@
-//! Flags in Go's notation: `-flag value`, `--flag=value`, booleans without a value.
+//! Parses flags like Go's `flag` package: `-flag value`, `--flag=value`, and booleans without a value.
 //!
-//! Owns how a command line is split into flags and positional words, the texts
-//! of the mistakes, and the two ways a flag table is printed. It knows no
-//! command, reads no environment and prints nothing itself.
-//! The notation is that of Go's package `flag`: parsing stops at the first
-//! word that is not a flag, or after `--`.
+//! Parsing stops at the first argument that is not a flag, or after `--`. Also formats flag errors and flag tables.
+//! Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;

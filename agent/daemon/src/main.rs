@@ -1,4 +1,4 @@
-//! The binary `lictor`: chooses the allocator and hands the arguments to the command line.
+//! The `lictor` binary: selects the allocator and runs the command line.
 
 /// Records are many small pieces that threads free for each other: the C library's allocator spends a third of a
 /// write on them and gives nothing back to the system.

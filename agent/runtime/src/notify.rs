@@ -1,7 +1,7 @@
-//! What a service manager is told: ready, reloading, stopping, alive.
+//! Notifies the service manager of readiness, reloads, shutdown and liveness.
 //!
-//! The `sd_notify` protocol (systemd's `sd_notify(3)`, `sd_watchdog_enabled(3)`): lines in datagrams to the socket
-//! that `NOTIFY_SOCKET` names. Without one nothing is sent. Never waits: a manager that doesn't listen loses a message.
+//! Implements `sd_notify(3)` and `sd_watchdog_enabled(3)`: datagrams to the socket in `NOTIFY_SOCKET`, if it is set.
+//! Sending never blocks, so a manager that does not read loses messages.
 
 use std::env;
 use std::io;

@@ -1,4 +1,4 @@
-//! Re-exec: this program in place of itself, in the same process, for what can only be chosen before a program starts.
+//! Re-executes this binary in the same process, to apply settings that can only be chosen at startup.
 
 use std::ffi::OsString;
 use std::io;

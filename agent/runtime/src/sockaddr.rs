@@ -1,9 +1,7 @@
-//! go-sockaddr expressions: what stands between `{{` and `}}` in an address.
+//! Evaluates go-sockaddr expressions, the `{{ ... }}` parts of an address.
 //!
-//! Owns the language: a source of addresses, then stages that choose, order and
-//! print them. What they mean, down to the order of equals, is go-sockaddr's, as
-//! far as an address can be made of it: `choose` has the tests of `include` and
-//! `exclude`, `order` sorts. The addresses are [`super::interfaces`]'s.
+//! An expression is a source of addresses followed by stages that filter (`choose`), sort (`order`) and print them. The
+//! supported subset behaves like go-sockaddr, including the order of ties.
 
 mod choose;
 mod order;
@@ -54,7 +52,7 @@ fn evaluate(expression: &str, host: &[Interface]) -> Result<String, String> {
     }
     match value {
         Value::Text(text) => Ok(text),
-        Value::Interfaces(_) => Err("it ends without attr or join".to_owned()),
+        Value::Interfaces(_) => Err("the expression must end with attr or join".to_owned()),
     }
 }
 
@@ -126,8 +124,8 @@ fn source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String
             Value::Text(first(&by_type_and_size(found), address))
         }
         ["GetInterfaceIPs", pattern] => Value::Text(join(&by_type_and_size(named(pattern)?), address, " ")),
-        [] => return Err("it is empty".to_owned()),
-        other => return Err(format!("{:?} is not supported: write the address", other.join(" "))),
+        [] => return Err("the expression is empty".to_owned()),
+        other => return Err(format!("{:?} is not supported: use a literal address", other.join(" "))),
     })
 }
 
@@ -165,7 +163,7 @@ fn apply<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>,
         ["unique", "name"] => found.dedup_by(|one, before| one.name == before.name),
         ["attr", key] => return Ok(Value::Text(first(&found, attribute(key)?))),
         ["join", key, separator] => return Ok(Value::Text(join(&found, attribute(key)?, separator))),
-        other => return Err(format!("{:?} is not supported: write the address", other.join(" "))),
+        other => return Err(format!("{:?} is not supported: use a literal address", other.join(" "))),
     }
     Ok(Value::Interfaces(found))
 }
@@ -175,7 +173,7 @@ fn skip(found: &mut Vec<&Interface>, count: isize) -> Result<(), String> {
     let places = count.unsigned_abs();
     let front = if count < 0 { found.len().checked_sub(places) } else { Some(places) };
     let front = front.filter(|front| *front <= found.len());
-    let front = front.ok_or_else(|| format!("offset {count} is past the {} addresses there are", found.len()))?;
+    let front = front.ok_or_else(|| format!("offset {count} exceeds the number of addresses ({})", found.len()))?;
     found.drain(..front);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `acl binding-rule`: what those get who log in.
+//! `acl binding-rule`: manages the rules that grant permissions at login.
 
 use agent_compat::goflag::FlagSpec;
 use agent_core::acl::record::members;
@@ -23,11 +23,18 @@ const RULE: Kind = Kind {
     has_space: true,
 };
 
-const BIND_NAME: FlagSpec =
-    FlagSpec::value("bind-name", "string", "What they get, by name. ${value.NAME} stands for a claim of theirs.");
+const BIND_NAME: FlagSpec = FlagSpec::value(
+    "bind-name",
+    "string",
+    "Name of the identity or role to grant. ${value.NAME} expands to a mapped claim.",
+);
 const BIND_TYPE: FlagSpec =
-    FlagSpec::value("bind-type", "string", "What that is: service, the default, node, role or templated-policy.");
-const SELECTOR: FlagSpec = FlagSpec::value("selector", "string", "Who gets it. The default is everybody.");
+    FlagSpec::value("bind-type", "string", "Type to grant: service (default), node, role or templated-policy.");
+const SELECTOR: FlagSpec = FlagSpec::value(
+    "selector",
+    "string",
+    "Expression that selects the logins that the rule applies to. The default is all logins.",
+);
 const RULE_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -52,8 +59,8 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "acl binding-rule update",
-        synopsis: "Change a binding rule",
-        about: "Changes what is given of a binding rule, and keeps the rest.",
+        synopsis: "Update a binding rule",
+        about: "Updates the specified fields of a binding rule and keeps the others.",
         flags: &[BIND_NAME, BIND_TYPE, DESCRIPTION, FORMAT, ID, META, NO_MERGE, SELECTOR],
         run: Some(update),
         ..RULE_COMMAND
@@ -77,7 +84,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl binding-rule delete",
         synopsis: "Delete a binding rule",
-        about: "Deletes a binding rule. Tokens that it gave stay.",
+        about: "Deletes a binding rule. Tokens that it already granted remain valid.",
         flags: &[ID],
         run: Some(delete),
         ..RULE_COMMAND

@@ -1,4 +1,4 @@
-//! `login` and `logout`: a token for whom an auth method vouches, and its end.
+//! `login` and `logout`: obtain an ACL token from an auth method, and delete it.
 
 use std::path::Path;
 
@@ -15,25 +15,26 @@ use crate::options::Http;
 pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "login",
-        synopsis: "Get a token for a proof of identity",
-        about: "Shows a proof of identity to an auth method, and writes the secret of the token that it gives\ninto a file. End it with the command logout.",
+        synopsis: "Log in with an auth method",
+        about: "Exchanges a bearer token for an ACL token through an auth method, and writes the ACL\n\
+            token's secret to a file. Use the logout command to delete the token.",
         examples: &["login -method=ci -bearer-token-file=jwt -token-sink-file=consul.token"],
         http: Http::Servers,
         namespaced: true,
         flags: &[
-            FlagSpec::value("bearer-token-file", "string", "The file with the proof."),
-            FlagSpec::pair("meta", "Something to say about the token.").repeated(),
+            FlagSpec::value("bearer-token-file", "string", "File that contains the bearer token."),
+            FlagSpec::pair("meta", "Metadata for the new token, as key=value.").repeated(),
             FlagSpec::value("method", "string", "The name of the auth method."),
-            FlagSpec::value("token-sink-file", "string", "The file for the secret."),
-            FlagSpec::value("type", "string", "The type of the auth method; it needs not be said."),
+            FlagSpec::value("token-sink-file", "string", "File to write the new token's secret to."),
+            FlagSpec::value("type", "string", "Type of the auth method. Optional."),
         ],
         run: Some(login),
         ..BASE
     },
     Command {
         name: "logout",
-        synopsis: "End a token that login gave",
-        about: "Deletes the token of the request, if the command login gave it.",
+        synopsis: "Delete a token created by login",
+        about: "Deletes the token that the request is sent with. It must have been created by login.",
         examples: &["logout -token-file=consul.token"],
         http: Http::Servers,
         run: Some(logout),

@@ -1,4 +1,4 @@
-//! `acl auth-method`: who vouches for those that log in.
+//! `acl auth-method`: manages the methods that authenticate logins.
 
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
@@ -26,17 +26,17 @@ const METHOD: Kind = Kind {
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the auth method.");
 const CONFIG: FlagSpec =
-    FlagSpec::value("config", "string", "Its settings in JSON: as they are, as @FILE, or as - for standard input.");
-const DISPLAY_NAME: FlagSpec = FlagSpec::value("display-name", "string", "A name to show in its place.");
+    FlagSpec::value("config", "string", "Configuration of the method as JSON: inline, @FILE, or - for standard input.");
+const DISPLAY_NAME: FlagSpec = FlagSpec::value("display-name", "string", "Display name of the auth method.");
 const MAX_TOKEN_TTL: FlagSpec =
-    FlagSpec::value("max-token-ttl", "duration", "How long its tokens are good for: one minute to 24 hours.");
+    FlagSpec::value("max-token-ttl", "duration", "Lifetime of the tokens that the method issues, from 1m to 24h.");
 const METHOD_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl auth-method create",
         synopsis: "Create an auth method",
-        about: "Creates an auth method. There is one type, jwt: who logs in shows a JSON web token.",
+        about: "Creates an auth method. The only type is jwt: clients log in with a JSON Web Token.",
         examples: &["acl auth-method create -name=ci -type=jwt -config=@ci.json"],
         flags: &[
             CONFIG,
@@ -46,7 +46,7 @@ pub(super) const COMMANDS: &[Command] = &[
             MAX_TOKEN_TTL,
             META,
             NAME,
-            FlagSpec::value("token-locality", "string", "Which tokens it gives: local, the default, or global."),
+            FlagSpec::value("token-locality", "string", "Scope of the issued tokens: local (default) or global."),
             FlagSpec::value("type", "string", "The type: jwt."),
         ],
         run: Some(create),
@@ -54,8 +54,8 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "acl auth-method update",
-        synopsis: "Change an auth method",
-        about: "Changes what is given of an auth method, and keeps the rest.",
+        synopsis: "Update an auth method",
+        about: "Updates the specified fields of an auth method and keeps the others.",
         flags: &[CONFIG, DESCRIPTION, DISPLAY_NAME, FORMAT, MAX_TOKEN_TTL, META, NAME, NO_MERGE],
         run: Some(update),
         ..METHOD_COMMAND
@@ -79,7 +79,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl auth-method delete",
         synopsis: "Delete an auth method",
-        about: "Deletes an auth method, with its binding rules and the tokens of those who logged in by it.",
+        about: "Deletes an auth method, its binding rules and the tokens that it issued.",
         flags: &[NAME],
         run: Some(delete),
         ..METHOD_COMMAND

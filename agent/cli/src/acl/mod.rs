@@ -1,7 +1,7 @@
-//! `acl`, `login` and `logout`: tokens, policies, roles, auth methods and binding rules, as people manage them.
+//! `acl`, `login` and `logout`: manage tokens, policies, roles, auth methods and binding rules.
 //!
-//! A [`Kind`] says how its records are called, found and shown; each has a file with its commands. Options, texts and exit codes
-//! are Consul's.
+//! A [`Kind`] describes how records of one type are named, looked up and printed. Each type has its own file. Flags,
+//! output and exit codes match Consul's.
 
 mod binding_rule;
 mod login;
@@ -37,8 +37,8 @@ pub const COMMANDS: &[&[Command]] = &[
 const GROUPS: &[Command] = &[
     Command {
         name: "acl",
-        synopsis: "Manage access control",
-        about: "Manages who may do what: tokens, the policies and roles they have, and ways to log in.",
+        synopsis: "Manage ACLs",
+        about: "Manages ACL tokens, policies, roles, auth methods and binding rules.",
         examples: &[
             "acl bootstrap",
             "acl policy create -name=web -rules=@web.hcl",
@@ -49,63 +49,70 @@ const GROUPS: &[Command] = &[
     Command {
         name: "acl token",
         synopsis: "Manage tokens",
-        about: "Manages tokens: whoever knows the secret of one may do what its policies, roles and identities allow.",
+        about: "Manages ACL tokens. A token grants the permissions of its policies, roles and identities.",
         ..GROUP
     },
-    Command { name: "acl policy", synopsis: "Manage policies", about: "Manages policies: rules with a name.", ..GROUP },
+    Command {
+        name: "acl policy",
+        synopsis: "Manage policies",
+        about: "Manages ACL policies. A policy is a named set of rules.",
+        ..GROUP
+    },
     Command {
         name: "acl role",
         synopsis: "Manage roles",
-        about: "Manages roles: policies and identities that several tokens have.",
+        about: "Manages ACL roles. A role is a set of policies and identities that tokens can share.",
         ..GROUP
     },
     Command {
         name: "acl auth-method",
         synopsis: "Manage auth methods",
-        about: "Manages auth methods: who vouches for those that log in.",
+        about: "Manages auth methods, which exchange external credentials for ACL tokens.",
         ..GROUP
     },
     Command {
         name: "acl binding-rule",
         synopsis: "Manage binding rules",
-        about: "Manages binding rules: what those get who log in by an auth method.",
+        about: "Manages binding rules, which determine the permissions that a login receives.",
         ..GROUP
     },
     Command {
         name: "acl templated-policy",
         synopsis: "Show templated policies",
-        about: "Shows templated policies: built-in rules for what is often needed.",
+        about: "Shows templated policies: built-in rules for common use cases.",
         ..GROUP
     },
 ];
 
-const FORMAT: FlagSpec = FlagSpec::value("format", "string", "How to print it: pretty or json.");
-const META: FlagSpec = FlagSpec::bool("meta", "Show the hash and the indexes too.");
-const ID: FlagSpec = FlagSpec::value("id", "string", "The id, or its beginning if no other begins so.");
-const DESCRIPTION: FlagSpec = FlagSpec::value("description", "string", "A description, for people.");
-const NO_MERGE: FlagSpec = FlagSpec::bool("no-merge", "Remove what is not given instead of keeping it.");
-const POLICY_ID: FlagSpec = FlagSpec::value("policy-id", "value", "The id of a policy, or its beginning.").repeated();
+const FORMAT: FlagSpec = FlagSpec::value("format", "string", "Output format: pretty or json.");
+const META: FlagSpec = FlagSpec::bool("meta", "Also show the hash and the Raft indexes.");
+const ID: FlagSpec = FlagSpec::value("id", "string", "The ID, or a unique prefix of it.");
+const DESCRIPTION: FlagSpec = FlagSpec::value("description", "string", "A human-readable description.");
+const NO_MERGE: FlagSpec =
+    FlagSpec::bool("no-merge", "Clear the fields that are not specified instead of keeping them.");
+const POLICY_ID: FlagSpec =
+    FlagSpec::value("policy-id", "value", "The ID of a policy, or a unique prefix of it.").repeated();
 const POLICY_NAME: FlagSpec = FlagSpec::value("policy-name", "value", "The name of a policy.").repeated();
 const SERVICE_IDENTITY: FlagSpec = FlagSpec::value(
     "service-identity",
     "value",
-    "A service it stands for: NAME, or NAME:DATACENTER,DATACENTER for some data centres.",
+    "A service identity: NAME, or NAME:DATACENTER,DATACENTER to limit it to those datacenters.",
 )
 .repeated();
 const NODE_IDENTITY: FlagSpec =
-    FlagSpec::value("node-identity", "value", "A node it stands for: NAME:DATACENTER.").repeated();
+    FlagSpec::value("node-identity", "value", "A node identity: NAME:DATACENTER.").repeated();
 
 const TEMPLATED_POLICY: FlagSpec =
-    FlagSpec::value("templated-policy", "string", "A built-in policy, as acl templated-policy list shows them.");
+    FlagSpec::value("templated-policy", "string", "Name of a templated policy; see `acl templated-policy list`.");
 const VAR: FlagSpec =
-    FlagSpec::value("var", "value", "A variable of -templated-policy: NAME:VALUE, as name:web.").repeated();
+    FlagSpec::value("var", "value", "A variable for -templated-policy as NAME:VALUE, such as name:web.").repeated();
 
 /// The variables that `-var` gives.
 fn variables(run: &Invocation) -> Result<Value, Failure> {
     let mut variables = Map::new();
     for given in run.flags.all("var") {
         let pair = given.split_once([':', '=']).filter(|(name, _)| name.eq_ignore_ascii_case("name"));
-        let (_, value) = pair.ok_or_else(|| Failure::new(format!("Malformed -var {given:?}: write name:VALUE")))?;
+        let (_, value) = pair.ok_or_else(|| Failure::new(format!("Malformed -var {given:?}: expected name:VALUE")))?;
         variables.insert("Name".to_owned(), value.into());
     }
     Ok(variables.into())
@@ -151,7 +158,7 @@ impl Kind {
         let mut found = list(&all).iter().map(|one| text(one, self.id)).filter(|id| id.starts_with(prefix));
         match (found.next(), found.next()) {
             (Some(id), None) => Ok(id),
-            (Some(_), Some(_)) => Err(format!("Partial {} ID is not unique: write more of it", self.name)),
+            (Some(_), Some(_)) => Err(format!("Partial {} ID is not unique: use a longer prefix", self.name)),
             (None, _) => Err(format!("No such {} ID with prefix: {prefix}", self.short)),
         }
     }

@@ -1,4 +1,4 @@
-//! `acl policy`: rules with a name.
+//! `acl policy`: manages named sets of ACL rules.
 
 use agent_compat::goflag::FlagSpec;
 use agent_core::acl::record::members;
@@ -28,10 +28,13 @@ pub(super) const POLICY: Kind = Kind {
 };
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the policy.");
-const RULES: FlagSpec =
-    FlagSpec::value("rules", "string", "The rules: as they are, as @FILE, or as - for standard input.");
-const DATACENTER: FlagSpec =
-    FlagSpec::value("valid-datacenter", "value", "A data centre where it holds. The default is everywhere.").repeated();
+const RULES: FlagSpec = FlagSpec::value("rules", "string", "The rules: inline, @FILE, or - for standard input.");
+const DATACENTER: FlagSpec = FlagSpec::value(
+    "valid-datacenter",
+    "value",
+    "A datacenter in which the policy applies. The default is all datacenters.",
+)
+.repeated();
 
 const POLICY_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
@@ -44,11 +47,11 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: &[
             DESCRIPTION,
             FORMAT,
-            FlagSpec::value("from-token", "string", "Take the rules of this token of the first ACL system."),
+            FlagSpec::value("from-token", "string", "Copy the rules of this legacy token."),
             META,
             NAME,
             RULES,
-            FlagSpec::bool("token-secret", "The token of -from-token is given by its secret."),
+            FlagSpec::bool("token-secret", "The value of -from-token is a secret ID instead of an accessor ID."),
             DATACENTER,
         ],
         run: Some(create),
@@ -56,8 +59,8 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "acl policy update",
-        synopsis: "Change a policy",
-        about: "Changes what is given of a policy, and keeps the rest.",
+        synopsis: "Update a policy",
+        about: "Updates the specified fields of a policy and keeps the others.",
         examples: &["acl policy update -name=web -rules=@web.hcl"],
         flags: &[DESCRIPTION, FORMAT, ID, META, NAME, NO_MERGE, RULES, DATACENTER],
         run: Some(update),
@@ -82,7 +85,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl policy delete",
         synopsis: "Delete a policy",
-        about: "Deletes a policy. Tokens and roles lose what it allowed at once.",
+        about: "Deletes a policy. Tokens and roles lose its permissions immediately.",
         flags: &[ID, NAME],
         run: Some(delete),
         ..POLICY_COMMAND

@@ -1,4 +1,4 @@
-//! `acl role`: policies and identities that several tokens have.
+//! `acl role`: manages sets of policies and identities that tokens share.
 
 use agent_compat::goflag::FlagSpec;
 use agent_core::acl::record::members;
@@ -52,8 +52,8 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "acl role update",
-        synopsis: "Change a role",
-        about: "Changes what is given of a role, and keeps the rest.",
+        synopsis: "Update a role",
+        about: "Updates the specified fields of a role and keeps the others.",
         flags: &[
             DESCRIPTION,
             FORMAT,
@@ -90,7 +90,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl role delete",
         synopsis: "Delete a role",
-        about: "Deletes a role. Tokens lose what it allowed at once.",
+        about: "Deletes a role. Tokens lose its permissions immediately.",
         flags: &[ID, NAME],
         run: Some(delete),
         ..ROLE_COMMAND

@@ -1,4 +1,4 @@
-//! How records of access control are printed: for people, and as JSON with Consul's order of members.
+//! Prints ACL records as text, or as JSON with Consul's field order.
 
 use agent_http::message::json;
 use base64::Engine;

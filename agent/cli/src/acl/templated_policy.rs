@@ -1,4 +1,4 @@
-//! `acl templated-policy`: built-in rules for what is often needed.
+//! `acl templated-policy`: shows the built-in policies for common use cases.
 
 use agent_compat::goflag::FlagSpec;
 use agent_http::message::json::encode;
@@ -32,8 +32,8 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "acl templated-policy preview",
-        synopsis: "Show the rules of a templated policy for a name",
-        about: "Shows the rules that a token gets by a templated policy.",
+        synopsis: "Preview the rules of a templated policy",
+        about: "Shows the rules that a templated policy produces for the given variables.",
         examples: &["acl templated-policy preview -name=builtin/service -var=name:web"],
         flags: &[FORMAT, NAME, VAR],
         run: Some(|run| show(run, "POST", "/v1/acl/templated-policy/preview/", "Rules")),

@@ -12,8 +12,11 @@ use crate::options::Http;
 pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl bootstrap",
-        synopsis: "Make the first token",
-        about: "Makes the first token, which may do everything, and shows its secret. From then on access\ncontrol holds. It works once: who has lost all tokens writes the reset index of the refusal\ninto the file acl-bootstrap-reset in the data folder of the leader, and runs it again.",
+        synopsis: "Create the bootstrap token",
+        about: "Creates the bootstrap token, which has all permissions, and prints its secret.\n\n\
+            Bootstrapping works only once. If all management tokens are lost, write the reset index\n\
+            from this command's error message to the file acl-bootstrap-reset in the leader's data\n\
+            directory, and run the command again.",
         http: Http::Servers,
         flags: &[FORMAT],
         run: Some(bootstrap),
@@ -21,8 +24,16 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "acl set-agent-token",
-        synopsis: "Give the agent a token of its own",
-        about: "Sets a token that the agent uses itself. TYPE is one of:\n\n  default      for requests and DNS questions without a token, and for what has none below\n  agent        for the agent's own node and reads\n  recovery     may ask this agent about itself while no server answers (also: master)\n  replication  for copying keys and tokens from other data centres\n  dns          for DNS questions\n  config_file_service_registration\n               for services and checks of configuration files that have none\n\nIt outlives a restart if acl.enable_token_persistence is set.",
+        synopsis: "Set one of the agent's ACL tokens",
+        about: "Sets a token that the agent itself uses. TYPE is one of:\n\n\
+            \x20 default      for requests without a token, and as the fallback for other types\n\
+            \x20 agent        for registering the agent's node and for its internal reads\n\
+            \x20 recovery     for the agent's own endpoints while no server is reachable (alias: master)\n\
+            \x20 replication  for replicating keys and tokens from other datacenters\n\
+            \x20 dns          for DNS queries\n\
+            \x20 config_file_service_registration\n\
+            \x20              for services and checks in configuration files that have no token\n\n\
+            The token survives a restart only if acl.enable_token_persistence is set.",
         arguments: "[options] TYPE TOKEN",
         examples: &["acl set-agent-token default c4d0f8df-3aba-4ab6-a7a0-35b760dc29a1"],
         run: Some(set_agent_token),
@@ -30,14 +41,15 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "acl translate-rules",
-        synopsis: "Translate rules of the first ACL system",
-        about: "Prints rules of Consul before 1.4 as they are written now. They are given as they are, as\n@FILE, or as - for standard input.",
+        synopsis: "Translate legacy ACL rules",
+        about: "Converts legacy ACL rules (Consul before 1.4) to the current syntax. Pass the rules\n\
+            inline, as @FILE, or as - for standard input.",
         arguments: "[options] TRANSLATE",
         examples: &["acl translate-rules @rules.hcl"],
         http: Http::Servers,
         flags: &[
-            FlagSpec::bool("token-accessor", "TRANSLATE is the accessor id of a token with such rules."),
-            FlagSpec::bool("token-secret", "TRANSLATE is the secret of a token with such rules."),
+            FlagSpec::bool("token-accessor", "TRANSLATE is the accessor ID of a legacy token."),
+            FlagSpec::bool("token-secret", "TRANSLATE is the secret ID of a legacy token."),
         ],
         run: Some(translate_rules),
         ..BASE

@@ -138,7 +138,9 @@ impl Writer<'_> {
             let target = existing_ids.get(&id(record)).or_else(|| others.get(&kind.unique_key(record)?));
             let local_id = self.record(kind, record.clone(), target)?;
             if let Some(other) = local_id.as_ref().filter(|local_id| **local_id != id(record)) {
-                self.report.remarks.push(format!("The {} has another ID here: {other}", kind.label(record)));
+                self.report
+                    .remarks
+                    .push(format!("The {} has a different ID in this cluster: {other}", kind.label(record)));
             }
             self.ids.insert((kind.path, id(record)), local_id);
         }

@@ -1,6 +1,4 @@
-//! `kv get`: prints a value, a subtree or names.
-//!
-//! Only how entries look is decided here; which there are is the agent's answer.
+//! `kv get`: prints a value, a subtree or key names.
 
 use agent_compat::go::escape_path;
 use base64::Engine;
@@ -71,7 +69,7 @@ fn shown_value(entry: &Value, encoded: bool) -> Result<Vec<u8>, Failure> {
     if encoded {
         return Ok(value.into_bytes());
     }
-    STANDARD.decode(value).map_err(|_| Failure::new("Error! the agent's answer is not base 64"))
+    STANDARD.decode(value).map_err(|_| Failure::new("Error! The value in the agent's response is not valid base64"))
 }
 
 fn detailed_entry(entry: &Value, value: &str) -> String {

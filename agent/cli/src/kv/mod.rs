@@ -1,6 +1,4 @@
-//! `kv get`, `put`, `delete`, `export`, `import`: one file per command.
-//!
-//! Owns what they share: reads, writes, and where data comes from.
+//! `kv get`, `put`, `delete`, `export` and `import`: the command rows, and the shared request and input handling.
 
 mod delete;
 mod get;
@@ -31,21 +29,22 @@ pub const COMMANDS: &[Command] = &[
         name: "kv",
         synopsis: "Read and write keys",
         about: "Reads and writes keys.",
-        examples: &["kv put app/colour blue", "kv get app/colour", "kv get -keys app/"],
+        examples: &["kv put app/color blue", "kv get app/color", "kv get -keys app/"],
         ..GROUP
     },
     Command {
         name: "kv delete",
         synopsis: "Delete keys",
         arguments: "[options] KEY_OR_PREFIX",
-        about: "Deletes a key, or with -recurse every key that starts with the given text.\nA key that does not exist counts as deleted.",
-        examples: &["kv delete app/colour", "kv delete -recurse app/"],
+        about: "Deletes a key, or with -recurse every key with the given prefix. Deleting a key that does\n\
+            not exist succeeds.",
+        examples: &["kv delete app/color", "kv delete -recurse app/"],
         http: Http::Servers,
         namespaced: true,
         flags: &[
             CAS,
             MODIFY_INDEX,
-            FlagSpec::bool("recurse", "Delete every key that starts with the given text. The default is false."),
+            FlagSpec::bool("recurse", "Delete every key with the given prefix. The default is false."),
         ],
         wrong_flags: 1,
         run: Some(delete),
@@ -54,7 +53,7 @@ pub const COMMANDS: &[Command] = &[
         name: "kv export",
         synopsis: "Print keys as JSON",
         arguments: "[KEY_OR_PREFIX]",
-        about: "Prints every key that starts with the given text as JSON that kv import reads.",
+        about: "Prints every key with the given prefix as JSON, in the format that `kv import` reads.",
         examples: &["kv export app/ > app.json"],
         http: Http::Servers,
         namespaced: true,
@@ -63,17 +62,18 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "kv get",
-        synopsis: "Print values or names",
+        synopsis: "Print values or key names",
         arguments: "[options] [KEY_OR_PREFIX]",
-        about: "Prints the value of a key. With -recurse or -keys, prints all keys that start\nwith the given text, and succeeds also when there are none.",
-        examples: &["kv get app/colour", "kv get -recurse -detailed app/"],
+        about: "Prints the value of a key. With -recurse or -keys, prints all keys with the given prefix,\n\
+            and succeeds even if there are none.",
+        examples: &["kv get app/color", "kv get -recurse -detailed app/"],
         http: Http::Servers,
         namespaced: true,
         flags: &[
-            FlagSpec::bool("base64", "Show values in base 64. The default is false."),
+            FlagSpec::bool("base64", "Show values in base64. The default is false."),
             FlagSpec::bool("detailed", "Also show indexes, flags and session. The default is false."),
             FlagSpec::bool("keys", "List names instead of values, up to the next separator. The default is false."),
-            FlagSpec::bool("recurse", "Show every key that starts with the given text. The default is false."),
+            FlagSpec::bool("recurse", "Show every key with the given prefix. The default is false."),
             FlagSpec::value("separator", "string", "Separator between the parts of a name, for -keys. (default \"/\")"),
         ],
         wrong_flags: 1,
@@ -96,15 +96,15 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] KEY [DATA]",
         about: "Writes DATA to a key: the text itself, @file, or - for standard input.\n\nWith -cas nothing is written if the key has changed. With -acquire or -release\nthe session acquires or releases the lock on the key.",
         examples: &[
-            "kv put app/colour blue",
+            "kv put app/color blue",
             "kv put app/config @config.json",
-            "kv put -cas -modify-index=42 app/colour green",
+            "kv put -cas -modify-index=42 app/color green",
         ],
         http: Http::Servers,
         namespaced: true,
         flags: &[
             FlagSpec::bool("acquire", "Lock the key for -session. The default is false."),
-            FlagSpec::bool("base64", "DATA is in base 64. The default is false."),
+            FlagSpec::bool("base64", "DATA is base64-encoded. The default is false."),
             CAS,
             FlagSpec::uint("flags", "A number to store beside the value. The default is 0."),
             MODIFY_INDEX,

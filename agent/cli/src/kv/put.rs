@@ -1,4 +1,4 @@
-//! `kv put`: writes a key, by comparison or under a lock if asked.
+//! `kv put`: writes a key, optionally with check-and-set or a lock operation.
 
 use agent_compat::go::{base64, escape_path};
 

@@ -1,4 +1,4 @@
-//! `connect` and `connect ca`: the authority of the service mesh.
+//! `connect` and `connect ca`: manage the mesh CA.
 
 use agent_compat::goflag::FlagSpec;
 use agent_http::message::json;
@@ -16,38 +16,36 @@ const PATH: &str = "/v1/connect/ca/configuration";
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "connect",
-        synopsis: "Connect services through the mesh",
-        about: "Services of the mesh prove to each other who they are.",
+        synopsis: "Manage the service mesh",
+        about: "Manages the service mesh, in which services authenticate each other with mTLS.",
         examples: &["connect ca get-config"],
         ..GROUP
     },
     Command {
         name: "connect ca",
-        synopsis: "Manage the authority of the mesh",
-        about: "The authority signs the certificates of services.",
+        synopsis: "Manage the mesh certificate authority (CA)",
+        about: "Manages the CA that signs the leaf certificates of services.",
         examples: &["connect ca get-config", "connect ca set-config -config-file=ca.json"],
         ..GROUP
     },
     Command {
         name: "connect ca get-config",
-        synopsis: "Show the settings of the authority",
-        about: "Shows how the authority signs.",
+        synopsis: "Show the CA configuration",
+        about: "Shows the configuration of the mesh CA as JSON.",
         http: Http::Servers,
         run: Some(get),
         ..BASE
     },
     Command {
         name: "connect ca set-config",
-        synopsis: "Change the settings of the authority, or its root",
-        about: "Takes the settings from a file. With PrivateKey, and RootCert if there is one, the authority\nsigns with that root from then on; the one before stays trusted until its last certificate\nhas ended.",
+        synopsis: "Update the CA configuration or rotate the root",
+        about: "Updates the CA configuration from a file. Setting PrivateKey, and optionally RootCert,\n\
+            rotates the root. The previous root stays trusted until its last leaf certificate expires.",
         examples: &["connect ca set-config -config-file=ca.json"],
         http: Http::Servers,
         flags: &[
-            FlagSpec::value("config-file", "value", "The file with the settings, as JSON."),
-            FlagSpec::bool(
-                "force-without-cross-signing",
-                "Kept for compatibility: a root always vouches for the next.",
-            ),
+            FlagSpec::value("config-file", "value", "JSON file with the CA configuration."),
+            FlagSpec::bool("force-without-cross-signing", "Ignored: the previous root always cross-signs the new one."),
         ],
         run: Some(set),
         ..BASE

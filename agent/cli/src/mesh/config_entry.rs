@@ -1,4 +1,4 @@
-//! `config`: what people say of services to all their proxies.
+//! `config`: manages config entries.
 
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
@@ -16,10 +16,9 @@ use crate::options::Http;
 use crate::ordered::Ordered;
 
 const KIND: FlagSpec = FlagSpec::value("kind", "string", "The kind of entry, such as service-defaults.");
-const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the entry: that of its service, or global.");
-const CAS: FlagSpec = FlagSpec::bool("cas", "Do it only if the entry still has the index of -modify-index.");
-const INDEX: FlagSpec =
-    FlagSpec::uint("modify-index", "The index for -cas; zero stands for an entry that is not there.");
+const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the entry: a service name, or global.");
+const CAS: FlagSpec = FlagSpec::bool("cas", "Apply the change only if the entry's index still equals -modify-index.");
+const INDEX: FlagSpec = FlagSpec::uint("modify-index", "The index for -cas; 0 means that the entry must not exist.");
 
 const ENTRY: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
@@ -27,23 +26,23 @@ const ENTRY: Command = Command { http: Http::Servers, namespaced: true, ..BASE }
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "config",
-        synopsis: "Manage configuration entries of the service mesh",
-        about: "Configuration entries say how services are found and reached through the mesh.",
+        synopsis: "Manage config entries",
+        about: "Manages config entries, which control how mesh services are discovered and reached.",
         examples: &["config write web.hcl", "config read -kind=service-defaults -name=web"],
         ..GROUP
     },
     Command {
         name: "config write",
-        synopsis: "Write an entry",
+        synopsis: "Create or update a config entry",
         arguments: "[options] FILE",
-        about: "Writes the entry that a file has, in HCL or JSON; - stands for standard input.",
+        about: "Writes the config entry in an HCL or JSON file. Use - to read standard input.",
         flags: &[CAS, INDEX],
         run: Some(write),
         ..ENTRY
     },
     Command {
         name: "config read",
-        synopsis: "Show an entry",
+        synopsis: "Show a config entry",
         about: "Shows an entry as JSON.",
         flags: &[KIND, NAME],
         run: Some(read),
@@ -51,7 +50,7 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "config list",
-        synopsis: "List the entries of a kind",
+        synopsis: "List the config entries of a kind",
         about: "Lists the names of all entries of a kind.",
         flags: &[KIND],
         run: Some(names),
@@ -59,7 +58,7 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "config delete",
-        synopsis: "Delete an entry",
+        synopsis: "Delete a config entry",
         about: "Deletes an entry.",
         flags: &[KIND, NAME, CAS, INDEX],
         run: Some(delete),
@@ -109,7 +108,9 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
     let id = format!("{}/{}", entry.kind, entry.name);
     let answer = run.client()?.json(call);
     match answer.map_err(|error| Failure::new(format!("Error writing config entry {id}: {error}")))? {
-        Value::Bool(false) => Err(Failure::new(format!("Error writing config entry {id}: it has changed meanwhile"))),
+        Value::Bool(false) => Err(Failure::new(format!(
+            "Error writing config entry {id}: the entry's index does not match -modify-index"
+        ))),
         _ => {
             run.line(&format!("Config entry written: {id}"));
             for warning in warnings(&entry) {
@@ -144,7 +145,7 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let answer = run.client()?.send(call).and_then(Answer::ok).and_then(|answer| answer.json());
     let failed = |error| Failure::new(format!("Error deleting config entry {kind}/{name}: {error}"));
     match answer.map_err(failed)? {
-        Value::Bool(false) => Err(failed("it has changed meanwhile".to_owned())),
+        Value::Bool(false) => Err(failed("the entry's index does not match -modify-index".to_owned())),
         _ => {
             run.line(&format!("Config entry deleted: {kind}/{name}"));
             Ok(())

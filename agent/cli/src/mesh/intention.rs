@@ -1,4 +1,4 @@
-//! `intention`: who may talk to whom.
+//! `intention`: manages the rules that authorize connections between services.
 
 use agent_compat::go::{escape_path, format_time, parse_time};
 use agent_compat::goflag::FlagSpec;
@@ -18,8 +18,9 @@ const INTENTION: Command = Command { http: Http::Servers, namespaced: true, ..BA
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "intention",
-        synopsis: "Manage who may talk to whom through the service mesh",
-        about: "An intention allows or denies connections from one service to another; * stands for all\nservices. The most exact one counts.",
+        synopsis: "Manage service mesh intentions",
+        about: "An intention allows or denies connections from one service to another; * matches all\n\
+            services. The most specific intention applies.",
         examples: &["intention create web db", "intention create -deny '*' db", "intention check web db"],
         ..GROUP
     },
@@ -29,8 +30,8 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] SOURCE DESTINATION",
         about: "Allows connections from one service to another, or denies them.",
         flags: &[
-            FlagSpec::bool("allow", "Allow them. This is the default."),
-            FlagSpec::bool("deny", "Deny them."),
+            FlagSpec::bool("allow", "Allow the connections. This is the default."),
+            FlagSpec::bool("deny", "Deny the connections."),
             FlagSpec::bool("file", "The arguments are files, each with an intention as JSON."),
             FlagSpec::pair("meta", "Metadata as key=value. May be given several times.").repeated(),
             FlagSpec::bool("replace", "Replace an intention for the same services."),
@@ -40,20 +41,20 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "intention check",
-        synopsis: "Say whether a connection is allowed",
+        synopsis: "Check whether a connection is allowed",
         arguments: "[options] SOURCE DESTINATION",
-        about: "Says whether a service may connect to another one. Exits with 0 if it may, and with 1 if not.",
+        about: "Checks whether SOURCE may connect to DESTINATION. Exits with 0 if allowed and 1 if denied.",
         run: Some(check),
         ..INTENTION
     },
     Command {
         name: "intention match",
-        synopsis: "Show the intentions about a service",
+        synopsis: "Show the intentions that match a service",
         arguments: "[options] SERVICE",
-        about: "Shows the intentions that connections to a service depend on, the most exact first.",
+        about: "Shows the intentions that match a service, the most specific first.",
         flags: &[
-            FlagSpec::bool("destination", "SERVICE is who is talked to. This is the default."),
-            FlagSpec::bool("source", "SERVICE is who talks."),
+            FlagSpec::bool("destination", "Match SERVICE as the destination. This is the default."),
+            FlagSpec::bool("source", "Match SERVICE as the source."),
         ],
         run: Some(matching),
         ..INTENTION
@@ -69,7 +70,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "intention list",
         synopsis: "List all intentions",
-        about: "Lists all intentions, the most exact first.",
+        about: "Lists all intentions, the most specific first.",
         run: Some(all),
         ..INTENTION
     },

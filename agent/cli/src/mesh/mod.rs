@@ -1,4 +1,4 @@
-//! The service mesh from the command line.
+//! The service mesh commands.
 
 pub mod authority;
 pub mod config_entry;

@@ -1,4 +1,4 @@
-//! `connect proxy`: a proxy of the service mesh as a program of its own.
+//! `connect proxy`: runs a mesh proxy as a separate process.
 
 use std::sync::Arc;
 
@@ -18,8 +18,9 @@ use crate::signals::Signals;
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "connect proxy",
-    synopsis: "Run a proxy of the mesh",
-    about: "Carries connections between a service and others of the mesh. What it does is said by flags,\nor by the registration of a proxy.",
+    synopsis: "Run a service mesh proxy",
+    about: "Proxies connections between a local service and other mesh services over mTLS. Configure\n\
+        the proxy with flags or through its service registration.",
     examples: &[
         "connect proxy -sidecar-for=web",
         "connect proxy -service=web -service-addr=127.0.0.1:8080 -listen=:8443",
@@ -27,17 +28,35 @@ pub const COMMANDS: &[Command] = &[Command {
     ],
     http: Http::Servers,
     flags: &[
-        FlagSpec::value("listen", "string", "Where connections of others come in: needs -service and -service-addr."),
+        FlagSpec::value(
+            "listen",
+            "string",
+            "Address for inbound mesh connections. Requires -service and -service-addr.",
+        ),
         FlagSpec::bool("log-json", "Write log lines as JSON."),
-        FlagSpec::value("log-level", "info", "The least important level that is logged."),
-        FlagSpec::value("pprof-addr", "string", "Kept for compatibility; has no effect."),
-        FlagSpec::value("proxy-id", "string", "The id of a proxy that is registered at the agent, which says what to do."),
-        FlagSpec::bool("register", "Register the proxy at the agent as long as it runs: needs -listen."),
-        FlagSpec::value("register-id", "string", "What follows the id of a registered proxy, to tell it from others."),
-        FlagSpec::value("service", "string", "The service that the proxy stands for."),
-        FlagSpec::value("service-addr", "string", "Where that service listens."),
-        FlagSpec::value("sidecar-for", "string", "The id of a service whose proxy is registered, which says what to do."),
-        FlagSpec::value("upstream", "value", "A service to reach, as NAME:PORT or NAME:IP:PORT, and where it is reached here. May be given several times.").repeated(),
+        FlagSpec::value("log-level", "info", "Lowest level to log."),
+        FlagSpec::value("pprof-addr", "string", "Ignored: accepted for compatibility."),
+        FlagSpec::value("proxy-id", "string", "ID of the registered proxy service to read the configuration from."),
+        FlagSpec::bool("register", "Register the proxy with the agent while it runs. Requires -listen."),
+        FlagSpec::value(
+            "register-id",
+            "string",
+            "Suffix for the registered service ID, to distinguish several proxies.",
+        ),
+        FlagSpec::value("service", "string", "Name of the service that the proxy represents."),
+        FlagSpec::value("service-addr", "string", "Address of the local service."),
+        FlagSpec::value(
+            "sidecar-for",
+            "string",
+            "ID of the service whose registered sidecar proxy provides the configuration.",
+        ),
+        FlagSpec::value(
+            "upstream",
+            "value",
+            "An upstream service and its local listener, as NAME:PORT or NAME:IP:PORT. May be given several \
+            times.",
+        )
+        .repeated(),
     ],
     run: Some(proxy),
     ..BASE
@@ -138,7 +157,7 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
     let what = wanted(run, &client)?;
     let registration = registration(run, &what)?;
     let level = run.flags.last("log-level").filter(|level| !level.is_empty()).unwrap_or("info");
-    let level = Level::parse(level).ok_or_else(|| wrong(format!("{level:?} is no log level")))?;
+    let level = Level::parse(level).ok_or_else(|| wrong(format!("{level:?} is not a valid log level")))?;
     let options = LogOptions { json: run.flags.bool("log-json"), ..LogOptions::console(level, "proxy") };
     let log = LogStream::install(&options, Arc::new(SystemClock)).map_err(wrong)?;
     // The client's own runtime has one thread, and connections are for all of them.
@@ -156,7 +175,7 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
         if let Some(service) = &registration {
             let path = format!("/v1/agent/service/deregister/{}", escape_path(&text(service, "ID")));
             if let Err(error) = client.call(Call::new("PUT", path)).await.and_then(Answer::ok) {
-                tracing::warn!(error, "the proxy stays registered");
+                tracing::warn!(error, "could not deregister the proxy");
             }
         }
         ended.map_err(Failure::new)

@@ -1,7 +1,6 @@
-//! `operator autopilot`: the settings by which the leader cares for the servers.
+//! `operator autopilot`: shows and updates the autopilot configuration.
 //!
-//! Changing means reading all, replacing what was given, and writing all back
-//! on the condition that nobody wrote in between.
+//! An update reads the configuration, replaces the specified fields, and writes it back with check-and-set.
 
 use agent_compat::duration;
 use agent_compat::go::quote;
@@ -17,7 +16,8 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator autopilot",
         synopsis: "Show and change the autopilot settings",
-        about: "Autopilot gives new servers their vote and removes dead ones. These commands show and\nchange its settings, which are replicated to all servers.",
+        about: "Autopilot promotes new servers to voters and removes dead servers. These commands show and\n\
+            update its settings, which are replicated to all servers.",
         examples: &["operator autopilot get-config", "operator autopilot set-config -min-quorum=3"],
         arguments: "<subcommand> [options]",
         ..GROUP
@@ -33,7 +33,8 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator autopilot set-config",
         synopsis: "Change autopilot settings",
-        about: "Changes the settings that are given and keeps the others. The servers replicate them;\nthey override the autopilot settings of configuration files.",
+        about: "Updates the specified settings and keeps the others. They are replicated to all servers\n\
+            and override the autopilot settings in configuration files.",
         examples: &[
             "operator autopilot set-config -cleanup-dead-servers=false",
             "operator autopilot set-config -server-stabilization-time=30s -min-quorum=3",
@@ -44,24 +45,24 @@ pub const COMMANDS: &[Command] = &[
                 "cleanup-dead-servers",
                 "Remove dead servers automatically while a majority of the servers is alive.",
             ),
-            FlagSpec::bool("disable-upgrade-migration", "Kept for compatibility; has no effect."),
+            FlagSpec::bool("disable-upgrade-migration", "Ignored: accepted for compatibility."),
             FlagSpec::value(
                 "last-contact-threshold",
                 "200ms",
-                "Longest time since the last contact of a healthy server with the leader; at least two heartbeats.",
+                "Maximum time without leader contact before a server is unhealthy; at least two heartbeats.",
             ),
             FlagSpec::uint(
                 "max-trailing-logs",
                 "Number of log entries that a healthy server may lag behind the leader.",
             ),
             FlagSpec::uint("min-quorum", "Never remove a dead server when fewer voters than this would remain."),
-            FlagSpec::value("redundancy-zone-tag", "value", "Kept for compatibility; has no effect."),
+            FlagSpec::value("redundancy-zone-tag", "value", "Ignored: accepted for compatibility."),
             FlagSpec::value(
                 "server-stabilization-time",
                 "10s",
-                "Time that a new server must be healthy before it gets a vote.",
+                "Time that a new server must be healthy before it becomes a voter.",
             ),
-            FlagSpec::value("upgrade-version-tag", "value", "Kept for compatibility; has no effect."),
+            FlagSpec::value("upgrade-version-tag", "value", "Ignored: accepted for compatibility."),
         ],
         run: Some(set_config),
         ..BASE
@@ -146,5 +147,5 @@ fn read(client: &Client) -> Result<Value, Failure> {
     let config = client.json(Call::new("GET", PATH));
     let failed = |error: String| Failure::new(format!("Error querying Autopilot configuration: {error}"));
     let config = config.map_err(failed)?;
-    if config.is_object() { Ok(config) } else { Err(failed("the agent's answer is not a JSON object".to_owned())) }
+    if config.is_object() { Ok(config) } else { Err(failed("the agent's response is not a JSON object".to_owned())) }
 }

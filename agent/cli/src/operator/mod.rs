@@ -1,4 +1,4 @@
-//! `operator`: the servers themselves, as people inspect and manage them.
+//! `operator`: commands that inspect and manage the servers.
 
 pub mod autopilot;
 pub mod raft;

@@ -1,4 +1,4 @@
-//! `operator raft`: the servers that agree on the log, listed and changed through the API.
+//! `operator raft`: lists and changes the Raft peers through the API.
 
 use agent_compat::go::quote;
 use agent_compat::goflag::FlagSpec;
@@ -13,8 +13,8 @@ use crate::table;
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator raft",
-        synopsis: "Manage the Raft cluster of the servers",
-        about: "Lists and removes Raft peers, transfers leadership, and recovers a server when most\nof the others are lost.",
+        synopsis: "Manage the Raft cluster",
+        about: "Lists and removes Raft peers, transfers leadership, and recovers from a loss of quorum.",
         examples: &["operator raft list-peers"],
         arguments: "<subcommand> [options]",
         ..GROUP
@@ -30,12 +30,14 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator raft remove-peer",
         synopsis: "Remove a dead server from the Raft cluster",
-        about: "Removes a server from the Raft cluster. Autopilot and force-leave remove dead servers,\ntoo; this command is for servers that are no longer among the members.\nIt needs a leader: without one, see operator raft recover.",
+        about: "Removes a server from the Raft cluster. Use it for a server that is no longer a gossip\n\
+            member; autopilot and force-leave handle other dead servers. It requires a leader. Without\n\
+            one, see `operator raft recover`.",
         examples: &["operator raft remove-peer -address=10.0.0.7:8300"],
         http: Http::Servers,
         flags: &[
             FlagSpec::value("address", "string", "Address of the server: IP:port."),
-            FlagSpec::value("id", "string", "Node id of the server."),
+            FlagSpec::value("id", "string", "Node ID of the server."),
         ],
         run: Some(remove_peer),
         ..BASE
@@ -43,10 +45,10 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator raft transfer-leader",
         synopsis: "Transfer leadership to another server",
-        about: "Makes another server the leader: that of -id, or the voter with the most recent log.",
+        about: "Transfers leadership to the server given by -id, or to the most up-to-date voter.",
         examples: &["operator raft transfer-leader"],
         http: Http::Servers,
-        flags: &[FlagSpec::value("id", "string", "Node id of the new leader.")],
+        flags: &[FlagSpec::value("id", "string", "Node ID of the new leader.")],
         run: Some(transfer_leader),
         ..BASE
     },

@@ -1,4 +1,4 @@
-//! `operator usage`: how much there is in the catalog.
+//! `operator usage`: counts the nodes and services in the catalog.
 
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation, text};
@@ -9,7 +9,7 @@ use crate::table;
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator usage",
-        synopsis: "Count what is in the catalog",
+        synopsis: "Show catalog usage",
         about: "Counts nodes, services and instances.",
         examples: &["operator usage instances"],
         arguments: "<subcommand> [options]",
@@ -18,7 +18,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator usage instances",
         synopsis: "Count nodes, services and instances",
-        about: "Counts the nodes, services and instances of a data centre, and those that belong to a\nservice mesh.",
+        about: "Counts the nodes, services and instances in a datacenter, including mesh instances.",
         examples: &["operator usage instances"],
         http: Http::Servers,
         run: Some(instances),
@@ -31,7 +31,7 @@ fn instances(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let answer = run.client()?.json(Call::new("GET", "/v1/operator/usage"));
     let answer = answer.map_err(|error| Failure::new(format!("Error getting usage: {error}")))?;
-    let mut rows = vec![["Datacenter", "Nodes", "Services", "Instances", "Of the mesh"].map(str::to_owned).to_vec()];
+    let mut rows = vec![["Datacenter", "Nodes", "Services", "Instances", "Mesh instances"].map(str::to_owned).to_vec()];
     for (datacenter, usage) in answer["Usage"].as_object().into_iter().flatten() {
         let mesh = usage["ConnectServiceInstances"].as_object().into_iter().flatten();
         let mesh: u64 = mesh.filter_map(|(_, count)| count.as_u64()).sum();

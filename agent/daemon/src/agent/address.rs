@@ -1,7 +1,7 @@
-//! Waits for another address to tell others: the first one of a host that had no network, or the next one of a host that
-//! lost the one they know.
+//! Waits for a new advertise address: the first address of a host that started without a network, or a replacement for
+//! one that the host lost.
 //!
-//! Which address that is, is the configuration's business; what it is for, the caller's.
+//! The configuration selects the address, and the caller acts on it.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};

@@ -1,4 +1,4 @@
-//! What an agent says of itself before the log begins.
+//! The startup banner, printed before the first log line.
 
 use agent_core::API_VERSION;
 

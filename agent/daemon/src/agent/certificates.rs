@@ -12,7 +12,7 @@ pub(super) async fn for_agents(settings: &Settings) -> Result<Arc<AgentTls>, Age
     let opened = match AgentTls::open(configured.clone(), settings.issued.clone()).await {
         // Nothing is verified, so unusable files are no reason to leave this host without its agent.
         Err(error) if !configured.verifies() => {
-            tracing::error!(%error, "could not read the certificates for other agents: going on without");
+            tracing::error!(%error, "could not read the agent TLS certificates; continuing without them");
             let [cert_file, key_file, ca_file, ca_path] = <[String; 4]>::default();
             let without = AgentTlsSettings {
                 cert_file,
@@ -38,7 +38,7 @@ pub(super) async fn for_https(settings: &Settings) -> Arc<PortTls> {
     if let Err(error) = tls.load(&settings.https_tls).await {
         tracing::error!(%error, "could not read the certificates for HTTPS and encrypted DNS: fix them and reload");
     } else if settings.https_tls.cert_file.is_empty() && !is_https_automatic(settings) {
-        tracing::error!("there is no certificate for HTTPS and encrypted DNS: set cert_file and key_file");
+        tracing::error!("no certificate is configured for HTTPS and encrypted DNS: set cert_file and key_file");
     }
     tls
 }

@@ -1,4 +1,4 @@
-//! Tells when a file that the agent was configured with has changed, for `auto_reload_config`.
+//! Detects changes to the agent's configuration files, for `auto_reload_config`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl ChangedFiles {
                     watches.spawn(tell(watch, sender.clone()));
                 }
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "changes of this file are not noticed: reload by hand");
+                    tracing::warn!(path = %path.display(), %error, "cannot watch this file: run `lictor reload` after changing it");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The parts that only a client has: the servers it knows.
+//! The components of a client agent: its list of known servers.
 
 use std::sync::Arc;
 

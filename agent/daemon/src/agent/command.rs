@@ -1,7 +1,7 @@
-//! The `agent` command: flags, configuration, log, signals, exit code.
+//! The `agent` command: flags, configuration, logging, signals and exit code.
 //!
-//! [`run`] is the life of the process. What an agent is made of stands in
-//! [`super::Agent`]; what the configuration means in [`super::settings`].
+//! [`run`] covers the lifetime of the process. [`super::Agent`] assembles the components, and [`super::settings`]
+//! derives their settings from the configuration.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -68,7 +68,8 @@ fn prepare(given: &Parsed, name: &str) -> Result<(Loaded, Runtime, LogStream), S
         && let Err(error) = reexec::with_memory_given_back()
     {
         let warning = format!(
-            "limits.memory: freed memory returns to the system late, since the agent could not restart with other allocator settings: {error}"
+            "limits.memory: could not restart with tuned allocator settings, so freed memory is returned to \
+             the system more slowly: {error}"
         );
         loaded.warnings.push(warning);
     }
@@ -151,7 +152,7 @@ async fn lead_a_life(given: Parsed, loaded: Loaded, name: &str, log: &LogStream)
             Ok(count) => log.print(&format!("    Join completed. Synced with {count} initial agents\n")),
             // It joins when there is a network, for it begins again then.
             Err(error) if config.network.is_fallback => {
-                tracing::warn!(%error, "could not join: will retry once there is a network")
+                tracing::warn!(%error, "could not join: will retry when the network is available")
             }
             Err(error) => return Err(error.to_string()),
         }
@@ -232,7 +233,11 @@ fn announce(agent: &Agent) {
 async fn certificate(config: &Config, settings: &Settings, env: &Env) -> Result<Option<IssuedCertificate>, String> {
     let Some(data_dir) = &config.data_dir else {
         return match config.gossip.invitation {
-            Some(_) => Err("an invitation is good once: set -data-dir, where the certificate is kept".to_owned()),
+            Some(_) => {
+                Err("joining with an invitation requires -data-dir: the invitation is single-use, so the certificate \
+                must be stored"
+                    .to_owned())
+            }
             None => Ok(None),
         };
     };
@@ -241,10 +246,10 @@ async fn certificate(config: &Config, settings: &Settings, env: &Env) -> Result<
     let (None, Some(invitation)) = (&held, invitation) else { return Ok(held) };
     let accepted = joining::accept(env, &settings.applicant(), invitation).await;
     let joining::Credentials { agent: issued, gossip_keys, .. } =
-        accepted.map_err(|why| format!("could not join by the invitation: {why}"))?;
+        accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
     gossip::keep_keys(data_dir, &gossip_keys)?;
     kept.store(&issued)?;
-    tracing::info!(datacenter = invitation.datacenter, "this agent has a certificate now");
+    tracing::info!(datacenter = invitation.datacenter, "obtained an agent certificate");
     Ok(Some(issued))
 }
 
@@ -268,7 +273,7 @@ impl Running {
                     _ => tracing::info!(signal = "hangup", "Caught"),
                 }
                 if let Err(error) = self.reload(agent).await {
-                    tracing::error!(error = %error, "Reload failed; the configuration is as before");
+                    tracing::error!(error = %error, "Reload failed; the previous configuration remains in effect");
                 }
                 None
             }
@@ -294,7 +299,7 @@ impl Running {
                 Some(End::Stopped)
             }
             Event::OtherAddress(address) => {
-                tracing::info!(%address, "this host now has an address that others can reach: restarting the agent with it");
+                tracing::info!(%address, "this host now has a routable address: restarting the agent to advertise it");
                 Some(End::Again)
             }
             Event::RaftStopped(reason) => {
@@ -326,7 +331,7 @@ impl Running {
         }
         let diff = config::reloadable_diff(&self.config, &config);
         for key in &diff.ignored {
-            tracing::warn!("{key} can't change while the agent runs: restart it");
+            tracing::warn!("changes to {key} take effect only after a restart");
         }
         agent.watch(watches);
         agent.render(templates).await;
@@ -379,16 +384,18 @@ async fn resign(agent: &Agent) {
     let server = agent.server();
     tracing::info!("{} starting leave", if server.is_some() { "server" } else { "client" });
     if let Err(error) = agent.gossip().leave().await {
-        tracing::warn!(%error, "could not announce by gossip that this agent leaves");
+        tracing::warn!(%error, "could not broadcast this agent's leave over gossip");
     }
     let Some(server) = server else { return };
     server.wan.leave().await;
     // Not a voter that is missed from now on, if the others can agree on that in time.
     match tokio::time::timeout(RESIGN_TIMEOUT, server.consensus.resign()).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the voters"),
+        Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),
         Err(_) => {
-            tracing::warn!("could not remove this server from the voters in time: the other servers will remove it")
+            tracing::warn!(
+                "timed out removing this server from the Raft configuration: the other servers will remove it"
+            )
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Why an agent does not start, in words that name what to change.
+//! Startup errors. Each message names what to change.
 
 use std::{fmt, io};
 
@@ -40,14 +40,15 @@ impl fmt::Display for AgentError {
             AgentError::Listen { what, address, error } if error.kind() == io::ErrorKind::AddrInUse => {
                 write!(
                     f,
-                    "could not listen for {what} on {address}: bind: address already in use: stop what listens there or choose another port"
+                    "could not listen for {what} on {address}: bind: address already in use: stop the process that \
+                     uses it or choose another port"
                 )
             }
             AgentError::Listen { what, address, error } => {
                 write!(f, "could not listen for {what} on {address}: {error}")
             }
             AgentError::Dns(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                write!(f, "{error}: address already in use: stop what listens there or choose another port")
+                write!(f, "{error}: address already in use: stop the process that uses it or choose another port")
             }
             AgentError::Dns(error) => error.fmt(f),
             AgentError::Tls(why) => write!(f, "could not set up TLS between agents: {why}"),

@@ -1,7 +1,6 @@
-//! Notices that this host gets other addresses while the agent runs.
+//! Detects changes to the host's addresses while the agent runs.
 //!
-//! The kernel tells it, so nobody has to look again and again. What follows
-//! from a change stands in [`super::address`].
+//! The kernel sends notifications, so nothing is polled. [`super::address`] handles a change.
 
 use std::future::pending;
 use std::io;

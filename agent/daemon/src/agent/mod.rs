@@ -1,9 +1,7 @@
-//! The composition root: builds every part of an agent, connects them, and takes them down in order.
+//! The composition root: builds the components of an agent, connects them, and shuts them down in order.
 //!
-//! The only place that knows all of them. Sockets are bound before anything
-//! starts, so what can't work fails early and by name. [`command`] is the
-//! process around it (flags, signals, exit code); the simulator calls
-//! [`Agent::start`] directly.
+//! Sockets are bound before any task starts, so a conflict fails early with a specific error. [`command`] adds the
+//! process concerns (flags, signals, exit code); the simulator calls [`Agent::start`] directly.
 
 mod acl;
 mod address;

@@ -1,7 +1,6 @@
-//! What a reload changes of a running agent.
+//! Applies a reloaded configuration to a running agent.
 //!
-//! Every field of [`Reloadable`] is put to use here, and by being a field of it
-//! a value is reloadable: which ones are is decided in [`crate::config`].
+//! Every field of [`Reloadable`] is applied here. [`crate::config`] decides which settings are reloadable.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The loops of an agent, and what ends them.
+//! The background tasks of an agent, and their shutdown.
 
 use std::sync::Arc;
 

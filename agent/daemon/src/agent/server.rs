@@ -1,4 +1,4 @@
-//! The parts that only a server has: the replicated state, Raft, the leader's duties, and answers to other agents.
+//! The components of a server: the replicated state, Raft, the leader's tasks, and the RPC service.
 
 use std::sync::{Arc, OnceLock};
 
@@ -246,6 +246,6 @@ async fn link_sites(api: Arc<ServerApi>, tls: Arc<AgentTls>, serve: Arc<dyn rpc:
         cluster: Arc::new(move || cluster.get().copied()),
     };
     if let Err(error) = Arc::clone(&api.wan).run(deps).await {
-        tracing::error!(%error, "no other data centre can be reached");
+        tracing::error!(%error, "WAN federation is unavailable");
     }
 }

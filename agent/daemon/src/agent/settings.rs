@@ -1,4 +1,4 @@
-//! What an agent is started with: the configuration, sorted by the room that uses it.
+//! The startup settings of an agent: the configuration, grouped by the subsystem that uses it.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! The templates of an agent's configuration: rendered as long as it runs, and begun anew with another configuration.
+//! Runs the templates in an agent's configuration, and restarts them when a reload changes them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,9 +89,9 @@ async fn render(settings: Arc<Settings>, api: OwnApi, mut orders: mpsc::Receiver
         match session.run(&mut orders).await {
             Ended::Done | Ended::Stopped => return,
             Ended::ProgramEnded(code) => {
-                tracing::error!(code, "The program of the templates has ended: starting it again")
+                tracing::error!(code, "the templates' exec process exited; restarting it")
             }
-            Ended::Failed(reason) => tracing::error!(%reason, "Templates can't be rendered: trying again"),
+            Ended::Failed(reason) => tracing::error!(%reason, "could not render templates; retrying"),
         }
         tokio::select! {
             biased;

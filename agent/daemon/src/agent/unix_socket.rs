@@ -1,4 +1,4 @@
-//! Unix sockets as files: what a killed agent left behind is removed, owner and mode are set.
+//! Binds Unix sockets: removes a stale socket file, and sets the owner and mode.
 
 use std::fs::{self, Permissions};
 use std::io;

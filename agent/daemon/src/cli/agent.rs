@@ -1,4 +1,4 @@
-//! `agent`: runs an agent, and `validate`: checks its files without running one.
+//! `agent` runs an agent; `validate` checks its configuration without starting one.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,9 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "agent",
         synopsis: "Run an agent",
-        about: "Starts the agent and runs until it leaves or is stopped.\n\n-dev gives a server that keeps everything in memory, for trying things out.\nSettings come from the files given, then from flags; later ones win.",
+        about: "Starts the agent and runs until it leaves the cluster or is stopped.\n\n\
+            -dev runs a single in-memory server for development. Settings are read from the\n\
+            configuration files and then from flags; later values override earlier ones.",
         examples: &["agent -dev", "agent -server -bootstrap -data-dir=/var/lib/lictor -config-file=agent.hcl"],
         http: Http::No,
         run: Some(run),
@@ -24,11 +26,16 @@ pub const COMMANDS: &[Command] = &[
         name: "validate",
         synopsis: "Check configuration files",
         arguments: "[options] FILE_OR_DIRECTORY...",
-        about: "Checks configuration files and folders as an agent does at its start.\nExits with 1 at the first mistake.",
+        about: "Validates configuration files and directories as the agent does at startup. Exits with 1\n\
+            if the configuration is invalid.",
         examples: &["validate /etc/lictor"],
         http: Http::No,
         flags: &[
-            FlagSpec::value("config-format", "string", "Format of the files, whatever their names: hcl or json."),
+            FlagSpec::value(
+                "config-format",
+                "string",
+                "Format of the files, regardless of their extension: hcl or json.",
+            ),
             FlagSpec::bool("quiet", "Print nothing when the configuration is valid."),
         ],
         run: Some(validate),

@@ -1,4 +1,4 @@
-//! Every command: the rows of all families, and which one a command line means.
+//! The command table, and the lookup of a command line in it.
 
 use agent_cli::command::Command;
 use agent_cli::{

@@ -1,10 +1,10 @@
-//! The container's entrypoint: what Consul's image takes as arguments and variables, as a command line of ours.
+//! The container entrypoint: translates the arguments and environment of Consul's image into a lictor command line.
 //!
-//! The image holds this binary and no shell, so the binary does it itself when it is called by the name of the script
-//! that Consul's image starts with (<https://hub.docker.com/_/consul>): `agent` gets the image's folders and the
-//! addresses of the interfaces that variables name, lone flags mean `agent`, and `CONSUL_LOCAL_CONFIG` becomes a
-//! file among the configuration. A container that starts as `root` has its folders handed over to the image's user, and
-//! goes on as that. `CONSUL_ALLOW_PRIVILEGED_PORTS` needs nothing: containers may bind low ports.
+//! The image has no shell, so the binary does this when it is invoked under the name of Consul's entrypoint script
+//! (<https://hub.docker.com/_/consul>). `agent` gets the image's directories and the addresses of the interfaces named
+//! in the environment, flags without a command imply `agent`, and `CONSUL_LOCAL_CONFIG` becomes a configuration file.
+//! When started as `root`, the process gives its directories to the image's user and switches to that user.
+//! `CONSUL_ALLOW_PRIVILEGED_PORTS` needs no handling, because containers may bind low ports.
 
 use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -76,7 +76,7 @@ impl Start {
     pub fn prepare(self) -> Result<Vec<String>, String> {
         if let Some((path, text)) = &self.file {
             let explain = |error| {
-                format!("could not write CONSUL_LOCAL_CONFIG to {}: {error}: mount a folder there", path.display())
+                format!("could not write CONSUL_LOCAL_CONFIG to {}: {error}: mount a directory there", path.display())
             };
             fs::write(path, text).map_err(explain)?;
         }
@@ -86,7 +86,8 @@ impl Start {
         for folder in &self.owned {
             hand_over(folder).map_err(|error| {
                 format!(
-                    "could not make {} belong to user {USER}: {error}: set CONSUL_DISABLE_PERM_MGMT to run as root",
+                    "could not change the owner of {} to user {USER}: {error}: set CONSUL_DISABLE_PERM_MGMT to run as \
+                     root",
                     folder.display()
                 )
             })?;

@@ -1,6 +1,4 @@
-//! Help: what a command is for and how it is called, in our own words and Consul's layout.
-//!
-//! Owns the texts around the table of commands. Prints nothing itself.
+//! Builds the help texts from the command table, in Consul's layout. Prints nothing itself.
 
 use agent_cli::command::Command;
 use agent_cli::options;
@@ -26,7 +24,7 @@ fn own_flags(command: &Command) -> Vec<FlagSpec> {
 /// The listing of top-level commands.
 pub fn listing(program: &str) -> String {
     let rows = rows("");
-    let more = format!("Every command explains itself: {program} <command> -h");
+    let more = format!("For help on a command, run: {program} <command> -h");
     format!("Usage: {program} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n{rows}\n{more}\n")
 }
 

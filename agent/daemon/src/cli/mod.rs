@@ -1,9 +1,8 @@
 //! The command line: finds the command that the arguments name and runs it.
 //!
-//! Owns dispatch and exit codes: 0, 1 for failures, 127 for an unknown
-//! command, and what a command chooses itself. The commands are rows of
-//! [`commands`]; each prints through its [`command::Invocation`], so tests see
-//! everything. Help is in [`help`]; streams and codes are Consul's.
+//! Exit codes are 0, 1 for a failure, 127 for an unknown command, or one that the command chooses. Commands are rows in
+//! [`commands`] and print through their [`command::Invocation`], so tests can capture all output. The output streams
+//! and exit codes match Consul's.
 
 mod agent;
 pub mod commands;
@@ -154,7 +153,8 @@ fn carry_out(
 fn hint(message: &str, program: &str) -> String {
     if message.contains(": dial ") {
         format!(
-            "\nIs an agent running there? Start one with `{program} agent -dev`, or name its address with -http-addr."
+            "\nIs an agent running there? Start one with `{program} agent -dev`, or set its address with \
+             -http-addr."
         )
     } else {
         String::new()

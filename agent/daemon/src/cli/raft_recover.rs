@@ -1,8 +1,7 @@
-//! `operator raft recover`: makes a stopped server the only one, when most of the others are lost.
+//! `operator raft recover`: turns a stopped server into a single-server cluster after a loss of quorum.
 //!
-//! Works on the data folder, without an agent. Shows what the folder holds
-//! first and changes nothing unless it is told to. What is done to the log is
-//! in [`agent_raft::recover`].
+//! Works on the data directory, without an agent, and changes nothing without `-yes`. [`agent_raft::recover`] rewrites
+//! the log.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use agent_runtime::env::Env;
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "operator raft recover",
-    synopsis: "Recover from the loss of most servers",
+    synopsis: "Recover from a permanent loss of quorum",
     about: ABOUT,
     examples: &[
         "operator raft recover -data-dir=/var/lib/lictor",
@@ -29,8 +28,8 @@ pub const COMMANDS: &[Command] = &[Command {
     ],
     http: Http::No,
     flags: &[
-        FlagSpec::value("data-dir", "path", "The data folder of the stopped server."),
-        FlagSpec::value("node-id", "id", "The server's node id, if it is not in the folder's file node-id."),
+        FlagSpec::value("data-dir", "path", "The data directory of the stopped server."),
+        FlagSpec::value("node-id", "id", "The server's node ID, if the data directory has no node-id file."),
         FlagSpec::bool("yes", "Recover the server. Without this flag nothing is changed."),
     ],
     run: Some(recover),
@@ -38,7 +37,16 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 /// The help.
-pub const ABOUT: &str = "When most servers are lost for good, those that remain cannot elect a leader, and\nnothing can be written. This command makes one of them a cluster of its own,\nwith all keys, services and sessions that it has, and without the others.\n\nStop all remaining servers. Run the command without -yes on each, as the user that\nthe agent runs as: it shows what the server has and changes nothing. Take the one\nwith the newest last entry, and run it there with -yes. Start that server: it leads\nalone. Start the others with empty data folders: they join it and get their votes.\n\nWrites that only the lost servers had are gone. Writes that were under way when the\nquorum was lost may turn out to be done. A lost server that comes back with its old\ndata folder is not let in; empty its folder first.";
+pub const ABOUT: &str = "After a permanent loss of quorum, the remaining servers cannot elect a leader or accept\n\
+    writes. This command turns one of them into a single-server cluster that keeps its keys,\n\
+    services and sessions.\n\n\
+    Stop all remaining servers. On each, run the command without -yes, as the user that the\n\
+    agent runs as: it shows the server's last log entry and changes nothing. Run it again with\n\
+    -yes on the server with the newest entry, and start that server. Then start the others\n\
+    with empty data directories; they join and become voters.\n\n\
+    Writes that only the lost servers had are lost. Writes that were in flight when quorum was\n\
+    lost may be committed. A lost server that returns with its old data directory is rejected;\n\
+    empty the directory first.";
 
 /// `operator raft recover`.
 fn recover(run: &mut Invocation) -> Result<(), Failure> {
@@ -54,24 +62,25 @@ fn recover(run: &mut Invocation) -> Result<(), Failure> {
         done.map_err(failed)
     })?;
     if run.flags.bool("yes") {
-        run.line("\nDone. Start this server: it leads alone. Start the others with empty data folders.");
+        run.line("\nDone. Start this server: it becomes the leader. Start the others with empty data directories.");
         return Ok(());
     }
     Err(Failure::new(
-        "Nothing was changed. Compare the last entries of all servers that remain: the highest term, then the \
-         highest\nindex, has most. On that server alone, run this again with -yes.",
+        "Nothing was changed. Find the remaining server whose last entry has the highest term, then the highest\n\
+         index. Run this again with -yes on that server only.",
     ))
 }
 
 /// The `-data-dir` flag, if it names the data directory of a server.
 pub(super) fn data_dir(run: &Invocation) -> Result<PathBuf, String> {
     let given = run.flags.last("data-dir").filter(|path| !path.is_empty());
-    let data_dir = PathBuf::from(given.ok_or("-data-dir is missing: name the data folder of the stopped server")?);
+    let data_dir =
+        PathBuf::from(given.ok_or("-data-dir is required: specify the data directory of the stopped server")?);
     // Opening would create it.
     let log = data_dir.join("raft/raft.redb");
     match has_log(&data_dir) {
         Ok(true) => Ok(data_dir),
-        Ok(false) => Err(format!("{} is not there: this is not the data folder of a server", log.display())),
+        Ok(false) => Err(format!("{} does not exist: this is not a server's data directory", log.display())),
         Err(error) => Err(format!("{}: {error}", log.display())),
     }
 }
@@ -82,7 +91,7 @@ fn node_id(run: &Invocation, data_dir: &Path) -> Result<String, String> {
     }
     let file = data_dir.join("node-id");
     if !file.exists() {
-        return Err(format!("{} is not there: name the server's node id with -node-id", file.display()));
+        return Err(format!("{} does not exist: specify the server's node ID with -node-id", file.display()));
     }
     Persist::new(data_dir.to_owned()).node_id(String::new).map_err(|error| error.to_string())
 }
@@ -114,18 +123,18 @@ fn summary(survivor: &Survivor) -> Vec<String> {
     let mut lines = vec![
         format!("Server      {}", named(&survivor.server)),
         format!("Last entry  term {term}, index {index}"),
-        format!("It holds    {held}"),
+        format!("Contents    {held}"),
     ];
     if survivor.is_damaged {
         lines.push("Warning     the log was damaged and may lack acknowledged writes".to_owned());
     }
     match survivor.others.is_empty() {
-        true => lines.push("To go on    alone, as it is already".to_owned()),
-        false => lines.extend(survivor.others.iter().map(|server| format!("Without     {}", named(server)))),
+        true => lines.push("Removes     nothing: this is already the only server".to_owned()),
+        false => lines.extend(survivor.others.iter().map(|server| format!("Removes     {}", named(server)))),
     }
     lines
 }
 
 fn named(Server { id, node, address, voter }: &Server) -> String {
-    format!("{node} ({id}, {address}{})", if *voter { "" } else { ", without a vote" })
+    format!("{node} ({id}, {address}{})", if *voter { "" } else { ", non-voter" })
 }

@@ -19,7 +19,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "services",
         synopsis: "Register and deregister services",
-        about: "Registers and deregisters services at the agent.",
+        about: "Registers and deregisters services with the local agent.",
         examples: &["services register -name=web -port=80", "services deregister -id=web"],
         ..GROUP
     },
@@ -31,13 +31,13 @@ pub const COMMANDS: &[Command] = &[
         examples: &["services deregister -id=web", "services deregister web.hcl"],
         http: Http::Servers,
         namespaced: true,
-        flags: &[FlagSpec::value("id", "string", "Id of the service.")],
+        flags: &[FlagSpec::value("id", "string", "ID of the service.")],
         wrong_flags: 1,
         run: Some(deregister),
     },
     Command {
         name: "services register",
-        synopsis: "Register services at an agent",
+        synopsis: "Register services with an agent",
         arguments: "[options] [FILE...]",
         about: "Registers one service by flags, or the services that the files define (HCL or\nJSON). The agent keeps them until they are deregistered.",
         examples: &["services register -name=web -port=80 -tag=blue", "services register web.hcl"],
@@ -45,13 +45,13 @@ pub const COMMANDS: &[Command] = &[
         namespaced: true,
         flags: &[
             FlagSpec::value("address", "string", "Address of the service."),
-            FlagSpec::value("id", "string", "Id of the service. The default is its name."),
+            FlagSpec::value("id", "string", "ID of the service. The default is its name."),
             FlagSpec::value("kind", "string", "Kind of the service."),
             FlagSpec::pair("meta", "Metadata as key=value. May be given several times.").repeated(),
             FlagSpec::value("name", "string", "Name of the service."),
             FlagSpec::int("port", "Port of the service."),
             FlagSpec::value("tag", "value", "A tag. May be given several times.").repeated(),
-            FlagSpec::pair("tagged-address", "Another address as name=host:port. May be given several times.")
+            FlagSpec::pair("tagged-address", "A tagged address as name=host:port. May be given several times.")
                 .repeated(),
         ],
         wrong_flags: 1,

@@ -1,4 +1,4 @@
-//! Access control as configuration has it, with the names of Consul before 1.4.
+//! The ACL settings, including the legacy names of Consul before 1.4.
 
 use agent_cluster::acl::{AccessSettings, AgentTokens, DownPolicy, Secret, TokenUse};
 use agent_compat::duration;

@@ -1,7 +1,4 @@
-//! Addresses as written: IPs and Unix sockets separated by spaces, with expressions, and the ports behind them.
-//!
-//! Owns the texts of what is wrong with an address; which key an address
-//! belongs to is [`super::checked`]'s business.
+//! Parses address settings: space-separated IP addresses, Unix sockets and go-sockaddr expressions, with their ports.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

@@ -1,8 +1,7 @@
-//! From what was written to a [`Config`]: defaults, conversions, validation.
+//! Builds a [`Config`] from a decoded document: defaults, conversions and validation.
 //!
-//! Owns the defaults and the order in which mistakes are found, which is
-//! Consul's: first values that cannot be read (all of them at once), then
-//! values that do not fit together (the first one).
+//! Errors are reported in Consul's order: first all values that cannot be parsed, then the first conflict between
+//! values.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -228,7 +227,7 @@ fn memory_limit(reader: &mut Reader<'_>) -> Option<u64> {
     let size = reader.document.size("limits.memory")?;
     let limit = settings::bytes(size, "limits.memory").and_then(|bytes| match bytes {
         MEMORY_BYTES_MIN.. => Ok(bytes),
-        _ => Err(format!("limits.memory: {size} is too little: an agent needs at least 16MiB")),
+        _ => Err(format!("limits.memory: {size} is too low: an agent needs at least 16MiB")),
     });
     limit.map_err(|mistake| reader.mistakes.push(mistake)).ok()
 }
@@ -365,7 +364,7 @@ fn telemetry(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Telemetry {
         let text = document.text(path).filter(|text| !text.is_empty())?;
         let found = address::remote(text, COLLECTOR_PORT);
         if found.is_none() {
-            reader.mistakes.push(format!("{path}: {text:?} is no address: write HOST:PORT"));
+            reader.mistakes.push(format!("{path}: {text:?} is not a valid address: expected HOST:PORT"));
         }
         found.map(|address| address.to_string())
     };
@@ -437,7 +436,8 @@ fn datacenter(document: &Document) -> Result<String, ConfigError> {
     let written = document.text("datacenter").map(str::to_ascii_lowercase);
     match (written, gossip::invitation(document)?) {
         (Some(written), Some(invitation)) if written != invitation.datacenter => Err(ConfigError::new(format!(
-            "the invitation is to data centre {:?}, and datacenter is {written:?}: leave one of them out",
+            "the invitation is for datacenter {:?}, but datacenter is set to {written:?}: remove the setting \
+             or use another invitation",
             invitation.datacenter
         ))),
         (Some(written), _) => Ok(written),

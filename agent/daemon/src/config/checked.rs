@@ -1,7 +1,6 @@
-//! The configuration as used: small groups of plain values, each handed to the room that needs it.
+//! The validated configuration: groups of plain values, one for each subsystem.
 //!
-//! Owns what the values are; how they come from what was written, with
-//! defaults and validation, is in `build`.
+//! Defaults and validation are in `build`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,6 +1,4 @@
-//! Whose containers are registered as services, and how.
-//!
-//! Part of `build`; owns nothing but these rules.
+//! The `containers` block, which registers containers as services.
 
 use std::path::PathBuf;
 
@@ -16,7 +14,9 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Containers {
     let path = socket.map(|text| text.strip_prefix("unix://").unwrap_or(text));
     if path.is_some_and(|path| !path.starts_with('/')) {
         let text = socket.unwrap_or_default();
-        reader.mistakes.push(format!("containers.socket: {text:?} is no path: write \"/var/run/docker.sock\""));
+        reader
+            .mistakes
+            .push(format!("containers.socket: {text:?} is not a socket path, such as \"/var/run/docker.sock\""));
     }
     Containers {
         socket: path.map(PathBuf::from),

@@ -1,7 +1,7 @@
-//! Fallbacks for addresses that the configuration names and the host does not have yet, as without a network.
+//! Fallbacks for configured addresses that the host does not have yet.
 //!
-//! A device that boots with its cable unplugged serves its own programs all the same. On a host with a network an address
-//! that it lacks is a mistake, which is found when the agent listens.
+//! A device that boots without a network still serves its local processes. On a host with a network, a missing address
+//! is an error, which is reported when the agent binds it.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -64,7 +64,8 @@ impl<'a> Fallbacks<'a> {
     /// What the operator is told; `None` when nothing was missed.
     pub(super) fn warning(&self) -> Option<String> {
         let missing = self.missing.join(", ");
-        (!missing.is_empty()).then(|| format!("this host has no network: the agent ignores {missing} until it has one"))
+        (!missing.is_empty())
+            .then(|| format!("this host has no network: ignoring {missing} until the network is available"))
     }
 
     fn has(&self, address: &Address) -> bool {

@@ -1,7 +1,4 @@
-//! Configuration files and folders.
-//!
-//! Owns which files are read and in which order; their content belongs to
-//! [`super::decode`]. Folders are not searched below their first level.
+//! Finds and reads configuration files in order. Directories are not searched recursively.
 
 use std::path::{Path, PathBuf};
 
@@ -75,7 +72,7 @@ fn text_of(file: &Path) -> Result<String, ConfigError> {
     let size = std::fs::metadata(file).map_err(failed)?.len();
     if size > hcl::SIZE_BYTES_MAX as u64 {
         let max = hcl::SIZE_BYTES_MAX;
-        return Err(ConfigError::new(format!("failed to parse {name}: {size} bytes are more than the {max} allowed")));
+        return Err(ConfigError::new(format!("failed to parse {name}: the file has {size} bytes; the limit is {max}")));
     }
     let bytes = std::fs::read(file).map_err(failed)?;
     let text = text::decode(&bytes).map_err(|error| ConfigError::new(format!("failed to parse {name}: {error}")))?;

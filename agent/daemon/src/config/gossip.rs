@@ -1,6 +1,4 @@
-//! The settings of the LAN pool: keys, whom to join, how fast it runs.
-//!
-//! Part of `build`; owns nothing but these rules.
+//! The LAN gossip settings: keys, join addresses and timing.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -84,7 +82,9 @@ pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, Conf
     match (found.next(), found.next()) {
         (None, _) => Ok(None),
         (Some(line), None) => Invitation::parse(line).map(Some).map_err(ConfigError::new),
-        (Some(_), Some(_)) => Err(ConfigError::new("there are several invitations: an agent accepts one")),
+        (Some(_), Some(_)) => {
+            Err(ConfigError::new("more than one invitation is configured: an agent accepts only one"))
+        }
     }
 }
 

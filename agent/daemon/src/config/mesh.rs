@@ -1,6 +1,4 @@
-//! The mesh settings: the initial CA configuration, bootstrap config entries, and switches.
-//!
-//! Part of `build`; owns nothing but these rules.
+//! The mesh settings: the initial CA configuration, bootstrap config entries, and feature switches.
 
 use agent_cluster::acl::Secret;
 use agent_core::acl::Default as DefaultPolicy;
@@ -89,7 +87,7 @@ fn settings(document: &Document, warnings: &mut Vec<String>) -> Result<Secret, S
     let mut settings = Map::new();
     for written in document.definitions("connect.ca_config") {
         let Value::Object(members) = written else {
-            warnings.push("connect.ca_config is ignored: write an object with settings".to_owned());
+            warnings.push("connect.ca_config is ignored: it must be an object".to_owned());
             continue;
         };
         for (name, value) in members {

@@ -1,10 +1,8 @@
-//! The configuration: from flags and files to checked values.
+//! The agent configuration: from flags and files to validated values.
 //!
-//! [`load`] is the whole journey. `raw` holds what was written, as one tree of
-//! known keys; [`checked`] turns it into a [`Config`] with defaults filled in
-//! and everything validated, in Consul's words. Reading files blocks: call
-//! [`load`] before the runtime starts, or where blocking is allowed. Nothing
-//! here acts on a value; that is for the room which is handed its part.
+//! [`load`] is the entry point. `raw` decodes the sources into one tree of known keys, and `build` turns that into a
+//! [`Config`] with defaults and Consul's validation errors. Reading files blocks, so call [`load`] before the runtime
+//! starts or on a blocking thread. This module never acts on a value.
 
 mod access;
 mod address;

@@ -1,6 +1,4 @@
-//! Where the agent listens and what it advertises: addresses, ports, and that no two of them are the same.
-//!
-//! Part of `build`; owns nothing but these rules.
+//! The listen and advertise addresses and ports, and the check that they do not conflict.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -35,7 +33,7 @@ pub(super) fn config(
     let Choice { address: advertise, is_fallback } = advertise(reader, bind, &mut fallbacks)?;
     if is_fallback {
         warnings.push(format!(
-            "this host has no address that others can reach: advertising {advertise} until there is one (or set advertise_addr)"
+            "this host has no routable address: advertising {advertise} until it has one (or set advertise_addr)"
         ));
     }
     let mut client = addresses(reader, "client_addr", "127.0.0.1", &mut fallbacks);

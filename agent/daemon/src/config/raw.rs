@@ -1,8 +1,7 @@
-//! The configuration as written: one tree of known keys with values of the right kind.
+//! The decoded configuration: one tree of known keys with values of the right type.
 //!
-//! [`Document::decode`] checks a file against [`super::schema`] and words its
-//! mistakes as Consul does; [`Document::merge`] lays a later one over an
-//! earlier one. What a value means, and defaults, belong to [`super::checked`].
+//! [`Document::decode`] checks a file against [`super::schema`], with Consul's error messages. [`Document::merge`]
+//! overlays a later document on an earlier one. Defaults and validation are in `build`.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! What a reload changes: the values that take effect at once, and the ones that wait for a restart.
+//! Separates the changes that a reload applies from those that require a restart.
 //!
-//! Owns the list of what is reloadable, [`Reloadable`]; the agent applies all of
-//! it. Definitions of services and checks always are; they are not part of [`Config`].
+//! [`Reloadable`] lists the reloadable values. Service and check definitions are always reloadable and are not part of
+//! [`Config`].
 
 use std::collections::BTreeMap;
 
@@ -143,7 +143,7 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         unix_sockets,
     } = config;
     let groups = [
-        ("the node's name, id, data centre or addresses", *identity != new.identity),
+        ("the node's name, ID, datacenter or addresses", *identity != new.identity),
         ("addresses and ports", *network != new.network),
         ("server", *server != new.server),
         ("autopilot (see operator autopilot set-config)", *autopilot != new.autopilot),
@@ -172,7 +172,7 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         ("log settings", *log != new.log),
         ("leave settings", *leave != new.leave),
         ("gossip and join settings", *gossip != new.gossip),
-        ("settings of other data centres", *wan != new.wan),
+        ("WAN federation settings", *wan != new.wan),
         ("telemetry", *telemetry != new.telemetry),
         ("acl settings other than tokens", *access != new.access),
         ("unix_sockets", *unix_sockets != new.unix_sockets),
@@ -195,7 +195,7 @@ mod tests {
 
         let ReloadDiff { config, ignored } = reloadable_diff(&old, &new);
 
-        assert_eq!(ignored, ["the node's name, id, data centre or addresses"]);
+        assert_eq!(ignored, ["the node's name, ID, datacenter or addresses"]);
         assert_eq!((Reloadable::of(&config), config.identity.node_name.as_str()), (Reloadable::of(&new), "a"));
     }
 

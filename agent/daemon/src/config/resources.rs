@@ -1,7 +1,6 @@
-//! What the agent takes of its host: the `profile`.
+//! The resource limits of each `profile`.
 //!
-//! Owns the figures of each profile and nothing else; the modules that use them get them from the settings. A figure
-//! that has a configuration key of its own is only that key's default here.
+//! A limit that has its own configuration key is only that key's default here.
 
 use std::time::Duration;
 

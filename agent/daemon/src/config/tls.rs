@@ -1,6 +1,7 @@
-//! TLS as written: under `tls.https` and `tls.internal_rpc`, `tls.defaults`, or with the keys that Consul had before those.
+//! The TLS settings, and the precedence among `tls.https`, `tls.internal_rpc`, `tls.defaults` and the legacy top-level
+//! keys.
 //!
-//! Part of `build`; owns which key wins, and nothing of what the files hold.
+//! Does not read the certificate files.
 
 use agent_compat::duration;
 use agent_core::ca::enrollment::AlternativeNames;
@@ -79,7 +80,7 @@ fn tls13_only(reader: &mut Reader<'_>, written: &Written<'_>) -> bool {
         // What is older than 1.2 is never spoken.
         "" | "tls10" | "tls11" | "tls12" | "tlsv1_0" | "tlsv1_1" | "tlsv1_2" | "tls_auto" => false,
         other => {
-            let mistake = format!("tls_min_version: no TLS version is called {other:?}: write TLSv1_2 or TLSv1_3");
+            let mistake = format!("tls_min_version: unknown TLS version {other:?}: use TLSv1_2 or TLSv1_3");
             report(reader, mistake);
             false
         }

@@ -1,6 +1,4 @@
-//! The settings of links with other data centres.
-//!
-//! Part of `build`; owns nothing but these rules.
+//! The WAN federation settings.
 
 use std::net::IpAddr;
 

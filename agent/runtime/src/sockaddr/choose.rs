@@ -1,4 +1,4 @@
-//! What `include` and `exclude` choose addresses by: names, networks, flags, the RFCs that set blocks of them aside.
+//! The selectors of `include` and `exclude`: names, networks, flags and RFC address blocks.
 
 use std::net::IpAddr;
 

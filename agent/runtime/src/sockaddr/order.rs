@@ -1,4 +1,4 @@
-//! The order that `sort` brings addresses into.
+//! The sort keys of `sort`.
 
 use std::cmp::Ordering;
 

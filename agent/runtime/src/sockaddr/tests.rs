@@ -105,12 +105,12 @@ fn what_is_not_known_is_named() {
         ("GetAllInterfaces | include \"flags\" \"wet\" | attr \"address\"", "flag \"wet\" is not known"),
         ("GetAllInterfaces | sort \"moon\" | attr \"address\"", "unknown sort key \"moon\""),
         ("GetAllInterfaces | attr \"moon\"", "unknown attribute \"moon\""),
-        ("GetAllInterfaces | offset 9 | attr \"address\"", "offset 9 is past the 8 addresses"),
+        ("GetAllInterfaces | offset 9 | attr \"address\"", "offset 9 exceeds the number of addresses (8)"),
         ("GetAllInterfaces | include \"name\" \"(\" | attr \"address\"", "is not a regular expression"),
         ("GetAllInterfaces | include \"name\" \"eth", "lacks its closing quote"),
-        ("GetAllInterfaces", "it ends without attr or join"),
+        ("GetAllInterfaces", "the expression must end with attr or join"),
         ("GetPrivateIP | attr \"address\"", "\"attr address\" cannot follow attr or join"),
-        ("", "it is empty"),
+        ("", "the expression is empty"),
     ] {
         let error = expand(&format!("{{{{ {expression} }}}}"), &host()).unwrap_err();
         assert!(error.starts_with("address expression") && error.contains(part), "{expression}: {error}");

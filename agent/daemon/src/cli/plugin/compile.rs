@@ -1,4 +1,4 @@
-//! `plugin compile`: a component made into native code ahead of time, for agents without a compiler.
+//! `plugin compile`: compiles a component ahead of time, for agents without the plugin compiler.
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
@@ -11,10 +11,10 @@ use super::only_word;
 pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "target",
-        "processor",
-        "Processor: aarch64, x86_64, or portable for all, which is interpreted and slower.",
+        "cpu",
+        "Target CPU: aarch64, x86_64, or portable (runs on any CPU, but is interpreted and slower).",
     ),
-    FlagSpec::value("out", "file", "The file to write. The default is FILE with .TARGET.cwasm for its ending."),
+    FlagSpec::value("out", "file", "The file to write. The default is FILE with the extension .TARGET.cwasm."),
 ];
 
 /// `plugin compile`.

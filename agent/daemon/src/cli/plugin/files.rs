@@ -1,4 +1,5 @@
-//! The files of a new plugin: where each goes, and where it lies in the sources. `build.rs` compresses them in this order.
+//! The files of a new plugin project, with their destination and source paths. `build.rs` compresses them in this
+//! order.
 
 /// A file: its name in the new folder, and in the sources.
 pub type File = (&'static str, &'static str);

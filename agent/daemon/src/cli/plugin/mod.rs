@@ -1,7 +1,6 @@
-//! `plugin`: plugins as people handle them: files here, and what the servers keep.
+//! `plugin`: commands for local plugin files and for the plugins stored on the servers.
 //!
-//! Owns what the sub-commands share. Sending is in [`push`], keys and signatures
-//! in [`sign`], what is there in [`show`].
+//! This module has the shared helpers. [`push`] uploads, [`sign`] handles keys and signatures, and [`show`] lists.
 
 pub mod compile;
 mod files;

@@ -1,8 +1,7 @@
-//! `plugin new`: a folder with a check that builds, to begin from.
+//! `plugin new`: creates a project with a working health check plugin.
 //!
-//! What is written lies in `sdk/`, and is part of this binary: a plugin author
-//! needs no clone. `{{name}}` in a file becomes the plugin's name, `{{wasm}}`
-//! what cargo calls its component.
+//! The files come from `sdk/` and are embedded in the binary, so a plugin author needs no checkout. `{{name}}` in a
+//! file becomes the plugin's name, and `{{wasm}}` the name that Cargo gives its component.
 
 use std::fs;
 use std::io::Read;
@@ -18,7 +17,8 @@ use super::files::{ALL, File, JS, PYTHON, RUST, RUST_SDK, WIT};
 use super::only_word;
 
 /// Its flags.
-pub const FLAGS: &[FlagSpec] = &[FlagSpec::value("lang", "language", "rust, python or js. (default \"rust\")")];
+pub const FLAGS: &[FlagSpec] =
+    &[FlagSpec::value("lang", "language", "Language of the project: rust, python or js. (default \"rust\")")];
 
 /// The texts of [`ALL`] in its order, as `build.rs` has joined and compressed them.
 const TEXTS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin.deflate"));
@@ -49,7 +49,7 @@ pub fn new(run: &mut Invocation) -> Result<(), Failure> {
         let parent = path.parent().unwrap_or(folder);
         fs::create_dir_all(parent).and_then(|()| fs::write(&path, text)).map_err(|error| failed(&path, error))?;
     }
-    run.line(&format!("{name}/ holds a check that builds; {name}/README.md says how."));
+    run.line(&format!("Created a check plugin in {name}/. See {name}/README.md for how to build it."));
     Ok(())
 }
 

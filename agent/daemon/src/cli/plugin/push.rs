@@ -1,8 +1,7 @@
-//! `plugin push`: a file to the servers, chunk by chunk, and then its name.
+//! `plugin push`: uploads a plugin in chunks, then publishes it under its name.
 //!
-//! Every request may be repeated without harm, so one whose outcome is unknown
-//! (a leader died) is: the servers say how much they have, and the upload goes
-//! on from there, also when the whole command is repeated.
+//! Every request is idempotent, so one with an unknown outcome (after a leader failure) is retried. The servers report
+//! how much they have, and the upload resumes from there, even in a later run of the command.
 
 use std::time::Duration;
 
@@ -47,7 +46,7 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
     let said = describe(&client, &path, &bytes)?;
     let name = run.flags.last("name").or(said.as_ref().map(|said| said.name.as_str()));
-    let name = name.ok_or_else(|| Failure::new("-name is missing: a precompiled plugin is not asked for its name"))?;
+    let name = name.ok_or_else(|| Failure::new("-name is required for a precompiled plugin"))?;
     let name = name.to_owned();
     let publication = publication(run, &digest, signature, said.as_ref());
     let mut push = Push { client: &client, run, name: &name, digest, bytes: &bytes, failures: 0, told: 0 };
@@ -62,7 +61,7 @@ fn describe(client: &Client, path: &str, bytes: &[u8]) -> Result<Option<Descript
         return Ok(None);
     }
     let plugin = client.wait_for(super::load(bytes.to_vec()));
-    let plugin = plugin.map_err(|reason| Failure::new(format!("{path} is not pushed: {reason}")))?;
+    let plugin = plugin.map_err(|reason| Failure::new(format!("could not push {path}: {reason}")))?;
     Ok(Some(plugin.description().clone()))
 }
 
@@ -121,7 +120,9 @@ impl Push<'_, '_> {
             let call = Call::new("PUT", format!("/v1/plugin/name/{}", self.name)).body(body.clone());
             match self.attempt(call)? {
                 Some(answer) if answer.status != 409 => return answer.ok().map(drop),
-                Some(_) => self.fail("the file was dropped while others were pushed".to_owned())?,
+                Some(_) => self.fail(
+                    "the servers discarded the upload because other plugins were pushed at the same time".to_owned(),
+                )?,
                 None => {}
             }
         }
@@ -158,7 +159,7 @@ impl Push<'_, '_> {
                 let view: Result<HaveView, _> = serde_json::from_slice(&answer.ok()?.body);
                 return view
                     .map(|view| view.have)
-                    .map_err(|error| format!("the agent's answer cannot be decoded: {error}"));
+                    .map_err(|error| format!("could not decode the agent's response: {error}"));
             }
         }
     }

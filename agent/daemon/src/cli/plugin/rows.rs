@@ -1,4 +1,4 @@
-//! The rows that `plugin` and what is below it have in the table of commands.
+//! The command table rows of `plugin` and its subcommands.
 
 use agent_cli::command::{BASE, Command, GROUP};
 use agent_cli::options::Http;
@@ -13,7 +13,10 @@ pub const COMMANDS: &[Command] = &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUSH, REM
 const PLUGIN: Command = Command {
     name: "plugin",
     synopsis: "Build, run, publish and sign plugins",
-    about: "Plugins are WASI components that run checks. The servers keep their files, named\nby their SHA-256, and agents fetch them from there. Which file of a plugin runs is\nin the key lictor/plugins/<name>: push writes it, and writing the digest of an\nearlier file there rolls back.",
+    about: "Plugins are WASI components that run checks or render templates. The servers store plugin\n\
+        files by SHA-256 digest, and agents fetch them from there. The key lictor/plugins/<name>\n\
+        selects the version that runs. `plugin push` sets it; write an earlier digest to roll\n\
+        back.",
     examples: &["plugin push redis.wasm", "plugin list", "kv put lictor/plugins/redis sha256:..."],
     ..GROUP
 };
@@ -23,7 +26,9 @@ const COMPILE: Command = Command {
     name: "plugin compile",
     synopsis: "Compile a plugin ahead of time",
     arguments: "[options] FILE",
-    about: "Compiles a plugin for agents that have no compiler. The result is native code:\nan agent runs it only from a path in its own configuration, or with a signature by a\nkey in its plugin_trust.",
+    about: "Compiles a plugin for agents without the plugin compiler. The result is native code, so an\n\
+        agent runs it only from a path in its own configuration, or if it is signed by a key in\n\
+        plugin_trust.",
     examples: &["plugin compile redis.wasm -target aarch64"],
     http: Http::No,
     flags: compile::FLAGS,
@@ -35,7 +40,8 @@ const COMPILE: Command = Command {
 const KEYGEN: Command = Command {
     name: "plugin keygen",
     synopsis: "Generate a key to sign plugins",
-    about: "Generates an ed25519 key, writes it to a file that only you can read (PKCS#8, PEM),\nand prints the public key in base 64, for the setting plugin_trust.",
+    about: "Generates an Ed25519 key and writes it to a file that only you can read (PKCS#8, PEM).\n\
+        Prints the public key in base64, for the plugin_trust setting.",
     examples: &["plugin keygen -out release.key"],
     http: Http::No,
     flags: &[FlagSpec::value("out", "file", "The file to write, which must not exist. (default \"plugin.key\")")],
@@ -59,7 +65,8 @@ const NEW: Command = Command {
     name: "plugin new",
     synopsis: "Create a plugin project",
     arguments: "[options] NAME",
-    about: "Writes a folder NAME with a health check that builds, in Rust, Python or JavaScript,\nand with all it needs of the SDK.",
+    about: "Creates the directory NAME with a working health check plugin in Rust, Python or\n\
+        JavaScript, including the SDK files that it needs.",
     examples: &["plugin new doorbell", "plugin new doorbell -lang python"],
     http: Http::No,
     flags: new::FLAGS,
@@ -72,7 +79,9 @@ const PUSH: Command = Command {
     name: "plugin push",
     synopsis: "Publish a plugin to the cluster",
     arguments: "[options] FILE",
-    about: "Sends a plugin's file to the servers, publishes it, and writes its digest to the\nkey lictor/plugins/<name>: agents that run the plugin fetch it from then on. Its\nsignature FILE.sig goes along if there is one. Repeat an interrupted push to\nresume it.",
+    about: "Uploads a plugin to the servers and writes its digest to the key lictor/plugins/<name>.\n\
+        Agents that run the plugin then fetch the new version. The signature FILE.sig is uploaded\n\
+        too, if it exists. Repeat an interrupted push to resume it.",
     examples: &["plugin push redis.wasm", "plugin push -name=redis -sig=release.sig redis.wasm"],
     http: Http::Servers,
     flags: push::FLAGS,
@@ -110,7 +119,7 @@ const SHOW: Command = Command {
     name: "plugin show",
     synopsis: "Show a plugin and its files",
     arguments: "[options] NAME",
-    about: "Shows a plugin and the files of it that the servers keep, the newest first.",
+    about: "Shows a plugin and its stored versions, newest first.",
     examples: &["plugin show redis"],
     http: Http::Servers,
     run: Some(show::show),
@@ -122,11 +131,11 @@ const SIGN: Command = Command {
     name: "plugin sign",
     synopsis: "Sign a plugin",
     arguments: "[options] FILE",
-    about: "Signs a plugin's file with a key from plugin keygen. push sends the signature\nalong.",
+    about: "Signs a plugin file with a key from `plugin keygen`. `plugin push` uploads the signature.",
     examples: &["plugin sign redis.wasm -key release.key"],
     http: Http::No,
     flags: &[
-        FlagSpec::value("key", "file", "The file with the key."),
+        FlagSpec::value("key", "file", "The private key file."),
         FlagSpec::value("out", "file", "The file to write. The default is FILE.sig."),
     ],
     run: Some(sign::sign),
@@ -145,7 +154,7 @@ const VERIFY: Command = Command {
         FlagSpec::value(
             "key",
             "public key",
-            "A public key in base 64, as keygen prints it. May be given several times.",
+            "A trusted public key in base64, as printed by `plugin keygen`. May be given several times.",
         )
         .repeated(),
         FlagSpec::value("sig", "file", "The signature. The default is FILE.sig."),

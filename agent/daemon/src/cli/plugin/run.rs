@@ -1,8 +1,7 @@
-//! `plugin run`: a plugin tried here and now, without an agent, as an agent would run it.
+//! `plugin run`: runs a plugin once without an agent, in the same sandbox that an agent uses.
 //!
-//! A check exits as scripts do: 0 passing, 1 warning, 2 critical. A renderer's
-//! files are written below a folder, or shown; what it reads comes from the
-//! agent at `-http-addr`.
+//! A check exits like a script check: 0 passing, 1 warning, 2 critical. A renderer's files are printed or written to a
+//! directory, and its data comes from the agent at `-http-addr`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -36,7 +35,7 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\")"),
     FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")"),
     FlagSpec::value("template", "file", "For renderers: the template."),
-    FlagSpec::value("out", "folder", "For renderers: where to write the files. The default is to show them."),
+    FlagSpec::value("out", "directory", "For renderers: where to write the files. The default is to show them."),
 ];
 
 /// The largest config and the largest template, in bytes.
@@ -51,7 +50,7 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
     let client = Arc::new(call.client()?);
     let plugin = client.wait_for(super::load(component)).map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
     let judged = serde_json::from_str(&config)
-        .map_err(|error| vec![format!("it is not JSON: {error}")])
+        .map_err(|error| vec![format!("invalid JSON: {error}")])
         .and_then(|value| plugin.description().schema.check(&value));
     judged.map_err(|mistakes| Failure::new(format!("-config: {}", mistakes.join("\n         "))))?;
     match plugin.world() {

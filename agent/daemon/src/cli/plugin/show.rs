@@ -1,4 +1,4 @@
-//! `plugin list`, `plugin show`, `plugin remove`: what the servers keep.
+//! `plugin list`, `plugin show` and `plugin remove`: manage the plugins stored on the servers.
 
 use agent_cli::client::{Call, Client};
 use agent_cli::command::{Failure, Invocation};
@@ -57,7 +57,10 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     rows.extend(plugin.versions.iter().map(|version| row(version, &plugin.digest)));
     run.line(&table::columns(&rows));
     if plugin.versions.iter().all(|version| version.digest != plugin.digest) {
-        run.remark(&format!("The key lictor/plugins/{name} holds the digest of none of these files: agents keep running their current version."));
+        run.remark(&format!(
+            "The key lictor/plugins/{name} matches none of these files: agents keep running their current \
+            version."
+        ));
     }
     Ok(())
 }
@@ -96,7 +99,7 @@ fn name(run: &Invocation) -> Result<String, Failure> {
 
 fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
     let answer = client.send(Call::new("GET", path))?.ok()?;
-    serde_json::from_slice(&answer.body).map_err(|error| format!("the agent's answer cannot be decoded: {error}"))
+    serde_json::from_slice(&answer.body).map_err(|error| format!("could not decode the agent's response: {error}"))
 }
 
 fn failed_to_read(name: &str, error: String) -> Failure {

@@ -43,7 +43,8 @@ pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
 /// `plugin sign`.
 pub fn sign(run: &mut Invocation) -> Result<(), Failure> {
     let path = only_word(run, "FILE")?;
-    let key_file = run.flags.last("key").ok_or_else(|| Failure::new("-key is missing: name the file with the key"))?;
+    let key_file =
+        run.flags.last("key").ok_or_else(|| Failure::new("-key is missing: specify the private key file"))?;
     let key = read_key(key_file)?;
     let digest = Digest::of(&read_plugin(&path)?);
     let out = run.flags.last("out").map_or_else(|| format!("{path}.sig"), str::to_owned);
@@ -59,7 +60,7 @@ pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
     let keys: Result<Vec<_>, String> = run.flags.all("key").iter().map(|key| parse_key(key)).collect();
     let keys = keys.map_err(Failure::new)?;
     if keys.is_empty() {
-        return Err(Failure::new("-key is missing: give a public key that you trust"));
+        return Err(Failure::new("-key is missing: specify a trusted public key"));
     }
     let digest = Digest::of(&read_plugin(&path)?);
     let sig = run.flags.last("sig").map_or_else(|| format!("{path}.sig"), str::to_owned);
@@ -77,6 +78,6 @@ fn read_key(path: &str) -> Result<SigningKey, Failure> {
     let failed = |reason: String| Failure::new(format!("{path}: {reason}"));
     let text = read(path, KEY_BYTES_MAX)?;
     let key = PrivatePkcs8KeyDer::from_pem_slice(&text);
-    let key = key.map_err(|_| failed("it is not a key in PEM form, as plugin keygen writes it".to_owned()))?;
+    let key = key.map_err(|_| failed("not a PEM private key; create one with `plugin keygen`".to_owned()))?;
     SigningKey::from_pkcs8(key.secret_pkcs8_der()).map_err(failed)
 }
