@@ -27,11 +27,11 @@ pub struct Command {
     pub flags: &'static [FlagSpec],
     /// The exit code when its flags can't be read.
     pub wrong_flags: u8,
-    /// Does the work; `None` for a group.
+    /// Runs the command; `None` for a group.
     pub run: Option<fn(&mut Invocation) -> Result<(), Failure>>,
 }
 
-/// A command that other commands differ from.
+/// The defaults for a command row.
 pub const BASE: Command = Command {
     name: "",
     synopsis: "",
@@ -49,7 +49,7 @@ pub const BASE: Command = Command {
 pub const GROUP: Command = Command { arguments: "<subcommand> [options] [args]", http: Http::No, ..BASE };
 
 impl Command {
-    /// Whether flags may stand after other words. Consul's commands take them before; ours take them anywhere.
+    /// Whether flags may follow positional arguments, which Consul's commands do not allow.
     pub fn takes_flags_anywhere(&self) -> bool {
         self.name.starts_with("plugin ")
     }
@@ -71,7 +71,7 @@ impl Failure {
     }
 }
 
-/// A command being carried out.
+/// A running command.
 pub struct Invocation<'a> {
     /// The name the program was called by.
     pub program: &'a str,
@@ -83,7 +83,7 @@ pub struct Invocation<'a> {
     pub err: &'a mut dyn Write,
     /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
-    /// The command's own help, for mistakes that print it.
+    /// The command's help, for usage errors.
     pub help: &'a str,
 }
 
@@ -93,7 +93,7 @@ impl Invocation<'_> {
         &self.flags.positional
     }
 
-    /// A client as the flags ask for.
+    /// A client configured by the flags and the environment.
     ///
     /// # Errors
     /// Settings that can't be used.
@@ -119,7 +119,7 @@ impl Invocation<'_> {
         let _ = writeln!(self.err, "{line}");
     }
 
-    /// Refuses any words after the flags.
+    /// Rejects positional arguments.
     ///
     /// # Errors
     /// There are some.
@@ -128,7 +128,7 @@ impl Invocation<'_> {
     }
 }
 
-/// The refusal of surplus words.
+/// The error for surplus arguments.
 pub fn too_many(expected: usize, got: usize) -> Failure {
     Failure::new(format!("Too many arguments (expected {expected}, got {got})"))
 }

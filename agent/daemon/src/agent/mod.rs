@@ -67,19 +67,17 @@ use templates::Templates;
 
 /// The parts of the outside world that are not in [`Env`], because only the agent as a whole uses them.
 pub struct Parts {
-    /// Stores the Raft log.
-    pub disks: Arc<dyn Disks>,
-    /// What runs health checks.
+    /// Runs health checks.
     pub prober: Arc<dyn Prober>,
     /// The plugins it may run; `None` where there can't be any (the simulator).
     pub plugins: Option<Arc<Plugins>>,
-    /// The log of the process, for those who follow it.
+    /// The process log, for `/v1/agent/monitor`.
     pub log: Option<LogStream>,
 }
 
 /// A running agent. Dropping it ends every task at once, as a crash would.
 pub struct Agent {
-    /// What the API asks of the agent as a whole.
+    /// Reload and leave requests from the API.
     pub control: mpsc::Receiver<Control>,
     http: Vec<ListenAddress>,
     https: Vec<ListenAddress>,
@@ -177,7 +175,7 @@ fn give_token(access: &AccessControl, definitions: &mut Definitions) {
 }
 
 impl Agent {
-    /// Binds, recovers, starts.
+    /// Binds the sockets, recovers the stored state and starts the background tasks.
     ///
     /// # Errors
     /// [`AgentError`].
@@ -252,12 +250,12 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Where the HTTP API really listens.
+    /// The bound HTTP addresses.
     pub fn http_addresses(&self) -> &[ListenAddress] {
         &self.http
     }
 
-    /// Where it really listens with TLS.
+    /// The bound HTTPS addresses.
     pub fn https_addresses(&self) -> &[ListenAddress] {
         &self.https
     }
@@ -267,7 +265,7 @@ impl Agent {
         &self.dns
     }
 
-    /// What this agent registered.
+    /// The local services and checks.
     pub fn local(&self) -> &LocalHandle {
         &self.api.local
     }
@@ -285,7 +283,7 @@ impl Agent {
         }
     }
 
-    /// Resolves with the reason when the agent can't go on: its Raft has stopped by itself.
+    /// Resolves with the cause if Raft stops unexpectedly.
     pub fn broken(&self) -> BoxFuture<'static, String> {
         match self.server().map(|server| server.consensus.clone()) {
             Some(consensus) => Box::pin(async move { consensus.stopped().await }),
@@ -293,7 +291,7 @@ impl Agent {
         }
     }
 
-    /// Follows these watches and no others from now on.
+    /// Replaces the running watches.
     pub fn watch(&mut self, watches: Vec<Watch>) {
         self.watches = JoinSet::new();
         for watch in watches {
@@ -301,7 +299,7 @@ impl Agent {
         }
     }
 
-    /// Renders these templates and no others from now on. Those that stay as they are go on.
+    /// Replaces the running templates, unless they are unchanged.
     pub async fn render(&mut self, settings: Option<agent_template::Settings>) {
         if let (Some(running), Some(settings)) = (&self.templates, &settings)
             && running.are(settings).await
@@ -317,7 +315,7 @@ impl Agent {
         }
     }
 
-    /// Has these plugins and no others from now on. Versions that serve go on serving.
+    /// Replaces the plugin declarations. Loaded versions keep running.
     pub async fn declare_plugins(&mut self, declared: Declared) {
         let Some(plugins) = &self.api.plugins else { return };
         plugins.declare(declared);
@@ -488,7 +486,7 @@ async fn start_dns(
     agent_dns::start(options).await.map_err(AgentError::Dns)
 }
 
-/// Joins the pool of this data centre with what this agent registered.
+/// Joins the pool of this datacenter with what this agent registered.
 async fn start_gossip(
     settings: &Settings,
     env: &Env,

@@ -37,51 +37,51 @@ use crate::config::{self, Config, Resources, UnixSockets};
 /// The settings of one agent.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Who it is.
+    /// The node's identity.
     pub identity: AgentIdentity,
-    /// Bounds and habits of the HTTP API.
+    /// HTTP API limits and settings.
     pub limits: Limits,
-    /// What of it may change while the agent runs.
+    /// The HTTP API settings that a reload can change.
     pub adjustable: Adjustable,
     /// Where the HTTP API listens.
     pub http: Vec<ListenAddress>,
-    /// Where it listens, too, if that works.
+    /// An additional HTTP address, bound if possible.
     pub http_besides: Option<SocketAddr>,
-    /// Where it listens with TLS.
+    /// The HTTPS listen addresses.
     pub https: Vec<ListenAddress>,
-    /// The certificates for that.
+    /// The HTTPS certificates.
     pub https_tls: PortTlsSettings,
     /// The certificates between agents.
     pub agent_tls: AgentTlsSettings,
-    /// The one that the data centre's own authority gave this agent, if it was invited.
+    /// The certificate from the built-in CA, if the agent was invited.
     pub issued: Option<IssuedCertificate>,
     /// Owner and mode of the Unix sockets among them.
     pub unix_sockets: UnixSockets,
     /// Where DNS listens; empty switches it off.
     pub dns_addresses: Vec<SocketAddr>,
-    /// Where it listens, too, if that works.
+    /// An additional DNS address, bound if possible.
     pub dns_besides: Option<SocketAddr>,
     /// Where DNS listens for encrypted questions.
     pub encrypted_dns: EncryptedAddresses,
     /// How DNS answers.
     pub dns: DnsConfig,
-    /// Where servers reach this one.
+    /// The advertised RPC address.
     pub rpc_address: SocketAddr,
     /// Where its RPC listens.
     pub rpc_bind: SocketAddr,
     /// How many servers form a new cluster together; zero when this one does alone or joins one.
     pub expect: usize,
-    /// When servers get a vote, and when dead ones go, until an operator says otherwise.
+    /// The autopilot settings that apply until an operator replaces them.
     pub autopilot: AutopilotConfig,
-    /// Whether it becomes a data centre of one when its disk knows of none.
+    /// Whether the server bootstraps a single-server cluster if it has no Raft state.
     pub elects_itself: bool,
-    /// Raft's clock.
+    /// Raft timeouts.
     pub timing: Timing,
     /// How long a write or read waits for a leader, or for a server to answer.
     pub hold_time: Duration,
-    /// Other data centres.
+    /// WAN federation.
     pub wan: WanSettings,
-    /// What is copied from other data centres.
+    /// The key prefixes to replicate from other datacenters.
     pub replicate: Vec<Rule>,
     /// The LAN pool.
     pub gossip: gossip::PoolSettings,
@@ -91,27 +91,27 @@ pub struct Settings {
     pub definitions: Definitions,
     /// Where the Raft log and definitions registered over HTTP are kept; `None` keeps nothing.
     pub data_dir: Option<PathBuf>,
-    /// How metrics are called, and which are shown.
+    /// Metric naming and filters.
     pub metrics: Naming,
-    /// Where they are sent.
+    /// The collectors that metrics are sent to.
     pub collectors: Vec<Collector>,
-    /// Whose containers are registered as services, and how.
+    /// Registration of containers as services.
     pub containers: Containers,
     /// Scheduled backups, if enabled.
     pub backup: Option<BackupSettings>,
     /// Whether it runs the proxies of its own services.
     pub runs_sidecars: bool,
-    /// What the authority of the service mesh begins with, as JSON.
+    /// The initial mesh CA configuration, as JSON.
     pub mesh_authority: Option<Secret>,
     /// The invitation among the addresses to join.
     pub invitation: Option<Invitation>,
-    /// Entries of the mesh that are written where there are none of their names.
+    /// Config entries to create if they do not exist.
     pub mesh_entries: Vec<Value>,
-    /// Who may do what.
+    /// ACL settings.
     pub access: AccessSettings,
-    /// What it takes of the host.
+    /// The resource limits of the profile.
     pub resources: Resources,
-    /// How much memory may be resident, in bytes, before things are given up; `None` leaves that to the kernel.
+    /// The resident memory limit, in bytes, that load shedding enforces.
     pub memory_bytes_max: Option<u64>,
 }
 
@@ -153,12 +153,12 @@ fn shown(config: &Config) -> Map<String, Value> {
 }
 
 impl Settings {
-    /// What is copied from other data centres.
+    /// What is copied from other datacenters.
     pub(super) fn replication(&self) -> Replication {
         Replication::new(self.replicate.clone(), self.access.copied_from(), self.entries_from())
     }
 
-    /// The data centre that has the configuration entries of all, if this is another one with a service mesh. Where access control is on, that one
+    /// The datacenter that has the configuration entries of all, if this is another one with a service mesh. Where access control is on, that one
     /// has the tokens as well: others would not count there.
     fn entries_from(&self) -> Option<&str> {
         let has_mesh = self.mesh_authority.is_some();
@@ -166,7 +166,7 @@ impl Settings {
         Some(self.access.primary.as_str()).filter(|primary| has_mesh && counts_there && !primary.is_empty())
     }
 
-    /// What a configuration means. `seed` spreads checks and syncs in time.
+    /// Derives the settings from a configuration. `seed` randomizes the timing of checks and syncs.
     pub fn of(config: &Config, node_id: String, definitions: Definitions, seed: u64) -> Settings {
         let rpc_port = config.network.ports.server.unwrap_or(0);
         let identity = AgentIdentity {
@@ -234,7 +234,7 @@ impl Settings {
         }
     }
 
-    /// Who asks for certificates.
+    /// The identity under which this agent requests certificates.
     pub fn applicant(&self) -> Applicant {
         let AgentIdentity { node_name, server, .. } = &self.identity;
         Applicant { node: node_name.clone(), server: *server, server_name: self.agent_tls.server_name() }
@@ -315,7 +315,7 @@ fn who(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdentity {
     }
 }
 
-/// Where other data centres are, and where this server is to them.
+/// Where other datacenters are, and where this server is to them.
 fn wan_of(config: &Config) -> WanSettings {
     let port = config.network.ports.serf_wan.filter(|_| config.server.enabled).unwrap_or(0);
     WanSettings {

@@ -28,34 +28,34 @@ use agent_local::plugin::Declared;
 use agent_runtime::telemetry::{Level, SyslogOptions};
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
-/// Everything an operator decides, checked.
+/// The validated configuration of an agent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// Who the agent is.
+    /// The node's name, ID and metadata.
     pub identity: NodeIdentity,
-    /// Where it listens and what it tells others.
+    /// Listen and advertise addresses.
     pub network: NetworkConfig,
-    /// Whether it is a server, and how that one starts.
+    /// The server role and its bootstrap mode.
     pub server: Server,
-    /// How the first leader cares for the servers; its indexes are zero.
+    /// The initial autopilot settings; their indexes are zero.
     pub autopilot: AutopilotConfig,
-    /// `-dev`: a lone server that keeps nothing.
+    /// `-dev`: a single in-memory server.
     pub dev: bool,
-    /// Whether files are read again as soon as they change.
+    /// Whether a change to a configuration file triggers a reload.
     pub auto_reload: bool,
-    /// The folder for state; `None` only in `-dev` without one.
+    /// The data directory; `None` only with `-dev`.
     pub data_dir: Option<PathBuf>,
     /// The file that holds the process id.
     pub pid_file: Option<PathBuf>,
     /// DNS policy, domains and recursors.
     pub dns: DnsConfig,
-    /// Bounds of requests.
+    /// Request limits and timeouts.
     pub limits: Limits,
     /// Request rate limits.
     pub rates: RateLimits,
-    /// Access control.
+    /// ACL settings.
     pub access: AccessSettings,
-    /// Habits of the HTTP API.
+    /// HTTP API settings.
     pub http: Http,
     /// The web UI.
     pub web_ui: WebUi,
@@ -63,33 +63,33 @@ pub struct Config {
     pub https_tls: PortTlsSettings,
     /// Certificates between agents.
     pub agent_tls: AgentTlsSettings,
-    /// How long those hold that the data centre's own authority signs.
+    /// The lifetime of the agent certificates that the built-in CA issues.
     pub certificate_lifetime: Duration,
-    /// Habits of health checks.
+    /// Health check settings.
     pub checks: Checks,
     /// Plugins.
     pub plugins: Plugins,
-    /// Services of containers.
+    /// Registration of containers as services.
     pub containers: Containers,
     /// Scheduled backups, if enabled.
     pub backup: Option<BackupSettings>,
     /// Whether the agent runs the proxies of its own services (`connect.sidecars`).
     pub runs_sidecars: bool,
-    /// What the authority of the service mesh begins with (`connect.ca_config`): an object as JSON, by the names of the API.
+    /// The initial mesh CA configuration (`connect.ca_config`), as JSON with the API's field names.
     pub mesh_authority: Option<Secret>,
-    /// Entries of the mesh that are written where there are none of their names.
+    /// Config entries to create if they do not exist.
     pub mesh_entries: Vec<Value>,
     /// Settings that restrict the mesh and peering.
     pub mesh_switches: MeshSwitches,
-    /// What it takes of the host (`profile`).
+    /// The resource limits of the `profile`.
     pub resources: Resources,
     /// Logs.
     pub log: Log,
-    /// What signals do.
+    /// Shutdown behavior.
     pub leave: Leave,
-    /// The pool of this data centre's agents.
+    /// LAN gossip.
     pub gossip: Gossip,
-    /// Other data centres.
+    /// WAN federation.
     pub wan: Wan,
     /// Metrics.
     pub telemetry: Telemetry,
@@ -97,14 +97,14 @@ pub struct Config {
     pub unix_sockets: UnixSockets,
 }
 
-/// Who the agent is.
+/// The node's name, ID and metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
     /// The node's name.
     pub node_name: String,
-    /// The node's UUID in lower case; `None` when one is to be found in the data folder or made up.
+    /// The node's UUID in lower case; `None` to read it from the data directory or generate it.
     pub node_id: Option<String>,
-    /// The data centre, lower case.
+    /// The datacenter, lower case.
     pub datacenter: String,
     /// Metadata of the node.
     pub node_meta: BTreeMap<String, String>,
@@ -112,31 +112,31 @@ pub struct NodeIdentity {
     pub tagged_addresses: BTreeMap<String, String>,
 }
 
-/// Plugins and what they share.
+/// Plugin settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plugins {
-    /// Those this agent runs, by name.
+    /// The declared plugins, by name.
     pub declared: Declared,
-    /// What all runs may take together, in bytes (`plugin_memory_max`).
+    /// The memory limit of all plugin runs together, in bytes (`plugin_memory_max`).
     pub memory_bytes_max: u64,
-    /// Who must have signed what is published and run; empty for nobody (`plugin_trust`).
+    /// The keys that may sign published plugins (`plugin_trust`); empty requires no signature.
     pub trusted: Vec<PublicKey>,
 }
 
-/// Where the agent listens and what it tells others.
+/// Listen and advertise addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkConfig {
     /// For traffic between agents; may be unspecified.
     pub bind: IpAddr,
-    /// What other agents are told; never unspecified.
+    /// The advertised address; never unspecified.
     pub advertise: IpAddr,
-    /// Whether that will do only until the host has an address that others reach.
+    /// Whether these addresses are temporary, until the host has a routable one.
     pub is_fallback: bool,
     /// The HTTP API; empty when it is off.
     pub http: Vec<ListenAddress>,
     /// The HTTP API with TLS; empty when it is off.
     pub https: Vec<ListenAddress>,
-    /// The other loopback address for it, used where that works; `None` where the addresses were written.
+    /// The IPv6 loopback address for HTTP, bound if possible; `None` if addresses are configured explicitly.
     pub http_besides: Option<SocketAddr>,
     /// DNS over UDP and TCP; empty when it is off.
     pub dns: Vec<SocketAddr>,
@@ -161,26 +161,26 @@ pub struct Ports {
     pub server: Option<u16>,
     /// LAN gossip.
     pub serf_lan: Option<u16>,
-    /// Other data centres.
+    /// WAN federation.
     pub serf_wan: Option<u16>,
-    /// The first and the last for proxies that services ask for.
+    /// The first and last port that is assigned to sidecar proxies.
     pub sidecars: (u16, u16),
 }
 
-/// Whether the agent is a server, and how that one starts.
+/// The server role and its bootstrap mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// It is one.
+    /// Whether the agent is a server.
     pub enabled: bool,
-    /// It elects itself alone.
+    /// Whether it may elect itself leader of a new cluster.
     pub bootstrap: bool,
-    /// It waits for this many servers; zero when it does not.
+    /// The number of servers to wait for before the first election; zero if unset.
     pub bootstrap_expect: u32,
     /// Stretches Raft's timeouts, 1 to 10.
     pub raft_multiplier: u32,
 }
 
-/// Bounds of requests.
+/// Request limits and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of a KV value.
@@ -193,48 +193,48 @@ pub struct Limits {
     pub http_conns_per_client_max: usize,
     /// How long a blocking query may wait.
     pub query_time_max: Duration,
-    /// How long a blocking query waits that does not say.
+    /// The wait time of a blocking query that specifies none.
     pub query_time_default: Duration,
     /// The shortest TTL of a session.
     pub session_ttl_min: Duration,
     /// How long a write or read waits for a leader, or for a server to answer.
     pub rpc_hold_timeout: Duration,
-    /// How much memory may be resident, in bytes, before things are given up (`limits.memory`).
+    /// The resident memory limit, in bytes, that load shedding enforces (`limits.memory`).
     pub memory_bytes_max: Option<u64>,
 }
 
-/// Habits of the HTTP API.
+/// HTTP API settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Http {
-    /// Headers of every answer.
+    /// Headers added to every response.
     pub response_headers: BTreeMap<String, String>,
     /// Path prefixes that are answered with 403.
     pub block_endpoints: Vec<String>,
-    /// Who may write; empty for everybody.
+    /// The networks that may call write endpoints; empty allows all.
     pub allow_write_http_from: Vec<Cidr>,
-    /// Other data centres' nodes and services are named by the addresses that are tagged `wan`.
+    /// Whether remote nodes and services are returned with their `wan` tagged addresses.
     pub translate_wan_addrs: bool,
 }
 
 /// The web UI.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WebUi {
-    /// The one in the binary is served.
+    /// Whether the built-in UI is served.
     pub enabled: bool,
-    /// A folder with the files of another one, which is served instead.
+    /// A directory with a custom UI to serve instead.
     pub dir: Option<PathBuf>,
-    /// The path that it is below, with a slash at both ends.
+    /// The URL path of the UI, with a slash at both ends.
     pub content_path: String,
 }
 
-/// Habits of health checks.
+/// Health check settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checks {
     /// Script checks from files may run.
     pub scripts_from_files: bool,
     /// Script checks registered over HTTP may run.
     pub scripts_from_http: bool,
-    /// How long a changed output alone may wait before it is synced.
+    /// How long a sync is deferred if only a check's output has changed.
     pub update_interval: Duration,
     /// Bytes kept of an output.
     pub output_bytes_max: usize,
@@ -245,43 +245,43 @@ pub struct Checks {
 /// Logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Log {
-    /// The least level.
+    /// The lowest level to log.
     pub level: Level,
     /// Lines are JSON.
     pub json: bool,
-    /// A file, or a folder when it ends with a slash.
+    /// A file, or a directory when it ends with a slash.
     pub file: Option<PathBuf>,
-    /// A new file is begun at this size; zero for never.
+    /// The size at which the file is rotated; zero for no limit.
     pub rotate_bytes: u64,
-    /// A new file is begun after this time.
+    /// The age at which the file is rotated.
     pub rotate_duration: Duration,
     /// Old files kept: 0 keeps all, negative none.
     pub rotate_files_max: i64,
-    /// Lines also go to syslog, marked like this.
+    /// The syslog facility and tag, if syslog is enabled.
     pub syslog: Option<SyslogOptions>,
 }
 
-/// What signals do.
+/// Shutdown behavior.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leave {
     /// SIGTERM leaves gracefully.
     pub on_terminate: bool,
-    /// SIGINT does not.
+    /// SIGINT stops the agent without leaving.
     pub skip_on_interrupt: bool,
-    /// How long a server still answers once the others do without it.
+    /// How long a server keeps serving requests after it has left.
     pub drain_time: Duration,
 }
 
-/// The pool of this data centre's agents.
+/// LAN gossip settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Gossip {
     /// The address it listens on, where that is not [`NetworkConfig::bind`].
     pub bind: Option<IpAddr>,
-    /// How fast it runs.
+    /// Probe and broadcast timing.
     pub timing: Timing,
     /// Networks members may come from; empty for everywhere.
     pub allowed: Vec<Cidr>,
-    /// The key that packets are sealed with, unless there is a file of keys.
+    /// The gossip key, unless there is a keyring file.
     pub key: Option<Key>,
     /// Plain packets are refused while there is a key.
     pub verify_incoming: bool,
@@ -295,41 +295,41 @@ pub struct Gossip {
     pub rejoin_after_leave: bool,
     /// Addresses to join at the start, one of which must answer.
     pub start_join: Vec<String>,
-    /// Addresses to join as soon as one answers.
+    /// Addresses to join with retries.
     pub retry_join: RetryJoin,
-    /// What lets this agent in, if it was invited. Its servers are among those to join.
+    /// The agent's invitation, if any. Its servers are included in `retry_join`.
     pub invitation: Option<Invitation>,
 }
 
-/// Other data centres.
+/// WAN federation settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wan {
-    /// The address it listens on for them, where that is not [`NetworkConfig::bind`].
+    /// The WAN listen address, if it differs from [`NetworkConfig::bind`].
     pub bind: Option<IpAddr>,
-    /// The address they are told, where that is not [`NetworkConfig::advertise`].
+    /// The advertised WAN address, if it differs from [`NetworkConfig::advertise`].
     pub advertise: Option<IpAddr>,
-    /// Their servers, or invitations of theirs.
+    /// Server addresses or invitations of other datacenters.
     pub join: Vec<String>,
-    /// The longest pause between two attempts to reach one.
+    /// The maximum backoff between connection attempts.
     pub retry_interval: Duration,
     /// Networks that WAN connections may come from; empty for all (`serf_wan_allowed_cidrs`).
     pub allowed: Vec<Cidr>,
-    /// What is copied from them.
+    /// The key prefixes to replicate.
     pub replicate: Vec<Rule>,
 }
 
-/// Services of containers.
+/// Registration of containers as services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Containers {
-    /// Where the engine listens that runs them; `None` registers none.
+    /// The container engine's socket; `None` disables registration.
     pub socket: Option<PathBuf>,
-    /// The address of all their services; empty for where each is published.
+    /// The address to register for every service; empty for the published address.
     pub address: String,
-    /// Services are where containers reach each other.
+    /// Whether to register container addresses instead of published ones.
     pub internal: bool,
-    /// Only those with a name of their own are registered.
+    /// Whether to register only containers that set `SERVICE_NAME`.
     pub explicit: bool,
-    /// Tags that all of them have.
+    /// Tags added to every service.
     pub tags: Vec<String>,
     /// The ACL token that they are registered with; empty for the default token.
     pub token: Secret,
@@ -338,23 +338,23 @@ pub struct Containers {
 /// Metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Telemetry {
-    /// Gauges are not called after the host.
+    /// Whether gauge names omit the host name.
     pub disable_hostname: bool,
-    /// What every name begins with.
+    /// The prefix of every metric name.
     pub prefix: String,
     /// Name prefixes that are kept.
     pub allow: Vec<String>,
     /// Name prefixes that are dropped.
     pub block: Vec<String>,
-    /// What no prefix matches is kept.
+    /// Whether metrics that match no prefix are kept.
     pub keep_unmatched: bool,
-    /// Where a statsd is, with its port.
+    /// The statsd address, with its port.
     pub statsd: Option<String>,
     /// The same for statsite.
     pub statsite: Option<String>,
     /// The same for the collector of Datadog.
     pub dogstatsd: Option<String>,
-    /// What that is told with every metric.
+    /// Tags added to every Datadog metric.
     pub dogstatsd_tags: Vec<String>,
 }
 

@@ -64,22 +64,22 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// A configuration that may be used.
+/// A valid configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Loaded {
     /// The values.
     pub config: Config,
-    /// What an operator should know: files skipped, keys without effect.
+    /// Warnings for the operator, such as skipped files and ignored keys.
     pub warnings: Vec<String>,
     /// Services and checks, in the order of the files.
     pub definitions: Definitions,
-    /// What is watched, in the order of the files.
+    /// The watches, in file order.
     pub watches: Vec<Watch>,
-    /// Files that are rendered; nothing when there is no template.
+    /// The template settings; `None` if there are no templates.
     pub templates: Option<agent_template::Settings>,
 }
 
-/// How configuration files are written, whatever their names.
+/// The format of configuration files, overriding their extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// HCL version 1, or JSON in a file that begins with `{`.
