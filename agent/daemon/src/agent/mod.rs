@@ -67,6 +67,8 @@ use templates::Templates;
 
 /// The parts of the outside world that are not in [`Env`], because only the agent as a whole uses them.
 pub struct Parts {
+    /// Stores the Raft log.
+    pub disks: Arc<dyn Disks>,
     /// Runs health checks.
     pub prober: Arc<dyn Prober>,
     /// The plugins it may run; `None` where there can't be any (the simulator).
