@@ -1,6 +1,6 @@
 //! Ranges of IP addresses in CIDR notation, with the meaning of Go's `net.ParseCIDR` and `IPNet.Contains`.
 //!
-//! An IPv4 address written as IPv6 counts as IPv4, and so does a range of such addresses. No range holds both kinds.
+//! IPv4-mapped IPv6 addresses and ranges are treated as IPv4. No range contains both address families.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,9 +1,7 @@
-//! Text as people save it: the bytes of a file or of a request as a string.
+//! Decodes the bytes of a file or request to a string.
 //!
-//! Owns which encodings are read: UTF-8 and UTF-16, with or without the byte
-//! order mark that Windows puts in front. Any other is refused, with the place
-//! where it shows. For texts in a notation (HCL, JSON, expressions), never for
-//! values: those are bytes, and stay as they are.
+//! Accepts UTF-8 and UTF-16, with or without a byte order mark. Other encodings are rejected with the position of the
+//! error. Use this for HCL, JSON and expressions, never for KV values, which are opaque bytes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -38,7 +36,7 @@ impl fmt::Display for DecodeError {
                 write!(out, "line {line}, column {column}: byte 0x{byte:02X} is not UTF-8; save the text as UTF-8")
             }
             DecodeError::NotUtf16 { line, column } => {
-                write!(out, "line {line}, column {column}: half a character of UTF-16; save the text as UTF-8")
+                write!(out, "line {line}, column {column}: incomplete UTF-16 character; save the text as UTF-8")
             }
             DecodeError::Utf32 => out.write_str("the text is UTF-32; save it as UTF-8"),
         }
@@ -160,8 +158,8 @@ mod tests {
                 "line 3, column 2: byte 0x80 is not UTF-8; save the text as UTF-8",
             ),
             (b"cut short: \xe2\x82".to_vec(), "line 1, column 12: byte 0xE2 is not UTF-8; save the text as UTF-8"),
-            (half_a_pair, "line 2, column 3: half a character of UTF-16; save the text as UTF-8"),
-            (cut_short, "line 1, column 3: half a character of UTF-16; save the text as UTF-8"),
+            (half_a_pair, "line 2, column 3: incomplete UTF-16 character; save the text as UTF-8"),
+            (cut_short, "line 1, column 3: incomplete UTF-16 character; save the text as UTF-8"),
             (utf32("a = 1"), "the text is UTF-32; save it as UTF-8"),
             (utf32("\u{feff}a = 1"), "the text is UTF-32; save it as UTF-8"),
         ];

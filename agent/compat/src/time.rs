@@ -1,7 +1,6 @@
 //! Monotonic time as a value.
 //!
-//! Owns the one time type that machines accept; never reads a clock. The
-//! daemon turns its runtime's clock into an [`Instant`] before it calls in.
+//! State machines never read a clock. Their drivers convert the runtime's clock to an [`Instant`] and pass it in.
 
 use std::ops::Add;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! Which services a container has: what is published, by the labels and environment names that registrator knows.
+//! Derives services from a container's published ports, using registrator's labels and environment variables.
 //!
-//! [`Container`] is what the Engine API says of one. Each published port becomes a registration as a client would send it, so that one
-//! path decodes and judges them all. `SERVICE_80_NAME` is about port 80 alone, `SERVICE_NAME` about all ports; what stands for
-//! nothing here becomes metadata.
+//! [`Container`] is the Engine API's description. Each published port becomes an ordinary registration body, so all
+//! registrations share one decoder and validator. `SERVICE_80_NAME` applies only to port 80, and `SERVICE_NAME` to all
+//! ports. Unknown attributes become service metadata.
 
 use std::collections::BTreeMap;
 
@@ -270,9 +270,9 @@ fn split(text: &str) -> Vec<String> {
     let mut rest = text.chars().peekable();
     while let Some(next) = rest.next() {
         match next {
-            '\\' if rest.peek() == Some(&',') => parts.last_mut().expect("it has one").extend(rest.next()),
+            '\\' if rest.peek() == Some(&',') => parts.last_mut().expect("parts is never empty").extend(rest.next()),
             ',' => parts.push(String::new()),
-            _ => parts.last_mut().expect("it has one").push(next),
+            _ => parts.last_mut().expect("parts is never empty").push(next),
         }
     }
     parts.retain(|part| !part.is_empty());

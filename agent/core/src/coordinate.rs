@@ -1,10 +1,8 @@
-//! Network coordinates: a map on which distance is round-trip time.
+//! Network coordinates, in which distance estimates round-trip time.
 //!
-//! Vivaldi (Dabek and others, SIGCOMM 2004) with the additions Consul's page
-//! "Network Coordinates" names: eight dimensions and a height, an adjustment
-//! from a window of recent errors, gravity towards the origin, and a median
-//! over the last samples of each peer. Owns one member's place and how probes
-//! move it; never probes.
+//! Implements Vivaldi (Dabek et al., SIGCOMM 2004) with the additions on Consul's "Network Coordinates" page: 8
+//! dimensions and a height, an adjustment from recent errors, gravity toward the origin, and a median filter per peer.
+//! Updates one member's coordinate from probe results; sends no probes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! When checks changed, as far as this server has seen it: what "failing for 12 min" and pictures of the last hour are made of.
+//! The history of check status changes on this server, for the web UI's durations and timelines.
 //!
-//! It is kept in memory alone and is no part of the replicated state: a server that starts knows what its log still has. The
-//! times are those of the proposals.
+//! The history is in memory and is not replicated. After a restart it covers only the entries still in the Raft log.
+//! Timestamps come from the proposals.
 
 use std::sync::Arc;
 

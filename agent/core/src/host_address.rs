@@ -1,7 +1,6 @@
-//! Which of its addresses a host tells others, when nobody wrote one down.
+//! Chooses the advertise address when none is configured.
 //!
-//! Pure: the addresses of a moment in, a choice out. Where they come from, and
-//! what an agent does when a better one appears, is the daemon's business.
+//! The caller supplies the host's current addresses and handles later changes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,4 @@
-//! `${...}` in what people write: the names that binding rules give, and the templates of prepared queries.
+//! `${...}` interpolation for binding rules and prepared query templates.
 
 use std::fmt;
 

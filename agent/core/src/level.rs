@@ -1,9 +1,9 @@
-//! Levels: which commands and messages the agents of a data centre understand.
+//! Feature levels: the commands and messages that all agents in a datacenter support.
 //!
-//! Each release that brings new ones has the next level. To an older agent they are damaged, and an older server that
-//! finds one in the log cannot follow it any more. So each agent tells its level in its gossip tags, and nobody writes
-//! or sends what is above the level of the data centre. That one is replicated: it rises when somebody wants it to and
-//! all understand it, and it never goes back. An older server that comes later is not let in.
+//! Each release that adds commands or messages has a new level. An older agent cannot decode them, and an older server
+//! cannot apply a log that contains one. Each agent therefore advertises its level in its gossip tags, and uses nothing
+//! above the datacenter's level. That level is replicated and never decreases. It rises when an agent requests it and
+//! all agents support it. Older servers are then rejected.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,7 @@
-//! What an agent gives up, and in which order, as its memory nears the limit it was given.
+//! Load shedding levels for an agent that approaches its memory limit.
 //!
-//! A machine without a clock: it is told how much is resident and says what is to be done differently. What was given
-//! up comes back only when memory has fallen clearly below the mark that took it, so nothing flaps. Measuring and
-//! doing are the daemon's.
+//! The caller measures resident memory and acts on the resulting level. A level ends only when memory falls well below
+//! its threshold, which prevents flapping.
 
 /// What is given up. Each level includes those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

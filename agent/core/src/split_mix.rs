@@ -1,6 +1,6 @@
-//! SplitMix64: numbers that look random and follow from a seed, so that the same run can be repeated.
+//! SplitMix64, a seeded pseudorandom generator for reproducible runs.
 //!
-//! For spreading and jitter, never for secrets. The simulator's traces depend on the exact sequence.
+//! Use it for shuffling and jitter, never for secrets. The simulator's traces depend on the exact sequence.
 
 /// The sequence of a seed.
 #[derive(Clone, Debug)]

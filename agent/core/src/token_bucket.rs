@@ -1,4 +1,4 @@
-//! A token bucket: the rule behind every rate limit.
+//! The token bucket behind every rate limit.
 
 use crate::Instant;
 

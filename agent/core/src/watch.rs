@@ -1,9 +1,7 @@
-//! Who waits for what: the registry behind blocking queries.
+//! The subscription registry behind blocking queries.
 //!
-//! Owns the set of *watched* topics; knows nothing of tables nobody watches, so
-//! a write costs what it touches that somebody waits for. Used through
-//! [`crate::store::Store`]. Never sleeps and never wakes a task itself: it says
-//! which tickets are due.
+//! Only watched topics are tracked, so the cost of a write depends on the watched topics that it touches. The registry
+//! returns the tickets that are due; [`crate::store::Store`] wakes their tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

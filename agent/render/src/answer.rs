@@ -1,7 +1,7 @@
-//! How what a template reads is asked of the HTTP API, and what the answers are to templates.
+//! Maps template dependencies to HTTP API requests, and responses to template values.
 //!
-//! The same questions go to lictor and to Consul. What one answer can't give (the name of the agent, which data centres
-//! answer) is asked by whoever sends them.
+//! The requests work against both lictor and Consul. The caller resolves anything that takes additional requests, such
+//! as the agent's node name and the reachable datacenters.
 
 use std::collections::BTreeMap;
 
@@ -164,7 +164,8 @@ pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, 
             return Err(format!("Unexpected response code: {status} ({})", text.trim_end()));
         }
     }
-    let json: Json = serde_json::from_slice(body).map_err(|error| format!("the answer is not JSON: {error}"))?;
+    let json: Json =
+        serde_json::from_slice(body).map_err(|error| format!("the response is not valid JSON: {error}"))?;
     let items = || json.as_array().map(Vec::as_slice).unwrap_or_default();
     Ok(match dependency {
         Dependency::Key { .. } => match items().first() {

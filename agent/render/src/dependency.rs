@@ -1,6 +1,6 @@
-//! What a template reads from outside: keys, services, nodes, files.
+//! Template dependencies: keys, services, nodes and files.
 //!
-//! Owns how templates write it (`tag.web@dc2~_agent|passing`) and how messages do. Sends nothing.
+//! Parses their syntax (`tag.web@dc2~_agent|passing`) and formats them for messages.
 
 use std::fmt;
 
@@ -254,7 +254,11 @@ fn tenancy(what: &str, query: &str) -> Result<(), Refusal> {
         match (name.as_str(), value.as_str()) {
             ("ns" | "partition", "" | "default") => {}
             ("ns" | "partition", _) => {
-                return Err(format!("{what}: there is no {name} {}, only \"default\"", go::quote(&value)).into());
+                return Err(format!(
+                    "{what}: {name} {} does not exist; only \"default\" is supported",
+                    go::quote(&value)
+                )
+                .into());
             }
             ("peer" | "sameness-group", _) => return Err(format!("{what}: {name} is not supported yet").into()),
             _ => {
@@ -292,7 +296,7 @@ mod tests {
             (Dependency::key("a/b"), "kv.get(a/b)"),
             (Dependency::key("/a b/c@dc-2?"), "kv.get: invalid format: \"/a b/c@dc-2?\""),
             (Dependency::key("a?ns=default@dc2"), "kv.get(a@dc2)"),
-            (Dependency::key("a?ns=team"), "kv.get: there is no ns \"team\", only \"default\""),
+            (Dependency::key("a?ns=team"), "kv.get: ns \"team\" does not exist; only \"default\" is supported"),
             (Dependency::keys("/app/@dc2"), "kv.list(app/@dc2)"),
             (Dependency::service("web", false), "health.service(web|passing)"),
             (

@@ -1,7 +1,6 @@
-//! Which templates are run again, when what they print counts, and what has to be watched for them.
+//! The state machine that decides when to render templates, when their output is complete, and which data to watch.
 //!
-//! A machine: it is told what has been learned and what time it is. A change runs those templates again that read what
-//! changed, and no others.
+//! The caller supplies dependency values and the time. A change rerenders only the templates that depend on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What `wit/` says, as Rust: generated, not written.
+//! Rust bindings generated from `wit/`.
 
 #![allow(missing_docs)]
 

@@ -1,6 +1,6 @@
-//! What renderers read, as the daemon provides it: the Rust side of the interface `catalog` in `wit/render.wit`.
+//! The host side of the `catalog` interface in `wit/render.wit`, through which renderers read data.
 //!
-//! A read is recorded before it is made, so that what failed is also known.
+//! Each read is recorded before it starts, so failed reads are tracked too.
 
 use std::pin::Pin;
 

@@ -1,13 +1,14 @@
-//! Compiled code: the cache of what this host compiled, and the only `unsafe` of the workspace.
+//! The cache of compiled code, and the only `unsafe` in the workspace.
 //!
-//! wasmtime can't check compiled code, which is native: whoever makes it decides what this process does. [`trusted`], [`own`] and
-//! [`Cache::load`] are sound because each takes only what this program made itself:
-//! - [`own`]: what the compiler returned a moment ago, in memory;
-//! - [`Cache::load`]: a file under `<folder>/<digest>-<engine>.cwasm` with an HMAC-SHA256 at its end, under a key in the same folder that only this
-//!   user can read, over its name and content. The MAC is checked over the open file and the code is mapped from that same open file,
-//!   so a file put in its place meanwhile is never mapped. Files are written under another name and renamed, never in place. Someone who
-//!   can change an open file of this user can also trace this process, so nothing is given away by mapping it;
-//! - [`trusted`]: what the operator vouches for, see [`crate::Host::load_trusted`].
+//! wasmtime cannot validate native code, so its author controls this process. Each loader is sound because it accepts
+//! only code of known origin:
+//!
+//! - [`own`] takes the compiler's output directly from memory.
+//! - [`Cache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
+//!   content. The key is in the same directory, readable only by this user. The MAC is verified and the code is mapped
+//!   through the same open file, so a substituted file is never mapped. Files are replaced by renaming, never written
+//!   in place. An attacker who can modify this user's open files can already trace the process.
+//! - [`trusted`] takes code that the operator trusts; see [`crate::Host::load_trusted`].
 
 #![allow(unsafe_code)]
 
@@ -229,7 +230,7 @@ fn own_folder(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let metadata = fs::metadata(folder)?;
     if metadata.uid() != rustix::process::geteuid().as_raw() {
-        return Err(io::Error::other("the folder belongs to another user"));
+        return Err(io::Error::other("the directory belongs to another user"));
     }
     if metadata.mode() & 0o077 != 0 {
         fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
@@ -246,7 +247,7 @@ fn open_own(path: &Path) -> io::Result<File> {
         metadata.is_file() && metadata.uid() == rustix::process::geteuid().as_raw() && metadata.mode() & 0o022 == 0;
     match own {
         true => Ok(file),
-        false => Err(io::Error::other("it is not a regular file that only this user can write")),
+        false => Err(io::Error::other("the file must be a regular file that only the agent's user can write")),
     }
 }
 
@@ -276,7 +277,7 @@ fn new_key(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Checks the MAC at the end of a file without holding the file in memory.
 fn check_mac(key: &hmac::Key, name: &str, file: &mut File) -> io::Result<()> {
-    let damaged = || io::Error::other("it is damaged, or another program wrote it");
+    let damaged = || io::Error::other("the file is damaged or was written by another program");
     let code = file.metadata()?.len().checked_sub(MAC_BYTES as u64).ok_or_else(damaged)?;
     let mut mac = hmac::Context::with_key(key);
     mac.update(name.as_bytes());

@@ -1,4 +1,4 @@
-//! What a plugin says of itself, held against the rules of `wit/about.wit`.
+//! A plugin's self-description, validated against the rules of `wit/about.wit`.
 
 use crate::LoadError;
 use crate::bindings::exports::lictor::plugin::about;
@@ -69,12 +69,12 @@ pub(crate) fn checked(said: Said) -> Result<Description, LoadError> {
         return bad("name", format!("must be 1 to 64 characters of a-z, 0-9 and -, not {:?}", clipped(&name)));
     }
     if !is_semver(&version) {
-        return bad("version", format!("must have the form of semver.org, such as 1.2.3, not {:?}", clipped(&version)));
+        return bad("version", format!("must be a semantic version such as 1.2.3, not {:?}", clipped(&version)));
     }
     if !is_line(&summary) {
         return bad(
             "summary",
-            format!("must be a line of at most {SUMMARY_MAX} characters, none of them a control character"),
+            format!("must be one line of at most {SUMMARY_MAX} characters, without control characters"),
         );
     }
     let schema = match Schema::parse(&config_schema) {

@@ -1,7 +1,7 @@
-//! The engine's settings and the thread that ticks it.
+//! The wasmtime engine configuration and its epoch thread.
 //!
-//! All of a host's runs share one engine for native code and, once something portable is loaded, one for Pulley's bytecode. An epoch passes
-//! every [`TICK`] that guests hold threads, which is how a spinning guest is interrupted.
+//! A host's runs share one engine for native code. A second engine for Pulley bytecode is created when a portable
+//! plugin is loaded. While guests run, the epoch advances every [`TICK`], which interrupts a guest in a busy loop.
 
 use rustix::io::Errno;
 use rustix::time::{

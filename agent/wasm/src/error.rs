@@ -1,4 +1,4 @@
-//! Why a host cannot be made or a plugin cannot be loaded, in words for the operator.
+//! Errors from creating a host or loading a plugin.
 
 use std::fmt;
 
@@ -57,28 +57,28 @@ impl fmt::Display for LoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             LoadError::NotAComponent(what) => write!(f, "not a WebAssembly component: {what}"),
-            LoadError::TooLarge(max) => write!(f, "larger than the {} a plugin may have", crate::failure::bytes(*max)),
+            LoadError::TooLarge(max) => write!(f, "the file exceeds the plugin size limit of {}", crate::failure::bytes(*max)),
             LoadError::WrongWorld(exports) => {
                 let exports = if exports.is_empty() { "nothing".to_owned() } else { exports.join(", ") };
-                write!(f, "a plugin exports lictor:plugin/about and either lictor:plugin/check or lictor:plugin/renderer; this one exports {exports}")
+                write!(f, "a plugin must export lictor:plugin/about and either lictor:plugin/check or lictor:plugin/renderer; this one exports {exports}")
             }
             LoadError::NewerInterface { asked, ours } => {
-                write!(f, "made for {asked}, and this agent has {ours}: update the agent, or build the plugin against {ours}")
+                write!(f, "the plugin requires {asked}, but this agent provides {ours}: upgrade the agent, or build the plugin against {ours}")
             }
-            LoadError::MissingImport(name) => write!(f, "imports {name}, which this agent does not offer (it has WASI 0.2 and lictor:plugin)"),
+            LoadError::MissingImport(name) => write!(f, "the plugin imports {name}, but this agent provides only WASI 0.2 and lictor:plugin"),
             LoadError::WrongType(why) => write!(f, "an interface has the wrong type: {why}"),
             LoadError::NeedsCompiler => f.write_str(
                 "this build of lictor has no compiler: run `lictor plugin compile --target portable FILE` with the full build \
                  (or --target aarch64 or x86_64 for speed) and use the .cwasm it writes",
             ),
             LoadError::CompiledAhead => f.write_str(
-                "compiled ahead: such a file is native code and is loaded only from a path in this agent's own configuration or with a trusted signature",
+                "a precompiled plugin is native code, so it must have a trusted signature or be loaded from a path in the agent's configuration",
             ),
             LoadError::CompiledForAnother(why) => {
-                write!(f, "compiled ahead, but not usable here ({why}): compile it again with `lictor plugin compile` of this version and for this processor")
+                write!(f, "the precompiled plugin is incompatible with this agent ({why}): recompile it for this CPU with this version of `lictor plugin compile`")
             }
-            LoadError::BadDescription { field, why } => write!(f, "its description is invalid: {field} {why}"),
-            LoadError::Describe(failure) => write!(f, "its describe function failed: {failure}"),
+            LoadError::BadDescription { field, why } => write!(f, "the plugin's description is invalid: {field} {why}"),
+            LoadError::Describe(failure) => write!(f, "the plugin's describe function failed: {failure}"),
             LoadError::DoesNotCompile(why) => write!(f, "damaged, truncated or not valid WebAssembly: {why}"),
         }
     }

@@ -1,6 +1,7 @@
-//! How a run ends that did not end well, in words for the person who reads the check's output.
+//! Failures of a plugin run, as shown in check output.
 //!
-//! What was denied during a run is collected in [`Denials`], since a plugin may swallow the error and trap later: the failure then says both.
+//! [`Denials`] collects the operations denied during a run. A plugin may ignore such an error and trap later, so a
+//! failure reports both.
 
 use std::fmt;
 use std::sync::Mutex;
@@ -43,7 +44,7 @@ impl fmt::Display for Failure {
         write!(f, "{}", self.kind)?;
         match self.denied.as_slice() {
             [] => Ok(()),
-            denied => write!(f, "; before that it {}", denied.join(", and ")),
+            denied => write!(f, "; earlier in this run, the plugin {}", denied.join(", and ")),
         }
     }
 }
@@ -67,14 +68,14 @@ impl fmt::Display for FailureKind {
                 )
             }
             FailureKind::OutOfMemory(limit) => {
-                write!(f, "the plugin asked for more than its {} of memory; raise limits.memory", bytes(*limit))
+                write!(f, "the plugin requested more than its {} of memory; raise limits.memory", bytes(*limit))
             }
             FailureKind::HostOutOfMemory(max) => write!(
                 f,
-                "the plugins running now need more than the {} they may use together; raise plugin_memory_max or run fewer at once",
+                "the running plugins exceed their shared memory limit of {}; raise plugin_memory_max or run fewer at once",
                 bytes(*max)
             ),
-            FailureKind::BrokenPromise(why) => write!(f, "the plugin's result is not usable: {why}"),
+            FailureKind::BrokenPromise(why) => write!(f, "the plugin returned an invalid result: {why}"),
             FailureKind::NotStarted(why) => write!(f, "the plugin could not be started: {why}"),
             FailureKind::Renderer(why) => write!(f, "the renderer reported an error: {why}"),
             FailureKind::WrongWorld(why) => write!(f, "{why}"),

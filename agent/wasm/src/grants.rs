@@ -1,6 +1,6 @@
-//! What a plugin is granted: the `allow` block, parsed once. Each kind has a `parse` whose errors show a right one.
+//! A plugin's permissions, parsed from its `allow` block. Parse errors include a valid example.
 //!
-//! Grants are closed lists: what no entry names is denied. Nothing here opens anything.
+//! Grants are allowlists: anything not listed is denied. This module performs no I/O.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -59,10 +59,10 @@ impl NetworkGrant {
             None => (address, None),
         };
         if !text.starts_with('[') && address.contains(':') {
-            return Err(wrong("an IPv6 address stands in brackets"));
+            return Err(wrong("an IPv6 address must be enclosed in brackets"));
         }
         let address: IpAddr =
-            address.parse().map_err(|_| wrong("the address is not an IP address (a name cannot be granted)"))?;
+            address.parse().map_err(|_| wrong("the address is not an IP address (host names are not allowed)"))?;
         let bits = if address.is_ipv4() { 32 } else { 128 };
         let prefix = prefix.map_or(Some(bits), |prefix| digits(prefix).and_then(|prefix| u8::try_from(prefix).ok()));
         let addresses = prefix
@@ -113,7 +113,7 @@ fn ports_of(text: &str) -> Result<(u16, u16), String> {
         None => port(text).map(|p| (p, p)),
         Some((from, to)) => match (port(from)?, port(to)?) {
             (from, to) if from <= to => Ok((from, to)),
-            _ => Err("the range of ports ends before it begins".to_owned()),
+            _ => Err("the first port of the range is greater than the last".to_owned()),
         },
     }
 }
@@ -135,7 +135,7 @@ impl UrlGrant {
                 "allow.urls {text:?}: {why}; write a URL such as \"https://api.example.com/v1\" or \"http://127.0.0.1:8080\""
             ))
         };
-        let uri: hyper::Uri = text.parse().map_err(|e| wrong(&format!("it is not a URL ({e})")))?;
+        let uri: hyper::Uri = text.parse().map_err(|e| wrong(&format!("not a valid URL ({e})")))?;
         let scheme = uri.scheme_str().ok_or_else(|| wrong("the scheme is missing"))?.to_owned();
         let default = match scheme.as_str() {
             "http" => 80,
@@ -144,14 +144,14 @@ impl UrlGrant {
         };
         let authority = uri.authority().ok_or_else(|| wrong("the host is missing"))?;
         if authority.as_str().contains('@') {
-            return Err(wrong("a user or password does not belong here"));
+            return Err(wrong("the URL must not contain a user or password"));
         }
         let host = canonical_host(authority.host());
         if !is_host(&host) {
             return Err(wrong("the host must be one name or address; wildcards are not supported"));
         }
         if uri.query().is_some() || text.contains('#') {
-            return Err(wrong("a query or fragment cannot be granted, only a path"));
+            return Err(wrong("the URL must not contain a query or fragment"));
         }
         let port = port_of(authority, default).ok_or_else(|| wrong("the port must be 1 to 65535"))?;
         let path = canonical_path(uri.path()).ok_or_else(|| wrong("the path must not contain . or .. segments"))?;
@@ -242,11 +242,11 @@ impl DirectoryGrant {
     pub fn parse(text: &str) -> Result<DirectoryGrant, GrantError> {
         let wrong = |why: &str| {
             GrantError(format!(
-                "allow.directories {text:?}: {why}; write a path such as \"/etc/ssl/certs\", or \"/srv/data=/data\" to show it as /data"
+                "allow.directories {text:?}: {why}; write a path such as \"/etc/ssl/certs\", or \"/srv/data=/data\" to mount it at /data"
             ))
         };
         let (host, guest) = text.split_once('=').unwrap_or((text, text));
-        for (path, whose) in [(host, "the path"), (guest, "the path the plugin sees")] {
+        for (path, whose) in [(host, "the path"), (guest, "the path inside the plugin")] {
             if !path.starts_with('/') {
                 return Err(wrong(&format!("{whose} must be absolute")));
             }
@@ -264,7 +264,7 @@ pub fn environment(name: &str) -> Result<String, GrantError> {
     match plain {
         true => Ok(name.to_owned()),
         false => Err(GrantError(format!(
-            "allow.environment {name:?}: not the name of a variable; write one whole name such as \"REDIS_PASSWORD\" (no patterns)"
+            "allow.environment {name:?}: not a valid variable name; write an exact name such as \"REDIS_PASSWORD\" (no patterns)"
         ))),
     }
 }

@@ -1,4 +1,4 @@
-//! The host: one engine, one linker, one budget of memory, one cache of compiled code. Made once a process and shared.
+//! The plugin host: the engine, linker, memory budget and code cache that a process shares.
 
 use crate::compiled::{self, Cache};
 use crate::engine::{self, Ticker};

@@ -1,7 +1,7 @@
-//! HTTP as a run sees it: requests to granted URLs, each over a connection of its own to an address that was checked.
+//! Outbound HTTP for plugins. Each request must match a granted URL and uses its own connection.
 //!
-//! A name is looked up once and the connection goes to the very address that was checked, so a name that changes in between gains nothing.
-//! Redirects are not followed: the guest sees them, and what they name must be granted too.
+//! A host name is resolved once, and the connection uses the address that was checked, which prevents DNS rebinding.
+//! Redirects are returned to the guest; their targets need a grant too.
 
 use crate::Grants;
 use crate::failure::Denials;
@@ -179,7 +179,7 @@ fn refused(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static 
     let literal = host.parse::<IpAddr>().is_ok_and(|named| named.to_canonical() == ip);
     let localhost = host == "localhost" && ip.is_loopback();
     (is_special(ip) && !literal && !localhost)
-        .then_some("is a loopback, link-local, multicast or unspecified one, which a name must not lead to unless allow.network grants it")
+        .then_some("is loopback, link-local, multicast or unspecified, and is not listed in allow.network")
 }
 
 fn is_special(ip: IpAddr) -> bool {

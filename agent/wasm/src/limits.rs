@@ -1,7 +1,7 @@
-//! What one run may use at most, each with its bounds, and the memory all runs share.
+//! Per-run resource limits and the shared memory budget.
 //!
-//! [`Limits`] comes from the `limits` block of a plugin. [`Budget`] is the host's; a run takes from it as its memory grows and gives back when
-//! its store is dropped, also when it was cancelled. Nothing here measures time: see `run.rs`.
+//! [`Limits`] comes from a plugin's `limits` block. A run draws on the host's [`Budget`] as its memory grows, and
+//! returns the memory when its store is dropped, even on cancellation. `run.rs` enforces the time limits.
 
 use crate::failure::Denials;
 use std::sync::Arc;

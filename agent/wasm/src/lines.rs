@@ -1,4 +1,4 @@
-//! A run's lines: what it logs and what it prints, bounded and without control characters, on their way to the plugin log.
+//! Forwards a run's log and output lines to the plugin log, bounded and without control characters.
 
 use crate::log::{LogLevel, LogLine, PluginLog};
 use bytes::Bytes;
@@ -77,7 +77,7 @@ impl Lines {
             (state.dropped, state.dropped_level)
         };
         if let Some(level) = level {
-            let message = format!("{dropped} more lines are left out: a run may write {LINES_MAX}");
+            let message = format!("{dropped} more lines were dropped: the limit is {LINES_MAX} per run");
             self.log.line(&LogLine { plugin: &self.plugin, subject: &self.subject, level, message: &message });
         }
         dropped

@@ -1,4 +1,5 @@
-//! From a component's bytes to a template that runs are made of: what it is, which world, whether its versions fit, what it says of itself.
+//! Loads a component: validates its format, world, interface versions and description, and prepares it for
+//! instantiation.
 
 use crate::bindings::{TemplateRendererPre, health_check::HealthCheckPre};
 use crate::description::{self, Description, Said};
@@ -42,11 +43,11 @@ pub(crate) fn is_component(bytes: &[u8]) -> Result<(), LoadError> {
     match bytes {
         [] => not("the file is empty"),
         [0, b'a', b's', b'm', 1, 0, 0, 0, ..] => not(
-            "it is a plain WebAssembly module; build it for wasm32-wasip2, or make it a component with `wasm-tools component new`",
+            "the file is a plain WebAssembly module; build it for wasm32-wasip2, or convert it with `wasm-tools component new`",
         ),
         [0, b'a', b's', b'm', _, _, 1, 0, ..] => Ok(()),
-        [0, b'a', b's', b'm', ..] => not("it has the header of an unknown version of WebAssembly, or is cut off"),
-        _ => not("it does not start with the WebAssembly header"),
+        [0, b'a', b's', b'm', ..] => not("the file is truncated or has an unknown WebAssembly version"),
+        _ => not("the file does not start with the WebAssembly header"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Where a plugin's lines go: a trait the daemon implements, so that this crate knows no logger.
+//! The trait through which plugin output is logged, so that this crate needs no logger.
 
 /// Takes the lines of plugins. Called from any thread, must not block.
 pub trait PluginLog: Send + Sync {

@@ -1,4 +1,4 @@
-//! How names become addresses, for sockets and for HTTP: one trait, so that both ask the same and tests can change the answer.
+//! The name resolution trait shared by sockets and HTTP. Tests substitute their own resolver.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};

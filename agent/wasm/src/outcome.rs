@@ -1,4 +1,4 @@
-//! What comes back from a run, with what it cost.
+//! The result and resource usage of a run.
 
 use std::time::Duration;
 

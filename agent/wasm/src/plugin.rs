@@ -1,4 +1,4 @@
-//! A loaded plugin: what it says of itself, and its runs.
+//! A loaded plugin: its description and entry points.
 
 use crate::bindings::exports::lictor::plugin::renderer;
 use crate::catalog::Catalog;
@@ -91,7 +91,7 @@ impl Plugin {
         config: &str,
     ) -> Ran<Result<CheckOutcome, Failure>> {
         let Template::Check(pre) = &self.inner.template else {
-            return not_started(self.wrong_world("renders templates and cannot check"));
+            return not_started(self.wrong_world("is a template renderer and cannot run as a health check"));
         };
         let mut run = match Run::prepare(self.start(grants, limits, subject, None)).await {
             Ok(run) => run,
@@ -115,7 +115,7 @@ impl Plugin {
         catalog: Arc<dyn Catalog>,
     ) -> Ran<Result<Vec<File>, Failure>> {
         let Template::Renderer(pre) = &self.inner.template else {
-            return not_started(self.wrong_world("is a health check and cannot render"));
+            return not_started(self.wrong_world("is a health check and cannot render templates"));
         };
         let mut run = match Run::prepare(self.start(grants, limits, subject, Some(catalog))).await {
             Ok(run) => run,

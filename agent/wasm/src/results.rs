@@ -1,4 +1,4 @@
-//! What guests hand back, held against the rules of `wit/`: cut, left out or refused.
+//! Validates guest results against the rules of `wit/`, and truncates, drops or rejects invalid parts.
 
 use crate::bindings::exports::lictor::plugin::renderer;
 use crate::bindings::health_check::exports::lictor::plugin::check;
@@ -68,12 +68,12 @@ pub(crate) fn files(rendered: Result<Vec<renderer::File>, String>, limits: &Limi
     })?;
     let broken = |why: String| Err(FailureKind::BrokenPromise(why));
     if files.len() > FILES_MAX {
-        return broken(format!("it made {} files, and {FILES_MAX} are allowed", files.len()));
+        return broken(format!("{} files exceed the limit of {FILES_MAX}", files.len()));
     }
     let size: u64 = files.iter().map(|file| (file.path.len() + file.content.len()) as u64).sum();
     if size > limits.files_bytes {
         return broken(format!(
-            "its files have {}, and {} are allowed; raise limits.files",
+            "the files total {}, but the limit is {}; raise limits.files",
             bytes(size),
             bytes(limits.files_bytes)
         ));
@@ -82,12 +82,12 @@ pub(crate) fn files(rendered: Result<Vec<renderer::File>, String>, limits: &Limi
     for renderer::File { path, .. } in &files {
         if !is_plain_path(path) {
             return broken(format!(
-                "it made a file with the path {:?}; a path is relative, without .. or .",
+                "the file path {:?} must be relative and must not contain . or .. segments",
                 crate::lines::clean(path)
             ));
         }
         if !paths.insert(path) {
-            return broken(format!("it made the file {path:?} twice"));
+            return broken(format!("duplicate file path {path:?}"));
         }
     }
     Ok(files.into_iter().map(|renderer::File { path, content }| File { path, content }).collect())

@@ -1,7 +1,7 @@
-//! One run: a fresh store with what is granted, bounded in CPU time, wall time and memory, and what became of it.
+//! One plugin run: a fresh store with the plugin's grants and its limits on CPU time, wall time and memory.
 //!
-//! CPU time is that of the thread around each poll of the run, so waiting is free and a busy neighbour costs nothing. It is looked at when an
-//! epoch passes inside the guest and after each poll.
+//! CPU time is the thread's CPU time during each poll, so waiting and other tasks are not counted. The limit is checked
+//! at each epoch inside the guest and after each poll.
 
 use crate::catalog::Catalog;
 use crate::engine::Ticker;
@@ -202,23 +202,23 @@ fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Line
     let text = error.root_cause().to_string();
     if text.contains("fuel allocated for hostcalls") {
         let max = crate::failure::bytes(HANDED_BYTES_MAX + limits.files_bytes);
-        return FailureKind::BrokenPromise(format!("it passes more than {max} to the agent at once"));
+        return FailureKind::BrokenPromise(format!("more than {max} was passed to the agent in one call"));
     }
     let what = match (trap, error.downcast_ref::<I32Exit>()) {
-        (Some(Trap::StackOverflow), _) => "its call stack overflowed, such as by endless recursion".to_owned(),
+        (Some(Trap::StackOverflow), _) => "stack overflow (possibly infinite recursion)".to_owned(),
         // Guests keep most of their stack in their memory, below its start there is nothing.
         (Some(Trap::MemoryOutOfBounds), _) => {
-            "it accessed memory out of bounds: a bug in the plugin, or endless recursion".to_owned()
+            "out-of-bounds memory access (a bug in the plugin, or infinite recursion)".to_owned()
         }
-        (Some(Trap::UnreachableCodeReached), _) => "it aborted (such as by a panic)".to_owned(),
-        (_, Some(I32Exit(code))) => format!("it exited with code {code} instead of returning"),
+        (Some(Trap::UnreachableCodeReached), _) => "aborted (possibly a panic)".to_owned(),
+        (_, Some(I32Exit(code))) => format!("exited with code {code} instead of returning"),
         (Some(trap), None) => trap.to_string(),
         (None, None) => text,
     };
     let printed = lines.last_printed();
     FailureKind::Trapped(match printed.as_slice() {
         [] => what,
-        printed => format!("{what}; it last printed: {}", printed.join(" | ")),
+        printed => format!("{what}; last output: {}", printed.join(" | ")),
     })
 }
 

@@ -1,6 +1,6 @@
-//! WASI sockets as a run sees them: counted when they are made, connected to granted addresses only, names looked up by the host's [`Lookup`].
+//! WASI sockets for plugins: limited in number, restricted to granted addresses, and resolved through [`Lookup`].
 //!
-//! The count and the lookup replace three interfaces of wasmtime-wasi, which does the rest; the check of each address is its own hook.
+//! Counting and name resolution override 3 interfaces of wasmtime-wasi. Addresses are checked through its hook.
 
 use crate::Grants;
 use crate::failure::Denials;
@@ -38,7 +38,7 @@ impl Opened {
     pub(crate) fn take(&self, denials: &Denials) -> bool {
         let taken = take_one(&self.left);
         if !taken {
-            denials.add(|| format!("was refused more than its {} sockets and requests (limits.sockets)", self.max));
+            denials.add(|| format!("exceeded its limit of {} sockets and requests (limits.sockets)", self.max));
         }
         taken
     }
@@ -47,7 +47,7 @@ impl Opened {
     fn take_name(&self, denials: &Denials) -> bool {
         let taken = take_one(&self.names_left);
         if !taken {
-            denials.add(|| format!("was refused to look up more than {NAMES_MAX} names"));
+            denials.add(|| format!("exceeded its limit of {NAMES_MAX} DNS lookups"));
         }
         taken
     }
@@ -96,7 +96,7 @@ impl Sockets<'_> {
     /// Without any grant no socket can be used, so none is made, and the guest's error says so at once.
     fn may_open(&self) -> Result<(), SocketError> {
         if self.grants.network.is_empty() {
-            self.denials.add(|| "was refused a socket, since allow.network grants nothing".to_owned());
+            self.denials.add(|| "was refused a socket because allow.network is empty".to_owned());
             return Err(ErrorCode::AccessDenied.into());
         }
         match self.opened.take(self.denials) {
@@ -176,7 +176,7 @@ impl ip_name_lookup::Host for Sockets<'_> {
         self.wasi.table.get(&network)?;
         if self.grants.network.is_empty() {
             self.denials.add(|| {
-                format!("was refused to look up {}, since allow.network grants nothing", crate::lines::clean(&name))
+                format!("was refused a DNS lookup of {} because allow.network is empty", crate::lines::clean(&name))
             });
             return Err(ErrorCode::AccessDenied.into());
         }

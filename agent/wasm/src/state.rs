@@ -1,4 +1,4 @@
-//! What a run's store holds, and the linker that gives a component its imports: made once an engine, used by all runs.
+//! The per-run store data, and the linker that provides a component's imports. All runs on an engine share one linker.
 
 use crate::bindings::{catalog, logging};
 use crate::catalog::{Catalog, Read};
@@ -84,10 +84,12 @@ impl RunState {
     /// Notes a read, unless there were too many.
     fn read(&mut self, read: Read) -> Result<Arc<dyn Catalog>, catalog::Failure> {
         if self.reads.len() >= READS_MAX && !self.reads.contains(&read) {
-            return Err(catalog::Failure::Invalid(format!("a render may read at most {READS_MAX} different things")));
+            return Err(catalog::Failure::Invalid(format!(
+                "a renderer can make at most {READS_MAX} distinct catalog reads per run"
+            )));
         }
         self.reads.insert(read);
-        let none = || catalog::Failure::Denied("a health check reads no catalog".to_owned());
+        let none = || catalog::Failure::Denied("a health check plugin cannot read the catalog".to_owned());
         self.catalog.clone().ok_or_else(none)
     }
 }

@@ -112,7 +112,7 @@ pub fn pack_files(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
     compress::on_all_cores(&mut packed, |out| {
         for (name, bytes) in files {
             if name.len() > NAME_BYTES_MAX {
-                return Err(io::Error::other(format!("{name} is too long a name for an archive")));
+                return Err(io::Error::other(format!("the file name {name} is too long for a snapshot archive")));
             }
             head(out, name, bytes.len() as u64)?;
             out.write_all(bytes)?;
@@ -185,7 +185,7 @@ pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T
             return Err(format!("the snapshot is damaged: {name} does not match SHA256SUMS"));
         }
     }
-    let meta = serde_json::from_slice(&meta).map_err(|error| format!("meta.json of the snapshot: {error}"))?;
+    let meta = serde_json::from_slice(&meta).map_err(|error| format!("invalid meta.json in the snapshot: {error}"))?;
     Ok(Archive { meta, state })
 }
 
@@ -211,7 +211,9 @@ pub fn verify(from: impl Read) -> Result<u64, String> {
     })?;
     match archive.is_ours() {
         true => archive.state,
-        false => Err("the snapshot is Consul's and cannot be restored here: use `lictor import-consul`".to_owned()),
+        false => {
+            Err("this is a Consul snapshot and cannot be restored directly: use `lictor import-consul`".to_owned())
+        }
     }
 }
 

@@ -1,7 +1,7 @@
-//! Compresses on all cores.
+//! Parallel gzip compression.
 //!
-//! What is written is cut into pieces, and each becomes a gzip member of its own: whoever reads such a file sees one whole. Each core has one
-//! thread, which keeps the memory that compressing takes.
+//! The input is split into chunks, and each becomes a gzip member. Readers decode the members as one stream. There is
+//! one thread per core, and each reuses its compression buffers.
 
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};

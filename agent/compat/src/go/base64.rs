@@ -1,6 +1,6 @@
-//! Base64 as Go's standard decoder takes it: line breaks are skipped, bits after the last byte are ignored.
+//! Base64 decoding that matches Go: line breaks and trailing bits are ignored.
 //!
-//! The library decodes; positions in the texts of mistakes are counted here, in Go's way.
+//! The `base64` crate decodes; this module computes the error positions that Go would report.
 
 use base64::Engine;
 use base64::alphabet::STANDARD;

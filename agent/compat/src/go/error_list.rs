@@ -1,4 +1,4 @@
-//! Several mistakes in one text, as Consul prints them (the format of `hashicorp/go-multierror`).
+//! Formats several errors as one message, like `hashicorp/go-multierror`.
 
 use std::fmt::Display;
 

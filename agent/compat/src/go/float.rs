@@ -1,4 +1,4 @@
-//! Numbers with a fraction as Go's `strconv.FormatFloat` writes them.
+//! Formats floating-point numbers like Go's `strconv.FormatFloat`.
 
 /// How a number is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Patterns as Go's `path.Match` reads them: `*` and `?` stand for anything but a slash, `[a-z]` for one of several characters.
+//! Glob patterns of Go's `path.Match`: `*` and `?` match anything except a slash, and `[a-z]` is a character class.
 
 /// Whether a text is of a pattern. A pattern that is malformed matches nothing.
 #[must_use]

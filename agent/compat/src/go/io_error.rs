@@ -1,4 +1,4 @@
-//! Errors of the operating system in Go's words.
+//! Formats operating system errors like Go.
 
 use std::io::{Error, ErrorKind};
 

@@ -1,7 +1,6 @@
-//! What is wrong with a JSON text, in the words of Go's decoder.
+//! Translates `serde_json` errors to the messages of Go's JSON decoder.
 //!
-//! Clients print these texts and scripts match them. The text was read by `serde_json`, whose errors say where and why
-//! in other words.
+//! Clients print these messages and scripts match on them.
 
 use serde_json::Value;
 

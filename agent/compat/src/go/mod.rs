@@ -1,4 +1,4 @@
-//! Go's notations, which Consul's clients and users know: one file for each.
+//! Go's formats and error messages, which Consul's clients depend on. Each file implements one format.
 
 pub mod base64;
 mod boolean;

@@ -1,4 +1,4 @@
-//! Integers as Go's `strconv` reads them, and the texts of its mistakes.
+//! Parses integers like Go's `strconv`, with the same error messages.
 
 use std::fmt;
 use std::num::IntErrorKind;

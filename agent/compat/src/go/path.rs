@@ -1,4 +1,4 @@
-//! Paths with slashes as Go's package `path` shortens and joins them.
+//! Cleans and joins slash-separated paths like Go's `path` package.
 
 /// The shortest path that means the same: `a//b/../c/` is `a/c`, and an empty one is `.`.
 #[must_use]

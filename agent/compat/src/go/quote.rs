@@ -1,4 +1,4 @@
-//! Strings in quotes, as Go's `strconv` writes and reads them.
+//! Quotes and unquotes strings like Go's `strconv`.
 
 /// `text` in double quotes (`%q`): what cannot be seen is escaped.
 #[must_use]

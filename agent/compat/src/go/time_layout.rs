@@ -1,6 +1,6 @@
-//! Times written by an example, as Go's `Time.Format` takes it: `2006-01-02 15:04:05`.
+//! Formats times with a Go layout such as `2006-01-02 15:04:05`.
 //!
-//! Always in UTC. The calendar is jiff's.
+//! Times are always in UTC. `jiff` provides the calendar.
 
 use std::fmt::Write;
 

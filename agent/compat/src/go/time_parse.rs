@@ -1,4 +1,4 @@
-//! Times read by an example such as `2006-01-02 15:04:05`, as Go's `time.Parse` does.
+//! Parses times with a layout such as `2006-01-02 15:04:05`, like Go's `time.Parse`.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;

@@ -1,7 +1,7 @@
-//! Paths and queries of URLs as Go's `net/url` escapes them, and reads them back.
+//! Escapes and unescapes URL paths and queries like Go's `net/url`.
 //!
-//! In a path a plus sign is a plus sign, in a query it is a space. Clients compare what is written here, and users
-//! read it in error texts.
+//! A plus sign is literal in a path and means a space in a query. Clients compare the escaped form, and it appears in
+//! error messages.
 
 /// A path with everything escaped that Go escapes in one (`URL.EscapedPath`). Slashes stay.
 #[must_use]

@@ -1,4 +1,4 @@
-//! UUIDs in text form as HashiCorp's `go-uuid` takes them: 36 characters, of any version.
+//! Validates UUID strings like HashiCorp's `go-uuid`: 36 characters, any version.
 
 /// Why `text` is no UUID; `None` when it is one.
 #[must_use]

@@ -1,7 +1,6 @@
-//! Text to tokens: identifiers, literals, heredocs and punctuation of HCL 1.
+//! The HCL 1 lexer: identifiers, literals, heredocs and punctuation.
 //!
-//! Owns escapes, number notations and comments; knows nothing of what may
-//! follow what. Line and column of every token are kept for messages.
+//! Handles escapes, number formats and comments. Each token has its line and column for error messages.
 
 use serde_json::Number;
 
@@ -243,7 +242,7 @@ impl<'a> Lexer<'a> {
         let marker = self.bump_while(|next| next == '_' || next.is_alphanumeric());
         self.bump_while(|next| next == '\r');
         if marker.is_empty() || self.bump() != Some('\n') {
-            return Err(start.error("heredoc needs a marker and then a new line"));
+            return Err(start.error("a heredoc must start with a marker followed by a newline"));
         }
         let mut lines = Vec::new();
         loop {
@@ -272,7 +271,7 @@ fn is_blank(character: char) -> bool {
 /// The error about a character that begins nothing. It is shown, by its number if it can't be seen.
 fn illegal(character: char, place: Place) -> ParseError {
     let cure = match character {
-        '\'' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => ": write text in straight double quotes",
+        '\'' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => ": enclose strings in straight double quotes",
         _ => "",
     };
     place.error(format!("illegal char {character:?}{cure}"))

@@ -1,14 +1,11 @@
 //! HCL 1 and JSON documents as one tree of [`serde_json::Value`].
 //!
-//! Consul's configuration files and ACL rules are written in HCL version 1,
-//! which HCL 2 parsers refuse in practice (several attributes on one line,
-//! quoted keys, octal numbers), so the language is read here. This module only
-//! knows the notation: which keys exist and what they mean is the reader's.
+//! Consul's configuration files and ACL rules use HCL 1. HCL 2 parsers reject common parts of it: several attributes on
+//! one line, quoted keys and octal numbers. This module handles only syntax; the caller interprets the keys.
 //!
-//! A block is an object; the labels of a block are objects around it
-//! (`service "web" {}` is `{"service": {"web": {}}}`). A key written several
-//! times becomes an array when its values are objects or arrays, else the last
-//! one stays. A reader that expects one object should also take an array of one.
+//! A block becomes an object, and each label adds a level: `service "web" {}` is `{"service": {"web": {}}}`. A repeated
+//! key becomes an array if its values are objects or arrays; otherwise the last value wins. A caller that expects one
+//! object should also accept an array of one.
 
 mod lexer;
 mod parser;
@@ -96,7 +93,7 @@ pub fn parse_json(text: &str) -> Result<Value, ParseError> {
 fn check_size(text: &str) -> Result<(), ParseError> {
     match text.len() {
         0..=SIZE_BYTES_MAX => Ok(()),
-        size => Err(without_place(format!("{size} bytes are more than the {SIZE_BYTES_MAX} allowed"))),
+        size => Err(without_place(format!("the document has {size} bytes; the limit is {SIZE_BYTES_MAX}"))),
     }
 }
 

@@ -1,7 +1,6 @@
-//! Tokens to a tree: attributes, blocks with labels, lists.
+//! The HCL 1 parser: attributes, labeled blocks, lists and repeated keys.
 //!
-//! Owns what may follow what and how repeated keys are folded. Recursion is
-//! bounded by [`DEPTH_MAX`], so no input can exhaust the stack.
+//! Recursion is bounded by [`DEPTH_MAX`], so no input can exhaust the stack.
 
 use serde_json::{Map, Value};
 

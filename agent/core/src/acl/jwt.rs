@@ -1,4 +1,4 @@
-//! Proofs of an identity that somebody else has signed: JSON web tokens, by the public keys of an auth method.
+//! Verifies JSON Web Tokens against the public keys of an auth method.
 
 use std::collections::BTreeMap;
 
@@ -94,7 +94,7 @@ pub fn check_settings(settings: &Map<String, Value>) -> Result<(), String> {
         return Err(format!("{names} must be set for type \"jwt\""));
     }
     if let Some(name) = sources[1..].iter().find(|name| is_set(name)) {
-        return Err(format!("{name} is not supported: write the public keys into JWTValidationPubKeys"));
+        return Err(format!("{name} is not supported: list the public keys in JWTValidationPubKeys"));
     }
     for name in ["ClockSkewLeeway", "ExpirationLeeway", "NotBeforeLeeway"] {
         leeway_s(settings, name, 0)?;
@@ -159,7 +159,7 @@ pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Res
         return Err("missing jwt".to_owned());
     }
     if token.len() > TOKEN_BYTES_MAX {
-        return Err(format!("error parsing token: it is longer than {TOKEN_BYTES_MAX} bytes"));
+        return Err(format!("error parsing token: the token is longer than {TOKEN_BYTES_MAX} bytes"));
     }
     // Earlier versions stored auth methods without this check.
     check_types(settings)?;
@@ -169,17 +169,17 @@ pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Res
     };
     let object =
         |part: &str| -> Option<Map<String, Value>> { serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok() };
-    let header = object(header).ok_or_else(|| parse("its header is not JSON"))?;
+    let header = object(header).ok_or_else(|| parse("the header is not valid JSON"))?;
     // RFC 7515, section 4.1.11: a critical extension must be understood, and none is implemented.
     if header.contains_key("crit") {
         return Err(parse("critical header extensions (crit) are not supported"));
     }
-    let claims = object(payload).ok_or_else(|| parse("its claims are not JSON"))?;
-    let signature = URL_SAFE_NO_PAD.decode(signed).map_err(|_| parse("its signature is not base64"))?;
+    let claims = object(payload).ok_or_else(|| parse("the claims are not valid JSON"))?;
+    let signature = URL_SAFE_NO_PAD.decode(signed).map_err(|_| parse("the signature is not valid base64"))?;
     let algorithm = header.get("alg").and_then(Value::as_str).unwrap_or_default();
     let supported = texts(settings.get("JWTSupportedAlgs"));
     if !supported.is_empty() && !supported.iter().any(|name| name == algorithm) {
-        return Err(format!("the token is signed by {algorithm:?}, and JWTSupportedAlgs does not have that"));
+        return Err(format!("the token's signing algorithm {algorithm:?} is not listed in JWTSupportedAlgs"));
     }
     let message = &token[..token.len() - signed.len() - 1];
     let is_valid = |key: Key| key.algorithm == algorithm && key.key.verify(message.as_bytes(), &signature).is_ok();
@@ -252,7 +252,7 @@ fn leeway_s(settings: &Map<String, Value>, name: &str, usual_s: u64) -> Result<u
         Some(Value::String(text)) => text.parse().or_else(|_| duration::parse(text)).ok(),
         Some(number) => number.as_i64(),
     };
-    match ns.ok_or_else(|| format!("error decoding config: {name} is no duration: write \"30s\""))? {
+    match ns.ok_or_else(|| format!("error decoding config: {name} must be a duration such as \"30s\""))? {
         0 => Ok(usual_s),
         ..0 => Ok(0),
         ns => Ok(ns.unsigned_abs() / duration::SECOND.unsigned_abs()),
@@ -387,7 +387,7 @@ mod tests {
         assert!(check(json!({"JWTValidationPubKeys": ["x"]})).contains("JWTValidationPubKeys[0]"));
         assert!(check(json!({"Nope": 1})).ends_with("has invalid keys: Nope"));
         assert!(check(json!({"JWTValidationPubKeys": ["x"], "ClockSkewLeeway": "soon"})).contains("ClockSkewLeeway"));
-        assert!(check(json!({"JWKSURL": "https://x"})).contains("write the public keys"));
+        assert!(check(json!({"JWKSURL": "https://x"})).contains("list the public keys"));
     }
     /// As Consul 1.8.7 judges them.
     #[test]

@@ -1,4 +1,4 @@
-//! What somebody gets who logs in: the binding rules of an auth method, for the identity that it vouches for.
+//! Evaluates an auth method's binding rules to find the roles and identities that a login receives.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
-//! Access control: what rules allow.
+//! ACLs: rules, tokens and authorization.
 //!
-//! People write [`rules`] and give them to tokens, which are kept as [`record`]s. [`resolve`] makes the [`Rights`] of a token of
-//! them and of [`templated`] policies, which answer for a resource by its name. [`effect`] authorizes writes.
-//! Who logs in gets a token by [`login`], for a proof that [`jwt`] verifies.
+//! Operators write [`rules`] and link them to tokens, which are stored as [`record`]s. [`resolve`] merges a token's
+//! rules and [`templated`] policies into its [`Rights`]. [`effect`] authorizes writes. [`login`] grants a token for a
+//! credential that [`jwt`] has verified.
 
 pub mod effect;
 pub mod enforcement;

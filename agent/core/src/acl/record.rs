@@ -1,8 +1,8 @@
-//! What servers keep of access control, as documents: tokens, policies, roles, auth methods and binding rules.
+//! Stored ACL records: tokens, policies, roles, auth methods and binding rules.
 //!
-//! A document has the members that Consul's API shows, without what its frame says already: the id, the name (of a token its
-//! secret), indexes and the end. Links to policies and roles are ids. One whose policy or role is gone means nothing, so nothing
-//! has to be changed when those are removed. What is built in has a document only once it was changed.
+//! Each is a document with the fields of Consul's API, except those in the document header: the ID, the name (a token's
+//! secret), the indexes and the expiration time. Links to policies and roles are IDs. A dangling link grants nothing,
+//! so a deletion needs no cleanup. A built-in record is stored only after it has been modified.
 
 use serde_json::{Map, Value};
 

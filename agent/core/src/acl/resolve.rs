@@ -1,4 +1,4 @@
-//! From a secret to the rights of its token.
+//! Resolves a secret to its token's permissions.
 
 use std::collections::BTreeSet;
 

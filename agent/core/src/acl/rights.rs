@@ -1,4 +1,4 @@
-//! The rights of a token: all its rules, so that they answer quickly.
+//! A token's permissions: its merged rules, indexed for fast lookup.
 
 use serde::{Deserialize, Serialize};
 

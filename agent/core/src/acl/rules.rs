@@ -1,4 +1,4 @@
-//! Rules as people write them: `key_prefix "app/" { policy = "read" }`, in HCL or JSON.
+//! Parses ACL rules such as `key_prefix "app/" { policy = "read" }` from HCL or JSON.
 //!
 //! Keywords and policy values are case-insensitive, as in Consul. An unknown resource grants nothing; [`validate`]
 //! rejects one that denies something, because that restriction would not be enforced.

@@ -1,4 +1,4 @@
-//! Templated policies: built-in rules for what is often needed, most of them with a place for a name.
+//! Templated policies: built-in rules for common cases. Most take a name as a variable.
 
 use super::rules::{Grant, Kind, Rule, write};
 use Grant::{Read, Write};
@@ -29,22 +29,22 @@ pub const NODE: &str = "builtin/node";
 pub const TEMPLATES: [Template; 6] = [
     Template {
         name: "builtin/api-gateway",
-        about: "An API gateway, which registers itself and finds what it leads to",
+        about: "Allows an API gateway to register itself and discover its backends",
         rules: &[(Kind::Node, ALL, Read), (Kind::Service, ALL, Read), (Kind::Service, PLACE, Write)],
     },
     Template {
         name: "builtin/dns",
-        about: "Questions by DNS, also for prepared queries",
+        about: "Allows DNS lookups, including prepared queries",
         rules: &[(Kind::Node, ALL, Read), (Kind::Service, ALL, Read), (Kind::Query, ALL, Read)],
     },
     Template {
         name: NODE,
-        about: "The agent of a node, which registers it and finds services",
+        about: "Allows an agent to register its node and discover services",
         rules: &[(Kind::Node, PLACE, Write), (Kind::Service, ALL, Read)],
     },
     Template {
         name: "builtin/nomad-client",
-        about: "A Nomad client, which registers the services of its jobs",
+        about: "Allows a Nomad client to register the services of its jobs",
         rules: &[
             (Kind::Agent, ALL, Read),
             (Kind::Node, ALL, Read),
@@ -54,7 +54,7 @@ pub const TEMPLATES: [Template; 6] = [
     },
     Template {
         name: "builtin/nomad-server",
-        about: "A Nomad server, which makes tokens for its jobs",
+        about: "Allows a Nomad server to create tokens for its jobs",
         rules: &[
             (Kind::Acl, ALL, Write),
             (Kind::Agent, ALL, Read),
@@ -64,7 +64,7 @@ pub const TEMPLATES: [Template; 6] = [
     },
     Template {
         name: SERVICE,
-        about: "A service, which registers itself and its proxy and finds others",
+        about: "Allows a service to register itself and its proxy, and to discover other services",
         rules: &[
             (Kind::Service, PLACE, Write),
             (Kind::Service, "{{.Name}}-sidecar-proxy", Write),

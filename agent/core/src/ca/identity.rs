@@ -1,7 +1,7 @@
-//! Who a certificate stands for, and what he may ask of a server on the port between agents.
+//! Certificate identities and their permissions on the RPC port.
 //!
-//! A [`Principal`] is made of the names of a certificate that TLS has verified already. [`may`] is the whole table of
-//! rights. Reads no certificates, and knows nothing of ACL tokens, which say what a request may touch beyond this.
+//! A [`Principal`] is derived from the names in a certificate that TLS has verified. [`may`] is the complete permission
+//! table. ACL tokens restrict requests further and are checked separately.
 
 use std::fmt;
 

@@ -1,7 +1,6 @@
-//! The newest answers that a client agent was given, for as long as no server can be reached.
+//! A cache of the latest responses, which a client agent serves while no server is reachable.
 //!
-//! Owns how much is kept: a bounded number of bytes, of which those that were
-//! asked for longest ago go first. What the answers are it does not know.
+//! The cache is bounded in bytes and evicts the least recently used entry. Values are opaque.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! When a question that was not answered may be asked again: nothing may be carried out twice.
+//! Decides whether a request without a response can be retried. No write may be applied twice.
 
 /// Whether the same may be asked of another server. `may_be_done` says that the last one may have acted upon it, and that only its
 /// answer was lost.

@@ -1,9 +1,7 @@
-//! Which server a client agent asks, and which one next.
+//! The order in which a client agent tries the servers.
 //!
-//! Servers come from gossip. Each client has an order of its own, so that the
-//! clients of a data centre spread over the servers without talking about it;
-//! a server that did not answer goes to the end until the order is made afresh.
-//! Asks nobody itself: `daemon/src/client` does.
+//! Servers are discovered by gossip. Each client shuffles them independently, which spreads the load without
+//! coordination. An unresponsive server moves to the end until the next shuffle. `agent-cluster` sends the requests.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -93,7 +91,7 @@ impl ServerList {
 
     /// When to step again, and why.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
-        self.rebalance_at.map(|at| (at, "servers that failed may be asked again"))
+        self.rebalance_at.map(|at| (at, "failed servers can be retried"))
     }
 
     /// The servers, the one to ask first in front. Those that gossip does not hear are the last resort.

@@ -101,12 +101,12 @@ mod kind {
 pub fn read(state: &[u8]) -> Result<Saved, String> {
     let mut reader = Reader::new(state);
     let head = reader.item().filter(|head| head.get("LastIndex").is_some());
-    head.ok_or("it is no state of Consul's servers: it does not begin with an index")?;
+    head.ok_or("not a Consul server state: the index header is missing")?;
     let mut saved = Saved::default();
     let mut ca_records = Vec::new();
     let mut number = 1_usize;
     while let Some(kind) = reader.byte() {
-        let record = reader.item().ok_or_else(|| format!("record {number} of the state is damaged or cut off"))?;
+        let record = reader.item().ok_or_else(|| format!("record {number} of the state is corrupt or truncated"))?;
         match kind {
             kind::CA_ROOT | kind::CA_PROVIDER | kind::CA_CONFIG => ca_records.push((kind, record)),
             _ => saved.take(kind, &record),
@@ -194,8 +194,8 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
         kind::REGISTRATION if has("PeerName") => ("catalog records of peers", "Node"),
         kind::KEY if is_binary("Key") => ("keys whose names are not UTF-8", "Key"),
         kind::SESSION => ("sessions", "Name"),
-        kind::QUERY if has("Session") => ("queries of sessions", "Name"),
-        kind::TOKEN if has("AuthMethod") => ("tokens of logins", "AccessorID"),
+        kind::QUERY if has("Session") => ("prepared queries bound to a session", "Name"),
+        kind::TOKEN if has("AuthMethod") => ("tokens created by login", "AccessorID"),
         kind::TOKEN if has("ExpirationTime") => ("tokens that expire", "AccessorID"),
         kind::TOKEN if has("Rules") => ("legacy tokens", "AccessorID"),
         kind::LEGACY_TOKEN => ("legacy tokens", "Name"),
@@ -311,7 +311,7 @@ mod tests {
         assert_eq!(saved.keys, [Key { key: "a/b".to_owned(), value: b"hello".to_vec(), flags: 0 }]);
         assert_eq!((saved.queries.len(), saved.skipped["sessions"].len()), (1, 1));
         assert!(saved.registrations.iter().any(|found| found["Service"]["Port"] == 5432));
-        assert!(read(&SMALL[..SMALL.len() - 1]).is_err_and(|reason| reason.contains("cut off")));
+        assert!(read(&SMALL[..SMALL.len() - 1]).is_err_and(|reason| reason.contains("truncated")));
         assert!(read(b"hello").is_err());
     }
 

@@ -1,4 +1,4 @@
-//! MessagePack as Consul writes it: texts and bytes look alike.
+//! Reads Consul's MessagePack, which encodes strings and byte arrays alike.
 
 use std::collections::BTreeMap;
 

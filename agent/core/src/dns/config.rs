@@ -1,4 +1,4 @@
-//! What an operator decides about DNS answers. Plain values; reading them is the daemon's business.
+//! Settings for DNS answers. The daemon reads them from the configuration.
 
 use std::collections::BTreeMap;
 

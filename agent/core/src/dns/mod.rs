@@ -1,10 +1,9 @@
 //! DNS: names, lookups and policy, without sockets or packets.
 //!
-//! [`name`] reads what a question asks for, [`answer`] answers it from a state
-//! snapshot in small record types of its own, [`trim`] keeps the answer within
-//! what the client can take. [`share`] is what answers about a service can be made of again and again.
-//! [`recursor`] says where other servers are found. `agent-daemon` owns packets, sockets and recursion. Behaviour is
-//! Consul 1.8's; random choices come in as a seed.
+//! [`name`] parses a question, [`answer`] answers it from a state snapshot, and [`trim`] applies the client's size
+//! limit. [`share`] holds the cacheable parts of service answers. [`recursor`] tracks upstream server addresses.
+//! `agent-dns` handles packets, sockets and recursion. Behavior matches Consul 1.8. The caller seeds all random
+//! choices.
 //!
 //! ```text
 //! question -> name::parse -> Question -> answer::answer(View) -> Answer -> trim -> packet

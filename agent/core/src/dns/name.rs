@@ -1,4 +1,4 @@
-//! Reads what a name asks for.
+//! Parses a DNS name into a lookup.
 //!
 //! ```text
 //! [tag.]name.service[.dc].domain    _name._tag[.service][.dc].domain    name.node[.dc].domain

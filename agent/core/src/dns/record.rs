@@ -1,6 +1,6 @@
-//! Answers before they are encoded: the few record types this server gives out.
+//! The record types that this server returns, before encoding.
 //!
-//! Names are text without the final dot.
+//! Names are strings without the trailing dot.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,6 +1,6 @@
-//! Other DNS servers that are asked: how they are written, where they were found, and when to look again.
+//! Upstream DNS servers: address syntax, resolved addresses, and when to resolve them again.
 //!
-//! Looking up names is the daemon's business, and so is the clock.
+//! The caller performs the lookups and supplies the time.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

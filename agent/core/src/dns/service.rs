@@ -1,4 +1,4 @@
-//! Answers about services: which instances are healthy, in which order, and what is said about each.
+//! Service lookups: selects and orders healthy instances, and builds their records.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

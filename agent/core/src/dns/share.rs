@@ -1,10 +1,8 @@
-//! Answers about a service before chance and limits had their say: what each instance would add.
+//! The cacheable part of a service answer: the records that each instance contributes (its share).
 //!
-//! As long as the service's index does not move, the same question has the
-//! same shares, so they can be kept. An answer made of them is the one of
-//! [`super::answer`]: shares in random order, without repetitions, cut to size.
-//! Only what depends on nothing but the service and the policy has shares:
-//! names without healthy instances, and instances at a host name, have none.
+//! Shares stay valid until the service's index changes. Shuffling, deduplicating and trimming them gives the same
+//! result as [`super::answer`]. They exist only for answers that depend solely on the service and the DNS settings,
+//! which excludes services without healthy instances and instances whose address is a host name.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

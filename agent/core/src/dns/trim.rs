@@ -1,10 +1,8 @@
-//! Keeps an answer within what the client can take.
+//! Trims an answer to the client's size limit.
 //!
-//! Answers are left out from the end (their order is random anyway), and with
-//! them the additional records that only they point to. What stands in the
-//! additional section for a trimmed answer is one record per name, as in Consul.
-//! Aliases in front of addresses don't count as answers: without the end of their
-//! chain they are of no use, so whoever gets less is told to ask over TCP.
+//! Records are in random order, so they are dropped from the end, along with additional records that only they refer
+//! to. As in Consul, a trimmed answer has one additional record per name. CNAMEs that precede addresses are not counted
+//! as answers. An incomplete CNAME chain is useless, so the client is then told to retry over TCP.
 
 use std::collections::BTreeMap;
 

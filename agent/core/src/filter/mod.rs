@@ -1,12 +1,10 @@
-//! The filter language of `?filter=` (go-bexpr as Consul 1.8 speaks it).
+//! The `?filter=` language: go-bexpr as used by Consul 1.8.
 //!
-//! [`parser`] reads the text, [`schema`] says which selectors each family of
-//! records has and which operators they take, [`record`] reads them off the
-//! records of [`crate::state::tables`]; here an expression is checked against
-//! its family and evaluated. Error texts are Consul's. Knows nothing of HTTP.
+//! [`parser`] parses an expression, [`schema`] lists the selectors and operators of each record family, and [`record`]
+//! reads selector values from [`crate::state::tables`]. This module validates and evaluates expressions. Error messages
+//! match Consul's.
 //!
-//! Text comes from outside: its length, its nesting and the size of its
-//! regular expressions are bounded.
+//! Expressions are untrusted: their length, nesting depth and regular expression size are bounded.
 
 mod parser;
 mod record;

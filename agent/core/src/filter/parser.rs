@@ -1,10 +1,8 @@
-//! Reads the text of a filter.
+//! Parses a filter expression.
 //!
-//! The grammar is a PEG, and clients see how far it got: a refusal names the
-//! position furthest right and everything that could have stood there. So the
-//! functions below follow the grammar rule by rule and note every terminal
-//! that did not match, also in branches that were given up. Parsing takes time
-//! linear in the text (alternatives that start alike share their start).
+//! The grammar is a PEG. A syntax error reports the furthest position reached and every token expected there. The
+//! parser therefore follows the grammar rule by rule and records each failed terminal, including those in abandoned
+//! branches. Alternatives share common prefixes, so parsing takes linear time.
 //!
 //! ```text
 //! or       = and { _ "or" _ and }          not      = "not" _ not / group

@@ -1,8 +1,7 @@
-//! Reads selectors off the records of [`crate::state::tables`].
+//! Reads selector values from the records of [`crate::state::tables`].
 //!
-//! Records don't hold their data centre (there is one per catalog), so rows
-//! carry it. Paths were checked against [`super::schema`]; a path nothing here
-//! knows reads as unset.
+//! Records do not store their datacenter, so the row types add it. Paths have been validated against [`super::schema`];
+//! an unknown path reads as unset.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

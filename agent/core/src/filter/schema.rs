@@ -1,7 +1,7 @@
-//! Which selectors each family of records has, and which operators they take.
+//! The selectors of each record family, and the operators that they support.
 //!
-//! The names are the keys of Consul's JSON. What is not listed here (indexes,
-//! check definitions, opaque proxy configuration) can't be selected there either.
+//! Selector names are Consul's JSON field names. Consul also cannot select the fields omitted here: indexes, check
+//! definitions and opaque proxy configuration.
 
 use super::parser::Operator;
 

@@ -1,8 +1,6 @@
-//! Local health: how far we trust our own timing.
+//! Lifeguard's local health multiplier (arXiv 1707.00788, section IV.A).
 //!
-//! Lifeguard's local health multiplier (arXiv 1707.00788, section IV.A). A
-//! member whose probes fail for reasons of its own grows patient instead of
-//! accusing others.
+//! A member whose probes fail for local reasons extends its timeouts instead of suspecting other members.
 
 use std::time::Duration;
 

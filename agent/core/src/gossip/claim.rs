@@ -1,9 +1,8 @@
-//! Two members that claim one name or one node id.
+//! Resolves conflicts between two members that claim the same name or node ID.
 //!
-//! Who has it keeps it for as long as it is there. So it is asked, by datagrams
-//! and by a stream, when somebody else claims what it has: a host that was
-//! replaced, or has another address than before, then takes its own place at
-//! once. Whoever waits for our answer meanwhile gets it afterwards.
+//! The current holder wins while it is reachable, so a conflict triggers a probe over UDP and TCP. This lets a replaced
+//! or readdressed host take over its old entry immediately. Responses to pending joins are delayed until the probe
+//! ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
-//! What a pool is told at start: who we are, how fast it runs, whom it lets in.
+//! Gossip pool configuration: the local identity, timing and admission rules.
 //!
-//! Owns the timing profiles and the formulas that turn a pool's size into
-//! times and counts. The numbers are those Consul publishes for its LAN and
-//! WAN pools; the formulas are memberlist's. Never looks at a member.
+//! Defines the timing profiles and the formulas that scale them with the pool size. The values are those that Consul
+//! documents for its LAN and WAN pools; the formulas are memberlist's.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

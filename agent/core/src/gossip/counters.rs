@@ -1,7 +1,4 @@
-//! What the machine has done and refused, as numbers.
-//!
-//! The daemon reads them when somebody asks for metrics; nothing is sent
-//! anywhere.
+//! Gossip counters. The agent reads them when metrics are requested.
 
 /// How often things happened since the start. Every number only grows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,12 +1,11 @@
-//! What is around every packet and frame: version, label, and the seal.
+//! The envelope of every packet and frame: version, pool label and encryption.
 //!
 //! ```text
 //! 'L'  version  flags  label length  label  [nonce  ciphertext  tag] or [plain body]
 //! ```
 //!
-//! Everything before the nonce is authenticated with the body, so a packet of
-//! one pool is none of another even under the same key. A frame of a stream
-//! has its length in four bytes before it.
+//! Everything before the nonce is authenticated with the body, so another pool rejects the packet even if it uses the
+//! same key. On a stream, each frame has a 4-byte length prefix.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -61,9 +60,9 @@ pub(super) enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Malformed => write!(formatter, "the answer cannot be decoded"),
+            Refusal::Malformed => write!(formatter, "could not decode the peer's response"),
             Refusal::OtherVersion(version) => {
-                write!(formatter, "the peer speaks version {version} of the gossip protocol")
+                write!(formatter, "the peer uses unsupported gossip protocol version {version}")
             }
             Refusal::OtherPool(label) => write!(formatter, "the peer belongs to another gossip pool: {label}"),
             Refusal::NotEncrypted => write!(formatter, "Encryption is configured but remote state is not encrypted"),

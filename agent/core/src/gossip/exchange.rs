@@ -1,9 +1,8 @@
-//! Full exchanges over streams: joining, the periodic one, and reconnecting.
+//! Full state syncs over streams: on join, periodically, and on reconnect.
 //!
-//! Both sides send all they know and take in what is new to them, so a member
-//! that missed every rumour is right again after one exchange. What is said of
-//! a failed member is heard as a suspicion, so that it can object. Also owns
-//! the streams we open and what their answers mean.
+//! Both sides send and merge their whole member list, so one sync repairs any missed broadcasts. A reported failure is
+//! treated as a suspicion, so that the member can refute it. This module also tracks outbound streams and handles their
+//! responses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -242,7 +241,7 @@ impl Gossip {
                 self.give_up_stream(stream_use, &reason);
             }
             (Ok(Answer::Exchange(_) | Answer::Ack { .. }), stream_use) => {
-                self.give_up_stream(stream_use, "the peer sent an unexpected answer");
+                self.give_up_stream(stream_use, "the peer sent an unexpected response");
             }
         }
     }

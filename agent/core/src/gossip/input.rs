@@ -1,7 +1,6 @@
-//! What goes into the machine and what comes out of it.
+//! The inputs and outputs of the gossip state machine.
 //!
-//! The daemon's loop turns sockets, timers and commands into [`Input`] and
-//! performs every [`Output`]. Nothing here has behaviour.
+//! The driver converts sockets, timers and commands to [`Input`]s and performs every [`Output`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

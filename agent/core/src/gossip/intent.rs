@@ -1,8 +1,8 @@
-//! Leaving, being made to leave, and being forgotten.
+//! Graceful leave, force-leave and reaping.
 //!
-//! Intents carry logical time, so that an old one does no harm to a member that
-//! came back. A member that left is no failed one: nobody tries to reach it.
-//! What is gone for long enough is reaped, or at once when pruned.
+//! Intents carry a Lamport time, so a stale intent cannot affect a member that has rejoined. Unlike a failed member, a
+//! member that left gets no reconnect attempts. Departed members are reaped after a timeout, or immediately when
+//! pruned.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
-//! The keys that packets are sealed with.
+//! The gossip encryption keyring.
 //!
-//! One key is primary and seals; all of them open. A ring without keys means a
-//! pool in plain. The texts of errors are those Consul's clients print. Never
-//! prints a key in a debug text.
+//! The primary key encrypts, and any key decrypts. An empty keyring disables encryption. Error messages match Consul's.
+//! Debug output never includes a key.
 
 use std::fmt;
 

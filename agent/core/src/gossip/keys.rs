@@ -1,9 +1,7 @@
-//! Questions to every member about its keys, and their answers.
+//! Keyring operations across the pool.
 //!
-//! A question is a rumour; answers go straight to who asked. Half-way through
-//! its time, those that have not answered are asked again, and answer, over a
-//! stream. A question is acted upon once, however often it arrives, and an old
-//! one never.
+//! A query is broadcast, and members respond directly to its sender. Halfway through the timeout, the query is resent
+//! over streams to members that have not responded. Each query is applied at most once, and stale queries are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

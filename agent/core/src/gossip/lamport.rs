@@ -1,7 +1,6 @@
-//! Logical time: orders intents and events of members whose clocks disagree.
+//! Lamport clocks, which order intents and events without synchronized wall clocks.
 //!
-//! Lamport, "Time, clocks, and the ordering of events in a distributed
-//! system", 1978. A value, never a real clock.
+//! See Lamport, "Time, clocks, and the ordering of events in a distributed system", 1978.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,10 +1,8 @@
-//! The machine: takes inputs apart, sends packets, and calls the rules.
+//! The gossip state machine: holds the state of one pool, dispatches inputs and sends packets.
 //!
-//! Owns all state of one pool. The rules are in the sibling files, each an
-//! `impl Gossip`: `probe` (who is asked whether it is there),
-//! `membership` (what follows), `claim` (who keeps a name that two want),
-//! `exchange` (joining and full exchanges), `intent` (leaving, forgetting)
-//! and `keys` (questions to all about keys).
+//! The rules are `impl Gossip` blocks in sibling files: `probe` (failure detection), `membership` (status changes),
+//! `claim` (name conflicts), `exchange` (joins and full syncs), `intent` (leaving and reaping) and `keys` (keyring
+//! operations).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

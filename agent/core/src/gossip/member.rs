@@ -1,7 +1,6 @@
-//! Who is in the pool, as the rest of the agent sees it.
+//! The public view of a pool member: name, node ID, tags and status.
 //!
-//! Owns names, node ids, tags and the public view of a member. How members
-//! become alive or failed is in `table` and its users.
+//! Status changes are in `table` and `membership`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,7 +32,7 @@ impl FromStr for NodeId {
 
     /// Reads the usual text of a UUID: 36 characters with four dashes.
     fn from_str(text: &str) -> Result<NodeId, String> {
-        let refused = || format!("node id {text:?} is not a uuid");
+        let refused = || format!("node ID {text:?} is not a valid UUID");
         let has_dashes = text.len() == 36
             && text.bytes().enumerate().all(|(at, byte)| match at {
                 8 | 13 | 18 | 23 => byte == b'-',

@@ -1,9 +1,8 @@
-//! What follows from what is said about members.
+//! Applies alive, suspect and failed messages to the member table.
 //!
-//! SWIM's order of statements (Das and others, 2002, section 4.2): a higher
-//! incarnation wins; at the same one suspicion beats life and failure beats
-//! both; only the member itself takes a higher one. Also owns who may use a
-//! name, a node id and an address.
+//! Precedence follows SWIM (Das et al., 2002, section 4.2). A higher incarnation wins. At the same incarnation, suspect
+//! overrides alive, and failed overrides both. Only a member itself increments its incarnation. This module also
+//! validates names, node IDs and addresses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

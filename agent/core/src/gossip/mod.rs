@@ -1,43 +1,40 @@
-//! Gossip: who is in a pool, who has failed, and rumours among its members.
+//! Gossip: pool membership, failure detection and broadcasts.
 //!
-//! [`Gossip`] is one pool as one member sees it: SWIM (Das and others, 2002)
-//! with Lifeguard's extensions (arXiv 1707.00788). It has no socket, clock or
-//! randomness of its own; a loop feeds it [`Input`] and performs [`Output`].
-//! Start with [`machine`] for the shape and `membership` for the rules.
+//! [`Gossip`] is one member's view of one pool. It implements SWIM (Das et al., 2002) with the Lifeguard extensions
+//! (arXiv 1707.00788). It has no socket, clock or source of randomness: a driver supplies [`Input`]s and performs
+//! [`Output`]s. Start with [`machine`] for the structure and `membership` for the rules.
 //!
 //! ```text
-//!  datagrams ─┐             ┌─ probe       who is asked whether it is there
-//!  streams  ──┤   machine   ├─ membership  alive, suspect, failed; who may have a name
-//!             │             ├─ claim       whether who has a name that another one claims is still there
-//!  commands ──┤  (envelope, ├─ exchange    joining, full exchanges, what streams answer
-//!  time ──────┘    wire)    ├─ intent      leaving, being made to leave, being forgotten
-//!                           └─ keys        questions to all about keys
+//!  datagrams ─┐             ┌─ probe       failure detection
+//!  streams  ──┤   machine   ├─ membership  alive, suspect, failed; admission
+//!             │             ├─ claim       name and node ID conflicts
+//!  commands ──┤  (envelope, ├─ exchange    joins, full syncs, stream responses
+//!  time ──────┘    wire)    ├─ intent      leave, force-leave, reaping
+//!                           └─ keys        keyring operations
 //! ```
 //!
-//! # What the loop owes the machine
+//! # Driver requirements
 //!
-//! 1. It calls [`Gossip::step`] with [`Input::Tick`] at [`Gossip::deadline`] at the latest; when there is none, it
-//!    waits for packets and commands alone. `now` never goes back.
-//! 2. It performs every [`Output`] in order, and answers every [`Output::OpenStream`] with exactly one
-//!    [`Input::StreamReply`] or [`Input::StreamFailed`] within its timeout: connect, write the bytes, read
-//!    [`FRAME_HEADER_BYTES`], ask [`frame_length`] with [`ANSWER_BYTES_MAX`], read that much.
-//! 3. It accepts a bounded number of streams at a time, reads one frame of each with a timeout and
-//!    [`Gossip::request_bytes_max`], and waits for the [`Output::Reply`] or [`Output::Close`] of its number. A stream
-//!    that brings no whole frame is an [`Input::StreamBroken`].
-//! 4. It keeps the keys of [`Event::KeysChanged`] and, when members came or went, [`Gossip::recent_peers`].
-//! 5. It checks what operators write where they write it: [`Tags::new`], [`Key::new`], [`Fired::within`];
-//!    names of at most [`NAME_BYTES_MAX`] bytes. The machine drops what is too large.
-//! 6. After [`Event::LeftPool`] it ends.
+//! 1. Call [`Gossip::step`] with [`Input::Tick`] no later than [`Gossip::deadline`]. Without a deadline, wait only for
+//!    packets and commands. `now` must never decrease.
+//! 2. Perform every [`Output`] in order. Complete each [`Output::OpenStream`] within its timeout with exactly one
+//!    [`Input::StreamReply`] or [`Input::StreamFailed`]: connect, write the bytes, read [`FRAME_HEADER_BYTES`], call
+//!    [`frame_length`] with [`ANSWER_BYTES_MAX`], and read that many bytes.
+//! 3. Bound the number of inbound streams. Read one frame from each, limited by a timeout and
+//!    [`Gossip::request_bytes_max`], then wait for its [`Output::Reply`] or [`Output::Close`]. Report an incomplete
+//!    frame as [`Input::StreamBroken`].
+//! 4. Persist the keys of [`Event::KeysChanged`], and [`Gossip::recent_peers`] after membership changes.
+//! 5. Validate operator input with [`Tags::new`], [`Key::new`], [`Fired::within`] and [`NAME_BYTES_MAX`]. The state
+//!    machine drops oversized values.
+//! 6. Stop after [`Event::LeftPool`].
 //!
 //! # Why not the foca crate
 //!
-//! It keeps the pool of all data centres ([`crate::wan`]), where each message has
-//! a stream of its own. Here they are datagrams, and where a fifth of them is
-//! lost foca gives up members that live: in a minute 56 of 200 pools of three did,
-//! and none of this machine's. What makes the difference has no place there. A
-//! suspicion has no accuser, so that independent confirmations can't be told
-//! apart. A probe has no nacks, by which a member learns that it is slow itself.
-//! And every packet searches a list of all members.
+//! foca runs the WAN pool ([`crate::wan`]), where each message has its own stream. LAN gossip uses datagrams. At 20%
+//! packet loss, foca marked a live member as failed within a minute in 56 of 200 three-member pools; this
+//! implementation did so in none. foca's suspicions do not name the accuser, so it cannot count independent
+//! confirmations. Its probes have no nacks, which tell a member that it is slow itself. It also scans the whole member
+//! list for every packet.
 
 pub mod config;
 pub mod counters;

@@ -1,11 +1,9 @@
-//! Asking members whether they are there.
+//! Failure detection probes.
 //!
-//! One member an interval, in turn: a datagram first; when that is not answered
-//! in time, three others are asked to try, and a stream is opened, so that a
-//! member whose datagrams are blocked stays alive. A suspected member is told
-//! so with the probe (Lifeguard's buddy system), and by a stream that is given
-//! as long as the suspicion lasts. Helpers that hear nothing say at least that
-//! (Lifeguard's nacks), which tells our own network from the target's.
+//! One member is probed per interval, first by datagram. On a timeout, 3 other members probe it indirectly and a stream
+//! is opened, so a member with blocked UDP stays alive. A suspected member is notified in the probe (Lifeguard's buddy
+//! system) and over a stream whose timeout is the suspicion timeout. Indirect probers send a nack if they get no
+//! response, which distinguishes a local network fault from a failed target.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

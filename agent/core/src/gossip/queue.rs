@@ -1,9 +1,8 @@
-//! Rumours waiting to be passed on.
+//! The queue of gossip broadcasts.
 //!
-//! Each is passed on a number of times that grows with the logarithm of the
-//! pool (SWIM, section 4.1); those passed on least go first, news about members
-//! before everything else. A newer rumour about the same subject replaces the
-//! older one. Bounded: what was told most often is given up first.
+//! The number of retransmissions grows with the logarithm of the pool size (SWIM, section 4.1). Membership messages
+//! have priority, then the least transmitted ones. A newer broadcast replaces an older one on the same subject. A full
+//! queue drops the most transmitted broadcast.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,7 +1,6 @@
-//! How long a member may be suspected before it counts as failed.
+//! The suspicion timeout, after which a suspected member is marked as failed.
 //!
-//! Lifeguard's dynamic suspicion (arXiv 1707.00788, section IV.B): long at
-//! first, shorter with every independent accuser, on a logarithmic scale.
+//! The timeout shrinks logarithmically with each independent confirmation (Lifeguard, arXiv 1707.00788, section IV.B).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

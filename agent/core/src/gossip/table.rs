@@ -1,10 +1,7 @@
-//! The members a member knows of.
+//! The member table: lookup by name and ID, random selection, and probe order.
 //!
-//! Owns the entries, finding them by name and id, choosing some at random, and
-//! the order in which they are probed: round robin over a shuffled list, so
-//! that the time until everybody was probed is bounded (SWIM, section 4.3).
-//! Entries stay in their slot until they are removed. What makes a member
-//! alive or failed is in `membership`.
+//! Probes go round robin over a shuffled list, which bounds the time until every member is probed (SWIM, section 4.3).
+//! An entry keeps its slot until it is removed. Status changes are in `membership`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -109,11 +106,11 @@ impl Table {
     }
 
     pub(super) fn me(&self) -> &Entry {
-        self.get(ME).expect("we are never removed")
+        self.get(ME).expect("the local member is never removed")
     }
 
     pub(super) fn me_mut(&mut self) -> &mut Entry {
-        self.get_mut(ME).expect("we are never removed")
+        self.get_mut(ME).expect("the local member is never removed")
     }
 
     pub(super) fn get(&self, slot: Slot) -> Option<&Entry> {

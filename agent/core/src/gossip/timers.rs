@@ -1,6 +1,4 @@
-//! What the machine waits for.
-//!
-//! One moment per timer; setting a timer again moves it. Owns no rules.
+//! The timers of the gossip state machine. Each has one deadline; setting a timer again replaces it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,17 +35,17 @@ pub(super) enum Timer {
 impl Timer {
     fn reason(self) -> &'static str {
         match self {
-            Timer::Gossip => "rumours are to be passed on",
-            Timer::Probe => "a member is to be probed",
-            Timer::ProbeTimeout => "a probe was not answered",
-            Timer::Relay(_) => "a probe for another member was not answered",
-            Timer::Suspect(_) => "a suspicion runs out",
-            Timer::Exchange => "a full exchange is due",
-            Timer::Reconnect => "a failed member is to be tried",
-            Timer::Reap => "a member was gone for too long",
-            Timer::Leave => "the time to leave runs out",
-            Timer::Keys(_) => "members are to answer about keys",
-            Timer::Claim(_) => "who has a claimed name is to answer",
+            Timer::Gossip => "gossip broadcasts are due",
+            Timer::Probe => "a member probe is due",
+            Timer::ProbeTimeout => "a probe times out",
+            Timer::Relay(_) => "an indirect probe times out",
+            Timer::Suspect(_) => "a suspicion times out",
+            Timer::Exchange => "a full state sync is due",
+            Timer::Reconnect => "a reconnect to a failed member is due",
+            Timer::Reap => "a departed member is reaped",
+            Timer::Leave => "a graceful leave times out",
+            Timer::Keys(_) => "a keyring query times out",
+            Timer::Claim(_) => "a name conflict probe times out",
         }
     }
 }

@@ -1,8 +1,7 @@
-//! User events: small notices that every member hears once.
+//! User events: small messages that every member receives once.
 //!
-//! Owns their size limit, their logical clock, the memory of which were heard,
-//! and the last [`RECENT_MAX`] for `event list`. Passing them on is the
-//! business of [`machine`](super::machine).
+//! Handles the size limit, the Lamport clock, deduplication, and the last [`RECENT_MAX`] events for `event list`.
+//! [`machine`](super::machine) broadcasts them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;

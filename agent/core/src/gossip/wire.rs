@@ -1,10 +1,8 @@
-//! What members say to each other.
+//! Gossip messages and their encoding.
 //!
-//! Owns the messages and their bytes. A packet's body is a row of messages,
-//! each with a length before it, so that a kind this version does not know is
-//! skipped and the rest is read. A frame's body is one [`Request`] or
-//! [`Answer`]. Variants and fields are only appended. Decoding never panics and
-//! allocates no more than what arrived.
+//! A packet body is a sequence of length-prefixed messages, so unknown message types can be skipped. A frame body is
+//! one [`Request`] or [`Answer`]. Variants and fields are only appended. Decoding never panics and allocates no more
+//! than the input size.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

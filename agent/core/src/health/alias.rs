@@ -1,8 +1,7 @@
-//! What an alias check shows: the worst of the checks it mirrors.
+//! Computes an alias check's status: the worst status of its target checks.
 //!
-//! An alias of a service mirrors the service's checks and its node's; an alias
-//! of a node mirrors the node's. Aliases of the node are left out: mirrors that
-//! look at each other would never leave the critical state they start in.
+//! A service alias covers the checks of the service and its node. A node alias covers the node's checks. The node's own
+//! alias checks are excluded, because aliases of each other would never leave their initial critical state.
 
 use crate::health::spec::Outcome;
 use crate::state::tables::{Check, Status};

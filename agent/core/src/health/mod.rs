@@ -1,9 +1,7 @@
-//! Health checks of this agent: what they are, when they run, what their results mean.
+//! Local health checks: definitions, scheduling and result handling.
 //!
-//! [`schedule`] says when a check runs, [`streak`] what its results amount to,
-//! [`alias`] what a mirror shows, [`text`] the words around results. The
-//! machine that puts them together is [`crate::local::Local`]. Probes live in
-//! the daemon.
+//! [`schedule`] decides when a check runs, [`streak`] applies the result thresholds, [`alias`] evaluates alias checks,
+//! and [`text`] formats output. [`crate::local::Local`] combines them. The probes are in `agent-local`.
 
 pub mod alias;
 pub mod schedule;

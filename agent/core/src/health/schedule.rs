@@ -1,7 +1,7 @@
-//! When checks run: a random start within the first interval, then one interval after each run ended, on the next beat.
+//! Schedules check runs.
 //!
-//! A machine of its own inside the local state. Never has two runs of one check
-//! in flight, and takes no result of a run that was called off.
+//! The first run starts at a random time within the interval. Each later run starts one interval after the previous one
+//! ended, aligned to a shared tick. A check has at most one run in flight, and results of canceled runs are discarded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Checks and services as they are defined, in a file or over HTTP, after validation.
+//! Validated check and service definitions.
 //!
-//! Owns only the types; `agent-daemon`'s `definition` reads them from JSON and
-//! HCL, [`crate::local`] keeps them, [`crate::health`] runs their schedule.
+//! `agent-api` decodes them from JSON and HCL, [`crate::local`] stores them, and [`crate::health`] schedules the
+//! checks.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a run of results amounts to: how many in a row it takes to change a check's status.
+//! Thresholds of consecutive results that change a check's status.
 //!
 //! Passing and warning results count as successes, as Consul counts them.
 //! Results below a threshold change nothing, not even the output.

@@ -1,4 +1,4 @@
-//! The words around check results that clients know, and how much of an output is kept.
+//! Formats and truncates check output like Consul.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! When documents expire: the leader's machine.
+//! The leader's timer for document expiration.
 //!
-//! The state has them in order, so that the machine remembers only when to look next; while nothing expires, that is
-//! never. They expire by the wall clock, which may be set: the leader looks again whenever it is awake anyway.
+//! The state orders documents by expiration time, so the timer stores only its next deadline, if any. Expiration
+//! follows the wall clock, which can be stepped, so the leader also checks whenever it wakes for another reason.
 
 use std::time::Duration;
 

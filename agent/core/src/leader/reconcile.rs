@@ -1,8 +1,7 @@
-//! What the leader owes the catalog: members as nodes, with their health.
+//! Reconciles gossip members and their health with the catalog, on the leader.
 //!
-//! [`plan`] compares who is there with what the catalog says and returns the
-//! commands that make them agree. A catalog that agrees already costs nothing,
-//! so it can be asked as often as one likes.
+//! [`plan`] returns the commands that bring the catalog up to date. It returns none if nothing differs, so it is safe
+//! to call often.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,10 +1,8 @@
-//! When sessions with a TTL expire: the leader's machine.
+//! The leader's timer for session TTLs.
 //!
-//! TTLs live in the leader's memory alone. A session expires when it was not
-//! renewed for twice its TTL (Consul's grace); a new leader gives every session
-//! a full period again, because it cannot know when the last renewal was. An
-//! expired session is asked to be destroyed again every [`RETRY`] until it is
-//! gone: the write that destroys it may fail.
+//! Deadlines exist only in the leader's memory. As in Consul, a session expires after twice its TTL without a renewal.
+//! A new leader does not know the last renewal, so it restarts every timer. Destroying an expired session can fail and
+//! is retried every [`RETRY`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -100,7 +98,7 @@ impl SessionTimer {
 
     /// When to call [`SessionTimer::step`] again at the latest, and why.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
-        self.due.first().map(|(at, _)| (*at, "a session's ttl runs out"))
+        self.due.first().map(|(at, _)| (*at, "a session TTL expires"))
     }
 
     fn see(&mut self, now: Instant, lease: Lease) {

@@ -1,9 +1,8 @@
-//! When the leader forgets deleted keys.
+//! The leader's timer for reaping KV tombstones.
 //!
-//! A tombstone keeps the index of a deletion for those who wait for it. It may
-//! go after [`TTL`]; looking is done in steps of [`GRANULARITY`] and only while
-//! there are tombstones, so an idle leader never wakes for it. Source of both
-//! figures: Consul's server defaults.
+//! A tombstone preserves the index of a deletion for blocking queries and can be reaped after [`TTL`]. The timer fires
+//! every [`GRANULARITY`], and only while tombstones exist, so an idle leader never wakes for it. Both values are
+//! Consul's defaults.
 
 use std::collections::VecDeque;
 use std::time::Duration;

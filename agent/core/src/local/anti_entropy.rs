@@ -1,9 +1,8 @@
-//! Keeps the catalog's records of this node equal to the agent's: the agent is right, the catalog is made to agree.
+//! Anti-entropy: makes the catalog's records for this node match the agent's local state.
 //!
-//! [`compare`] finds what differs, [`plan`] says what to write for it. Both are
-//! pure. Tags of services with `enable_tag_override` are the one thing that the
-//! catalog decides. Never touches what the leader owns: the `consul` service
-//! and the `serfHealth` check.
+//! [`compare`] finds the differences, and [`plan`] returns the writes that fix them. The catalog is authoritative only
+//! for the tags of services with `enable_tag_override`. The leader's records, the `consul` service and the `serfHealth`
+//! check, are never modified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

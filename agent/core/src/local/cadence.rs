@@ -1,12 +1,10 @@
-//! When to compare with the catalog, and when to write to it.
+//! Schedules anti-entropy syncs.
 //!
-//! Consul's numbers: a full comparison every minute plus a random part that
-//! grows with the cluster, a retry 15 to 30 seconds after a failure, and soon
-//! after servers changed. Changes go out at once, one batch at a time, but
-//! never before the first comparison and not while a failure is waited out.
-//! Where somebody else changed the catalog, it is compared within seconds,
-//! and later each time that this happens again: two agents that claim the same
-//! records must not keep the servers busy.
+//! The intervals match Consul's. A full sync runs every minute, plus jitter that grows with the cluster; 15 to 30
+//! seconds after a failure; and soon after the servers change. Local changes are sent immediately, one batch at a time,
+//! except before the first full sync and during backoff. An external catalog change triggers a full sync within
+//! seconds. That delay grows with each repetition, so two agents that claim the same records cannot overload the
+//! servers.
 
 use std::time::Duration;
 
@@ -183,7 +181,7 @@ impl Cadence {
 
     pub(super) fn deadline(&self) -> Option<(Instant, &'static str)> {
         match self.phase {
-            Phase::Idle => Some((self.compare_at(), "the catalog is compared")),
+            Phase::Idle => Some((self.compare_at(), "a full catalog sync is due")),
             Phase::Reading | Phase::Writing { .. } => None,
         }
     }

@@ -1,6 +1,6 @@
-//! What the machine of local state accepts, what it wants done, and how it refuses.
+//! The inputs, outputs and errors of the local state machine.
 //!
-//! Owns only the types. Refusals carry Consul's words, because clients match on them.
+//! Error messages match Consul's, because clients depend on them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -361,12 +361,12 @@ impl fmt::Display for Refusal {
                 "Plugin {name:?} is not declared on this agent; declare it with a plugin block in the agent's configuration"
             ),
             Refusal::PluginConfig { plugin, mistakes } => {
-                write!(f, "Invalid check: Config does not fit plugin {plugin:?}: {}", mistakes.join("; "))
+                write!(f, "Invalid check: Config does not match the schema of plugin {plugin:?}: {}", mistakes.join("; "))
             }
             Refusal::TooMany => f.write_str("too many services or checks on this agent"),
             Refusal::NoSidecarPort { first, last } => write!(
                 f,
-                "none of the ports from {first} to {last} is free for a proxy; to have more, configure 'ports.sidecar_max_port'"
+                "no free sidecar proxy port from {first} to {last}; raise 'ports.sidecar_max_port'"
             ),
             Refusal::DefinedService { name, why } => write!(f, "Failed to register service {name:?}: {why}"),
             Refusal::DefinedCheck { name, why } => write!(f, "Failed to register check '{name}': {why}"),

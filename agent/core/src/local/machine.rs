@@ -1,6 +1,4 @@
-//! The machine of local state: what it is told, what it holds, and the step.
-//!
-//! Holds the state and dispatches; the rules are in the sibling files.
+//! The local state machine: holds the state and dispatches inputs to the rules in sibling files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

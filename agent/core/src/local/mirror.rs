@@ -1,4 +1,4 @@
-//! Alias checks: evaluated whenever something changed that one of them mirrors.
+//! Reevaluates alias checks when their targets change.
 
 use std::collections::BTreeSet;
 

@@ -1,13 +1,11 @@
-//! What this agent registered: its services, its checks and their latest results.
+//! The agent's local state: registered services, checks and their latest results.
 //!
-//! [`Local`] is the machine that owns them. It runs the schedule of checks
-//! ([`crate::health`]), judges their results, and keeps the catalog's records
-//! of this node equal to its own ([`anti_entropy`]). Readers get a [`LocalView`].
-//! Never runs a probe, writes a file or talks to a server: it says what should
-//! be done as [`Output`]s, and the daemon's `sync.rs` does it.
+//! [`Local`] schedules checks ([`crate::health`]), applies their results, and syncs the catalog ([`anti_entropy`]).
+//! Readers get a [`LocalView`]. Probes, file writes and server requests are returned as [`Output`]s for `agent-local`
+//! to perform.
 //!
-//! One file per duty: `register` (definitions), `results` (what probes and
-//! clients say), `mirror` (alias checks), `settle` (what is due, and syncing), `sidecar` (proxies that services ask for).
+//! The rules are in `register` (definitions), `results` (check results), `mirror` (alias checks), `settle` (due work
+//! and syncing) and `sidecar` (sidecar proxies).
 
 pub mod anti_entropy;
 mod cadence;

@@ -1,8 +1,7 @@
-//! Definitions come and go: services, checks, maintenance, configuration files.
+//! Registers and deregisters services and checks, including maintenance mode and configuration reloads.
 //!
-//! A check that is registered again keeps its status and output, whatever the
-//! new definition says: that is Consul's rule. Whatever the API registers is
-//! persisted; whatever a file defines is not.
+//! As in Consul, a re-registered check keeps its status and output. Registrations through the API are persisted; those
+//! from configuration files are not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! What probes, clients and silence say about checks, and when that goes to the catalog.
+//! Applies probe results, TTL updates and TTL expirations.
 //!
-//! A changed status goes at once. A changed output alone waits, so that a check
-//! that prints the time does not cost a write every time it runs.
+//! A status change is synced immediately. An output-only change is deferred, so a check that prints the time does not
+//! cause a write on every run.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The end of every step: whatever is due is started, aliases follow, and the catalog gets what it lacks.
+//! Finishes each step: starts due checks, updates aliases and syncs pending changes.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Proxies that services ask for in their definition: each is a service of its own, and goes with the one that it stands for.
+//! Sidecar proxies in service definitions. Each is a separate service that is deregistered with its parent.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Named moments in the future: at most one per alarm.
+//! Named timers, each with at most one deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 

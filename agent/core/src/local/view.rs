@@ -1,7 +1,6 @@
-//! The read snapshot of local state: what `/v1/agent/services` and its kin answer from.
+//! An immutable snapshot of the local state, served by `/v1/agent/services` and related endpoints.
 //!
-//! Owns only the types. A view never changes; the machine publishes a new one
-//! after every step that altered something.
+//! The state machine publishes a new view after each step that changes the state.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! What needs somebody, by cause: a node out of reach is one cause however many services it takes along, and the same failure
-//! on forty nodes is one, too.
+//! Groups failures by cause. An unreachable node is one cause for all its services, and so is one failure on many
+//! nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

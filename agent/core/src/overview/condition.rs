@@ -1,4 +1,4 @@
-//! How a check, an instance, a service or a node is, in the words of the web UI.
+//! The health of a check, instance, service or node, as shown in the web UI.
 
 use serde::{Serialize, Serializer};
 

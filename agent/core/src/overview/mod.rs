@@ -1,7 +1,7 @@
-//! What checks say, made into what people ask: what fails, where, why, since when. The pages of the web UI only draw it.
+//! Health summaries for the web UI: what is failing, where, why and since when.
 //!
-//! An [`Overview`] has every service and node in a tenth of the bytes that all checks take, which matters on a phone beside a
-//! broken device; a [`ServiceDetail`] has one service with all that its checks say.
+//! An [`Overview`] covers every service and node in about 10% of the size of the full check list, which matters on
+//! mobile connections. A [`ServiceDetail`] covers one service with its full check output.
 
 mod cause;
 mod condition;

@@ -1,4 +1,4 @@
-//! One service for the web UI: what its clients are given, and what the checks of each instance say.
+//! The web UI's view of one service: its discovery results and the checks of each instance.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! How things were, from the conditions of their parts.
+//! Builds health timelines from the histories of individual checks.
 
 use super::condition::{Condition, Counts};
 use crate::history::History;

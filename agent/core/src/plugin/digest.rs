@@ -1,7 +1,6 @@
-//! The name of a plugin's file: its SHA-256.
+//! The SHA-256 digest that identifies a plugin file.
 //!
-//! Owns the text form `sha256:<64 hexadecimal digits>`, which configuration, keys,
-//! URLs and the command line share. Reads no files.
+//! Configuration, KV keys, URLs and commands all use the format `sha256:<64 hexadecimal digits>`.
 
 use std::fmt;
 
@@ -46,7 +45,7 @@ impl Digest {
         let well_formed = digits.len() == 2 * bytes.len() && digits.iter().all(u8::is_ascii_hexdigit);
         if !well_formed {
             let shown: String = text.chars().take(80).collect();
-            return Err(format!("{shown:?} is not a digest: write sha256: and 64 hexadecimal digits"));
+            return Err(format!("{shown:?} is not a digest: expected \"sha256:\" followed by 64 hexadecimal digits"));
         }
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
             *byte = nibble(pair[0]) << 4 | nibble(pair[1]);

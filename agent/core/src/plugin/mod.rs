@@ -1,7 +1,6 @@
-//! Rules about plugins that need neither a component nor a host: the schema that a check's config is held against, the
-//! digests and signatures of their files, and which version serves.
+//! Plugin rules that need no WebAssembly runtime: config schemas, digests, signatures and version rollout.
 //!
-//! Running a plugin is the business of `agent-wasm`, keeping its files that of [`crate::state::plugin`].
+//! `agent-wasm` runs plugins, and [`crate::state::plugin`] stores their files.
 
 pub mod digest;
 pub mod render;

@@ -1,8 +1,7 @@
-//! Which version of a plugin serves, and how another takes its place: loaded beside it, tried without effect, then swapped in.
+//! The state machine for plugin upgrades: load the candidate, run it in a trial, then activate it.
 //!
-//! A version that can't be loaded, that fails in a trial, or that finds a check in a worse state than the serving version does in
-//! the same trial, is refused, and the serving one stays. A machine: it is told what happened and says what to do.
-//! What a version is, it does not know; two that are equal are the same.
+//! A candidate is rejected if it fails to load, fails in the trial, or reports a worse check status than the active
+//! version in the same trial. The active version then stays. Versions are opaque values compared by equality.
 
 use crate::state::tables::Status;
 
@@ -147,7 +146,7 @@ pub fn fault(check: &str, serving: Result<Status, String>, candidate: Result<Sta
         (Err(_), _) => None,
         (Ok(_), Err(reason)) => Some(format!("a trial run of check {check:?} failed: {reason}")),
         (Ok(before), Ok(after)) if after > before => Some(format!(
-            "a trial run of check {check:?} was {}, and {} with the serving version",
+            "a trial run of check {check:?} reported {}, but the active version reports {}",
             after.as_str(),
             before.as_str()
         )),

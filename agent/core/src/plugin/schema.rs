@@ -1,7 +1,8 @@
-//! The part of JSON Schema (draft 2020-12) that `wit/about.wit` lists: parsed strictly, so that nothing a plugin demands goes unchecked.
+//! The subset of JSON Schema (draft 2020-12) listed in `wit/about.wit`. Parsing is strict, so no constraint is ignored.
 //!
-//! A schema is bounded when it is parsed (size, depth, weight); checking a value costs at most its weight times values. Keywords for people (`title`,
-//! `description`, `default`, `examples`, `$schema`) are skipped; any other unknown keyword is an error with its JSON pointer (RFC 6901).
+//! Parsing bounds a schema's size, depth and weight. Validation costs at most the weight times the number of values.
+//! Annotations (`title`, `description`, `default`, `examples`, `$schema`) are skipped. Any other unknown keyword is an
+//! error, reported with its JSON pointer (RFC 6901).
 
 mod check;
 mod parse;
@@ -101,7 +102,7 @@ impl Type {
     const ALL: [(Type, &'static str, &'static str); 7] = [
         (Type::Array, "array", "a list"),
         (Type::Boolean, "boolean", "true or false"),
-        (Type::Integer, "integer", "a whole number"),
+        (Type::Integer, "integer", "an integer"),
         (Type::Null, "null", "null"),
         (Type::Number, "number", "a number"),
         (Type::Object, "object", "an object"),

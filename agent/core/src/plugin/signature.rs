@@ -1,8 +1,7 @@
-//! Who vouches for a plugin's file: ed25519 over its digest.
+//! Ed25519 signatures of plugin files.
 //!
-//! The message signed is [`DOMAIN`] followed by the 32 bytes of the SHA-256, so
-//! that a signature means this and nothing else. Keys are made of random bytes
-//! that the caller brings; files and text forms are the caller's too.
+//! The signed message is [`DOMAIN`] followed by the 32-byte SHA-256 digest, so a signature cannot be reused for another
+//! purpose. The caller supplies random seeds and handles key files.
 
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
@@ -93,7 +92,7 @@ impl SigningKey {
     /// It is no ed25519 key.
     pub fn from_pkcs8(der: &[u8]) -> Result<SigningKey, String> {
         let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der);
-        pair.map(SigningKey).map_err(|error| format!("it is not an ed25519 key in PKCS#8 form: {error}"))
+        pair.map(SigningKey).map_err(|error| format!("not an ed25519 key in PKCS#8 format: {error}"))
     }
 
     /// The key that others verify with.

@@ -1,6 +1,6 @@
-//! Prepared queries: a service under another name, with what to do where it has no instance.
+//! Prepared queries: named service lookups with a failover policy.
 //!
-//! They are documents with the members of Consul's API.
+//! They are stored as documents with the fields of Consul's API.
 
 mod template;
 

@@ -1,4 +1,4 @@
-//! Templates of prepared queries: one answers for all names that begin like its own, and looks for what it makes of the name.
+//! Prepared query templates, which match a name prefix and derive the lookup from the requested name.
 
 use agent_compat::go;
 use regex::{Captures, Regex, RegexBuilder};

@@ -1,8 +1,7 @@
-//! How a proposal changes the state.
+//! Applies a proposal to the state.
 //!
-//! A proposal that appears twice in the log (its proposer gave up waiting and
-//! tried again) is applied twice, as in Consul; this is the place to drop the
-//! second by its id if that is ever wanted.
+//! As in Consul, a proposal that is in the log twice, because its proposer timed out and retried, is applied twice.
+//! Deduplication by proposal ID would belong here.
 
 use super::command::{Applied, Proposal};
 use super::tables::{Index, State};

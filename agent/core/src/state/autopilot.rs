@@ -1,7 +1,6 @@
-//! How the leader cares for the servers, as a replicated record.
+//! The replicated autopilot configuration and its write rules.
 //!
-//! Owns when it may be written. What it means is in [`crate::leader::autopilot`]; who
-//! writes the first one is the leader's affair.
+//! [`crate::leader::autopilot`] interprets it, and the leader writes the initial value.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! Everything that may enter the replicated log, and what comes back.
+//! The commands of the replicated log, and their results.
 //!
-//! A [`Proposal`] carries all that servers must agree on: the command, the
-//! proposer's wall time and an id of its own. Stored as `[version][postcard]`;
-//! variants and fields are only ever appended, and `tests/golden.rs` pins the bytes.
+//! A [`Proposal`] contains everything that servers must agree on: the command, the proposer's wall time and a unique
+//! ID. It is stored as `[version][postcard]`. Variants and fields are only appended, and `tests/golden.rs` pins the
+//! bytes.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
-//! Documents: records in JSON, in one table for all collections.
+//! Documents: JSON records of all collections, in one table.
 //!
-//! The frame around the text is closed like every stored record, the text is not: a collection gains members without a
-//! new format, and [`Content`] keeps those that this version does not know. What a text means is the affair of those
-//! who read it, who also check it before they propose it; here it is bytes. A write is a list of operations that are all
-//! done or none, so that [`DocumentOp::Expect`] can hold it to what its proposer looked at. Readers compare
-//! [`Document::expires_ms`] with their clock; the leader's [`crate::leader::document_timer`] only clears away.
+//! The header has a fixed format, but the JSON body is extensible: a collection can gain fields without a format
+//! change, and [`Content`] preserves unknown ones. The body is opaque here; callers validate it before proposing it. A
+//! write is an atomic list of operations, so [`DocumentOp::Expect`] can make it conditional on what the proposer read.
+//! Readers must check [`Document::expires_ms`] themselves; the leader's [`crate::leader::document_timer`] only deletes
+//! expired documents.
 
 mod content;
 
@@ -411,7 +411,10 @@ impl Write<'_> {
             let is_taken = self.state.documents.names.contains_key(&(written.collection, name.clone()));
             if is_taken || written.names[..place].contains(name) {
                 // The name itself may be a secret.
-                return Err(Refusal::Other(format!("a name of {:?} is taken: choose another", written.id)));
+                return Err(Refusal::Other(format!(
+                    "the name of record {:?} is already in use: choose another",
+                    written.id
+                )));
             }
         }
         let lost_names = before.is_some_and(|before| before.names.iter().any(|name| !written.names.contains(name)));
@@ -442,7 +445,7 @@ impl Write<'_> {
 fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
     let refuse = |why: String| Err(Refusal::Other(why));
     if ops.len() > OPS_MAX {
-        return refuse(format!("{} operations on documents at once: the most are {OPS_MAX}", ops.len()));
+        return refuse(format!("the write has {} document operations; the limit is {OPS_MAX}", ops.len()));
     }
     let mut text_bytes = 0;
     for op in ops {
@@ -455,11 +458,13 @@ fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
         };
         let fits = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
         if names.len() > NAMES_MAX || !fits(id) || !names.iter().all(fits) {
-            return refuse(format!("a document has {NAMES_MAX} names of 1 to {NAME_BYTES_MAX} bytes at most"));
+            return refuse(format!(
+                "a document can have at most {NAMES_MAX} names, each of 1 to {NAME_BYTES_MAX} bytes"
+            ));
         }
     }
     if text_bytes > TEXT_BYTES_MAX {
-        return refuse(format!("documents of {text_bytes} bytes at once: the most are {TEXT_BYTES_MAX}"));
+        return refuse(format!("the write has {text_bytes} bytes of documents; the limit is {TEXT_BYTES_MAX}"));
     }
     Ok(())
 }

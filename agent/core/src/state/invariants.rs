@@ -1,4 +1,4 @@
-//! What must hold in every state, for tests and the simulator.
+//! State invariants, checked by tests and the simulator.
 //!
 //! The rules of each family are in its own file; [`INVARIANTS`] lists them.
 

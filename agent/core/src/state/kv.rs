@@ -1,9 +1,7 @@
-//! Keys: their rules and queries.
+//! The KV store: its rules and queries.
 //!
-//! Owns `kv`, `tombstones`, `session_keys` and `lock_delays`. An absent key
-//! answers the index of its tombstone; when tombstones are reaped, the newest
-//! reaped index becomes the floor of every answer about absent keys and
-//! prefixes, so that no query's index ever goes back.
+//! Owns `kv`, `tombstones`, `session_keys` and `lock_delays`. A query for a deleted key returns its tombstone's index.
+//! The newest reaped index is the minimum for queries of missing keys and prefixes, so no query index ever decreases.
 
 mod keys;
 mod records;
@@ -356,7 +354,7 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
         let known = state.session_keys.contains_key(&(entry.session.clone(), key.clone()));
         ensure(known, || format!("session_keys misses key {key:?}"))?;
     }
-    ensure(held == state.session_keys.len(), || "session_keys knows keys that are not held".to_string())?;
+    ensure(held == state.session_keys.len(), || "session_keys lists keys that are not locked".to_string())?;
     let entries = state.kv.values().map(|entry| (entry.create_index, entry.modify_index));
     indexes_in_order("kv", entries, state.indexes.kv)?;
     indexes_in_order("tombstones", state.tombstones.values().map(|at| (*at, *at)), state.indexes.kv)

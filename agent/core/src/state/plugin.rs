@@ -1,13 +1,12 @@
-//! Plugins and their files: what is stored, for how long, and which file of a plugin is to run.
+//! The replicated plugin store: retention and version selection.
 //!
-//! Files are named by their SHA-256 and never change. A file comes in chunks, in
-//! order; with the last one its digest is checked. Publishing gives a complete
-//! file a name, and writes its digest to the key `lictor/plugins/<name>`: that
-//! key says which of the plugin's files agents run, so that `kv put` of an
-//! earlier digest rolls back. Where there is no such key, it is the newest. A
-//! plugin keeps its last three files; files that no plugin names are uploads
-//! under way, of which there are four at most. When room is needed, the oldest
-//! uploads go first, then the oldest files that are neither wanted nor newest.
+//! Files are immutable and identified by SHA-256. They are uploaded in ordered chunks, and the digest is verified after
+//! the last one. Publishing names a complete file and writes its digest to the key `lictor/plugins/<name>`. That key
+//! selects the version that agents run, so `kv put` with an earlier digest rolls back. Without the key, the newest
+//! version runs.
+//!
+//! Each plugin retains its last 3 files. Unpublished files are uploads in progress, limited to 4. A full store evicts
+//! the oldest uploads first, then the oldest files that are neither selected nor newest.
 
 mod files;
 
@@ -72,7 +71,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     let shown: String = name.chars().take(NAME_BYTES_MAX + 1).collect();
-    Err(format!("{shown:?} is not a plugin name: write 1 to {NAME_BYTES_MAX} characters of a-z, 0-9 and -"))
+    Err(format!("{shown:?} is not a plugin name: use 1 to {NAME_BYTES_MAX} characters of a-z, 0-9 and -"))
 }
 
 /// A file that was published as a plugin.

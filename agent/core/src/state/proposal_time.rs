@@ -1,9 +1,8 @@
-//! The wall time that proposals carry, without the jumps of a clock that is set.
+//! Proposal timestamps that tolerate wall clock steps.
 //!
-//! A device without a battery clock starts in 1970 and is told the time later.
-//! Lock-delays end at a wall time, which is replicated. One that is in force has
-//! to last as long as if nobody had set the clock: until it is over, proposals
-//! go on with the time of before.
+//! A device without a real-time clock boots in 1970 and is corrected later. Lock delays end at a replicated wall time,
+//! and a clock step must not change their length. While a lock delay is active, proposals therefore continue on the old
+//! timeline.
 
 use std::time::Duration;
 

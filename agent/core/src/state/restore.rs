@@ -164,7 +164,7 @@ impl Write<'_> {
         let expected = PIECE_BYTES.min(size.saturating_sub(*offset));
         let fits = draft.size == *size && draft.have() == *offset && bytes.len() as u64 == expected && expected > 0;
         if !fits || *size > size_max {
-            return refuse("the pieces of the snapshot do not fit together: try again");
+            return refuse("the snapshot chunks are out of sequence or have the wrong size: try again");
         }
         let known = Arc::make_mut(&mut draft);
         known.push(Arc::clone(bytes));
@@ -186,7 +186,7 @@ impl Write<'_> {
         });
         let mut saved = saved.map_err(|error| Refusal::Other(error.to_string()))?;
         if saved.level() > self.state.level() {
-            let why = format!("the snapshot is of lictor {}: upgrade every agent first", release(saved.level()));
+            let why = format!("the snapshot requires lictor {}: upgrade every agent first", release(saved.level()));
             return Err(Refusal::Other(why));
         }
         match rules {

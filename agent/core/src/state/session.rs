@@ -1,9 +1,8 @@
-//! Sessions: leases that locks hang on. Their rules and queries.
+//! Sessions, the leases behind locks: their rules and queries.
 //!
-//! Owns `sessions` and `node_sessions`. Whatever ends a session (destruction,
-//! expiry, its node or a check of it going away, a check turning critical) is
-//! [`Write::session_end`]: its keys are released or deleted and may not be
-//! acquired again before the lock-delay is over.
+//! Owns `sessions` and `node_sessions`. [`Write::session_end`] handles every invalidation: destruction, expiration,
+//! removal of the node or a check, and a critical check. It releases or deletes the session's keys, which cannot be
+//! acquired again during the lock delay.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -202,7 +201,7 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
             ensure(alive, || format!("session {id:?} outlived its check {check:?}"))?;
         }
     }
-    let ended = || "node_sessions knows sessions that ended".to_string();
+    let ended = || "node_sessions lists destroyed sessions".to_string();
     ensure(state.sessions.len() == state.node_sessions.len(), ended)?;
     let sessions = state.sessions.values().map(|session| (session.create_index, session.modify_index));
     indexes_in_order("sessions", sessions, state.indexes.sessions)

@@ -113,7 +113,7 @@ fn read_records(from: &mut impl Read, mut each: impl FnMut(Record) -> Result<(),
         read_frame(from, &mut frame)?;
         match from_postcard(WHAT, &frame)? {
             Record::End { records } if records == count => return Ok(count),
-            Record::End { records } => return Err(malformed(format!("it holds {count} of {records} records"))),
+            Record::End { records } => return Err(malformed(format!("found {count} records, expected {records}"))),
             record => each(record).map_err(malformed)?,
         }
         count += 1;
@@ -125,12 +125,12 @@ fn read_frame(from: &mut impl Read, frame: &mut Vec<u8>) -> Result<(), DecodeErr
     from.read_exact(&mut length).map_err(|error| malformed(error.to_string()))?;
     let length = u32::from_le_bytes(length) as usize;
     if length > RECORD_BYTES_MAX {
-        return Err(malformed(format!("a record of {length} bytes, more than {RECORD_BYTES_MAX}")));
+        return Err(malformed(format!("a record has {length} bytes; the limit is {RECORD_BYTES_MAX}")));
     }
     frame.clear();
     // Grows with what really arrives: a false length costs nothing.
     from.by_ref().take(length as u64).read_to_end(frame).map_err(|error| malformed(error.to_string()))?;
-    if frame.len() == length { Ok(()) } else { Err(malformed("cut off".to_string())) }
+    if frame.len() == length { Ok(()) } else { Err(malformed("the data is truncated".to_string())) }
 }
 
 fn malformed(why: String) -> DecodeError {
@@ -150,11 +150,14 @@ mod tests {
         let endless = [&[SNAPSHOT_VERSION][..], &u32::MAX.to_le_bytes()].concat();
         let false_length = [&[SNAPSHOT_VERSION][..], &1000u32.to_le_bytes(), &[1, 2]].concat();
         let cases: [(&[u8], &str); 6] = [
-            (&[], "could not read the snapshot: it is empty"),
-            (&newer, "could not read the snapshot: it has version 2 and this program knows up to 1; upgrade it"),
-            (&endless, "could not read the snapshot: a record of 4294967295 bytes, more than 67108864"),
-            (&false_length, "could not read the snapshot: cut off"),
-            (&good[..good.len() - 1], "could not read the snapshot: cut off"),
+            (&[], "could not read the snapshot: the data is empty"),
+            (
+                &newer,
+                "could not read the snapshot: format version 2 is not supported (the newest supported is 1); upgrade lictor",
+            ),
+            (&endless, "could not read the snapshot: a record has 4294967295 bytes; the limit is 67108864"),
+            (&false_length, "could not read the snapshot: the data is truncated"),
+            (&good[..good.len() - 1], "could not read the snapshot: the data is truncated"),
             (&[&good[..], &[0]].concat(), "could not read the snapshot: 1 unexpected bytes after its end"),
         ];
         for (bytes, expected) in cases {
@@ -176,6 +179,6 @@ mod tests {
     fn a_missing_record_is_noticed() {
         let mut bytes = vec![SNAPSHOT_VERSION];
         write_record(&Record::End { records: 1 }, &mut Vec::new(), &mut bytes).unwrap();
-        assert_eq!(decode(&bytes), Err(malformed("it holds 0 of 1 records".to_string())));
+        assert_eq!(decode(&bytes), Err(malformed("found 0 records, expected 1".to_string())));
     }
 }

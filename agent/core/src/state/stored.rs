@@ -1,7 +1,6 @@
-//! How records are stored and sent: one version byte, then postcard.
+//! The storage and wire encoding of records: one version byte, then postcard.
 //!
-//! Owns the versioned form of [`Proposal`] and the errors of everything that
-//! is read back. A version we do not know is refused, never guessed at.
+//! Defines the versioned encoding of [`Proposal`] and the decoding errors. Unknown versions are rejected.
 
 use std::fmt;
 
@@ -39,10 +38,10 @@ pub enum DecodeError {
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DecodeError::Empty { what } => write!(f, "could not read the {what}: it is empty"),
+            DecodeError::Empty { what } => write!(f, "could not read the {what}: the data is empty"),
             DecodeError::UnknownVersion { what, found, known } => write!(
                 f,
-                "could not read the {what}: it has version {found} and this program knows up to {known}; upgrade it"
+                "could not read the {what}: format version {found} is not supported (the newest supported is {known}); upgrade lictor"
             ),
             DecodeError::Malformed { what, why } => write!(f, "could not read the {what}: {why}"),
         }
@@ -149,8 +148,11 @@ mod tests {
         let newer = [&[COMMAND_VERSION + 1], &good[1..]].concat();
         let longer = [&good[..], &[0]].concat();
         let cases: [(&[u8], &str); 4] = [
-            (&[], "could not read the command: it is empty"),
-            (&newer, "could not read the command: it has version 2 and this program knows up to 1; upgrade it"),
+            (&[], "could not read the command: the data is empty"),
+            (
+                &newer,
+                "could not read the command: format version 2 is not supported (the newest supported is 1); upgrade lictor",
+            ),
             (&longer, "could not read the command: 1 unexpected bytes after its end"),
             (&good[..good.len() - 1], "could not read the command: Hit the end of buffer, expected more data"),
         ];

@@ -1,9 +1,8 @@
-//! Every replicated table with its key and record: the schema on one screen.
+//! The schema: every replicated table with its key and record type.
 //!
-//! The records are defined beside the rules of their family. They are what is
-//! stored and snapshotted, never what goes over HTTP; the daemon converts. Their
-//! fields are closed (postcard is positional): an old record would not decode
-//! into one with more. `tests/golden.rs` pins the bytes.
+//! Records are defined next to their rules. They are the storage and snapshot format; the HTTP layer converts them to
+//! API types. Postcard is positional, so adding a field would make old records unreadable. `tests/golden.rs` pins the
+//! bytes.
 
 use std::sync::Arc;
 
@@ -262,7 +261,7 @@ impl Restore {
             Record::Document(document) => state.documents.restore(document),
             Record::DocumentIndexes(collection, indexes) => state.documents.set_indexes(collection, indexes),
             Record::RestorePiece { piece, until_ms } => state.restore_piece(piece, until_ms),
-            Record::End { .. } => return Err("a record after the last".to_string()),
+            Record::End { .. } => return Err("unexpected record after the end marker".to_string()),
         }
         Ok(())
     }

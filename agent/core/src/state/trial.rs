@@ -1,4 +1,4 @@
-//! Tests' way to apply commands one after another and to spell them briefly.
+//! Test helpers that build and apply commands.
 
 use super::command::{Command, KvOp, KvWrite, Proposal, Register, Reply, TxnOp};
 use super::tables::{Check, Index, Node, Service, Session, State, Status, UnixMs};

@@ -1,8 +1,7 @@
-//! Transactions: all operations or none.
+//! Atomic transactions.
 //!
-//! Operations run in order on a draft of the state, each seeing what those
-//! before it did. Every operation that fails is reported, not only the first;
-//! one failure throws the draft away. Texts are Consul's: clients match them.
+//! Operations run in order on a copy of the state, and each sees the effects of earlier ones. All failed operations are
+//! reported, and any failure discards the copy. Error messages match Consul's, because clients depend on them.
 
 use std::sync::Arc;
 

@@ -21,7 +21,11 @@ pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiErr
     if let Some(folder) = api.access.settings.tokens_folder() {
         let kept = spawn_blocking(move || tokens.keep(&folder)).await;
         let kept = kept.map_err(|panic| panic.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));
-        kept.map_err(|why| ApiError::internal(format!("the token is in use, but was not kept for a restart: {why}")))?;
+        kept.map_err(|why| {
+            ApiError::internal(format!(
+                "the token is active, but could not be persisted and will be lost on restart: {why}"
+            ))
+        })?;
     }
     tracing::info!(token = word, "Updated agent's ACL token");
     Ok(Response::empty(StatusCode::OK))

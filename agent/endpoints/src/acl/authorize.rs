@@ -1,4 +1,4 @@
-//! `/v1/internal/acl`: what a token may do, asked by user interfaces and by client agents.
+//! `/v1/internal/acl`: permission lookups for user interfaces and client agents.
 
 use agent_core::acl::Resolved;
 use agent_core::acl::rules::Kind;
@@ -18,7 +18,7 @@ pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Resp
     enabled(api)?;
     let undecoded = |reason| bad_request(format!("Failed to decode request body: {reason}"));
     let Value::Array(mut questions) = first_value(&request.body).map_err(undecoded)? else {
-        return Err(undecoded("write a list of objects with Resource, Segment and Access".to_owned()));
+        return Err(undecoded("expected a list of objects with Resource, Segment and Access".to_owned()));
     };
     if questions.len() > QUESTIONS_MAX {
         return Err(bad_request(format!("Refusing to process more than {QUESTIONS_MAX} authorizations at once")));

@@ -1,4 +1,4 @@
-//! `/v1/acl/binding-rule`: what those get who log in by an auth method.
+//! `/v1/acl/binding-rule`: maps logins through an auth method to roles and identities.
 
 use agent_core::acl::login::{Identity, TEMPLATED, fill, is_name};
 use agent_core::acl::record::Record;

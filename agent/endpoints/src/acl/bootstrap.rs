@@ -66,7 +66,7 @@ pub async fn make_configured(api: &ServerApi) -> Result<(), ApiError> {
     let marker = state.document(Collection::Setting, BOOTSTRAP_ID).value;
     let reset = marker.filter(|_| state.document_list(Collection::AclToken).value.is_empty());
     if make(api, secret, "Master Token", reset.map_or(0, |marker| marker.modify_index)).await?.is_ok() {
-        tracing::info!("Created the ACL token of acl.tokens.initial_management");
+        tracing::info!("Created the ACL token configured in acl.tokens.initial_management");
     }
     Ok(())
 }
@@ -129,7 +129,7 @@ fn read_reset(file: &Path) -> Index {
     let Some(text) = text else { return 0 };
     text.trim().parse().unwrap_or_else(|_| {
         let file = file.display();
-        tracing::warn!("{file} should have the reset index of the refusal, and nothing else: it is ignored");
+        tracing::warn!("ignoring {file}: the file must contain only the reset index shown in the bootstrap error");
         0
     })
 }

@@ -1,4 +1,4 @@
-//! The endpoints of Consul's first ACL system, which Consul 1.8 still answers: tokens that have their rules themselves.
+//! The legacy ACL endpoints that Consul 1.8 still serves. Legacy tokens embed their rules.
 
 use agent_cluster::acl::UnknownToken;
 use agent_core::acl::record::{MANAGEMENT_ID, Record};
@@ -38,8 +38,10 @@ async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> 
     let is_taken = api.store.read(|state| Record::by_id(state, Collection::AclToken, &secret)).is_some();
     let mut token = match find(api, &secret) {
         Some(token) if token.members.contains_key("Type") => token,
-        Some(_) => return Err(ApiError::internal("This token is none of the first ACL system: use /v1/acl/token")),
-        None if is_taken => return Err(ApiError::internal("The ID is the accessor of another token")),
+        Some(_) => return Err(ApiError::internal("This is not a legacy token: use /v1/acl/token")),
+        None if is_taken => {
+            return Err(ApiError::internal("The ID is already in use as the AccessorID of another token"));
+        }
         None => Record::new(Collection::AclToken, &api.env.uuid(), &secret),
     };
     let (kind, rules) = (text_of(body, "Type"), text_of(body, "Rules"));
@@ -122,7 +124,7 @@ pub(super) async fn translate_token(api: &ServerApi, request: &Request) -> Resul
     let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, request.rest()));
     let token = token.ok_or(UnknownToken)?;
     if !token.members.contains_key("Type") {
-        return Err(ApiError::internal("No rules to translate: this is no legacy token"));
+        return Err(ApiError::internal("No rules to translate: this is not a legacy token"));
     }
     rules(token.text("Rules"))
 }

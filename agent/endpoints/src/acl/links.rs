@@ -1,4 +1,4 @@
-//! What tokens and roles have in common: links to policies and roles, and identities.
+//! Fields that tokens and roles share: policy links, role links and identities.
 
 use agent_api::definition::Fields;
 use agent_core::acl::login::{is_name, templated};

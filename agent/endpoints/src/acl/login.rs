@@ -1,4 +1,4 @@
-//! `/v1/acl/login` and `logout`: a token for whom an auth method vouches, and its end.
+//! `/v1/acl/login` and `/v1/acl/logout`: create and revoke a token through an auth method.
 
 use agent_cluster::acl::UnknownToken;
 use agent_compat::duration;

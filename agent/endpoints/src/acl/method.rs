@@ -1,4 +1,4 @@
-//! `/v1/acl/auth-method`: who vouches for an identity that wants to log in.
+//! `/v1/acl/auth-method`: manages the identity providers used for login.
 
 use agent_compat::duration;
 use agent_core::acl::jwt::check_settings;

@@ -1,7 +1,7 @@
 //! `/v1/acl`: tokens, policies, roles, auth methods and binding rules.
 //!
-//! Records are documents with the members of Consul's API ([`agent_core::acl::record`]). What all kinds have in common is here:
-//! how a body is read, which record it is about, how one is written, shown and removed.
+//! Records are documents with the fields of Consul's API ([`agent_core::acl::record`]). This module has the shared code
+//! that decodes, finds, writes, encodes and deletes them.
 
 mod agent_token;
 mod authorize;
@@ -232,7 +232,7 @@ fn deletion(collection: Collection, id: &str) -> DocumentOp {
 async fn write(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<(), ApiError> {
     let applied = api.write(Command::Documents(ops)).await?;
     if applied.reply == Reply::Bool(false) {
-        return Err(ApiError::new(StatusCode::CONFLICT, "somebody has changed it meanwhile: try again"));
+        return Err(ApiError::new(StatusCode::CONFLICT, "the record was modified concurrently: try again"));
     }
     barrier(api, Consistency::Default).await
 }

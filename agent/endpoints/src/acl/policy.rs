@@ -1,4 +1,4 @@
-//! `/v1/acl/policy`: rules with a name.
+//! `/v1/acl/policy`: named sets of rules.
 
 use agent_core::acl::record::{MANAGEMENT_ID, Record};
 use agent_core::acl::rules::{Notation, validate};

@@ -1,4 +1,4 @@
-//! Tokens, policies and roles in several data centres: the primary one has them, and the others copy them from there.
+//! ACL replication: secondary datacenters replicate tokens, policies and roles from the primary.
 
 use agent_core::acl::record::Record;
 use agent_core::replication::records::{ACCESS, news, source};

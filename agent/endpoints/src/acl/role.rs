@@ -1,4 +1,4 @@
-//! `/v1/acl/role`: policies and identities that several tokens have, under a name.
+//! `/v1/acl/role`: named sets of policies and identities that tokens share.
 
 use agent_core::acl::record::Record;
 use agent_core::state::State;

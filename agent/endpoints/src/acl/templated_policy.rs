@@ -1,4 +1,4 @@
-//! `/v1/acl/templated-policy`: the built-in templates, and the rules that one has for a name.
+//! `/v1/acl/templated-policy`: lists the built-in templates and previews their rules.
 
 use agent_core::acl::login::is_name;
 use agent_core::acl::templated::{TEMPLATES, Template};

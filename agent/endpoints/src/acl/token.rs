@@ -1,4 +1,4 @@
-//! `/v1/acl/token`: who may do something.
+//! `/v1/acl/token`: creates, reads, updates, clones and deletes tokens.
 
 use agent_api::definition::Fields;
 use agent_cluster::acl::UnknownToken;
@@ -201,7 +201,7 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
     if let Some((id, what)) = request.rest().split_once('/') {
         return match what {
             "clone" => clone(api, request, id, &fields).await,
-            _ => Err(ApiError::not_found(format!("a token has no {what:?}: only \"clone\""))),
+            _ => Err(ApiError::not_found(format!("unknown token operation {what:?}: only \"clone\" is supported"))),
         };
     }
     let id = request.rest();

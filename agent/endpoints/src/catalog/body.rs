@@ -1,8 +1,7 @@
-//! What clients send to `/v1/catalog/register` and `/v1/catalog/deregister`.
+//! Request bodies of `/v1/catalog/register` and `/v1/catalog/deregister`.
 //!
-//! Decodes and validates in Consul's words; refusals that need the state come
-//! later, from the state machine. Bodies here are stricter than definitions:
-//! records are written as they are read, not as agents define them.
+//! Decoding and validation errors match Consul's. The state machine performs the checks that depend on the state. These
+//! bodies are stricter than agent definitions: they have the same shape as catalog responses.
 
 use agent_api::definition::{
     DecodeError, Fields, Proxy, Source, decode_meta, milliseconds, tagged_addresses, validate_proxy,

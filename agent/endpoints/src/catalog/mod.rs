@@ -1,4 +1,4 @@
-//! `/v1/catalog`: what is registered. Reads only; [`write`] changes it.
+//! The read endpoints of `/v1/catalog`. Writes are in [`write`].
 
 pub mod body;
 pub mod listing;

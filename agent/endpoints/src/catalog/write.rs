@@ -1,4 +1,4 @@
-//! `/v1/catalog/register` and `/v1/catalog/deregister`: changes by hand, without an agent.
+//! `/v1/catalog/register` and `/v1/catalog/deregister`: direct catalog writes that bypass an agent's local state.
 
 use agent_http::message::decode::request_body;
 use agent_http::message::{ApiError, Request, Response};

@@ -107,7 +107,10 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
     if offset == size {
         tracing::info!(bytes = size, "restored a snapshot");
         if let Some(Older { agents, .. }) = older {
-            tracing::warn!(?agents, "because of older agents, the restore kept an existing CA and replaced all tokens");
+            tracing::warn!(
+                ?agents,
+                "some agents run an older version, so the restore kept the existing CA and replaced all ACL tokens"
+            );
         }
     }
     Ok(())

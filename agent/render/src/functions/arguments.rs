@@ -1,4 +1,4 @@
-//! Arguments of functions as the types that they have to be of.
+//! Typed access to function arguments.
 
 use std::borrow::Cow;
 

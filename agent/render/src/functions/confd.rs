@@ -1,4 +1,4 @@
-//! The functions of confd's templates. They read keys that were all fetched before.
+//! confd's template functions. They read prefetched keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! `for_each`: a template that makes a file for each element of a list or a map.
+//! `for_each`: renders one file per element of a list or map.
 
 use std::collections::BTreeSet;
 
@@ -54,10 +54,10 @@ impl ForEach {
             let path = self.destination.run(&element, missing_key, scope)?;
             let path = String::from_utf8_lossy(&path).into_owned();
             if path.is_empty() || path.ends_with('/') {
-                return wrong(format!("{} names no file", quote(&path)));
+                return wrong(format!("{} is not a valid file name", quote(&path)));
             }
             if !paths.insert(path.clone()) {
-                return wrong(format!("two elements of for_each go to {}", quote(&path)));
+                return wrong(format!("two elements of for_each have the same destination {}", quote(&path)));
             }
             files.push((path, template.run(&element, missing_key, scope)?));
         }
@@ -145,9 +145,9 @@ mod tests {
         let error = |expression, destination| files(expression, destination, "").expect_err("it is wrong");
         assert_eq!(
             error("\"a,a\" | split \",\"", "/x"),
-            "template: destination: two elements of for_each go to \"/x\""
+            "template: destination: two elements of for_each have the same destination \"/x\""
         );
-        assert_eq!(error("\"a\" | split \",\"", "/x/"), "template: destination: \"/x/\" names no file");
+        assert_eq!(error("\"a\" | split \",\"", "/x/"), "template: destination: \"/x/\" is not a valid file name");
         assert!(
             error("5", "/x").ends_with("wrong type for value; expected a list or a map; got int"),
             "{}",

@@ -1,4 +1,4 @@
-//! What turns values into notations and back, and makes digests.
+//! Encoding, decoding and hash functions.
 
 use agent_compat::go::{self, Fault, parse_bool, strconv_error};
 use base64::Engine;

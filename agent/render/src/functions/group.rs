@@ -1,4 +1,4 @@
-//! What looks into lists and maps, and makes others of them.
+//! Functions that search, group and transform lists and maps.
 
 use std::collections::BTreeMap;
 

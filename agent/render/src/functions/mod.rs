@@ -1,6 +1,6 @@
-//! The functions of consul-template and of confd, a file for each family.
+//! The template functions of consul-template and confd, one file per family.
 //!
-//! A family is a table of rows; what they read and remember during a run is in [`Scope`].
+//! Each family is a table of functions. [`Scope`] holds their inputs and state during a render.
 
 mod arguments;
 mod confd;
@@ -238,7 +238,7 @@ impl Functions for Dialect {
     }
 
     fn call(&mut self, name: &str, _: &[Value]) -> Result<Value, Refusal> {
-        Err(format!("{name} is only called while a template runs").into())
+        Err(format!("{name} can only be called while a template is rendered").into())
     }
 
     fn execute_template(&self) -> &'static str {

@@ -1,4 +1,4 @@
-//! What calculates.
+//! Arithmetic functions.
 
 use agent_compat::go;
 

@@ -1,6 +1,6 @@
-//! What reads keys, services, nodes and files.
+//! Functions that read keys, services, nodes and files.
 //!
-//! Each function names a dependency, and gives what is known of it.
+//! Each records a dependency and returns its current value, if known.
 
 use super::arguments::Arguments;
 use super::{ANY, Function, Scope, function, variadic};

@@ -1,4 +1,4 @@
-//! `scratch`: what a template remembers while it runs.
+//! `scratch`: mutable storage for the duration of one render.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! `spew_dump` and its kin: values with their types, for whoever looks for a mistake.
+//! `spew_dump` and related functions, which print values with their types for debugging.
 //!
-//! As the library go-spew prints them, but without the addresses of pointers.
+//! The output matches go-spew, without pointer addresses.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! What asks the machine: its environment, its clock, its programs and addresses.
+//! Functions that use the host's environment, clock, commands and addresses.
 
 use agent_compat::go::{Fault, format_time, strconv_error};
 

@@ -1,4 +1,4 @@
-//! What looks at texts and changes them.
+//! String functions.
 
 use agent_compat::go;
 use regex::{Captures, Regex};
@@ -51,7 +51,7 @@ pub const FUNCTIONS: &[Function] = &[
 /// Refuses a text that is longer than any template may hold, before it takes the memory.
 fn within_limit(length: usize) -> Result<(), Refusal> {
     match length > TEXT_BYTES_MAX {
-        true => Err(format!("a text of more than {TEXT_BYTES_MAX} bytes").into()),
+        true => Err(format!("the result has more than {TEXT_BYTES_MAX} bytes").into()),
         false => Ok(()),
     }
 }

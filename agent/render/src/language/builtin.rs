@@ -1,6 +1,6 @@
-//! The functions that belong to the language: those that Go's documentation of `text/template` lists.
+//! The built-in functions of Go's `text/template`.
 //!
-//! `and` and `or` are not here, since they look at their arguments one by one.
+//! `and` and `or` short-circuit, so the evaluator implements them.
 
 use std::cmp::Ordering;
 

@@ -1,4 +1,4 @@
-//! How values are compared: `eq`, `lt` and their kin.
+//! Value comparison for `eq`, `lt` and related functions.
 
 use std::cmp::Ordering;
 

@@ -1,4 +1,4 @@
-//! Cuts what stands between two delimiters into words.
+//! Tokenizes the action between two delimiters.
 
 use agent_compat::go;
 

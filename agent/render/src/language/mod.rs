@@ -1,8 +1,8 @@
 //! The language of Go's package `text/template`.
 //!
-//! Owns its syntax, its values and how they are printed, and its own functions. All others come from whoever runs a
-//! template, through [`Functions`]. What Go does is done here, white space and error texts included; beyond that, a template
-//! that never ends or prints without end is stopped.
+//! Implements its syntax, values, printing and built-in functions. The caller supplies other functions through
+//! [`Functions`]. Behavior matches Go, including whitespace and error messages. Unlike in Go, execution steps and
+//! output size are bounded.
 
 mod builtin;
 mod compare;

@@ -1,4 +1,4 @@
-//! Reads a template into its tree. What is wrong is said in the words of Go's package `text/template`.
+//! Parses a template into a syntax tree. Error messages match Go's `text/template`.
 
 use std::collections::BTreeMap;
 

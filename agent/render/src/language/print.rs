@@ -1,4 +1,4 @@
-//! How values are printed: Go's `%v`.
+//! Prints values like Go's `%v`.
 
 use agent_compat::go::{Notation, format_float, format_time};
 

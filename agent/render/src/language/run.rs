@@ -1,4 +1,4 @@
-//! Runs a template: goes through its tree and prints.
+//! Evaluates a template's syntax tree.
 
 use agent_compat::go;
 
@@ -138,7 +138,7 @@ impl<'t> Run<'t, '_> {
             return self.fail(at, format!("stopped after {STEPS_MAX} steps: a loop is too long"));
         }
         if self.printed.len() > TEXT_BYTES_MAX {
-            return self.fail(at, format!("printed more than {TEXT_BYTES_MAX} bytes"));
+            return self.fail(at, format!("the template printed more than {TEXT_BYTES_MAX} bytes"));
         }
         Ok(())
     }
@@ -398,7 +398,7 @@ impl<'t> Run<'t, '_> {
         let (name, data) = match arguments {
             [Value::Text(name)] => (name, Value::Absent),
             [Value::Text(name), data] => (name, data.clone()),
-            _ => return self.fail(at, "executeTemplate takes the name of a template, and its data or nothing"),
+            _ => return self.fail(at, "executeTemplate takes a template name and an optional data argument"),
         };
         let printed = std::mem::take(&mut self.printed);
         self.template(&name.chars(), &data, at)?;
@@ -419,7 +419,7 @@ impl<'t> Run<'t, '_> {
         };
         match given {
             Ok(Value::Text(text)) if text.bytes().len() > TEXT_BYTES_MAX => {
-                self.fail(at, format!("error calling {name}: a text of more than {TEXT_BYTES_MAX} bytes"))
+                self.fail(at, format!("error calling {name}: the result has more than {TEXT_BYTES_MAX} bytes"))
             }
             Ok(value) if value.depth() > NESTED_MAX => self.fail(at, format!("error calling {name}: {}", too_deep())),
             Ok(value) => Ok(value),

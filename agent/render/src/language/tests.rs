@@ -64,7 +64,7 @@ fn what_never_ends_is_stopped() {
     let deep = run("{{ define \"a\" }}{{ template \"a\" }}{{ end }}{{ template \"a\" }}").expect_err("it calls itself");
     assert!(deep.contains("exceeded maximum template depth (250)"), "{deep}");
     let endless = run("{{ $x := \"ab\" }}{{ range 100 }}{{ $x = twice $x }}{{ end }}").expect_err("it doubles a text");
-    assert!(endless.contains("a text of more than 67108864 bytes"), "{endless}");
+    assert!(endless.contains("the result has more than 67108864 bytes"), "{endless}");
     let nested = run(&"{{ if true }}".repeat(200)).expect_err("it is too deep");
     assert!(nested.contains("nested more than 100 deep"), "{nested}");
     let brackets = run(&format!("{{{{ {}1{} }}}}", "(".repeat(200), ")".repeat(200))).expect_err("it is too deep");

@@ -1,4 +1,4 @@
-//! What a template is made of, once it has been read.
+//! The syntax tree of a parsed template.
 
 use super::value::Text;
 

@@ -1,4 +1,4 @@
-//! The values that templates work with, as Go's templates know them.
+//! Template values, modeled on Go's types.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -117,7 +117,7 @@ impl Map {
 
 /// What is said of values that nest too deep.
 pub fn too_deep() -> String {
-    format!("a value nested more than {DEPTH_MAX} deep")
+    format!("the value is nested more than {DEPTH_MAX} deep")
 }
 
 /// The type of a record: Go's name for messages, and its fields in order.

@@ -1,4 +1,4 @@
-//! Values as JSON, YAML and TOML, written as Go's libraries write them, since files must not change with the tool.
+//! JSON, YAML and TOML output that matches Go's libraries, so rendered files do not change after a migration.
 
 pub mod json;
 pub mod toml;

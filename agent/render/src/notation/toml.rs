@@ -1,4 +1,4 @@
-//! Values as TOML, written as the library that consul-template uses writes it: sorted, and tables indented by two.
+//! Writes TOML like consul-template: sorted keys, and tables indented by 2 spaces.
 
 use agent_compat::go::{Notation, format_float};
 

@@ -1,4 +1,4 @@
-//! Values as YAML, written as Go's `yaml.v2` writes it, and read by the rules of YAML 1.1 that it has.
+//! Writes YAML like Go's `yaml.v2`, and reads it with that library's YAML 1.1 rules.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -24,16 +24,16 @@ fn network_grants_name_addresses_and_ports() {
 fn wrong_network_grants_say_what_is_wrong_and_what_is_right() {
     for (grant, why) in [
         ("10.0.0.0/8", "the port is missing"),
-        ("redis.example:6379", "not an IP address (a name cannot be granted)"),
+        ("redis.example:6379", "not an IP address (host names are not allowed)"),
         ("10.0.0.1/8:1", "bits set beyond its prefix length"),
         ("10.0.0.0/33:1", "0 to 32"),
         ("10.0.0.0/+8:1", "0 to 32"),
         ("[::/129]:1", "0 to 128"),
-        ("::1:80", "stands in brackets"),
+        ("::1:80", "enclosed in brackets"),
         ("10.0.0.1:0", "not a port"),
         ("10.0.0.1:65536", "not a port"),
         ("10.0.0.1:080", "not a port"),
-        ("10.0.0.1:9-8", "ends before it begins"),
+        ("10.0.0.1:9-8", "greater than the last"),
         ("", "the port is missing"),
     ] {
         let error = NetworkGrant::parse(grant).unwrap_err().to_string();
@@ -83,7 +83,7 @@ fn a_url_grant_is_for_a_name_or_an_address() {
 #[test]
 fn wrong_url_grants_say_what_is_wrong() {
     for (grant, why) in [
-        ("api.example.com/v1", "not a URL"),
+        ("api.example.com/v1", "not a valid URL"),
         ("/v1", "the scheme is missing"),
         ("ftp://example.com", "must be http or https"),
         ("http://user@example.com", "user or password"),

@@ -49,7 +49,7 @@ async fn a_dropped_run_gives_everything_back() {
 async fn a_memory_bomb_ends_at_its_limit() {
     let fixture = Fixture::new();
     let ran = fixture.attack("eat", "", &nothing(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
-    says(&ran, &["asked for more than its 16 MiB of memory", "raise limits.memory"]);
+    says(&ran, &["requested more than its 16 MiB of memory", "raise limits.memory"]);
     assert!(ran.usage.memory_bytes_peak <= 16 << 20);
 }
 
@@ -64,10 +64,10 @@ async fn the_memory_of_all_runs_together_is_bounded() {
 async fn an_overflowing_stack_a_panic_and_an_exit_say_what_they_are() {
     let fixture = Fixture::new();
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
-    says(&fixture.attack("recurse", "", &nothing(), &limits).await, &["crashed", "endless recursion"]);
+    says(&fixture.attack("recurse", "", &nothing(), &limits).await, &["crashed", "infinite recursion"]);
     let ran = fixture.attack("panic", "over tea", &nothing(), &limits).await;
-    says(&ran, &["it aborted (such as by a panic)", "told to panic: over tea"]);
-    says(&fixture.attack("exit", "", &nothing(), &limits).await, &["it exited with", "instead of returning"]);
+    says(&ran, &["aborted (possibly a panic)", "told to panic: over tea"]);
+    says(&fixture.attack("exit", "", &nothing(), &limits).await, &["exited with", "instead of returning"]);
 }
 
 #[tokio::test]
@@ -78,7 +78,7 @@ async fn long_output_is_cut_and_endless_output_ends_with_the_cpu_time() {
 
     let generous = Limits { memory_bytes: 64 << 20, cpu: Duration::from_secs(5), ..Limits::default() };
     let ran = fixture.attack("output", "20000000", &nothing(), &generous).await;
-    says(&ran, &["passes more than 9 MiB to the agent at once"]);
+    says(&ran, &["more than 9 MiB was passed to the agent in one call"]);
 
     let ran = fixture.attack("print", "", &nothing(), &Limits::default()).await;
     says(&ran, &["CPU time"]);
@@ -92,7 +92,7 @@ async fn lines_are_counted_cut_and_free_of_control_characters() {
     assert_eq!(ran.usage.log_lines_dropped, 1000 - 64);
     let lines: Vec<_> = fixture.log.0.lock().unwrap().iter().filter(|line| line.1 == "victim").cloned().collect();
     assert_eq!(lines.len(), 64 + 1);
-    assert_eq!(lines[64].3, "936 more lines are left out: a run may write 64");
+    assert_eq!(lines[64].3, "936 more lines were dropped: the limit is 64 per run");
     assert_eq!(lines[3], ("hostile".into(), "victim".into(), LogLevel::Info, "line 3 forged".into()));
 
     fixture.attack("alias", "1000000", &nothing(), &Limits::default()).await;

@@ -95,7 +95,7 @@ async fn bodies_and_the_number_of_requests_are_bounded() {
     let ran = fixture.attack("get", &format!("{at}/api/large"), &urls(&[&at]), &limits).await;
     says(&ran, &["Critical: 200 after"]);
     let ran = fixture.attack("gets", &format!("{at}/"), &urls(&[&at]), &limits).await;
-    says(&ran, &["Critical", "was refused more than its 8 sockets and requests"]);
+    says(&ran, &["Critical", "exceeded its limit of 8 sockets and requests"]);
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ async fn a_loaded_plugin_says_what_it_is() {
     let said = plugin.description();
     assert_eq!((said.name.as_str(), said.version.as_str(), plugin.world()), ("hostile", "1.2.3", World::HealthCheck));
     let wrong = said.schema.check(&serde_json::json!({"do": 1})).unwrap_err();
-    assert_eq!(wrong, ["/do: must be a string, not a whole number"]);
+    assert_eq!(wrong, ["/do: must be a string, not an integer"]);
     assert_eq!(said.wants.directories, ["/"]);
 }
 
@@ -44,10 +44,10 @@ async fn what_is_no_component_is_named() {
         (b"#!/bin/sh\nexit 0\n".to_vec(), "does not start with the WebAssembly header"),
         (b"\0asm\x01\0\0\0".to_vec(), "plain WebAssembly module"),
         (b"\0asm\x0d\0\x01\0".to_vec(), "this one exports nothing"),
-        (whole[..6].to_vec(), "is cut off"),
+        (whole[..6].to_vec(), "is truncated"),
         (whole[..whole.len() / 2].to_vec(), "damaged, truncated"),
         (whole[..whole.len() - 1].to_vec(), "damaged, truncated"),
-        (vec![0; (64 << 20) + 1], "larger than the 64 MiB"),
+        (vec![0; (64 << 20) + 1], "size limit of 64 MiB"),
     ] {
         let text = refusal(bytes).await;
         assert!(text.contains(words), "{text:?} does not say {words:?}");
@@ -63,10 +63,13 @@ async fn another_world_and_other_versions_are_named() {
     for version in ["1.1.0", "2.0.0"] {
         let newer = format!("lictor:plugin/check@{version}");
         let text = refusal(renamed(&trivial, "lictor:plugin/check@1.0.0", &newer)).await;
-        assert!(text.contains(&format!("made for {newer}, and this agent has lictor:plugin@1.0.0: update")), "{text}");
+        assert!(
+            text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.0.0: upgrade")),
+            "{text}"
+        );
     }
     let text = refusal(renamed(&trivial, "wasi:cli/environment@", "wasi:cli/surrounding@")).await;
-    assert!(text.contains("imports wasi:cli/surrounding@") && text.contains("does not offer"), "{text}");
+    assert!(text.contains("imports wasi:cli/surrounding@") && text.contains("provides only"), "{text}");
 }
 
 #[tokio::test]
@@ -92,7 +95,7 @@ async fn compiled_ahead_runs_where_it_was_made_for() {
     }
     let compiled = Host::compile(&trivial, elsewhere).unwrap();
     let error = fixture.host.load_trusted(compiled).await.unwrap_err().to_string();
-    assert!(error.contains("not usable here") && error.contains("lictor plugin compile"), "{error}");
+    assert!(error.contains("incompatible with this agent") && error.contains("lictor plugin compile"), "{error}");
     fixture.unharmed().await;
 }
 

@@ -38,7 +38,7 @@ async fn other_addresses_and_ports_are_refused_and_named() {
         says(&ran, &["Critical", &format!("was refused a connection to {to}, which allow.network does not grant")]);
     }
     let ran = fixture.attack("connect", &to, &Grants::default(), &Limits::default()).await;
-    says(&ran, &["Critical", "was refused a socket, since allow.network grants nothing"]);
+    says(&ran, &["Critical", "was refused a socket because allow.network is empty"]);
     let ran = fixture.attack("send", "10.0.0.1:53", &network(&["127.0.0.1:*"]), &Limits::default()).await;
     says(&ran, &["Critical", "was refused sending to 10.0.0.1:53"]);
     let ran = fixture.attack("send", &to, &network(&["127.0.0.1:*"]), &Limits::default()).await;
@@ -68,7 +68,7 @@ async fn a_name_is_worth_what_it_resolves_to_at_that_moment() {
     let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
     says(&ran, &["Critical", &format!("was refused a connection to 127.0.0.2:{port}")]);
     let ran = fixture.attack("connect", &to, &Grants::default(), &Limits::default()).await;
-    says(&ran, &["Critical", "was refused to look up db.example"]);
+    says(&ran, &["Critical", "was refused a DNS lookup of db.example"]);
     let ran = fixture.attack("connect", &format!("gone.example:{port}"), &grants, &Limits::default()).await;
     says(&ran, &["Critical"]);
 }
@@ -79,10 +79,7 @@ async fn ten_thousand_sockets_end_at_the_limit() {
     let grants = network(&["127.0.0.1:*"]);
     for (kind, open) in [("tcp sockets", 8), ("udp sockets", 8)] {
         let ran = fixture.attack(kind, "10000", &grants, &Limits::default()).await;
-        says(
-            &ran,
-            &["Critical", &format!("{open} open, then"), "was refused more than its 8 sockets", "limits.sockets"],
-        );
+        says(&ran, &["Critical", &format!("{open} open, then"), "exceeded its limit of 8 sockets", "limits.sockets"]);
     }
 }
 
@@ -91,5 +88,5 @@ async fn ten_thousand_lookups_end_at_the_limit() {
     let fixture = Fixture::new();
     fixture.names.set("many.example", "127.0.0.1");
     let ran = fixture.attack("names", "10000", &network(&["127.0.0.1:*"]), &Limits::default()).await;
-    says(&ran, &["Critical", "16 found, then", "was refused to look up more than 16 names"]);
+    says(&ran, &["Critical", "16 found, then", "exceeded its limit of 16 DNS lookups"]);
 }

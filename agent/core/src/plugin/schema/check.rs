@@ -1,4 +1,4 @@
-//! Holds a value against rules and says what is wrong in words for the person who wrote the value.
+//! Validates a value against a schema and describes each violation.
 
 use super::{Bound, MESSAGES_MAX, Rule, Type, below};
 use serde_json::{Map, Number, Value};
@@ -122,7 +122,7 @@ fn object(rule_: &Rule, at: &str, fields: &Map<String, Value>, messages: &mut Ve
             (None, Some(additional)) if additional.never => {
                 let known: Vec<&str> = rule_.properties.keys().map(String::as_str).collect();
                 let known = if known.is_empty() { "nothing".to_owned() } else { shown(&known.join(", ")) };
-                say(messages, &at, format!("is not known; allowed here: {known}"));
+                say(messages, &at, format!("is an unknown field; allowed fields: {known}"));
             }
             (None, Some(additional)) => rule(additional, &at, value, messages),
             (None, None) => {}
@@ -142,7 +142,7 @@ fn any_of(rule_: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
     }
     if !why.is_empty() {
         why.truncate(4);
-        say(messages, at, format!("fits none of the allowed forms ({})", why.join("; or ")));
+        say(messages, at, format!("matches none of the allowed forms ({})", why.join("; or ")));
     }
 }
 

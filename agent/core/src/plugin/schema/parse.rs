@@ -1,4 +1,4 @@
-//! From a schema's text to rules, or the first thing that is wrong with it.
+//! Parses a schema into rules, stopping at the first error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ pub(super) fn parse(text: &str) -> Result<Rule, SchemaError> {
     let allows_objects = root.types.as_ref().is_none_or(|types| types.contains(&Type::Object));
     match allows_objects && !root.never {
         true => Ok(root),
-        false => Err(error("/type", "must allow an object, since a config is one".to_owned())),
+        false => Err(error("/type", "must allow an object, because a plugin config is always an object".to_owned())),
     }
 }
 
@@ -56,7 +56,7 @@ impl Parser {
             true => Err(error(
                 at,
                 format!(
-                    "is too large: a schema may hold {WEIGHT_MAX} schemas, values and names, and a pattern counts as {PATTERN_WEIGHT}"
+                    "is too large: the limit is {WEIGHT_MAX} subschemas, values and names in total, and each pattern counts as {PATTERN_WEIGHT}"
                 ),
             )),
             false => Ok(()),
@@ -89,7 +89,7 @@ impl Parser {
                 _ => {
                     return Err(error(
                         at,
-                        "uses a keyword that is not supported; wit/about.wit lists those that are".into(),
+                        "uses a keyword that is not supported; see wit/about.wit for the supported keywords".into(),
                     ));
                 }
             }
@@ -163,7 +163,7 @@ fn list<'a>(at: &str, value: &'a Value) -> Result<&'a Vec<Value>, SchemaError> {
 }
 
 fn count(at: &str, value: &Value) -> Result<u64, SchemaError> {
-    value.as_u64().ok_or_else(|| error(at, "must be a whole number, not negative".to_owned()))
+    value.as_u64().ok_or_else(|| error(at, "must be a non-negative integer".to_owned()))
 }
 
 fn number(at: &str, value: &Value) -> Result<Bound, SchemaError> {

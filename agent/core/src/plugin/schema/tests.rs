@@ -12,10 +12,10 @@ fn each_keyword_holds_values_to_it() {
     let of = |property: Value| json!({"properties": {"a": property}});
     for (property, value, message) in [
         (json!({"type": "string"}), json!("x"), None),
-        (json!({"type": "string"}), json!(1), Some("/a: must be a string, not a whole number")),
+        (json!({"type": "string"}), json!(1), Some("/a: must be a string, not an integer")),
         (json!({"type": ["string", "null"]}), json!(true), Some("/a: must be null or a string, not true or false")),
         (json!({"type": "integer"}), json!(1.0), None),
-        (json!({"type": "integer"}), json!(1.5), Some("/a: must be a whole number, not a number")),
+        (json!({"type": "integer"}), json!(1.5), Some("/a: must be an integer, not a number")),
         (json!({"type": "number"}), json!(1), None),
         (json!({"enum": ["GET", "HEAD"]}), json!("POST"), Some("/a: must be one of \"GET\", \"HEAD\", not \"POST\"")),
         (json!({"enum": [1]}), json!(1.0), None),
@@ -31,24 +31,24 @@ fn each_keyword_holds_values_to_it() {
         (json!({"pattern": "^a+$"}), json!("ab"), Some("/a: must match the pattern ^a+$")),
         (json!({"minItems": 1}), json!([]), Some("/a: must have at least 1 items, not 0")),
         (json!({"maxItems": 1}), json!([1, 2]), Some("/a: must have at most 1 items, not 2")),
-        (json!({"items": {"type": "string"}}), json!(["x", 1]), Some("/a/1: must be a string, not a whole number")),
+        (json!({"items": {"type": "string"}}), json!(["x", 1]), Some("/a/1: must be a string, not an integer")),
         (json!({"required": ["b/c"]}), json!({}), Some("/a/b~1c: is missing")),
         (
             json!({"properties": {"url": {}}, "additionalProperties": false}),
             json!({"urll": 1}),
-            Some("/a/urll: is not known; allowed here: url"),
+            Some("/a/urll: is an unknown field; allowed fields: url"),
         ),
         (
             json!({"additionalProperties": {"type": "string"}}),
             json!({"x": 1}),
-            Some("/a/x: must be a string, not a whole number"),
+            Some("/a/x: must be a string, not an integer"),
         ),
         (json!({"anyOf": [{"type": "string"}, {"minimum": 5}]}), json!(7), None),
         (
             json!({"anyOf": [{"type": "string"}, {"minimum": 5}]}),
             json!(3),
             Some(
-                "/a: fits none of the allowed forms (/a: must be a string, not a whole number; or /a: must be at least 5, not 3)",
+                "/a: matches none of the allowed forms (/a: must be a string, not an integer; or /a: must be at least 5, not 3)",
             ),
         ),
         (json!(false), json!(1), Some("/a: is not allowed here")),
@@ -72,7 +72,7 @@ fn keywords_for_people_are_skipped_and_others_are_refused_with_their_place() {
         (json!({"anyOf": [{}, {"$ref": "#"}]}).to_string(), "the schema at /anyOf/1/$ref uses a keyword"),
         (json!({"type": "text"}).to_string(), "the schema at /type must be one of array, boolean"),
         (json!({"type": "string"}).to_string(), "the schema at /type must allow an object"),
-        (json!({"minLength": -1}).to_string(), "the schema at /minLength must be a whole number"),
+        (json!({"minLength": -1}).to_string(), "the schema at /minLength must be a non-negative integer"),
         (json!({"minimum": "1"}).to_string(), "the schema at /minimum must be a number"),
         (json!({"pattern": "("}).to_string(), "the schema at /pattern is not a valid pattern"),
         (json!({"pattern": "(?=a)"}).to_string(), "the schema at /pattern is not a valid pattern"),
@@ -91,7 +91,7 @@ fn keywords_for_people_are_skipped_and_others_are_refused_with_their_place() {
 fn nothing_said_means_any_object() {
     let any = Schema::parse("  ").unwrap();
     assert_eq!(any.check(&json!({"whatever": [1]})), Ok(()));
-    assert_eq!(any.check(&json!(1)), Err(vec!["the config: must be an object, not a whole number".to_owned()]));
+    assert_eq!(any.check(&json!(1)), Err(vec!["the config: must be an object, not an integer".to_owned()]));
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn schemas_and_messages_are_bounded() {
     for heavy in
         [json!({"anyOf": wide}), json!({"enum": values}), json!({"required": names}), json!({"anyOf": patterns})]
     {
-        assert!(refused(heavy.to_string()).contains("is too large: a schema may hold 1024"), "{heavy}");
+        assert!(refused(heavy.to_string()).contains("is too large: the limit is 1024"), "{heavy}");
     }
     assert!(refused(json!({"pattern": "(\\w{100}){100}"}).to_string()).contains("not a valid pattern"));
 

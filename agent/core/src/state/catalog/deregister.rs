@@ -1,6 +1,6 @@
-//! Removing nodes, instances and checks, with all that hangs on them.
+//! Deregisters nodes, service instances and checks, along with their dependent records.
 //!
-//! Removing what is not there does nothing.
+//! Deregistering a missing record has no effect.
 
 use super::fold_name;
 use crate::state::tables::{CheckId, NodeName, ServiceId};

@@ -1,4 +1,4 @@
-//! What must hold of nodes, services and checks in every state.
+//! Invariants of nodes, services and checks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ fn nodes(state: &State) -> Result<(), String> {
         ensure(known, || format!("node {name:?} is not found by its id"))?;
     }
     let with_id = state.nodes.values().filter(|node| !node.id.is_empty()).count();
-    ensure(with_id == state.node_ids.len(), || "node_ids knows nodes that are gone".to_string())?;
-    ensure(state.node_indexes.len() == state.nodes.len(), || "node_indexes knows nodes that are gone".to_string())
+    ensure(with_id == state.node_ids.len(), || "node_ids lists removed nodes".to_string())?;
+    ensure(state.node_indexes.len() == state.nodes.len(), || "node_indexes lists removed nodes".to_string())
 }
 
 fn services(state: &State) -> Result<(), String> {
@@ -42,15 +42,15 @@ fn services(state: &State) -> Result<(), String> {
         ensure(state.service_indexes.contains_key(&key.0), || format!("service {key:?} has no index"))?;
     }
     ensure(state.services.len() == state.services_by_name.len(), || {
-        "services_by_name knows instances that are gone".to_string()
+        "services_by_name lists removed instances".to_string()
     })?;
     let speak = |(key, service): (&(String, String), &Arc<Service>)| {
         Some((service.spoken_for()?, key.0.clone(), key.1.clone()))
     };
     let speakers: BTreeSet<_> = state.services.iter().filter_map(speak).collect();
-    ensure(state.speakers.keys().eq(&speakers), || "speakers is not who speaks the mesh protocol".to_string())?;
+    ensure(state.speakers.keys().eq(&speakers), || "speakers does not match the mesh-capable instances".to_string())?;
     let names: BTreeSet<&String> = state.services_by_name.keys().map(|(name, _, _)| name).collect();
-    ensure(names.len() == state.service_indexes.len(), || "service_indexes knows services that are gone".to_string())
+    ensure(names.len() == state.service_indexes.len(), || "service_indexes lists removed services".to_string())
 }
 
 fn checks(state: &State) -> Result<(), String> {

@@ -1,4 +1,4 @@
-//! The instances that speak the mesh protocol for a service.
+//! Finds the mesh-capable instances of a service: proxies and native instances.
 
 use std::collections::BTreeSet;
 

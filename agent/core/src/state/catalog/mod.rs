@@ -1,10 +1,9 @@
 //! Nodes, services and checks: their rules and queries.
 //!
-//! Node and service names are found whatever their case. A query's index moves
-//! exactly when what it answers may have changed (those of [`State::node_services`] and
-//! [`State::service_instances`] sometimes also when a check has); it is never zero.
-//! [`queries`] reads, [`register`] and [`deregister`] change; this file holds
-//! what they share: how to walk a node or a service, and what a change marks.
+//! Node and service names are case-insensitive. A query's index is never zero and advances exactly when its result may
+//! have changed. The indexes of [`State::node_services`] and [`State::service_instances`] can also advance when a check
+//! changes. [`queries`] reads; [`register`] and [`deregister`] write. This file has their shared iteration and change
+//! tracking.
 
 mod deregister;
 pub(super) mod invariants;

@@ -1,4 +1,4 @@
-//! What can be asked about nodes, services and checks.
+//! Queries for nodes, services and checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

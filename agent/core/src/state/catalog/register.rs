@@ -1,6 +1,6 @@
-//! Adding and updating nodes, instances and checks.
+//! Registers and updates nodes, service instances and checks.
 //!
-//! A record that already is as asked keeps its index and touches nothing.
+//! An unchanged record keeps its index and wakes no blocking query.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ impl Write<'_> {
     pub fn register_whole(&mut self, register: &Register) -> Result<(), Refusal> {
         if self.is_sure(register) {
             let done = self.register(register);
-            debug_assert!(done.is_ok(), "what was sure was refused: {done:?}");
+            debug_assert!(done.is_ok(), "a validated registration was rejected: {done:?}");
             return done;
         }
         self.all_or_nothing(|draft| draft.register(register))

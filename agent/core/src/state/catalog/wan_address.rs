@@ -1,4 +1,4 @@
-//! The addresses at which other data centres reach nodes and instances: those that are tagged `wan`.
+//! The `wan` tagged addresses, at which other datacenters reach nodes and service instances.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The text of a document as a type.
+//! Typed access to a document's JSON body.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

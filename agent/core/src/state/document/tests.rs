@@ -74,7 +74,10 @@ fn a_name_belongs_to_one_document() {
     let found = |trial: &Trial, name: &str| trial.state.document_named(SETTING, name).value.map(|one| one.id.clone());
     trial.documents(&[put(document("a", &["x", "y"], "1"), None)]);
     let taken = trial.documents(&[put(document("b", &["x"], "1"), None)]);
-    assert_eq!(taken, Reply::Refused(Refusal::Other(r#"a name of "b" is taken: choose another"#.to_string())));
+    assert_eq!(
+        taken,
+        Reply::Refused(Refusal::Other(r#"the name of record "b" is already in use: choose another"#.to_string()))
+    );
     assert!(matches!(trial.documents(&[put(document("b", &["z", "z"], "1"), None)]), Reply::Refused(_)));
 
     // It can be handed over, and is free when its document is gone.

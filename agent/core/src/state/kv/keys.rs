@@ -1,8 +1,7 @@
-//! The table of keys: one pointer a key.
+//! The KV table, with one pointer per key.
 //!
-//! An entry knows its own key, so the table keeps no second copy of it: half a
-//! million keys cost tens of megabytes less, and a write that copies a node of
-//! the persistent tree counts up references instead of copying strings.
+//! Each entry contains its key, so the table stores no second copy. This saves tens of megabytes at 500,000 keys, and
+//! copying a tree node increments reference counts instead of copying strings.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;

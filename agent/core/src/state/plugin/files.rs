@@ -1,4 +1,4 @@
-//! The files of plugins: how they arrive in chunks, and which go when room is needed.
+//! Chunked upload and eviction of plugin files.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl Restore {
     /// Puts a chunk back into the file that was begun last.
     pub(in crate::state) fn add_plugin_chunk(&mut self, bytes: Arc<[u8]>) -> Result<(), String> {
         let file = self.plugin_file.and_then(|digest| self.state.plugin_files.get_mut(&digest));
-        Arc::make_mut(file.ok_or("a chunk of no file")?).chunks.push(bytes);
+        Arc::make_mut(file.ok_or("a plugin chunk belongs to an unknown file")?).chunks.push(bytes);
         Ok(())
     }
 }
@@ -98,7 +98,7 @@ impl Write<'_> {
         if bytes.len() as u64 != expected || expected == 0 {
             let got = bytes.len();
             return Err(Refusal::Other(format!(
-                "the chunk at offset {offset} of a file of {size} bytes has {expected} bytes, not {got}"
+                "the chunk at offset {offset} of a {size}-byte file must have {expected} bytes, not {got}"
             )));
         }
         let begun = there.is_some();
@@ -193,6 +193,6 @@ fn check_size(size: u64) -> Result<(), Refusal> {
     match size {
         0 => Err(Refusal::Other("the file is empty".to_string())),
         1..=FILE_BYTES_MAX => Ok(()),
-        _ => Err(Refusal::Other(format!("the file has {size} bytes, and a plugin may have {FILE_BYTES_MAX}"))),
+        _ => Err(Refusal::Other(format!("the file has {size} bytes; the limit for a plugin is {FILE_BYTES_MAX}"))),
     }
 }

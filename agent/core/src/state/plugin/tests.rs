@@ -85,7 +85,7 @@ fn a_file_comes_in_order_and_twice_does_no_harm() {
     let late = trial.apply(chunk(digest, size, 2 * CHUNK_BYTES, piece(2 * second)));
     assert_eq!(late, Reply::Refused(Refusal::PluginIncomplete { have: CHUNK_BYTES }));
     let short = refused(trial.apply(chunk(digest, size, CHUNK_BYTES, b"short")));
-    assert_eq!(short, "the chunk at offset 262144 of a file of 524293 bytes has 262144 bytes, not 5");
+    assert_eq!(short, "the chunk at offset 262144 of a 524293-byte file must have 262144 bytes, not 5");
     assert_eq!(trial.publish_as("p", digest), Reply::Refused(Refusal::PluginIncomplete { have: CHUNK_BYTES }));
     assert_eq!(trial.upload_from(&bytes, 1), Reply::Done);
 
@@ -115,8 +115,8 @@ fn sizes_are_bounded() {
     let first = file(b'a', CHUNK_BYTES);
     for (size, expected) in [
         (0, "the file is empty"),
-        (FILE_BYTES_MAX + 1, "the file has 16777217 bytes, and a plugin may have 16777216"),
-        (u64::MAX, "the file has 18446744073709551615 bytes, and a plugin may have 16777216"),
+        (FILE_BYTES_MAX + 1, "the file has 16777217 bytes; the limit for a plugin is 16777216"),
+        (u64::MAX, "the file has 18446744073709551615 bytes; the limit for a plugin is 16777216"),
     ] {
         assert_eq!(refused(trial.apply(chunk(Digest::of(b"x"), size, 0, &first))), expected);
     }
@@ -239,7 +239,7 @@ fn names_and_texts_are_refused_with_the_rule() {
     let digest = trial.push("a-1", b"one");
     for name in ["", "A", "a/b", "a b", "..", &"a".repeat(65)] {
         let reason = refused(trial.publish_as(name, digest));
-        assert!(reason.ends_with("is not a plugin name: write 1 to 64 characters of a-z, 0-9 and -"), "{reason}");
+        assert!(reason.ends_with("is not a plugin name: use 1 to 64 characters of a-z, 0-9 and -"), "{reason}");
     }
     for summary in ["a\nb", &"x".repeat(1025)] {
         let version = Box::new(PluginVersion { summary: summary.to_string(), ..version(digest) });

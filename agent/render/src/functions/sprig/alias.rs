@@ -1,7 +1,7 @@
-//! Functions that Sprig has under a second name.
+//! Aliases of Sprig functions.
 //!
-//! Most begin with `must`: in Sprig they refuse what the others panic at. Here nothing panics, so both do the same. Where
-//! the other gives an empty value instead, as `toDate` does, both have rows of their own beside each other.
+//! Most start with `must`. In Sprig these return an error where the base function panics; here both return the error.
+//! If the base function returns an empty value instead, as `toDate` does, the two are defined separately.
 
 use super::super::Function;
 use super::{convert, dict, list, text};
@@ -55,7 +55,7 @@ const fn alias(name: &'static str, of: &str) -> Function {
         }
         family += 1;
     }
-    panic!("no function has this name")
+    panic!("unknown function")
 }
 
 /// Texts can't be compared with `==` while something is compiled.

@@ -1,4 +1,4 @@
-//! Base32 with the alphabet of RFC 4648 and padding. Ours, since the crate `data-encoding` takes texts that Go refuses.
+//! Padded RFC 4648 Base32. The `data-encoding` crate is not used because it accepts input that Go rejects.
 
 const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 

@@ -1,4 +1,4 @@
-//! Numbers, digests, notations, paths, and values that stand in for others.
+//! Sprig's number, hash, encoding, path and default-value functions.
 
 use agent_compat::go;
 use base64::Engine;

@@ -1,4 +1,4 @@
-//! Moments and durations. All moments are in UTC.
+//! Sprig's date and duration functions. All times are in UTC.
 
 use agent_compat::duration::{self, HOUR, MILLISECOND, MINUTE, SECOND};
 use agent_compat::go;

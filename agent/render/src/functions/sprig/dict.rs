@@ -1,6 +1,6 @@
-//! Maps, which Sprig calls dictionaries.
+//! Sprig's dictionary functions.
 //!
-//! Values never change here, so what changes one in Sprig refuses, instead of doing nothing.
+//! Values are immutable here, so functions that mutate a dictionary in Sprig return an error.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! The functions of Sprig, which consul-template has as `sprig_name`, and newer confd as `name`.
+//! The Sprig functions that consul-template provides as `sprig_name`, and newer confd as `name`.
 //!
-//! Those that consul-template has. They always give the same for the same arguments, except `ago` and `durationRound`,
-//! which may ask the clock. What makes keys, certificates or passwords is not here, nor is what chooses at random.
+//! All are deterministic except `ago` and `durationRound`, which can read the clock. Functions that generate keys,
+//! certificates, passwords or random values are omitted.
 
 mod alias;
 mod base32;

@@ -1,4 +1,4 @@
-//! Texts: cut, filled, wrapped, searched and renamed.
+//! Sprig's string functions.
 
 use agent_compat::go;
 

@@ -1,4 +1,4 @@
-//! URLs, taken apart and put together.
+//! Sprig's functions for parsing and joining URLs.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Semantic versions, and constraints such as `^1.2.0` that they meet or not.
+//! Semantic versions and constraints such as `^1.2.0`.
 
 use std::cmp::Ordering;
 use std::fmt;
