@@ -21,7 +21,7 @@ const SHOWN_DIGITS: usize = 12;
 /// The time between two runs of a check that does not say.
 const INTERVAL: &str = "10s";
 
-/// What the Engine API says of a container; what it leaves out is empty.
+/// A container as described by the Engine API. Omitted fields are empty.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Container {
@@ -93,7 +93,7 @@ pub struct Joined {
     pub address: String,
 }
 
-/// What is said of all containers.
+/// Registration settings for all containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
     /// The host's name, with which the ids of services begin.

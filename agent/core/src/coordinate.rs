@@ -53,7 +53,7 @@ pub fn told_every(members: usize) -> Duration {
     Duration::from_secs_f64(members as f64 / TOLD_PER_SECOND).max(TOLD_EVERY_MIN)
 }
 
-/// A place on the map. All numbers are seconds, except `error`.
+/// A network coordinate. All values are in seconds, except `error`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Coordinate {
     /// The place in eight dimensions.
@@ -108,7 +108,7 @@ impl Coordinate {
     }
 }
 
-/// One member's place, and how measured round trips move it.
+/// Updates one member's coordinate from measured round-trip times.
 #[derive(Clone, Debug, Default)]
 pub struct Locator {
     place: Coordinate,

@@ -55,7 +55,7 @@ pub fn release(level: Level) -> &'static str {
     }
 }
 
-/// An agent of the data centre, as gossip tells of it.
+/// An agent of the datacenter, as reported by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Agent {
     /// The node id.
@@ -70,7 +70,7 @@ pub struct Agent {
     pub wants: Level,
 }
 
-/// Those who have to understand what is written and sent.
+/// The agents that must support a feature level before it is used.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
     /// The agents that gossip knows.

@@ -3,7 +3,7 @@
 //! The caller measures resident memory and acts on the resulting level. A level ends only when memory falls well below
 //! its threshold, which prevents flapping.
 
-/// What is given up. Each level includes those before it.
+/// A load shedding level. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// Nothing.

@@ -29,7 +29,7 @@ use crate::state::State;
 use crate::state::tables::UnixMs;
 use crate::watch::{Ticket, Topic, Watches};
 
-/// The state as readers see it, and those who wait for it to change.
+/// The published state and its subscribers.
 pub struct Store {
     state: ArcSwap<State>,
     is_behind: AtomicBool,

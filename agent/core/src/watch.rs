@@ -83,7 +83,7 @@ pub type Ticket = u64;
 
 type Tickets = BTreeSet<Ticket>;
 
-/// The watched topics and who watches them.
+/// The watched topics and their subscribers.
 #[derive(Debug, Default)]
 pub struct Watches {
     next: Ticket,

@@ -67,7 +67,7 @@ pub enum Dependency {
     },
 }
 
-/// Which instances of a service are asked for.
+/// Selects the instances of a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instances {
     /// The service.

@@ -34,7 +34,7 @@ pub struct Source {
     pub wait: Option<Wait>,
 }
 
-/// What is to be done now. Templates are known by their place in the list that the renderer was made with.
+/// The actions that are due. Templates are identified by their position in the renderer's list.
 #[derive(Debug, Default)]
 pub struct Step {
     /// What templates have printed, to be written.
@@ -60,7 +60,7 @@ struct Entry {
     due: Option<(Instant, Instant)>,
 }
 
-/// The templates of a process with what is known of what they read.
+/// The templates of a process and the current values of their dependencies.
 pub struct Renderer {
     entries: Vec<Entry>,
     facts: Facts,

@@ -11,8 +11,8 @@ pub use agent_core::plugin::render::Read;
 /// An answer that is on its way.
 pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFailure>> + Send + 'a>>;
 
-/// What renderers read. `datacenter` empty means the agent's own. The host bounds the time of the whole run and what of an answer goes into the
-/// guest's memory; the implementation bounds its own.
+/// The data source of renderers. An empty `datacenter` means the local one. The host bounds the run time and the
+/// guest's memory; the implementation must bound its own resources.
 pub trait Catalog: Send + Sync {
     /// The instances of a service, sorted by node and id: with this tag unless it is empty, and those alone that pass if `passing`.
     fn instances<'a>(

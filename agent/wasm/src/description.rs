@@ -9,7 +9,7 @@ use agent_core::plugin::Schema;
 const SUMMARY_MAX: usize = 1024;
 const WISHES_MAX: usize = 64;
 
-/// What a plugin says of itself.
+/// A plugin's self-description.
 #[derive(Clone, Debug)]
 pub struct Description {
     /// 1 to 64 characters of `a-z`, `0-9` and `-`.
@@ -24,7 +24,7 @@ pub struct Description {
     pub wants: Wants,
 }
 
-/// What a plugin would like to be granted, for a person to read. At most 64 lines a kind.
+/// The permissions that a plugin requests, as text for the operator. At most 64 lines of each kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wants {
     /// As `allow.network` writes them, or words.

@@ -16,7 +16,7 @@ pub struct Failure {
     pub denied: Vec<String>,
 }
 
-/// What ended a run.
+/// The cause of a failed run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FailureKind {
     /// The guest trapped: a panic, an access out of bounds, an exhausted stack. The text says which.

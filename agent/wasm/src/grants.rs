@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use agent_compat::cidr::Cidr;
 
-/// What a plugin is granted. Nothing unless said.
+/// A plugin's permissions. The default grants nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants {
     /// Addresses it may connect or send to.
@@ -269,7 +269,7 @@ pub fn environment(name: &str) -> Result<String, GrantError> {
     }
 }
 
-/// What is wrong with a grant, and what a right one looks like.
+/// An invalid grant. The message includes a valid example.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrantError(pub(crate) String);
 

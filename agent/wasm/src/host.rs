@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use wasmtime::Engine;
 use wasmtime::component::{Component, Linker};
 
-/// What a host is made of.
+/// The configuration of a host.
 #[derive(Clone)]
 pub struct HostSettings {
     /// The folder of compiled code; it is made, with mode 0700, when something is first kept. None: compile again in each process.
@@ -33,7 +33,7 @@ pub struct HostSettings {
     pub lookup: Arc<dyn Lookup>,
 }
 
-/// Loads plugins and bounds what they use together. A clone is the same host.
+/// Loads plugins and bounds their total resource usage. Clones share one host.
 #[derive(Clone)]
 pub struct Host {
     pub(crate) shared: Arc<Shared>,
@@ -65,7 +65,7 @@ impl Machine {
     }
 }
 
-/// What to compile ahead for.
+/// The target of ahead-of-time compilation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// 64-bit ARM, Linux.

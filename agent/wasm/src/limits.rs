@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use wasmtime::ResourceLimiter;
 
-/// What one run may use at most.
+/// The resource limits of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Linear memory of all modules of the component together, in bytes: 16 MiB unless set; 64 KiB to 1 GiB.

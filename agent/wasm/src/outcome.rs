@@ -4,7 +4,7 @@ use std::time::Duration;
 
 pub use agent_core::plugin::render::{File, RenderRequest};
 
-/// The result of a run and what the run used.
+/// The result and resource usage of a run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Ran<T> {
     /// The result.
@@ -17,7 +17,7 @@ pub struct Ran<T> {
     pub denied: Vec<String>,
 }
 
-/// What a run used.
+/// The resource usage of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// CPU time of the guest and of what the host did for it in the same task.
@@ -30,7 +30,7 @@ pub struct Usage {
     pub log_lines_dropped: u64,
 }
 
-/// What a check found.
+/// The result of a health check.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckOutcome {
     /// The state.

@@ -20,7 +20,7 @@ pub use resolve::Resolved;
 pub use rights::{Default, Rights};
 use rules::Kind;
 
-/// What somebody wants to do.
+/// The requested access level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// See it.
@@ -31,7 +31,7 @@ pub enum Access {
     Write,
 }
 
-/// What they want to do it to.
+/// The resource that a request accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resource<'a> {
     /// Tokens, policies and roles.

@@ -14,7 +14,7 @@ use crate::state::State;
 use crate::state::tables::{Collection, Index, UnixMs};
 use crate::watch::Topic;
 
-/// Where rights are asked for.
+/// The datacenter context in which a token is resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// The data centre.
@@ -23,7 +23,7 @@ pub struct Place {
     pub default: Default,
 }
 
-/// What a token may do.
+/// A resolved token and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resolved {
     /// Its rights.

@@ -7,7 +7,7 @@ use super::rules::{Grant, Kind, Rule};
 use super::{Access, Resource};
 use crate::state::tables::fold;
 
-/// What holds where no rule says anything.
+/// The default policy, which applies when no rule matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Default {
     /// Nothing is allowed.

@@ -7,7 +7,7 @@ use agent_compat::hcl;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// What a rule is about. Sent between agents: variants are only appended.
+/// The resource type of a rule. Sent between agents: variants are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
     /// Tokens, policies and roles.
@@ -80,7 +80,7 @@ const KINDS: [(&str, Kind); 13] = [
     ("peering", Kind::Peering),
 ];
 
-/// What a rule says. Of several about the same, the greatest counts.
+/// The policy of a rule. Among rules for the same resource, the greatest value wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Grant {
     /// It may be seen.

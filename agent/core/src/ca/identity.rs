@@ -26,7 +26,7 @@ impl<'a> From<&'a str> for Name<'a> {
     }
 }
 
-/// Who a certificate stands for.
+/// The identity in a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Principal {
     /// No certificate, or none that names an agent.
@@ -48,7 +48,7 @@ pub enum Principal {
     },
 }
 
-/// What is asked of a server. A request for a certificate is not listed: it carries its own credential.
+/// An operation requested from a server. Certificate requests are not listed: they carry their own credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asks<'a> {
     /// An HTTP request or a DNS query.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::Instant;
 
-/// Answers by what was asked, within a number of bytes.
+/// Responses keyed by request, bounded in bytes.
 #[derive(Clone, Debug)]
 pub struct LastSeen<V> {
     bytes_max: usize,

@@ -15,7 +15,7 @@ use crate::split_mix::mixed;
 /// back (Consul rebalances every two minutes or more).
 pub const REBALANCE_EVERY: Duration = Duration::from_secs(120);
 
-/// What happened.
+/// An event that affects the server list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The servers of our data centre that gossip knows.
@@ -26,7 +26,7 @@ pub enum Input {
     Tick,
 }
 
-/// What has to be done about it.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// There is a server now that was not there before: what this agent registered may be new to it.
@@ -35,7 +35,7 @@ pub enum Output {
     Gone(SocketAddr),
 }
 
-/// The servers of a data centre in one client's order.
+/// The servers of a datacenter, in one client's order.
 #[derive(Clone, Debug)]
 pub struct ServerList {
     seed: u64,

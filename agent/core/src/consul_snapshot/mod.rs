@@ -32,7 +32,7 @@ pub struct Key {
     pub flags: u64,
 }
 
-/// What a snapshot holds, in the order of its records.
+/// The contents of a Consul snapshot, in record order.
 #[derive(Clone, Default, PartialEq)]
 pub struct Saved {
     /// Keys.

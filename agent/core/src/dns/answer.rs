@@ -21,7 +21,7 @@ const CHASE_DEPTH_MAX: usize = 3;
 /// At most so many name servers are listed.
 const NAME_SERVERS_MAX: usize = 3;
 
-/// What an answer depends on besides the question.
+/// The inputs of an answer, other than the question.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
     /// The catalog.
@@ -47,7 +47,7 @@ impl View<'_> {
     }
 }
 
-/// What to do about a question.
+/// The decision on how to handle a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Give this answer.

@@ -39,7 +39,7 @@ pub struct DnsConfig {
     pub recursor_timeout_ms: u64,
 }
 
-/// In which order recursors are asked.
+/// The order in which recursors are queried.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecursorStrategy {
     /// As written.

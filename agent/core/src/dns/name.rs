@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::config::DnsConfig;
 use super::record::Kind;
 
-/// What a name asks for. Names are lower case, as handed to [`parse`].
+/// The lookup that a name encodes. Names are lowercase, as passed to [`parse`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question<'n> {
     /// A node.

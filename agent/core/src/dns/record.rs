@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::query::Query;
 
-/// What kind of record a question asks for, as far as answers depend on it.
+/// The query types that affect an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// IPv4 addresses.
@@ -64,7 +64,7 @@ pub struct Record {
     pub data: Data,
 }
 
-/// What a record says.
+/// The data of a resource record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Data {
     /// An IPv4 address.

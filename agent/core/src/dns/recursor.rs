@@ -17,7 +17,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The most addresses of one recursor that are used.
 pub const ADDRESSES_MAX: usize = 4;
 
-/// A DNS server that is asked for names outside the domains.
+/// An upstream DNS server for names outside the agent's domains.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Recursor {
     /// At this address.

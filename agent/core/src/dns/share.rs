@@ -13,7 +13,7 @@ use super::record::{Answer, Code, Data, Kind, Record};
 use super::service::{gives, healthy, port};
 use crate::state::tables::{Index, ServiceName, fold};
 
-/// What all answers to one question are made of while the service stays as it is.
+/// The cacheable parts of an answer, valid until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shares {
     /// The folded name of the service.
@@ -28,7 +28,7 @@ pub struct Shares {
     pub answers_max: usize,
 }
 
-/// What one instance adds to an answer.
+/// The records that one instance adds to an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
     /// Its record.

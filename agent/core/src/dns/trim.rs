@@ -18,7 +18,7 @@ pub const UDP_BYTES: usize = 512;
 /// Pointer, type, class, TTL and length: no record takes fewer bytes.
 pub const RECORD_BYTES_MIN: usize = 12;
 
-/// What the client can take.
+/// The client's response size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
     /// The largest packet, in bytes.

@@ -59,7 +59,7 @@ pub trait Selectable {
     fn select(&self, path: &[String]) -> Value<'_>;
 }
 
-/// What a selector found.
+/// The value of a selector.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value<'a> {
     /// A string.

@@ -15,7 +15,7 @@ use super::user_event::{Fired, UserEvent};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u64);
 
-/// A stream somebody opened to us, numbered by the loop.
+/// Identifies an inbound stream. Assigned by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
@@ -23,7 +23,7 @@ pub struct RequestId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
-/// What the loop tells the machine.
+/// An event that the driver reports to the state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// A datagram arrived.
@@ -92,7 +92,7 @@ pub enum Input {
     Tick,
 }
 
-/// What every member is asked to do with its keys.
+/// A keyring operation that every member performs.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum KeyOperation {
     /// Say which keys there are.
@@ -105,7 +105,7 @@ pub enum KeyOperation {
     Remove(Key),
 }
 
-/// What the loop must do.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
     /// Send a datagram. Losing it is harmless.
@@ -145,7 +145,7 @@ pub enum Output {
     Note(Note),
 }
 
-/// What happened in the pool.
+/// A change in the pool.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// A member joined, came back, or was learned of.
@@ -182,7 +182,7 @@ pub enum Event {
     LeftPool,
 }
 
-/// What came of a cluster-wide operation on keys.
+/// The result of a cluster-wide keyring operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyReport {
     /// How many members were asked, ourselves included.

@@ -77,7 +77,7 @@ pub struct Gossip {
     pub(super) outputs: Vec<Output>,
 }
 
-/// What `/v1/agent/self` and `lictor info` say about a pool.
+/// Pool statistics for `/v1/agent/self` and `lictor info`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stats {
     /// Members of every state, ourselves included.

@@ -45,7 +45,7 @@ impl FromStr for NodeId {
     }
 }
 
-/// What a member says about itself: role, data centre, ports, versions. Bounded by [`TAGS_BYTES_MAX`].
+/// A member's metadata: role, datacenter, ports and versions. Bounded by [`TAGS_BYTES_MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tags(BTreeMap<String, String>);
 
@@ -94,7 +94,7 @@ impl fmt::Display for TagsTooLarge {
 
 impl std::error::Error for TagsTooLarge {}
 
-/// What a member is to the pool. The numbers are those of `/v1/agent/members`.
+/// A member's status. The numbers are those of `/v1/agent/members`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
     /// It answers, or is only suspected.
@@ -119,7 +119,7 @@ impl Status {
     }
 }
 
-/// What does not change while a member is only alive or not: sent once, not with every rumour about it.
+/// The member attributes that are independent of its status. Status broadcasts omit them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
     /// The node name: unique in the pool.

@@ -18,7 +18,7 @@ pub struct TlsOptions {
     pub skip_verify: bool,
 }
 
-/// What a check does when it runs.
+/// The type of a check, with its parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckKind {
     /// Requests a URL: 2xx passes, 429 warns, anything else is critical.
@@ -177,7 +177,7 @@ pub struct ServiceSpec {
     pub token: String,
 }
 
-/// What one run of a probe found.
+/// The result of one probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// The result.

@@ -16,7 +16,7 @@ pub const RETRY: Duration = Duration::from_secs(1);
 /// The longest time between two looks: an expiry may lie beyond what an [`Instant`] can say.
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// What the leader tells the machine.
+/// An event that the leader reports to the timer.
 #[derive(Clone, Copy, Debug)]
 pub enum Input<'a> {
     /// This server leads; this is the state and the wall time.
@@ -25,7 +25,7 @@ pub enum Input<'a> {
     LostLeadership,
 }
 
-/// What the leader must do.
+/// An action for the leader to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Propose this command, which removes documents that have expired.

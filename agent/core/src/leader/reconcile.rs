@@ -41,7 +41,7 @@ impl From<gossip::Status> for Presence {
     }
 }
 
-/// An agent of this data centre.
+/// An agent of this datacenter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The node id: a UUID in text form.
@@ -56,7 +56,7 @@ pub struct Member {
     pub server: Option<ServerTags>,
 }
 
-/// What a server says of itself.
+/// The metadata that a server advertises.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerTags {
     /// The RPC port.

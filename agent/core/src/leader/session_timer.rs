@@ -32,7 +32,7 @@ impl Lease {
     }
 }
 
-/// What the leader tells the machine.
+/// An event that the leader reports to the timer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// This server leads now; these are all sessions.
@@ -51,7 +51,7 @@ pub enum Input {
     Tick,
 }
 
-/// What the leader must do.
+/// An action for the leader to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Destroy this session: it was not renewed in time.

@@ -27,7 +27,7 @@ pub struct TombstoneTimer {
     noted: VecDeque<(Instant, Index)>,
 }
 
-/// What the timer is told.
+/// An event that the leader reports to the timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The newest tombstone has this index.
@@ -38,7 +38,7 @@ pub enum Input {
     Tick,
 }
 
-/// What to do.
+/// An action for the leader to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Propose to forget tombstones up to this index.

@@ -16,7 +16,7 @@ use crate::state::catalog::SERF_HEALTH;
 use crate::state::command::Register;
 use crate::state::tables::{Check, CheckId, Node, Service, ServiceId, State};
 
-/// What the catalog says about a node.
+/// The catalog's records for a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remote {
     /// The node, unless the catalog has none of this name.
@@ -40,7 +40,7 @@ impl Remote {
     }
 }
 
-/// What the catalog does not have as it should.
+/// The records that are out of sync with the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pending {
     /// The node record differs.
@@ -63,7 +63,7 @@ impl Pending {
     }
 }
 
-/// What one command settles once it is applied.
+/// The records that one command syncs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Covered {
     /// This record of the node.
@@ -78,7 +78,7 @@ pub enum Covered {
     GoneCheck(CheckId),
 }
 
-/// What a comparison found.
+/// The differences that a comparison found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Drift {
     /// What to write.

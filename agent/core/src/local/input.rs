@@ -32,7 +32,7 @@ pub struct Definitions {
     pub checks: Vec<CheckSpec>,
 }
 
-/// What an earlier life of this agent kept in its data directory.
+/// The state that a previous run of this agent stored in its data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Persisted {
     /// Services registered over HTTP, without their checks.
@@ -52,10 +52,10 @@ pub struct TtlState {
     pub output: String,
 }
 
-/// The plugins that the agent's configuration declares, with what the version that serves takes for a config; `None` while none does.
+/// The declared plugins, each with the config schema of its active version, or `None` if no version is active.
 pub type Plugins = BTreeMap<String, Option<Arc<Schema>>>;
 
-/// What can happen to local state. Those marked *replies* yield exactly one [`Output::Reply`].
+/// An input to the local state. Those marked *replies* yield exactly one [`Output::Reply`].
 #[derive(Clone, Debug)]
 pub enum Input {
     /// An input from a token with limited permissions. It is authorized in the same step that applies it, so the owner
@@ -172,7 +172,7 @@ pub enum Input {
     Tick,
 }
 
-/// What came of one command of a batch.
+/// The result of one command in a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyncResult {
     /// The catalog has it.
@@ -183,7 +183,7 @@ pub enum SyncResult {
     Failed(String),
 }
 
-/// What should be kept in the data directory.
+/// A record to persist in the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// A service, without its checks.
@@ -201,7 +201,7 @@ pub enum Record {
     },
 }
 
-/// What the machine wants done.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
     /// Run a check once and answer with [`Input::ProbeDone`].

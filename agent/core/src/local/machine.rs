@@ -16,7 +16,7 @@ use crate::health::text::OUTPUT_BYTES_MAX;
 use crate::split_mix::SplitMix64;
 use crate::state::tables::{CheckId, Node, NodeName, ServiceId, Status};
 
-/// Who may define script checks.
+/// The sources from which script checks are accepted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScriptPolicy {
     /// Configuration files may (`enable_local_script_checks` or `enable_script_checks`).
@@ -25,7 +25,7 @@ pub struct ScriptPolicy {
     pub from_api: bool,
 }
 
-/// What the machine is told when it is made; [`Input::Adjust`] and [`Input::Plugins`] change some of it.
+/// The initial settings. [`Input::Adjust`] and [`Input::Plugins`] update some of them.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// This node's record as it goes to the catalog; indexes are ignored.

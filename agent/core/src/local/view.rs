@@ -9,7 +9,7 @@ use imbl::OrdMap;
 use crate::health::spec::CheckSpec;
 use crate::state::tables::{Check, CheckId, Service, ServiceId};
 
-/// Who defined a service or check.
+/// The origin of a service or check definition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     /// The HTTP API: kept in the data directory, survives a restart.

@@ -28,7 +28,7 @@ pub(super) struct Trouble<'a> {
     pub(super) services: BTreeSet<&'a str>,
 }
 
-/// Something that needs somebody.
+/// A failure cause that needs an operator's attention.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Cause {

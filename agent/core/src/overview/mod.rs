@@ -28,7 +28,7 @@ pub use story::Story;
 
 use cause::Trouble;
 
-/// Whether somebody may see a node or a service.
+/// Decides whether the caller can read a node or a service.
 pub type Sees<'a> = &'a dyn Fn(Resource<'_>) -> bool;
 
 /// Everything at a glance.

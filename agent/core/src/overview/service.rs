@@ -55,7 +55,7 @@ pub struct InstanceDetail {
     pub checks: Vec<CheckDetail>,
 }
 
-/// What a check says.
+/// A check's status and output.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CheckDetail {

@@ -4,7 +4,7 @@ use super::condition::{Condition, Counts};
 use crate::history::History;
 use crate::state::tables::{Check, UnixMs};
 
-/// What something was, each from a time on; the last is what it is now.
+/// A timeline of conditions, each with its start time. The last one is current.
 pub type Story<T> = Vec<(UnixMs, T)>;
 
 /// Pictures show this much, in milliseconds.

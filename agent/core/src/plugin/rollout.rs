@@ -5,7 +5,7 @@
 
 use crate::state::tables::Status;
 
-/// What happened.
+/// An event in a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input<V> {
     /// The plugin's source names this version.
@@ -28,7 +28,7 @@ pub enum Input<V> {
     },
 }
 
-/// What to do.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output<V> {
     /// Get it ready to run.

@@ -14,7 +14,7 @@ pub const DOMAIN: &[u8] = b"lictor plugin signature v1\0";
 /// PKCS#8 of an ed25519 key up to its seed (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// An ed25519 public key: who signed, and who is trusted.
+/// An Ed25519 public key that identifies a signer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublicKey(pub [u8; 32]);
 

@@ -52,7 +52,7 @@ pub struct Template {
     pub remove_empty_tags: bool,
 }
 
-/// What a query looks for.
+/// The service lookup of a prepared query.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Wanted {

@@ -26,7 +26,7 @@ use crate::watch::Topic;
 /// The version byte in front of every stored command.
 pub const COMMAND_VERSION: u8 = 1;
 
-/// A command with what its proposer decided before the log.
+/// A command with the ID and timestamp that its proposer assigned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// Random, unique to this proposal: tells a retried write from a second one.
@@ -167,7 +167,7 @@ impl Command {
     }
 }
 
-/// What applying a proposal came to.
+/// The result of applying a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
     /// The log index it was applied at.

@@ -37,7 +37,7 @@ pub const NAME_BYTES_MAX: usize = 512;
 /// How many names a document may have.
 pub const NAMES_MAX: usize = 16;
 
-/// What a document is about. Variants are only ever appended, and raise the level of commands that have them.
+/// The type of a document. Variants are only appended, and a new one raises the feature level of commands that use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Collection {
     /// Settings of the whole data centre.

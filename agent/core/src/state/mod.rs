@@ -47,7 +47,7 @@ pub use command::{Applied, Command, Proposal, Refusal, Reply};
 pub use stored::DecodeError;
 pub use tables::State;
 
-/// What a query found and the index a client may wait from.
+/// A query result and its index for blocking queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer<T> {
     /// The last change that could have altered the value; never zero, never going back.

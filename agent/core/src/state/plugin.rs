@@ -91,7 +91,7 @@ pub struct PluginVersion {
     pub publish_index: Index,
 }
 
-/// A plugin by name: the files that agents may be told to run.
+/// A named plugin and its available versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plugin {
     /// Its name.
@@ -122,7 +122,7 @@ pub enum Wanted {
     Unknown(String),
 }
 
-/// A plugin with what its key says.
+/// A plugin and the version that its KV key selects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PluginFound {
     /// The record.

@@ -12,7 +12,7 @@ use crate::Instant;
 /// What a clock may be off by and is followed at once: it was adjusted, not set.
 const ADJUSTED_MS_MAX: u64 = 1_000;
 
-/// Wall time that goes on steadily while somebody counts on it.
+/// Wall time that does not jump while a lock delay is active.
 #[derive(Debug, Default)]
 pub struct ProposalTime {
     /// What the clock showed when it was last followed.

@@ -49,7 +49,7 @@ pub(super) enum Rules {
 /// How long the next piece may take before what came is dropped.
 const PATIENCE_MS: u64 = 600_000;
 
-/// A piece of a snapshot that is being restored.
+/// A chunk of a snapshot that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestorePiece {
     /// Random, the same for all pieces of a snapshot. One that begins ends what was begun before.

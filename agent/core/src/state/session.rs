@@ -20,7 +20,7 @@ use crate::watch::Topic;
 /// A session's id: a UUID in text form.
 pub type SessionId = String;
 
-/// What becomes of a session's keys when it ends.
+/// The effect of a session's invalidation on its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionBehavior {
     /// Locks are released, values stay.

@@ -33,7 +33,7 @@ pub fn fold(name: &str) -> String {
     name.to_ascii_lowercase()
 }
 
-/// The last change of whole tables, and of what is no longer there to carry its own index.
+/// The indexes of the last change to each table, and of deletions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableIndexes {
     /// Any change of a node.

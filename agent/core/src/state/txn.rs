@@ -79,7 +79,7 @@ pub enum TxnOp {
     },
 }
 
-/// What a transaction does with a catalog record.
+/// A transaction's operation on a catalog record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogVerb {
     /// Read it; refuse when absent.

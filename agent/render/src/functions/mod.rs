@@ -26,10 +26,10 @@ use arguments::Arguments;
 pub use confd::Keys;
 pub use each::ForEach;
 
-/// What is known so far of what templates read. A key that is not in the store is known as [`Value::Nil`].
+/// The dependency values fetched so far. A missing key has the value [`Value::Nil`].
 pub type Facts = BTreeMap<Arc<Dependency>, Value>;
 
-/// What functions ask of the machine that they run on.
+/// The host facilities that template functions use.
 pub trait Host {
     /// A variable of the environment.
     fn variable(&self, name: &str) -> Option<String>;
@@ -121,7 +121,7 @@ pub struct FileToWrite {
     pub text: Vec<u8>,
 }
 
-/// What became of a run.
+/// The result of a render.
 #[derive(Debug, Default)]
 pub struct Rendering {
     /// What was printed. It only counts when nothing is missing.
@@ -136,7 +136,7 @@ pub struct Rendering {
     pub files: Vec<FileToWrite>,
 }
 
-/// What the functions of a template may do.
+/// The settings and restrictions of template functions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     /// Whether a key that a map does not have is a mistake.
@@ -188,7 +188,7 @@ pub fn render_keys(template: &Template, keys: &Keys, host: &dyn Host) -> Result<
 static NO_FACTS: Facts = Facts::new();
 static NO_KEYS: Keys = Keys::new();
 
-/// What the functions of a run know and remember.
+/// The inputs and state of the functions during one render.
 pub struct Scope<'a> {
     dialect: Dialect,
     facts: &'a Facts,

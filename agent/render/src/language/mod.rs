@@ -25,7 +25,7 @@ use parser::Templates;
 /// The largest text that a template prints or holds, in bytes.
 pub const TEXT_BYTES_MAX: usize = 64 << 20;
 
-/// What begins and ends an action.
+/// The strings that open and close an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delimiters {
     /// `{{` unless told otherwise.
@@ -40,7 +40,7 @@ impl Default for Delimiters {
     }
 }
 
-/// What a map gives for a key that it does not have.
+/// The behavior when a map does not contain a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MissingKey {
     /// Nothing, which is printed as `<no value>`.

@@ -71,7 +71,7 @@ pub enum KvOp {
     },
 }
 
-/// A key with what to store under it.
+/// A key with the value and flags to store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvWrite {
     /// The key.
