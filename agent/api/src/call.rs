@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_compat::go::encode_query;
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_runtime::env::{BoxFuture, Stream};
 use bytes::Bytes;
 use serde_json::Value;
@@ -105,7 +105,7 @@ pub trait Caller: Send + Sync {
     /// none, or whoever calls has no part in them: then the proxy's address may lead there.
     fn proxy_elsewhere<'a>(
         &'a self,
-        _to: Far<'a>,
+        _to: RemoteTarget<'a>,
         _service: &'a str,
         _address: (&'a str, u16),
     ) -> Option<BoxFuture<'a, Result<Box<dyn Stream>, String>>> {

@@ -26,7 +26,7 @@ pub struct Command {
     /// Its own flags.
     pub flags: &'static [FlagSpec],
     /// The exit code when its flags can't be read.
-    pub wrong_flags: u8,
+    pub flag_error_code: u8,
     /// Runs the command; `None` for a group.
     pub run: Option<fn(&mut Invocation) -> Result<(), Failure>>,
 }
@@ -41,7 +41,7 @@ pub const BASE: Command = Command {
     http: Http::Agent,
     namespaced: false,
     flags: &[],
-    wrong_flags: 1,
+    flag_error_code: 1,
     run: None,
 };
 

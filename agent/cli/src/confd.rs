@@ -113,7 +113,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     };
     client.wait_for(async {
         let mut signals = Signals::listen()?;
-        match signals.unless_asked(run(&confd)).await {
+        match signals.until_shutdown(run(&confd)).await {
             Ok(true) | Err(_) => Ok(()),
             Ok(false) => Err(Failure { message: String::new(), code: 1 }),
         }

@@ -137,7 +137,7 @@ async fn record(
     };
     // Whoever interrupts has seen enough.
     let _ = signals
-        .unless_asked(async {
+        .until_shutdown(async {
             tokio::select! { () = measure => {}, () = follow => {} }
         })
         .await;

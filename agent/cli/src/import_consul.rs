@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use agent_api::snapshot::archive;
 use agent_compat::goflag::FlagSpec;
-use agent_core::consul_snapshot::{Saved, read};
+use agent_core::consul_snapshot::{ConsulState, read};
 
 use super::command::{BASE, Command, Failure, Invocation};
 use super::options::Http;
@@ -55,7 +55,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn load(file: impl std::io::Read) -> Result<Saved, String> {
+fn load(file: impl std::io::Read) -> Result<ConsulState, String> {
     let archive = archive::scan(file, |state, size| {
         if size > STATE_BYTES_MAX {
             return Err(format!("the state has {size} bytes; the limit is {STATE_BYTES_MAX}"));
@@ -69,7 +69,7 @@ fn load(file: impl std::io::Read) -> Result<Saved, String> {
     read(&archive.state?)
 }
 
-fn summary(saved: &Saved) -> String {
+fn summary(saved: &ConsulState) -> String {
     let count = |part: &str| saved.registrations.iter().filter(|registration| registration.get(part).is_some()).count();
     let nodes: BTreeSet<&str> = saved.registrations.iter().filter_map(|found| found["Node"].as_str()).collect();
     let found = [

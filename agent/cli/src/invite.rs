@@ -2,7 +2,7 @@
 
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_core::ca::invitation::{Entrance, Invitation};
+use agent_core::ca::invitation::{Invitation, ServerEndpoint};
 use serde_json::json;
 
 use super::client::{Answer, Call};
@@ -51,7 +51,7 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
     let made = made.map_err(|error| Failure::new(format!("Error inviting: {error}")))?;
     let line = text(&made, "Invitation");
     run.line(&line);
-    let is_local = |server: &Entrance| server.address.is_loopback();
+    let is_local = |server: &ServerEndpoint| server.address.is_loopback();
     if Invitation::parse(&line).is_ok_and(|invitation| invitation.servers.iter().all(is_local)) {
         run.remark(
             "The servers listen only on loopback, so only agents on this host can use the invitation. Start \

@@ -117,7 +117,7 @@ fn missing() -> Failure {
 /// Takes the lock, runs the program, gives the lock back. Returns whether the program failed by itself.
 async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &Wish) -> Result<bool, Failure> {
     let mut signals = Signals::listen()?;
-    let opened = signals.unless_asked(LockKeys::open(client, &wish.prefix, wish.limit, &wish.name)).await;
+    let opened = signals.until_shutdown(LockKeys::open(client, &wish.prefix, wish.limit, &wish.name)).await;
     let keys = opened.map_err(|_| too_late())?.map_err(refused)?;
     match wish.limit {
         1 => say(run, wish, &format!("Setting up lock at path: {}", keys.key())),

@@ -47,7 +47,7 @@ async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Res
         // The reader of a pipe may go away first; the next signal ends the command.
         let _ = out.write_all(bytes).and_then(|()| out.flush());
     });
-    match signals.unless_asked(printing).await {
+    match signals.until_shutdown(printing).await {
         Err(_) => Ok(()),
         Ok(Err(error)) => Err(Failure::new(format!("Error starting monitor: {error}"))),
         Ok(Ok(())) => {

@@ -47,7 +47,7 @@ impl Signals {
     ///
     /// # Errors
     /// The signal that came first. The future is dropped.
-    pub async fn unless_asked<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Signal> {
+    pub async fn until_shutdown<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Signal> {
         tokio::select! {
             biased;
             signal = self.next() => Err(signal),

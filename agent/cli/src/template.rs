@@ -45,7 +45,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ],
     http: Http::No,
     flags: FLAGS,
-    wrong_flags: WRONG_FLAGS,
+    flag_error_code: WRONG_FLAGS,
     run: Some(template),
     ..BASE
 }];

@@ -105,14 +105,14 @@ async fn follow(
     script: &Script,
     signals: &mut Signals,
 ) -> Result<(), Failure> {
-    let Ok(greeted) = signals.unless_asked(greet(client)).await else { return Ok(()) };
+    let Ok(greeted) = signals.until_shutdown(greet(client)).await else { return Ok(()) };
     greeted?;
     let kind = run.flags.last("type").unwrap_or_default().to_owned();
     let mut progress = Progress::default();
     // Who prints once and ends has no use for a stream.
     let mut source = Source::new(client, plan, !script.args.is_empty());
     loop {
-        let Ok(answer) = signals.unless_asked(source.next(progress.index())).await else { return Ok(()) };
+        let Ok(answer) = signals.until_shutdown(source.next(progress.index())).await else { return Ok(()) };
         if std::mem::take(&mut source.is_unable) {
             run.remark("This server does not support streaming; using blocking queries instead.");
         }
@@ -130,7 +130,7 @@ async fn follow(
             Err(error) => {
                 let retry = progress.failed();
                 run.remark(errored(&kind, error, retry).trim_end());
-                if signals.unless_asked(tokio::time::sleep(retry)).await.is_err() {
+                if signals.until_shutdown(tokio::time::sleep(retry)).await.is_err() {
                     return Ok(());
                 }
             }
@@ -224,7 +224,7 @@ async fn hand_over(script: &Script, index: u64, news: &Value, signals: &mut Sign
     process_tree::prepare(&mut command);
     let mut child =
         script.start(command, Some(index)).map_err(|error| Failure::new(format!("Error starting handler: {error}")))?;
-    let status = match signals.unless_asked(feed(&mut child, input.as_bytes())).await {
+    let status = match signals.until_shutdown(feed(&mut child, input.as_bytes())).await {
         Ok(status) => status,
         Err(signal) => {
             pass_on(&child, signal);

@@ -76,8 +76,8 @@ impl LoadShedding {
         LoadShedding { limited: Some(limited), ..LoadShedding::default() }
     }
 
-    /// Counts what came in, for [`LoadShedding::much_came_in`].
-    pub fn came_in(&self, bytes: u64) {
+    /// Counts what came in, for [`LoadShedding::input_threshold_reached`].
+    pub fn record_input(&self, bytes: u64) {
         let Some(limited) = &self.limited else { return };
         let unseen_bytes = limited.unseen_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
         if unseen_bytes > limited.unseen_bytes_max {
@@ -86,7 +86,7 @@ impl LoadShedding {
     }
 
     /// Resolves when so much came in since it last did that memory is better measured at once.
-    pub async fn much_came_in(&self) {
+    pub async fn input_threshold_reached(&self) {
         let Some(limited) = &self.limited else { return std::future::pending().await };
         limited.too_much_unseen.notified().await;
         limited.unseen_bytes.store(0, Ordering::Relaxed);
@@ -123,7 +123,7 @@ impl LoadShedding {
     pub fn room_for(&self, bytes: u64) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
         let Some(limited) = &self.limited else { return Ok(None) };
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limited.bodies_bytes_max);
-        self.came_in(bytes.into());
+        self.record_input(bytes.into());
         let room = limited.bodies.try_acquire_many(bytes);
         room.map(Some)
             .map_err(|_| short("request bodies in flight have reached their memory limit, and more are refused"))
@@ -133,7 +133,7 @@ impl LoadShedding {
     ///
     /// # Errors
     /// 429: other such bodies use all of it.
-    pub async fn room_for_unverified(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
+    pub async fn reserve_unverified(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BYTES_MAX);
         let permit = tokio::time::timeout(UNVERIFIED_TIMEOUT, self.unverified.acquire_many(bytes)).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
@@ -142,14 +142,14 @@ impl LoadShedding {
         })
     }
 
-    /// Whether the request is one that [`LoadShedding::or_let_go`] may end.
-    pub fn may_let_go(&self, request: &Request) -> bool {
+    /// Whether the request is one that [`LoadShedding::run_sheddable`] may end.
+    pub fn is_sheddable(&self, request: &Request) -> bool {
         self.limited.is_some() && waits(request)
     }
 
     /// The answer of a blocking query, or 503 once those are given up. Thousands may wait here, and a future that was handed
     /// over whole would be kept twice.
-    pub async fn or_let_go(&self, answer: Pin<&mut impl Future<Output = Response>>) -> Response {
+    pub async fn run_sheddable(&self, answer: Pin<&mut impl Future<Output = Response>>) -> Response {
         let Some(limited) = &self.limited else { return answer.await };
         let mut level = limited.level.subscribe();
         tokio::select! {
@@ -239,15 +239,15 @@ mod tests {
         let asks = async || {
             tokio::select! {
                 biased;
-                () = shedding.much_came_in() => true,
+                () = shedding.input_threshold_reached() => true,
                 () = std::future::ready(()) => false,
             }
         };
         drop(shedding.room_for(60).unwrap());
         assert!(!asks().await);
-        shedding.came_in(41);
+        shedding.record_input(41);
         assert!(asks().await);
-        shedding.came_in(60);
+        shedding.record_input(60);
         assert!(!asks().await);
     }
 
@@ -255,10 +255,10 @@ mod tests {
     async fn a_query_that_waits_is_let_go_of_when_memory_runs_out() {
         let shedding = LoadShedding::below(1000);
         let query = request(Method::GET, "/v1/kv/a?index=7");
-        assert!(shedding.may_let_go(&query) && !shedding.may_let_go(&request(Method::GET, "/v1/kv/a")));
+        assert!(shedding.is_sheddable(&query) && !shedding.is_sheddable(&request(Method::GET, "/v1/kv/a")));
 
         let mut never = pin!(std::future::pending());
-        let waiting = shedding.or_let_go(never.as_mut());
+        let waiting = shedding.run_sheddable(never.as_mut());
         let others = async {
             shedding.set(Level::Kept);
             tokio::task::yield_now().await;
@@ -268,7 +268,7 @@ mod tests {
 
         assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(response.headers["connection"], "close");
-        let answered = shedding.or_let_go(pin!(async { Response::empty(StatusCode::OK) })).await;
+        let answered = shedding.run_sheddable(pin!(async { Response::empty(StatusCode::OK) })).await;
         assert_eq!(answered.status, StatusCode::OK, "what is ready is answered");
     }
 }

@@ -13,7 +13,7 @@ use agent_core::replication::records;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::store::Store;
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
@@ -331,7 +331,7 @@ impl Copy {
         let request = Request { authorizer: Authorizer::new(deps.access.token(TokenUse::Replication)), ..request };
         let response = deps
             .wan
-            .http(Far::Site(self.what.datacenter()), &request, false)
+            .http(RemoteTarget::Site(self.what.datacenter()), &request, false)
             .await
             .map_err(|error| error.to_string())?;
         let index = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());

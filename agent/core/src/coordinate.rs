@@ -49,7 +49,7 @@ const TOLD_PER_SECOND: f64 = 64.0;
 const TOLD_EVERY_MIN: Duration = Duration::from_secs(15);
 
 /// How often a member of a pool of `members` tells the servers its place.
-pub fn told_every(members: usize) -> Duration {
+pub fn coordinate_update_interval(members: usize) -> Duration {
     Duration::from_secs_f64(members as f64 / TOLD_PER_SECOND).max(TOLD_EVERY_MIN)
 }
 
@@ -110,7 +110,7 @@ impl Coordinate {
 
 /// Updates one member's coordinate from measured round-trip times.
 #[derive(Clone, Debug, Default)]
-pub struct Locator {
+pub struct CoordinateTracker {
     place: Coordinate,
     errors: [f64; ADJUSTMENT_WINDOW],
     next_error: usize,
@@ -125,7 +125,7 @@ struct Latency {
     next: u8,
 }
 
-impl Locator {
+impl CoordinateTracker {
     /// Where we are.
     pub fn place(&self) -> &Coordinate {
         &self.place
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn large_pools_tell_their_places_less_often() {
-        assert_eq!([1, 960, 6400].map(|members| told_every(members).as_secs()), [15, 15, 100]);
+        assert_eq!([1, 960, 6400].map(|members| coordinate_update_interval(members).as_secs()), [15, 15, 100]);
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
             let (dx, dy) = ((a % side).abs_diff(b % side) as f64, (a / side).abs_diff(b / side) as f64);
             Duration::from_secs_f64(0.001 + 0.010 * dx.hypot(dy))
         };
-        let mut members = vec![Locator::default(); side * side];
+        let mut members = vec![CoordinateTracker::default(); side * side];
         for _ in 0..1000 {
             for a in 0..members.len() {
                 let b = rng.random_range(0..members.len());
@@ -288,7 +288,7 @@ mod tests {
     fn one_slow_packet_does_not_move_a_member() {
         let mut rng = StdRng::seed_from_u64(1);
         let peer = Coordinate::default();
-        let mut settled = Locator::default();
+        let mut settled = CoordinateTracker::default();
         for _ in 0..100 {
             settled.measure(1, &peer, milliseconds(10), &mut rng);
         }
@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn impossible_measurements_are_ignored() {
         let mut rng = StdRng::seed_from_u64(1);
-        let mut member = Locator::default();
+        let mut member = CoordinateTracker::default();
         member.measure(1, &at([f64::NAN; DIMENSIONS], 0.0, 0.0), milliseconds(1), &mut rng);
         member.measure(1, &Coordinate::default(), Duration::from_secs(11), &mut rng);
         assert_eq!(member.place(), &Coordinate::default());
@@ -312,7 +312,7 @@ mod tests {
         fn a_place_stays_a_place(numbers in prop::array::uniform8(any::<f64>()), error in any::<f64>(),
                                  height in any::<f64>(), adjustment in any::<f64>(), micros in 0u64..10_000_000) {
             let mut rng = StdRng::seed_from_u64(3);
-            let mut member = Locator::default();
+            let mut member = CoordinateTracker::default();
             let theirs = Coordinate { vector: numbers, error, adjustment, height };
             for _ in 0..3 {
                 member.measure(1, &theirs, Duration::from_micros(micros), &mut rng);

@@ -91,7 +91,7 @@ impl History {
 
     /// Since when a check has its status, if that is recorded.
     #[must_use]
-    pub fn turned_ms(&self, check: &Check) -> Option<UnixMs> {
+    pub fn status_changed_ms(&self, check: &Check) -> Option<UnixMs> {
         self.changes(check)?.last().map(|(at, _)| *at)
     }
 
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(history.of(&check("a")), [(10, Some(Passing)), (20, Some(Critical))]);
         assert_eq!(history.of(&check("new")), [(10, None), (30, Some(Passing))]);
         assert_eq!(history.of(&check("quiet")), [(10, Some(Passing))]);
-        assert_eq!(["a", "quiet"].map(|id| history.turned_ms(&check(id))), [Some(20), None]);
+        assert_eq!(["a", "quiet"].map(|id| history.status_changed_ms(&check(id))), [Some(20), None]);
     }
 
     #[test]

@@ -73,7 +73,7 @@ pub struct Kept {
 
 /// The handshake message of the dialing cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct PeerHandshake {
     /// The accepting cluster's ID for the peering.
     pub to: String,
     /// The dialing cluster's ID for the peering.
@@ -88,7 +88,7 @@ pub struct Introduction {
     pub about: About,
 }
 
-impl fmt::Debug for Introduction {
+impl fmt::Debug for PeerHandshake {
     /// Without the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} to {} of {:?}", self.from, self.to, self.about)
@@ -276,7 +276,7 @@ impl State {
     }
 
     /// A peer's permissions: read access to the exported services, their proxies and their nodes.
-    pub fn rights_of_peer(&self, peer: &str) -> Resolved {
+    pub fn peer_permissions(&self, peer: &str) -> Resolved {
         let mut rules = vec![Rule::all(Kind::Node, Grant::Read)];
         let mut see = |name: &str| rules.push(Rule::exact(Kind::Service, name, Grant::Read));
         for name in self.exported(peer) {
@@ -324,7 +324,7 @@ mod tests {
         let names = |peer: &str| state.exported(peer).into_iter().collect::<Vec<_>>();
         assert_eq!([names("east"), names("west"), names("north")], [vec!["Web"], vec!["Web", "db"], vec![]]);
         let may = |peer: &str, service: &str| {
-            let rights = state.rights_of_peer(peer).rights;
+            let rights = state.peer_permissions(peer).rights;
             let allows = |access| rights.allows(access, crate::acl::Resource::Service(service));
             [allows(crate::acl::Access::Read), allows(crate::acl::Access::Write)]
         };
@@ -348,7 +348,7 @@ mod tests {
         let peer = Peer { trust_domain: "a.consul".to_owned(), ..Peer::default() };
         write(&mut state, Command::Documents(vec![put("east", &Content::new(peer), 0)]));
         assert_eq!(state.peer_of("A.consul").map(|peer| peer.name), Some("east".to_owned()));
-        assert_eq!((state.peer_of(""), state.peer("EAST").is_some(), state.site_authorities().len()), (None, true, 0));
+        assert_eq!((state.peer_of(""), state.peer("EAST").is_some(), state.datacenter_cas().len()), (None, true, 0));
         write(&mut state, Command::Documents(vec![delete("east")]));
         assert_eq!(state.peers(), []);
     }

@@ -16,7 +16,7 @@ use tokio::time::{MissedTickBehavior, interval};
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Keeps the agent of `api` below `limit_bytes`. Runs until it is dropped.
-pub async fn keep_below(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
+pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
     let status = match File::open("/proc/self/status") {
         Ok(status) => status,
         Err(error) => {
@@ -30,7 +30,7 @@ pub async fn keep_below(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            () = api.shedding.much_came_in() => {}
+            () = api.shedding.input_threshold_reached() => {}
         }
         let resident_bytes = match resident_bytes(&status) {
             Ok(bytes) => bytes,

@@ -39,16 +39,16 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(4);
 const RESOLVED_BYTES_MAX: usize = 16 << 10;
 
 /// Whoever knows servers.
-pub trait AskServers: Send + Sync {
+pub trait ServerResolver: Send + Sync {
     /// Has any server answer. `None` when none can be reached, as soon as that is known; the future is dropped when the
     /// answer would come too late.
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>>;
 }
 
 /// Whoever reaches other data centres.
-pub trait AskSites: Send + Sync {
+pub trait RemoteResolver: Send + Sync {
     /// The servers of a data centre; `None` for one that was never heard of.
-    fn servers(&self, datacenter: &str) -> Option<Arc<dyn AskServers>>;
+    fn servers(&self, datacenter: &str) -> Option<Arc<dyn ServerResolver>>;
 
     /// What others have for a prepared query that found nothing here.
     fn carry_out(&self, query: Query, token: String) -> BoxFuture<'static, Option<Found>>;
@@ -56,7 +56,7 @@ pub trait AskSites: Send + Sync {
 
 /// What a client has instead of a catalog.
 pub(super) struct Asking {
-    servers: Arc<dyn AskServers>,
+    servers: Arc<dyn ServerResolver>,
     places: Arc<Semaphore>,
     /// The policy that was encoded last.
     policy: ArcSwap<(Arc<DnsConfig>, Arc<[u8]>)>,
@@ -65,7 +65,7 @@ pub(super) struct Asking {
 }
 
 impl Asking {
-    pub(super) fn new(servers: Arc<dyn AskServers>) -> Self {
+    pub(super) fn new(servers: Arc<dyn ServerResolver>) -> Self {
         let config = Arc::<DnsConfig>::default();
         let encoded = policy::encode(&config);
         Asking {

@@ -21,7 +21,7 @@ use super::*;
 /// Servers with this catalog.
 struct Servers(DnsResponder);
 
-impl AskServers for Servers {
+impl ServerResolver for Servers {
     fn ask(&self, DnsQuestion { head, packet }: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         let answer = self.0.answer("", &head, &packet, false).expect("a client's question makes sense");
         Box::pin(async { Some(answer) })
@@ -31,7 +31,7 @@ impl AskServers for Servers {
 /// No server can be reached.
 struct Nobody;
 
-impl AskServers for Nobody {
+impl ServerResolver for Nobody {
     fn ask(&self, _: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         Box::pin(async { None })
     }
@@ -40,7 +40,7 @@ impl AskServers for Nobody {
 /// Servers that accept and never answer; tells of each question.
 struct Silent(mpsc::Sender<DnsQuestion>);
 
-impl AskServers for Silent {
+impl ServerResolver for Silent {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         self.0.try_send(question).expect("the test listens");
         Box::pin(std::future::pending())
@@ -52,7 +52,7 @@ fn desk(world: &World) -> DnsResponder {
 }
 
 /// A client's DNS with these servers and this policy.
-async fn client(servers: impl AskServers + 'static, config: DnsConfig) -> (DnsServer, SocketAddr) {
+async fn client(servers: impl ServerResolver + 'static, config: DnsConfig) -> (DnsServer, SocketAddr) {
     let source = Source::Servers(Arc::new(servers));
     let server = start(DnsOptions { source, config, ..World::default().options() }).await.expect("a free port");
     let address = server.addresses()[0];
@@ -262,7 +262,7 @@ async fn a_flood_of_questions_waits_in_bounded_number_and_holds_nothing_else_up(
 #[tokio::test]
 async fn a_server_that_answers_nonsense_is_no_answer() {
     struct Nonsense;
-    impl AskServers for Nonsense {
+    impl ServerResolver for Nonsense {
         fn ask(&self, _: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
             let reply = DnsAnswer { head: DnsReply::Whole, packet: Bytes::from_static(b"short") };
             Box::pin(async { Some(reply) })

@@ -49,9 +49,9 @@ use respond::Responder;
 use socket::Socket;
 use stream::Answers;
 
-pub use ask::{AskServers, AskSites};
+pub use ask::{RemoteResolver, ServerResolver};
 pub use encrypted::{EncryptedAddresses, EncryptedDns};
-pub use remote::{ServersDns, SitesDns, cache_key};
+pub use remote::{ServersDns, WanDns, cache_key};
 pub use responder::{DnsResponder, Elsewhere};
 
 /// How often a port that is free for TCP may turn out to be taken for UDP, when the system chooses it.
@@ -61,9 +61,9 @@ const PORT_TRIES: usize = 16;
 #[derive(Clone)]
 pub enum Source {
     /// We do, and others reach other data centres.
-    Here(Arc<Store>, Option<Arc<dyn AskSites>>),
+    Here(Arc<Store>, Option<Arc<dyn RemoteResolver>>),
     /// Others do, and answer by our policy.
-    Servers(Arc<dyn AskServers>),
+    Servers(Arc<dyn ServerResolver>),
 }
 
 /// What the DNS server is made of.
@@ -115,7 +115,7 @@ impl DnsServer {
     }
 
     /// Has every socket forget the answers it keeps, when called.
-    pub fn forgetting(&self) -> impl Fn() + Send + Sync + use<> {
+    pub fn cache_evictor(&self) -> impl Fn() + Send + Sync + use<> {
         let config = Arc::clone(&self.config);
         // They forget with every change of the policy: the same, anew, is one.
         move || drop(config.rcu(|config| DnsConfig::clone(config)))

@@ -104,7 +104,7 @@ impl Recursors {
                 }
                 tried.push(address);
             }
-            self.directory.did_not_answer(recursor);
+            self.directory.record_no_response(recursor);
         }
         None
     }

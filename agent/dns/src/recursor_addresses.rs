@@ -71,8 +71,8 @@ impl RecursorAddresses {
     }
 
     /// A recursor did not answer at any of its addresses.
-    pub(super) fn did_not_answer(&self, recursor: &Recursor) {
-        lock(&self.place(recursor).known).did_not_answer();
+    pub(super) fn record_no_response(&self, recursor: &Recursor) {
+        lock(&self.place(recursor).known).record_no_response();
     }
 
     fn place(&self, recursor: &Recursor) -> Arc<Place> {

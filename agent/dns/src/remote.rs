@@ -10,12 +10,12 @@ use agent_core::query::Query;
 use agent_runtime::env::BoxFuture;
 
 use super::packet::{HEADER_BYTES, decode};
-use super::{AskServers, AskSites};
+use super::{RemoteResolver, ServerResolver};
 
 /// Forwards the queries of a client agent.
 pub struct ServersDns(pub Arc<Servers>);
 
-impl AskServers for ServersDns {
+impl ServerResolver for ServersDns {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         let servers = Arc::clone(&self.0);
         Box::pin(async move { servers.dns(&question, &cache_key(&question)).await })
@@ -23,13 +23,13 @@ impl AskServers for ServersDns {
 }
 
 /// What a server's DNS asks about other data centres.
-pub struct SitesDns(pub Arc<Wan>, pub Arc<AccessControl>);
+pub struct WanDns(pub Arc<Wan>, pub Arc<AccessControl>);
 
-impl AskSites for SitesDns {
-    fn servers(&self, datacenter: &str) -> Option<Arc<dyn AskServers>> {
+impl RemoteResolver for WanDns {
+    fn servers(&self, datacenter: &str) -> Option<Arc<dyn ServerResolver>> {
         let site =
             || SiteDns { wan: Arc::clone(&self.0), access: Arc::clone(&self.1), datacenter: datacenter.to_owned() };
-        self.0.knows(datacenter).then(|| Arc::new(site()) as Arc<dyn AskServers>)
+        self.0.knows(datacenter).then(|| Arc::new(site()) as Arc<dyn ServerResolver>)
     }
 
     fn carry_out(&self, query: Query, token: String) -> BoxFuture<'static, Option<Found>> {
@@ -44,12 +44,12 @@ struct SiteDns {
     datacenter: String,
 }
 
-impl AskServers for SiteDns {
+impl ServerResolver for SiteDns {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         let (wan, datacenter) = (Arc::clone(&self.wan), self.datacenter.clone());
         let access = Arc::clone(&self.access);
         Box::pin(async move {
-            wan.dns_or_seen(
+            wan.dns_or_stale(
                 &datacenter,
                 &question,
                 &cache_key(&question),

@@ -20,7 +20,7 @@ use agent_runtime::telemetry::{Metrics, Timer};
 use arc_swap::ArcSwap;
 
 use super::Source;
-use super::ask::{AskServers, AskSites, Asking};
+use super::ask::{Asking, RemoteResolver, ServerResolver};
 use super::cache::Cache;
 use super::packet::{self, Encoding, Request, Unreadable};
 
@@ -79,7 +79,7 @@ pub enum Asked {
 
 /// A response.
 #[derive(Clone, Debug)]
-pub struct Responded {
+pub struct ResponseOutcome {
     /// What to do now.
     pub next: Next,
     /// What was asked.
@@ -87,12 +87,12 @@ pub struct Responded {
 }
 
 /// Responds to the packet `bytes` with what is left in `out`. Pure, and takes any bytes: the fuzzer's way in.
-pub fn respond(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> Responded {
+pub fn respond(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
     respond_as(view, !view.config.recursors.is_empty(), bytes, transport, out)
 }
 
 /// Responds where there is no catalog: what needs one is left to servers. `view` is of an empty state.
-pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> Responded {
+pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
     let responded = respond(view, bytes, transport, out);
     let Ok(request) = packet::decode(bytes) else { return responded };
     let reverse = match parse(&request.name, request.kind, view.config) {
@@ -113,19 +113,19 @@ pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u
             false
         }
     };
-    Responded { next: Next::Ask { reverse }, ..responded }
+    ResponseOutcome { next: Next::Ask { reverse }, ..responded }
 }
 
 /// Responds on a server whose catalog is not usable yet: SERVFAIL for questions that need it. `view` is of an empty state.
-fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> Responded {
+fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
     let responded = relay(view, bytes, transport, out);
     match responded.next {
         Next::Ask { reverse: true } if !view.config.recursors.is_empty() => {
-            Responded { next: Next::Forward, ..responded }
+            ResponseOutcome { next: Next::Forward, ..responded }
         }
         Next::Ask { .. } => {
             fail(bytes, out);
-            Responded { next: Next::Send, ..responded }
+            ResponseOutcome { next: Next::Send, ..responded }
         }
         _ => responded,
     }
@@ -138,8 +138,8 @@ pub(super) fn respond_as(
     bytes: &[u8],
     transport: Transport,
     out: &mut Vec<u8>,
-) -> Responded {
-    let other = |next| Responded { next, asked: Asked::Other };
+) -> ResponseOutcome {
+    let other = |next| ResponseOutcome { next, asked: Asked::Other };
     let request = match packet::decode(bytes) {
         Ok(request) => request,
         Err(Unreadable::Drop) => return other(Next::Drop),
@@ -180,7 +180,7 @@ pub(super) fn respond_as(
             if alone { Next::Send } else { Next::Forward }
         }
     };
-    Responded { next, asked }
+    ResponseOutcome { next, asked }
 }
 
 /// Responds to a question about a prepared query with what another data centre has for it. `view` is of this one.
@@ -196,7 +196,7 @@ pub(super) fn respond_found(
     let config = DnsConfig { wan_addresses: found.wan_addresses, ..view.config.clone() };
     // What may not be seen is left out there.
     let view = View { datacenter: &found.datacenter, config: &config, rights: None, ..view };
-    let answer = dns::of_query_elsewhere(&view, query, request.kind, found.instances);
+    let answer = dns::remote_query_answer(&view, query, request.kind, found.instances);
     let encoding = Encoding { recursion_available: recursion, compress: !config.disable_compression, edns: true };
     write(bytes, &request, answer, encoding, &config, transport, out);
 }
@@ -265,7 +265,7 @@ enum Catalog {
 /// Responds for the running agent.
 pub(super) struct Responder {
     catalog: Catalog,
-    sites: Option<Arc<dyn AskSites>>,
+    sites: Option<Arc<dyn RemoteResolver>>,
     config: Arc<ArcSwap<DnsConfig>>,
     datacenter: String,
     env: Env,
@@ -344,7 +344,7 @@ impl Responder {
                 self.with_view(&store.snapshot(), rights, seed, &self.nothing_resolved, |view, config| {
                     let mark = rights.map(|resolved| resolved.mark);
                     match cache.is_some_and(|cache| cache.answer(&view, config, mark, bytes, out)) {
-                        true => Responded { next: Next::Send, asked: Asked::Domain },
+                        true => ResponseOutcome { next: Next::Send, asked: Asked::Domain },
                         false => respond(view, bytes, transport, out),
                     }
                 })
@@ -367,7 +367,7 @@ impl Responder {
     }
 
     /// The servers of another data centre, if it is known.
-    pub(super) fn site(&self, datacenter: &str) -> Option<Arc<dyn AskServers>> {
+    pub(super) fn site(&self, datacenter: &str) -> Option<Arc<dyn ServerResolver>> {
         self.sites.as_ref()?.servers(datacenter)
     }
 
@@ -379,7 +379,7 @@ impl Responder {
         let seed = self.env.random.u64();
         self.with_view(&store.snapshot(), None, seed, &self.nothing_resolved, |view, config| {
             respond_found(view, !config.recursors.is_empty(), bytes, transport, (&query, found), out);
-            Responded { next: Next::Send, asked: Asked::Domain }
+            ResponseOutcome { next: Next::Send, asked: Asked::Domain }
         });
     }
 
@@ -433,8 +433,8 @@ impl Responder {
         rights: Option<&Resolved>,
         seed: u64,
         resolved: &BTreeMap<String, Vec<Record>>,
-        act: impl FnOnce(View<'_>, &Arc<DnsConfig>) -> Responded,
-    ) -> Responded {
+        act: impl FnOnce(View<'_>, &Arc<DnsConfig>) -> ResponseOutcome,
+    ) -> ResponseOutcome {
         let config = self.config.load();
         let unix_s = u32::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(u32::MAX);
         let datacenter = &self.datacenter;

@@ -10,9 +10,9 @@ use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
 use agent_cluster::rpc::tunnel::Place;
 use agent_cluster::rpc::{CatalogHead, DnsHead, HttpHead, Serve};
 use agent_core::ca::identity::{Asks, Principal, may};
-use agent_core::peering::{About, Introduction};
+use agent_core::peering::{About, PeerHandshake};
 use agent_core::state::Command;
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_dns::{DnsResponder, Elsewhere, cache_key};
 use agent_http::message::{Request, Response};
 use agent_local::sync::RaftCatalog;
@@ -60,10 +60,15 @@ impl Serve for AgentRequests {
         }
     }
 
-    fn http_of_site(&self, peer: Option<Arc<str>>, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
+    fn http_from_remote(
+        &self,
+        peer: Option<Arc<str>>,
+        head: HttpHead<'_>,
+        body: Bytes,
+    ) -> BoxFuture<'static, Response> {
         match head.request(body) {
             Ok(request) => {
-                respond_to_agent(Arc::clone(&self.api), Request { is_from_site: true, of_peer: peer, ..request })
+                respond_to_agent(Arc::clone(&self.api), Request { is_remote_origin: true, of_peer: peer, ..request })
             }
             Err(error) => Box::pin(std::future::ready(error.response())),
         }
@@ -100,7 +105,7 @@ impl Serve for AgentRequests {
         Box::pin(async move { ca::site::admit(&api, &datacenter, invitation, secret, &authority).await })
     }
 
-    fn dns_elsewhere(
+    fn dns_remote(
         &self,
         token: &str,
         head: &DnsHead,
@@ -121,7 +126,7 @@ impl Serve for AgentRequests {
                 Elsewhere::Site(datacenter) => {
                     let answer = api
                         .wan
-                        .dns_or_seen(&datacenter, &question, &cache_key(&question), &token, &api.access.settings)
+                        .dns_or_stale(&datacenter, &question, &cache_key(&question), &token, &api.access.settings)
                         .await;
                     answer.ok_or_else(|| format!("datacenter {datacenter} did not respond"))
                 }
@@ -133,7 +138,7 @@ impl Serve for AgentRequests {
         }))
     }
 
-    fn proxy_of_site(
+    fn proxy_from_remote(
         &self,
         peer: Option<Arc<str>>,
         to: ProxyAddress<'_>,
@@ -146,19 +151,19 @@ impl Serve for AgentRequests {
         let (api, to) = (Arc::clone(&self.api), to.into_owned());
         Box::pin(async move {
             let far = match &place {
-                Place::Datacenter(name) => Far::Site(name),
-                Place::Peer(name) => Far::Peer(name),
+                Place::Datacenter(name) => RemoteTarget::Site(name),
+                Place::Peer(name) => RemoteTarget::Peer(name),
             };
             crate::mesh::proxy::open_far(&api, far, &to).await
         })
     }
 
-    fn peer(&self, who: Introduction) -> BoxFuture<'static, Result<String, String>> {
+    fn peer(&self, who: PeerHandshake) -> BoxFuture<'static, Result<String, String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move { crate::mesh::peering::admit(&api, &who).await })
     }
 
-    fn peer_said(&self, name: String, about: About) -> BoxFuture<'static, Result<(), String>> {
+    fn peer_updated(&self, name: String, about: About) -> BoxFuture<'static, Result<(), String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move { crate::mesh::peering::learn(&api, &name, about).await })
     }
@@ -168,7 +173,7 @@ impl Serve for AgentRequests {
         self.dns.answer(token, head, packet, false)
     }
 
-    fn dns_of_site(
+    fn dns_from_remote(
         &self,
         head: DnsHead,
         packet: Bytes,

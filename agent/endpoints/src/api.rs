@@ -61,16 +61,16 @@ pub struct AgentIdentity {
 
 /// The reloadable settings that the API uses.
 #[derive(Clone, Debug)]
-pub struct Adjustable {
+pub struct ReloadableSettings {
     /// The node's metadata.
     pub meta: BTreeMap<String, String>,
     /// The limit on concurrent connections from one client address.
     pub connections_per_client_max: usize,
 }
 
-impl Default for Adjustable {
+impl Default for ReloadableSettings {
     fn default() -> Self {
-        Adjustable { meta: BTreeMap::new(), connections_per_client_max: 200 }
+        ReloadableSettings { meta: BTreeMap::new(), connections_per_client_max: 200 }
     }
 }
 
@@ -83,7 +83,7 @@ pub struct AgentApi {
     /// The limits and options of the API.
     pub limits: Limits,
     /// The reloadable settings.
-    pub adjustable: ArcSwap<Adjustable>,
+    pub adjustable: ArcSwap<ReloadableSettings>,
     /// The locally registered services and checks.
     pub local: LocalHandle,
     /// The LAN pool.

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::{Lookup, Rights, UnknownToken};
-use agent_cluster::client::{Patience, Servers, Unanswered};
+use agent_cluster::client::{RetryPolicy, Servers, Unanswered};
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::Place;
 use agent_cluster::rpc::{CallError, Head, HttpHead};
-use agent_cluster::wan::FarError;
+use agent_cluster::wan::RemoteError;
 use agent_core::acl::Resolved;
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
 use bytes::Bytes;
@@ -95,12 +95,12 @@ impl ClientApi {
     ///
     /// # Errors
     /// None could.
-    pub async fn proxy(&self, to: Far<'_>, proxy: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, String> {
+    pub async fn proxy(&self, to: RemoteTarget<'_>, proxy: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, String> {
         let place = &match to {
-            Far::Site(name) => Place::Datacenter(name.to_owned()),
-            Far::Peer(name) => Place::Peer(name.to_owned()),
+            RemoteTarget::Site(name) => Place::Datacenter(name.to_owned()),
+            RemoteTarget::Peer(name) => Place::Peer(name.to_owned()),
         };
-        let patience = Patience { until: Instant::now(), repeatable: true, limit: None };
+        let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
         let open = |server| async move {
             match self.servers.pool.tunnel(server, place, proxy).await {
                 Err(error @ CallError::NotSent(_)) => Err(error),
@@ -133,7 +133,7 @@ impl ClientApi {
             Some(_) => (now, RIGHTS_TIME),
             None => (now + self.servers.hold_time, self.servers.hold_time),
         };
-        let patience = Patience { until, repeatable: true, limit: Some(limit) };
+        let patience = RetryPolicy { until, repeatable: true, limit: Some(limit) };
         let answered = self.servers.ask(patience, |to| self.servers.pool.forward_http(to, &head, Bytes::new())).await;
         let lookup = match answered {
             Ok(response) if response.status == StatusCode::OK => {
@@ -181,21 +181,22 @@ impl ServerApi {
     ///
     /// # Errors
     /// It is not known, or can't be reached; 500 in Consul's words.
-    pub async fn by_site(&self, datacenter: &str, request: &Request) -> Result<Response, ApiError> {
-        self.by_far(Far::Site(datacenter), request).await
+    pub async fn forward_to_datacenter(&self, datacenter: &str, request: &Request) -> Result<Response, ApiError> {
+        self.forward_to_remote(RemoteTarget::Site(datacenter), request).await
     }
 
     /// Forwards a request to another datacenter or a peer.
     ///
     /// # Errors
-    /// As [`ServerApi::by_site`].
-    pub async fn by_far(&self, to: Far<'_>, request: &Request) -> Result<Response, ApiError> {
+    /// As [`ServerApi::forward_to_datacenter`].
+    pub async fn forward_to_remote(&self, to: RemoteTarget<'_>, request: &Request) -> Result<Response, ApiError> {
         let options = match request.method {
             Method::GET => ReadOptions::parse(self, request).ok(),
             _ => None,
         };
         // A request for a peer was authorized here; one for another datacenter is authorized there.
-        let is_cached = may_be_kept(request) && (!matches!(to, Far::Site(_)) || self.access.settings.serves_cached());
+        let is_cached =
+            may_be_kept(request) && (!matches!(to, RemoteTarget::Site(_)) || self.access.settings.serves_cached());
         let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
         let may_be_old = may_be_old(options.as_ref());
         let has_older =
@@ -210,7 +211,7 @@ impl ServerApi {
                 }
                 Ok(response)
             }
-            (Err(failure @ FarError::Unanswered(_)), Some(question)) if may_be_old => {
+            (Err(failure @ RemoteError::Unanswered(_)), Some(question)) if may_be_old => {
                 let seen = self.wan.seen.recall(&question);
                 seen.map(|(seen, age_ms)| seen.response(age_ms)).ok_or_else(|| ApiError::internal(failure.to_string()))
             }
@@ -222,7 +223,7 @@ impl ServerApi {
     ///
     /// # Errors
     /// The leader could not be reached.
-    pub async fn by_leader(&self, request: &Request) -> Option<Result<Response, ApiError>> {
+    pub async fn forward_to_leader(&self, request: &Request) -> Option<Result<Response, ApiError>> {
         let leadership = self.consensus.leadership();
         let leader = leadership.leader.filter(|_| !leadership.is_self)?;
         let head = Head::Http(HttpHead::of(request, &self.identity.node_name));
@@ -252,7 +253,12 @@ fn complaint(response: &Response) -> Option<&'static [u8]> {
 
 /// How long servers may take and are tried. A query that may be answered with what is kept does not wait for servers to
 /// come back, unless it waits for something newer anyway.
-fn patience(servers: &Servers, request: &Request, options: Option<&ReadOptions>, question: Option<&str>) -> Patience {
+fn patience(
+    servers: &Servers,
+    request: &Request,
+    options: Option<&ReadOptions>,
+    question: Option<&str>,
+) -> RetryPolicy {
     let (now, hold_time) = (Instant::now(), servers.hold_time);
     let kept = question.filter(|_| may_be_old(options)).and_then(|question| servers.seen.recall(question));
     let waits = options.filter(|options| options.index > 0);
@@ -264,7 +270,7 @@ fn patience(servers: &Servers, request: &Request, options: Option<&ReadOptions>,
     let repeatable = matches!(request.method, Method::GET | Method::HEAD);
     // A server holds a question itself while it has no leader.
     let limit = (repeatable && waits.is_none()).then(|| hold_time + hold_time / 2);
-    Patience { until, repeatable, limit }
+    RetryPolicy { until, repeatable, limit }
 }
 
 #[cfg(test)]

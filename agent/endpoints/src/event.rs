@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_cluster::gossip::Heard;
+use agent_cluster::gossip::ReceivedEvents;
 use agent_compat::go::{self, error_list};
 use agent_core::gossip::config::EVENT_BYTES_DEFAULT;
 use agent_core::gossip::user_event::index_of;
@@ -102,7 +102,7 @@ fn check_filters(fired: &Fired) -> Result<(), ApiError> {
 async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (known, wait) = parse_wait(api, request)?;
     let name = request.parameter("name").unwrap_or_default();
-    let visible = |heard: &Heard| -> Vec<Arc<UserEvent>> {
+    let visible = |heard: &ReceivedEvents| -> Vec<Arc<UserEvent>> {
         let mut events = heard.named(name);
         events.retain(|event| request.authorizer.allows(Access::Read, Resource::Event(&event.fired.name)));
         events
@@ -115,7 +115,7 @@ async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     while known > 0 && index(&events) == known {
         tokio::select! {
             biased;
-            more = api.gossip.heard_more(heard.version) => heard = more,
+            more = api.gossip.events_changed(heard.version) => heard = more,
             () = tokio::time::sleep_until(deadline) => break,
         }
         events = visible(&heard);

@@ -45,7 +45,7 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
         Box::pin(barrier(api, Consistency::Default)).await?;
         if request.authorizer.token() == api.access.settings.first_secret.0 {
             // A request right after the first election must not race with the installation of its token.
-            Box::pin(super::acl::make_configured(api)).await?;
+            Box::pin(super::acl::create_configured_token(api)).await?;
         }
         found = api.access.cached(&api.store, request.authorizer.token());
     }

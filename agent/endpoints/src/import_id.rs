@@ -1,6 +1,6 @@
 //! `?import-id=`: lets `import-consul` create a record with the ID that it had in Consul.
 
-use agent_compat::go::uuid_fault;
+use agent_compat::go::uuid_error;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
 
@@ -8,7 +8,7 @@ use agent_http::message::{ApiError, Request};
 pub(super) fn import_id(request: &Request) -> Result<Option<String>, ApiError> {
     let Some(id) = request.parameter("import-id") else { return Ok(None) };
     request.require(Access::Write, Resource::Acl)?;
-    match uuid_fault(id) {
+    match uuid_error(id) {
         None => Ok(Some(id.to_ascii_lowercase())),
         Some(_) => Err(ApiError::bad_request("import-id is not a valid UUID")),
     }

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use agent_cluster::gossip::roster;
-use agent_cluster::wan::PORT_IS_OFF;
+use agent_cluster::wan::PORT_DISABLED;
 use agent_compat::duration;
 use agent_core::ca::enrollment::{Authority, Invited, found, invite, revoke};
-use agent_core::ca::invitation::{Entrance, Invitation, SERVERS_MAX};
+use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::document::Content;
 use agent_core::state::{Command, State};
@@ -84,7 +84,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         return Err(bad("an invitation is for a server or for a datacenter, not for both".to_owned()));
     }
     if wanted.wan && api.wan.port() == 0 {
-        return Err(ApiError::new(StatusCode::CONFLICT, PORT_IS_OFF));
+        return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
     }
     if api.servers.tls().has_files() && !wanted.wan {
         let why =
@@ -120,23 +120,23 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 /// Where another data centre may come in, in place of gossip's port that of data centres. Siblings that are not linked yet stand there by
 /// the addresses that they have here.
-pub(crate) fn far_entrances(api: &ServerApi) -> Vec<Entrance> {
+pub(crate) fn far_entrances(api: &ServerApi) -> Vec<ServerEndpoint> {
     let AgentIdentity { datacenter, address, rpc_port, .. } = &api.identity;
     let known = api
         .wan
         .members()
         .into_iter()
         .filter(|(server, status)| *status == Status::Alive && *server.datacenter == **datacenter);
-    let entrance = |server: Server| Entrance {
+    let entrance = |server: Server| ServerEndpoint {
         address: server.address.ip(),
         server_port: *rpc_port,
         gossip_port: server.address.port(),
     };
-    let mut entrances: Vec<Entrance> = known.map(|(server, _)| entrance(server)).collect();
+    let mut entrances: Vec<ServerEndpoint> = known.map(|(server, _)| entrance(server)).collect();
     if entrances.len() == 1 {
         let siblings = roster::entrances(&api.gossip.roster(), datacenter).into_iter();
         let siblings = siblings.filter(|sibling| sibling.address.to_string() != *address);
-        entrances.extend(siblings.map(|sibling| Entrance { gossip_port: api.wan.port(), ..sibling }));
+        entrances.extend(siblings.map(|sibling| ServerEndpoint { gossip_port: api.wan.port(), ..sibling }));
     }
     entrances.truncate(SERVERS_MAX);
     entrances

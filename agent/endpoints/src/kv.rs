@@ -165,7 +165,7 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let names = Names::new(key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
     let (is_raw, pretty) = (request.has("raw"), api.limits.pretty || request.has("pretty"));
     let ask = |state: &State| {
-        let Answer { index, value } = names.ask(|key| state.kv_look(key), Option::is_none);
+        let Answer { index, value } = names.ask(|key| state.kv_get_ref(key), Option::is_none);
         let body = |entry: &Arc<KvEntry>| {
             if is_raw { entry.value.to_vec() } else { encode(std::slice::from_ref(entry), pretty) }
         };

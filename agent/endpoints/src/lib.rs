@@ -60,7 +60,7 @@ use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
 pub use agent::process::gauges_now;
-pub use api::{Adjustable, AgentApi, AgentIdentity, Api, ClientApi, ServerApi};
+pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
 pub use encoded::{Encoded, key as question_of};
 pub use limits::{Limits, MeshSwitches};
 pub use stream::shared::NextEvents;
@@ -100,7 +100,7 @@ async fn finish(api: &Api, request: &mut Request) -> Response {
     }
     let ms = started.elapsed().as_secs_f64() * 1000.0;
     api.metrics.http(&request.method, route, ms);
-    tracing::debug!(method = %request.method, url = %request.shown_url(), from = %request.shown_peer(), latency = %format!("{ms:.3}ms"), "Request finished");
+    tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.peer_label(), latency = %format!("{ms:.3}ms"), "Request finished");
     response
 }
 
@@ -111,11 +111,11 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
     if let Err(error) = api.shedding.admit(&request) {
         return Box::pin(std::future::ready(error.last_response()));
     }
-    api.shedding.came_in(request.body.len() as u64);
-    if api.shedding.may_let_go(&request) {
-        return Box::pin(
-            async move { api.shedding.or_let_go(pin!(routes::dispatch_for_agent(&api, &mut request))).await },
-        );
+    api.shedding.record_input(request.body.len() as u64);
+    if api.shedding.is_sheddable(&request) {
+        return Box::pin(async move {
+            api.shedding.run_sheddable(pin!(routes::dispatch_for_agent(&api, &mut request))).await
+        });
     }
     if matches!(request.method, Method::GET | Method::HEAD) {
         return Box::pin(async move {
@@ -133,7 +133,7 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
 }
 
 fn note_finished(request: &Request) {
-    tracing::trace!(method = %request.method, url = %request.shown_url(), from = %request.shown_peer(), agent = request.agent.as_deref(), "Forwarded request finished");
+    tracing::trace!(method = %request.method, url = %request.redacted_url(), from = %request.peer_label(), agent = request.agent.as_deref(), "Forwarded request finished");
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use agent_api::template_state::TemplateStates;
 use agent_cluster::acl::TokenUse;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_core::store::Watch;
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::{Content, names};
@@ -139,14 +139,14 @@ impl Caller for OwnApi {
 
     fn proxy_elsewhere<'a>(
         &'a self,
-        to: Far<'a>,
+        to: RemoteTarget<'a>,
         service: &'a str,
         (host, port): (&'a str, u16),
     ) -> Option<BoxFuture<'a, Result<Box<dyn Stream>, String>>> {
-        if matches!(to, Far::Site(name) if name == self.api.identity.datacenter) {
+        if matches!(to, RemoteTarget::Site(name) if name == self.api.identity.datacenter) {
             return None;
         }
-        if matches!((&*self.api, to), (Api::Server(server), Far::Site(name)) if !server.wan.knows(name)) {
+        if matches!((&*self.api, to), (Api::Server(server), RemoteTarget::Site(name)) if !server.wan.knows(name)) {
             return None;
         }
         Some(Box::pin(async move {

@@ -70,7 +70,7 @@ pub enum Right {
     /// None. Even an unknown token is accepted.
     Nothing,
     /// The handler checks permissions, which depend on names in the request or the response.
-    AskedByHandler,
+    CheckedByHandler,
     /// The same for every request.
     Fixed(Access, Resource<'static>),
     /// The `agent` permission for the responding agent.
@@ -156,7 +156,7 @@ macro_rules! route {
             method: hyper::Method::$method,
             pattern: $pattern,
             body: $crate::routes::BodyLimit::$body,
-            right: $crate::routes::Right::AskedByHandler,
+            right: $crate::routes::Right::CheckedByHandler,
             reach: $crate::routes::Reach::$reach,
             handler: $crate::routes::Handler::$by(|api, request| Box::pin($handler(api, request))),
         }
@@ -338,7 +338,7 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
         let answered = Box::pin(answer_peer(api, request, route, &peer)).await;
         return shown(request, answered);
     }
-    if request.is_from_site && route.reach == Reach::Ours {
+    if request.is_remote_origin && route.reach == Reach::Ours {
         return ApiError::denied().response();
     }
     match route.handler {
@@ -428,7 +428,7 @@ async fn answer_as_member(
     identify(api, request, route).await?;
     match check(api, request, route)? {
         None => handler(api, request).await,
-        Some(datacenter) => Box::pin(api.by_site(datacenter, request)).await,
+        Some(datacenter) => Box::pin(api.forward_to_datacenter(datacenter, request)).await,
     }
 }
 
@@ -440,21 +440,21 @@ async fn answer_at_server(
 ) -> Result<Response, ApiError> {
     identify(api, request, route).await?;
     if let Some(datacenter) = check(api, request, route)? {
-        return Box::pin(api.by_site(datacenter, request)).await;
+        return Box::pin(api.forward_to_datacenter(datacenter, request)).await;
     }
     if let Some(peer) = named_peer(request).map(str::to_owned) {
         return Box::pin(super::mesh::exported::of_peer(api, request, route, &peer)).await;
     }
     if let Some(primary) = acl::delegated_to(api, request)? {
-        return Box::pin(api.by_site(primary, request)).await;
+        return Box::pin(api.forward_to_datacenter(primary, request)).await;
     }
     if route.reach == Reach::Primary
         && let Some(primary) = belongs_to(api, request)
     {
-        return Box::pin(api.by_site(&primary, request)).await;
+        return Box::pin(api.forward_to_datacenter(&primary, request)).await;
     }
     if route.reach == Reach::Leader
-        && let Some(answer) = Box::pin(api.by_leader(request)).await
+        && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
     {
         return answer;
     }
@@ -482,7 +482,7 @@ pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> 
     match route.right {
         // That one decides by its own tokens.
         _ if elsewhere.is_some() => {}
-        Right::Nothing | Right::AskedByHandler => {}
+        Right::Nothing | Right::CheckedByHandler => {}
         Right::Fixed(access, resource) => request.require(access, resource)?,
         Right::OwnAgent(access) => request.require(access, Resource::Agent(&api.identity.node_name))?,
     }
@@ -491,7 +491,7 @@ pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> 
     }
     check_namespace(request)?;
     // Forwarding a request again could create a loop.
-    if elsewhere.is_some() && (route.reach == Reach::Ours || request.is_from_site) {
+    if elsewhere.is_some() && (route.reach == Reach::Ours || request.is_remote_origin) {
         return Err(no_path_to_datacenter());
     }
     if elsewhere.is_some() && request.method == Method::GET {
@@ -529,7 +529,7 @@ fn shown(request: &Request, answered: Result<Response, ApiError>) -> Response {
             response
         }
         Err(error) => {
-            let (url, from) = (request.shown_url(), request.shown_peer());
+            let (url, from) = (request.redacted_url(), request.peer_label());
             let message = request.without_secrets(error.to_string());
             if error.status().is_server_error() {
                 tracing::warn!(method = %request.method, url = %url, from = %from, error = %message, "Request error");

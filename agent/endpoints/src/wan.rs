@@ -42,7 +42,7 @@ async fn links(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 
 /// Answers a DNS query that another datacenter forwards with its DNS token.
 async fn dns(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    if !request.is_from_site {
+    if !request.is_remote_origin {
         return Err(ApiError::denied());
     }
     let query = postcard::from_bytes(&request.body);

@@ -16,7 +16,7 @@ const HERE: &str = "127.0.0.1";
 
 /// The configuration of one proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proxied {
+pub struct ProxySpec {
     /// The name of the proxied service.
     pub service: String,
     /// The listener for other services, if there is one.
@@ -55,10 +55,10 @@ fn or<'a>(text: &'a str, otherwise: &'a str) -> &'a str {
     if text.is_empty() { otherwise } else { text }
 }
 
-impl Proxied {
+impl ProxySpec {
     /// Reads a registered proxy: its address, its port and its stored `Proxy` field.
     #[must_use]
-    pub fn new(address: &str, port: u16, proxy: &str) -> Proxied {
+    pub fn new(address: &str, port: u16, proxy: &str) -> ProxySpec {
         let proxy = Proxy::from_json(proxy);
         let config = Value::Object(proxy.config.clone().unwrap_or_default());
         let (bind, own_port) = (text(&config, "bind_address"), text(&config, "bind_port"));
@@ -71,7 +71,7 @@ impl Proxied {
         let upstreams = upstreams.filter(|upstream| {
             upstream.local_bind_port != 0 && matches!(upstream.destination_namespace.as_str(), "" | "default")
         });
-        Proxied {
+        ProxySpec {
             service: proxy.destination_service_name.clone(),
             inbound: (proxy.local_service_port > 0).then_some(Inbound {
                 listen,
@@ -101,7 +101,7 @@ mod tests {
             "Config": {"bind_port": 9000, "max_inbound_connections": 3}, "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191, "Datacenter": "dc2",
             "Config": {"limits": {"max_connections": 4}}}, {"DestinationName": "socket"}]}"#;
         let [service, datacenter, listen] = ["db", "dc2", "127.0.0.1:9191"].map(str::to_owned);
-        let expected = Proxied {
+        let expected = ProxySpec {
             service: "web".to_owned(),
             inbound: Some(Inbound {
                 listen: "0.0.0.0:9000".to_owned(),
@@ -110,7 +110,7 @@ mod tests {
             }),
             upstreams: vec![Upstream { service, datacenter, peer: String::new(), listen, connections_max: Some(4) }],
         };
-        assert_eq!(Proxied::new("web.example", 21000, proxy), expected);
-        assert_eq!(Proxied::new("", 21000, r#"{"DestinationServiceName": "web"}"#).inbound, None);
+        assert_eq!(ProxySpec::new("web.example", 21000, proxy), expected);
+        assert_eq!(ProxySpec::new("", 21000, r#"{"DestinationServiceName": "web"}"#).inbound, None);
     }
 }

@@ -19,7 +19,7 @@ const KEPT_MAX: usize = 256;
 
 /// What an agent says of another mesh.
 #[derive(Clone)]
-struct Far {
+struct RemoteTarget {
     roots: Arc<MeshRoots>,
     /// The peer whose mesh it is; empty for that of a data centre.
     peer: String,
@@ -28,7 +28,7 @@ struct Far {
 /// The roots of other meshes, by trust domain and data centre, and when they were asked for.
 pub(super) struct FarRoots {
     api: Arc<dyn Caller>,
-    known: Mutex<BTreeMap<(String, String), (Instant, Far)>>,
+    known: Mutex<BTreeMap<(String, String), (Instant, RemoteTarget)>>,
 }
 
 impl FarRoots {
@@ -48,7 +48,7 @@ impl FarRoots {
         };
         let claimed = claimed_names(chain).iter().find_map(|name| ServiceName::parse(name));
         let Some(claimed) = claimed else { return Err(why) };
-        let Far { roots, peer } = self.mesh(&claimed).await.map_err(|error| format!("{why}; {error}"))?;
+        let RemoteTarget { roots, peer } = self.mesh(&claimed).await.map_err(|error| format!("{why}; {error}"))?;
         let is_of_it = |name: &String| {
             ServiceName::parse(name).is_some_and(|name| match peer.as_str() {
                 "" => name.datacenter == claimed.datacenter,
@@ -58,7 +58,7 @@ impl FarRoots {
         Ok((roots.names(chain)?.into_iter().filter(is_of_it).collect(), peer))
     }
 
-    async fn mesh(&self, claimed: &ServiceName) -> Result<Far, String> {
+    async fn mesh(&self, claimed: &ServiceName) -> Result<RemoteTarget, String> {
         let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
         if let Some((at, far)) = &known
@@ -82,7 +82,7 @@ impl FarRoots {
     }
 
     /// Peers are known by the trust domains of their meshes, data centres by their names.
-    async fn asked(&self, claimed: &ServiceName) -> Result<Far, String> {
+    async fn asked(&self, claimed: &ServiceName) -> Result<RemoteTarget, String> {
         let call = Call::new("GET", "/v1/internal/connect/peer").with("trust-domain", claimed.trust_domain.as_str());
         let of_peer = self.api.call(call).await?;
         let peer = if of_peer.status == 200 { text(&of_peer.json()?, "Peer") } else { String::new() };
@@ -93,6 +93,6 @@ impl FarRoots {
         };
         let answer: Value = self.api.call(call).await.and_then(Answer::ok)?.json()?;
         let roots: Vec<String> = list(&answer["Roots"]).iter().map(|root| text(root, "RootCert")).collect();
-        Ok(Far { roots: MeshRoots::new(roots.iter().map(String::as_str)).map(Arc::new)?, peer })
+        Ok(RemoteTarget { roots: MeshRoots::new(roots.iter().map(String::as_str)).map(Arc::new)?, peer })
     }
 }

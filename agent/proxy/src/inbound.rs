@@ -18,7 +18,7 @@ use tokio_rustls::TlsAcceptor;
 use super::identity::Identity;
 use super::limits::ConnectionLimits;
 use super::question::Question;
-use super::{DRAIN, HANDSHAKE_TIME, Inbound, Proxied, carry};
+use super::{DRAIN, HANDSHAKE_TIME, Inbound, ProxySpec, carry};
 
 /// How long the service may take to accept a connection.
 const CONNECT_TIME: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ const VERDICTS_MAX: usize = 4_096;
 
 /// Decides who is let in. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct LetsIn {
+pub(super) struct InboundAuthorizer {
     api: Arc<dyn Caller>,
     env: Env,
     identity: Identity,
@@ -54,14 +54,14 @@ struct Verdict {
     allowed: bool,
 }
 
-impl LetsIn {
+impl InboundAuthorizer {
     pub(super) fn new(
         tasks: &mut JoinSet<()>,
         api: Arc<dyn Caller>,
         env: Env,
         identity: Identity,
-        what: &Proxied,
-    ) -> LetsIn {
+        what: &ProxySpec,
+    ) -> InboundAuthorizer {
         let (tell, changed) = watch::channel(0);
         let call = Call::new("GET", "/v1/connect/intentions/match");
         let mut question =
@@ -78,7 +78,7 @@ impl LetsIn {
             }
         });
         let (service, verdicts) = (what.service.as_str().into(), Arc::default());
-        LetsIn { api, env, identity, service, changed, verdicts }
+        InboundAuthorizer { api, env, identity, service, changed, verdicts }
     }
 
     /// Whether the service of a certificate may come in.
@@ -151,7 +151,7 @@ fn lock<T>(verdicts: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Takes connections for as long as it is polled.
 pub(super) async fn serve(
     listener: Box<dyn Listener>,
-    lets_in: LetsIn,
+    lets_in: InboundAuthorizer,
     inbound: Inbound,
     mut limits: ConnectionLimits,
 ) {
@@ -174,7 +174,7 @@ pub(super) async fn serve(
     accept::connections(listener, "an inbound proxy connection", admit, std::future::pending(), DRAIN).await;
 }
 
-async fn connection(lets_in: &LetsIn, stream: Box<dyn Stream>, local: &str) -> Result<(), String> {
+async fn connection(lets_in: &InboundAuthorizer, stream: Box<dyn Stream>, local: &str) -> Result<(), String> {
     let tls = lets_in.identity.now().await?;
     let shaken = timeout(HANDSHAKE_TIME, TlsAcceptor::from(Arc::clone(&tls.incoming)).accept(stream)).await;
     let secured = shaken.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;

@@ -26,7 +26,7 @@ use agent_runtime::env::{Env, ListenAddress, Stream};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::task::JoinSet;
 
-pub use definition::{Inbound, Proxied, Upstream};
+pub use definition::{Inbound, ProxySpec, Upstream};
 
 /// How many bytes are on their way each way of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
@@ -44,7 +44,7 @@ const DRAIN: Duration = Duration::from_secs(1);
 pub async fn run(
     api: Arc<dyn Caller>,
     env: &Env,
-    what: &Proxied,
+    what: &ProxySpec,
     stop: impl Future<Output = ()>,
 ) -> Result<(), String> {
     let mut tasks = JoinSet::new();
@@ -53,7 +53,8 @@ pub async fn run(
     if let Some(inbound) = &what.inbound {
         let listener = listen(env, &inbound.listen).await?;
         tracing::info!(service = what.service, address = %listener.local_address(), to = inbound.local, "Proxy is listening for inbound connections");
-        let lets_in = inbound::LetsIn::new(&mut tasks, Arc::clone(&api), env.clone(), identity.clone(), what);
+        let lets_in =
+            inbound::InboundAuthorizer::new(&mut tasks, Arc::clone(&api), env.clone(), identity.clone(), what);
         tasks.spawn(inbound::serve(listener, lets_in, inbound.clone(), limits.clone()));
     }
     for upstream in &what.upstreams {

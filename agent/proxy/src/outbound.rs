@@ -6,7 +6,7 @@ use std::time::Duration;
 use agent_api::call::Caller;
 use agent_core::mesh::authority::ServiceName;
 use agent_core::mesh::way::Destination;
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_runtime::accept;
 use agent_runtime::dial::connect;
 use agent_runtime::env::{Env, Listener, Stream};
@@ -86,8 +86,8 @@ async fn stream_to(
     let parts =
         address.rsplit_once(':').and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
     let to = match destination.peer.as_str() {
-        "" => Far::Site(&destination.datacenter),
-        peer => Far::Peer(peer),
+        "" => RemoteTarget::Site(&destination.datacenter),
+        peer => RemoteTarget::Peer(peer),
     };
     let by_links = parts.and_then(|parts| api.proxy_elsewhere(to, &destination.service, parts));
     let Some(by_links) = by_links else { return connect(env, address, CONNECT_TIME).await };

@@ -18,16 +18,16 @@ pub(crate) struct Proposals {
 }
 
 /// One proposal that is under way, until this is dropped.
-pub(crate) struct UnderWay<'a>(&'a Proposals);
+pub(crate) struct ProposalGuard<'a>(&'a Proposals);
 
 /// No proposal sets out until this is dropped.
 pub(crate) struct Closed<'a>(&'a Proposals);
 
 impl Proposals {
     /// Sets out; `None` when that is not allowed now, and nothing may be proposed.
-    pub(crate) fn begin(&self) -> Option<UnderWay<'_>> {
+    pub(crate) fn begin(&self) -> Option<ProposalGuard<'_>> {
         let before = self.count.fetch_add(1, Ordering::AcqRel);
-        let under_way = UnderWay(self);
+        let under_way = ProposalGuard(self);
         (before < CLOSED).then_some(under_way)
     }
 
@@ -49,7 +49,7 @@ impl Proposals {
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for ProposalGuard<'_> {
     fn drop(&mut self) {
         let left = self.0.count.fetch_sub(1, Ordering::AcqRel) - 1;
         if left > 0 && left.is_multiple_of(CLOSED) {

@@ -12,7 +12,7 @@ pub mod renderer;
 
 pub use dependency::Dependency;
 pub use functions::{
-    Dialect, Facts, FileToWrite, ForEach, Host, Keys, Options, Rendering, SilentHost, render, render_keys,
+    Dialect, Facts, FileToWrite, ForEach, Host, Keys, NullHost, Options, Rendering, render, render_keys,
 };
 pub use language::{Delimiters, Template, TemplateError, Value};
 pub use renderer::{Renderer, Source, Step, Wait};

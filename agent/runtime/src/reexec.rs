@@ -16,7 +16,7 @@ const GIVE_BACK: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_
 ///
 /// # Errors
 /// The program could not be started again.
-pub fn with_memory_given_back() -> io::Result<()> {
+pub fn with_eager_memory_release() -> io::Result<()> {
     if GIVE_BACK.iter().any(|(name, _)| std::env::var_os(name).is_some()) {
         return Ok(());
     }

@@ -33,9 +33,9 @@ pub enum PlainText {
 
 /// What a client has proven. Known once something of it was read.
 #[derive(Clone, Debug, Default)]
-pub struct Proof(Arc<OnceLock<Vec<String>>>);
+pub struct VerifiedNames(Arc<OnceLock<Vec<String>>>);
 
-impl Proof {
+impl VerifiedNames {
     /// The DNS names and URIs in its certificate, which one of our authorities has signed; `None` if it has shown none.
     pub fn names(&self) -> Option<&[String]> {
         self.0.get().map(Vec::as_slice)
@@ -54,7 +54,7 @@ pub struct Accepted {
     deadline: Option<Pin<Box<Sleep>>>,
     config: Option<Arc<ServerConfig>>,
     plain_text: PlainText,
-    proof: Proof,
+    proof: VerifiedNames,
 }
 
 enum State {
@@ -80,11 +80,11 @@ impl Accepted {
         plain_text: PlainText,
     ) -> Self {
         let deadline = Some(Box::pin(tokio::time::sleep(handshake_timeout)));
-        Accepted { state: State::Silent(stream), deadline, config, plain_text, proof: Proof::default() }
+        Accepted { state: State::Silent(stream), deadline, config, plain_text, proof: VerifiedNames::default() }
     }
 
     /// What the client will have proven.
-    pub fn proof(&self) -> Proof {
+    pub fn proof(&self) -> VerifiedNames {
         self.proof.clone()
     }
 

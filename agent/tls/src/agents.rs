@@ -17,10 +17,10 @@ use agent_runtime::env::{Network, Stream};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Mutex, watch};
 
-use super::accepted::{Accepted, PlainText, Proof};
+use super::accepted::{Accepted, PlainText, VerifiedNames};
 use super::connector::handshake;
 use super::explain::NOT_TLS;
-use super::{Defect, Expiry, SiteTls, TlsConnector};
+use super::{Defect, Expiry, TlsConnector, WanTls};
 pub use settings::{AgentTlsSettings, RpcLimits};
 use sources::{InUse, NO_SERVER_CA, Outgoing, Sources};
 
@@ -181,14 +181,14 @@ impl AgentTls {
     ///
     /// # Errors
     /// The files can't be used.
-    pub async fn for_sites(&self) -> Result<Option<SiteTls>, String> {
+    pub async fn for_wan(&self) -> Result<Option<WanTls>, String> {
         let in_use = self.current();
-        let reading = tokio::task::spawn_blocking(move || in_use.sources.for_sites());
+        let reading = tokio::task::spawn_blocking(move || in_use.sources.for_wan());
         reading.await.map_err(|error| error.to_string())?
     }
 
     /// The verified identity of a caller; `None` where the settings put no restriction on it.
-    pub fn principal(&self, proof: &Proof) -> Option<Principal> {
+    pub fn principal(&self, proof: &VerifiedNames) -> Option<Principal> {
         let in_use = self.current();
         let AgentTlsSettings { datacenter, domain, .. } = &in_use.sources.settings;
         let names = proof.names().map(|names| names.iter().map(|name| Name::from(&**name)));
@@ -206,8 +206,8 @@ impl AgentTls {
     }
 
     /// Wraps an incoming connection, with or without TLS. The proof is known after the first read.
-    pub fn accept(&self, stream: Box<dyn Stream>) -> (Box<dyn Stream>, Proof) {
-        let Some(config) = self.current().incoming.clone() else { return (stream, Proof::default()) };
+    pub fn accept(&self, stream: Box<dyn Stream>) -> (Box<dyn Stream>, VerifiedNames) {
+        let Some(config) = self.current().incoming.clone() else { return (stream, VerifiedNames::default()) };
         let accepted = Accepted::new(stream, Some(config), self.limits().handshake_timeout, PlainText::Served);
         let proof = accepted.proof();
         (Box::new(accepted), proof)
@@ -272,7 +272,7 @@ pub struct Changes(watch::Receiver<Arc<InUse>>);
 
 impl Changes {
     /// Whether that is so.
-    pub fn are_there(&self) -> bool {
+    pub fn has_changed(&self) -> bool {
         // An error means that nobody can change anything any more.
         self.0.has_changed().unwrap_or(false)
     }

@@ -82,7 +82,7 @@ pub fn may_sign(der: &[u8]) -> bool {
 }
 
 /// The validity of the first certificate in a PEM text, in Unix milliseconds; `None` when there is none.
-pub fn life_of(pem: &str) -> Option<(UnixMs, UnixMs)> {
+pub fn validity_of(pem: &str) -> Option<(UnixMs, UnixMs)> {
     let certificate = Certificate::read(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?)?;
     Some((certificate.from_ms, certificate.until_ms))
 }

@@ -11,7 +11,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 
 use super::sites::{AnyAgent, names_by, names_on};
-use super::{OwnCertificate, TrustedRoots, life_of};
+use super::{OwnCertificate, TrustedRoots, validity_of};
 
 /// What a service proves, and whom it believes.
 pub struct MeshTls {
@@ -33,7 +33,7 @@ impl MeshRoots {
     pub fn new<'a>(roots: impl IntoIterator<Item = &'a str>) -> Result<MeshRoots, String> {
         let read = |pem: &str| {
             let root = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string())?;
-            let (_, until_ms) = life_of(pem).ok_or("could not read the expiry of a mesh root")?;
+            let (_, until_ms) = validity_of(pem).ok_or("could not read the expiry of a mesh root")?;
             let mut trusted = TrustedRoots::none();
             trusted.add(&root).map_err(|error| error.to_string())?;
             Ok((trusted, until_ms))

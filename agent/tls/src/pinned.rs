@@ -19,7 +19,7 @@ use super::trusted_server::TrustedServer;
 ///
 /// # Errors
 /// It does not; or it speaks no TLS.
-pub async fn connect_to_authority(
+pub async fn connect_with_pinned_ca(
     stream: Box<dyn Stream>,
     authority: Digest,
     server_name: &str,

@@ -7,7 +7,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
-use super::certificate::life_of;
+use super::certificate::validity_of;
 
 /// The names in the certificate `pem`, if `authority` has signed it and its owner the message. Both certificates are PEM.
 ///
@@ -20,7 +20,7 @@ pub fn names_of_signer(authority: &str, pem: &str, message: &[u8], signature: &[
     let anchor = webpki::anchor_from_trusted_cert(&authority).map_err(refused)?;
     let signer = EndEntityCert::try_from(&certificate).map_err(refused)?;
     // When it began it was good, whatever the time is now.
-    let (began_ms, _) = life_of(pem).ok_or("could not parse the certificate")?;
+    let (began_ms, _) = validity_of(pem).ok_or("could not parse the certificate")?;
     let began = UnixTime::since_unix_epoch(Duration::from_millis(began_ms));
     let (algorithms, anchors) = (webpki::ALL_VERIFICATION_ALGS, [anchor]);
     signer.verify_for_usage(algorithms, &anchors, &[], began, KeyUsage::client_auth(), None, None).map_err(refused)?;

@@ -18,20 +18,20 @@ const PROTOCOL: &[u8] = b"lictor/1";
 
 /// What a server proves to other data centres, and whom it believes without an invitation.
 #[derive(Debug)]
-pub struct SiteTls {
+pub struct WanTls {
     own: OwnCertificate,
     roots: TrustedRoots,
     /// What proves the servers of this data centre.
     pub authority: CertificateDer<'static>,
 }
 
-impl SiteTls {
-    pub(super) fn new(mut own: OwnCertificate, roots: TrustedRoots, authority: CertificateDer<'static>) -> SiteTls {
+impl WanTls {
+    pub(super) fn new(mut own: OwnCertificate, roots: TrustedRoots, authority: CertificateDer<'static>) -> WanTls {
         // Who comes by an invitation knows the authority by its digest alone.
         if !own.chain.contains(&authority) {
             own.chain.push(authority.clone());
         }
-        SiteTls { own, roots, authority }
+        WanTls { own, roots, authority }
     }
 
     /// For data centres that connect.
@@ -95,7 +95,7 @@ pub(super) fn outgoing(
 ///
 /// # Errors
 /// It has not signed the certificate; or that has expired.
-pub fn names_by_authority(authority: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
+pub fn verify_with_ca(authority: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
     let mut roots = TrustedRoots::none();
     roots.add(authority).map_err(|error| error.to_string())?;
     names_by(&roots, chain)

@@ -39,7 +39,7 @@ pub enum LoadError {
     /// It was compiled ahead, which only [`crate::Host::load_trusted`] takes.
     CompiledAhead,
     /// It was compiled ahead for another processor, another version of the agent, or is damaged. Says which.
-    CompiledForAnother(String),
+    IncompatiblePrecompiled(String),
     /// Its own description breaks a rule.
     BadDescription {
         /// The field of `description`.
@@ -74,7 +74,7 @@ impl fmt::Display for LoadError {
             LoadError::CompiledAhead => f.write_str(
                 "a precompiled plugin is native code, so it must have a trusted signature or be loaded from a path in the agent's configuration",
             ),
-            LoadError::CompiledForAnother(why) => {
+            LoadError::IncompatiblePrecompiled(why) => {
                 write!(f, "the precompiled plugin is incompatible with this agent ({why}): recompile it for this CPU with this version of `lictor plugin compile`")
             }
             LoadError::BadDescription { field, why } => write!(f, "the plugin's description is invalid: {field} {why}"),

@@ -30,7 +30,7 @@ pub enum FailureKind {
     /// The memory of all running plugins together is used up; this is the budget in bytes.
     HostOutOfMemory(u64),
     /// What came back breaks the interface: a path with `..`, too many or too large files.
-    BrokenPromise(String),
+    InvalidResult(String),
     /// It could not be started with what it is granted: a directory that is not there.
     NotStarted(String),
     /// The renderer answered an error of its own; this is its text, cut to 4 KiB.
@@ -75,7 +75,7 @@ impl fmt::Display for FailureKind {
                 "the running plugins exceed their shared memory limit of {}; raise plugin_memory_max or run fewer at once",
                 bytes(*max)
             ),
-            FailureKind::BrokenPromise(why) => write!(f, "the plugin returned an invalid result: {why}"),
+            FailureKind::InvalidResult(why) => write!(f, "the plugin returned an invalid result: {why}"),
             FailureKind::NotStarted(why) => write!(f, "the plugin could not be started: {why}"),
             FailureKind::Renderer(why) => write!(f, "the renderer reported an error: {why}"),
             FailureKind::WrongWorld(why) => write!(f, "{why}"),

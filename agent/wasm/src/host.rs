@@ -154,7 +154,7 @@ impl Host {
                 Err(error) => {
                     let machine = shared.portable()?;
                     let code = compiled::trusted(&machine.engine, &compiled);
-                    (code.map_err(|_| LoadError::CompiledForAnother(error.root_cause().to_string()))?, machine)
+                    (code.map_err(|_| LoadError::IncompatiblePrecompiled(error.root_cause().to_string()))?, machine)
                 }
             };
             let template = load::template(&machine.engine, &machine.linker, &code)?;
@@ -214,7 +214,7 @@ impl Shared {
             return Ok(machine);
         }
         let made = engine::portable().and_then(Machine::new);
-        let made = made.map_err(|error| LoadError::CompiledForAnother(format!("{error:#}")))?;
+        let made = made.map_err(|error| LoadError::IncompatiblePrecompiled(format!("{error:#}")))?;
         let machine = self.portable.get_or_init(|| {
             self.ticker.add(&made.engine);
             made

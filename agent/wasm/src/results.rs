@@ -66,7 +66,7 @@ pub(crate) fn files(rendered: Result<Vec<renderer::File>, String>, limits: &Limi
         text.truncate(text.floor_char_boundary(ERROR_BYTES_MAX));
         FailureKind::Renderer(text)
     })?;
-    let broken = |why: String| Err(FailureKind::BrokenPromise(why));
+    let broken = |why: String| Err(FailureKind::InvalidResult(why));
     if files.len() > FILES_MAX {
         return broken(format!("{} files exceed the limit of {FILES_MAX}", files.len()));
     }

@@ -202,7 +202,7 @@ fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Line
     let text = error.root_cause().to_string();
     if text.contains("fuel allocated for hostcalls") {
         let max = crate::failure::bytes(HANDED_BYTES_MAX + limits.files_bytes);
-        return FailureKind::BrokenPromise(format!("more than {max} was passed to the agent in one call"));
+        return FailureKind::InvalidResult(format!("more than {max} was passed to the agent in one call"));
     }
     let what = match (trap, error.downcast_ref::<I32Exit>()) {
         (Some(Trap::StackOverflow), _) => "stack overflow (possibly infinite recursion)".to_owned(),

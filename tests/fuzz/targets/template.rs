@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use agent_render::notation::yaml;
 use agent_render::{
-    Delimiters, Dependency, Dialect, Facts, Keys, Options, SilentHost, Template, Value, render, render_keys,
+    Delimiters, Dependency, Dialect, Facts, Keys, Options, NullHost, Template, Value, render, render_keys,
 };
 use libfuzzer_sys::fuzz_target;
 
@@ -16,9 +16,9 @@ fuzz_target!(|text: &str| {
     if let Ok(template) = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate) {
         let key = Dependency::key("a").expect("it is a key");
         let facts = Facts::from([(Arc::new(key), Value::from(value))]);
-        let _ = render(&template, None, &facts, &SilentHost, &Options::default());
+        let _ = render(&template, None, &facts, &NullHost, &Options::default());
     }
     if let Ok(template) = Template::parse("t", source, &Delimiters::default(), &Dialect::Confd) {
-        let _ = render_keys(&template, &Keys::from([("/a".to_owned(), value.into())]), &SilentHost);
+        let _ = render_keys(&template, &Keys::from([("/a".to_owned(), value.into())]), &NullHost);
     }
 });

@@ -56,7 +56,7 @@ impl PluginAgent {
         let text: String = plugins.iter().map(block).collect();
         let config = config_file(folder.path(), "plugins.hcl", &text);
         let mut agent = Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")]);
-        plugins.iter().for_each(|_| drop(agent.wait_for_line("a plugin serves")));
+        plugins.iter().for_each(|_| drop(agent.wait_for_line("activated a plugin version")));
         PluginAgent { agent, _folder: folder }
     }
 

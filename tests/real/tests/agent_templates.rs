@@ -128,7 +128,7 @@ fn a_group_goes_back_when_its_reload_fails() {
     until(PATIENCE, "the refusal of the check", || error().contains("check \"! grep -q bad").then_some(()));
     assert_eq!(files(folder), all("1;"));
     put(&agent, "/v1/kv/release", b"broken;");
-    until(PATIENCE, "the failed reload", || error().contains("went back to the files before").then_some(()));
+    until(PATIENCE, "the failed reload", || error().contains("restored the previous files").then_some(()));
     assert_eq!(files(folder), all("1;"));
     // Reloaded with the new files, and again with the old ones.
     wait_for(&folder.join("log"), "1;broken;1;");
@@ -213,7 +213,10 @@ fn each_element_has_a_file_that_goes_with_it() {
         put(&agent, "/v1/kv/sites/b", b"../outside");
         until(PATIENCE, "a refusal", || {
             let states = get(agent.address, "/v1/agent/templates");
-            states[1]["Error"].as_str().is_some_and(|error| error.contains("leads out of")).then_some(())
+            states[1]["Error"]
+                .as_str()
+                .is_some_and(|error| error.contains("is outside the for_each directory"))
+                .then_some(())
         });
         assert!(!folder.join("outside").exists());
     }

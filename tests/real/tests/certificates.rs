@@ -197,7 +197,7 @@ fn a_server_without_a_leader_rejects_agents_without_a_certificate() {
         let mut server = site.start(name, &[], &["server = true bootstrap_expect = 2", STRICT, &files]);
         let _plain = site.start(&format!("plain-{name}"), &[server.address], &[]);
         until(PATIENCE, "rejection", || {
-            server.said().iter().any(|line| line.contains("shows no certificate")).then_some(())
+            server.said().iter().any(|line| line.contains("presented no certificate")).then_some(())
         });
         if files.is_empty() {
             until(PATIENCE, "remedy", || {
@@ -228,7 +228,7 @@ fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
     servers.iter().for_each(wait_for_write);
     let mut plain = site.start("plain", &addresses, &[]);
     until(PATIENCE, "rejection", || {
-        plain.said().iter().any(|line| line.contains("shows no certificate")).then_some(())
+        plain.said().iter().any(|line| line.contains("presented no certificate")).then_some(())
     });
 }
 

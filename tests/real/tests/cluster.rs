@@ -251,7 +251,7 @@ fn the_log_shows_the_way_of_a_write_and_of_a_check() {
 
     let check = format!(r#"{{"Name": "port", "TCP": "{}:8500", "Interval": "1s"}}"#, follower.address);
     assert_eq!(request(follower.address, "PUT", "/v1/agent/check/register", check.as_bytes()).status, 200);
-    follower.wait_for_line("a check ran: check=port status=passing");
+    follower.wait_for_line("check finished: check=port status=passing");
     let begins = std::iter::repeat_with(|| follower.wait_for_line("write begins"));
     let id = begins.into_iter().find(|line| line.contains("check=port")).map(|line| trace_id(&line));
     leader.wait_for_line(&format!("applied: trace_id={}", id.expect("the outcome is written")));

@@ -103,7 +103,7 @@ fn invitations_that_do_not_fit_are_refused_by_name() {
     let cut_off = format!("-join={}", &for_a_server[..for_a_server.len() - 9]);
     let refused = Command::new(Binary::Lictor.path()).args(["agent", "-data-dir=/nowhere", &cut_off]).output();
     let refused = String::from_utf8_lossy(&refused.expect("the binary can be started").stderr).into_owned();
-    assert!(refused.contains("the invitation is cut off or changed: copy the whole line"), "{refused}");
+    assert!(refused.contains("the invitation is truncated or corrupted: copy the whole line"), "{refused}");
     let (succeeded, said) = server.command(&["invite", "-ttl=x"]);
     assert!(!succeeded && said.contains("TTL \"x\" must be a duration from 1s to 720h"), "{said}");
 }

@@ -91,8 +91,8 @@ fn what_nobody_trusted_has_signed_is_refused_and_the_version_that_serves_goes_on
     let next = version(5);
     ours.sign(&next);
     push(&server, &next).expect("whom the servers trust may push");
-    client.wait_for_line("a plugin serves");
-    client.wait_for_line("a plugin serves");
+    client.wait_for_line("activated a plugin version");
+    client.wait_for_line("activated a plugin version");
     assert_ne!(plugin(client.address)["Serving"], before);
 }
 
@@ -114,7 +114,7 @@ fn a_client_runs_only_what_it_trusts_itself_whatever_its_servers_took() {
     client.wait_for_line("which is not one of the keys of plugin_trust");
     let now = plugin(client.address);
     let said = now["SourceError"].as_str().expect("a reason");
-    let reason = format!("signed by {}, which is not one of the keys of plugin_trust, and is not run", other.public);
+    let reason = format!("signed by {}, which is not one of the keys of plugin_trust; refusing to run", other.public);
     assert!(said.contains(&reason), "{said}");
     assert_eq!(now["Serving"], before);
     let told = get(server.address, "/v1/health/checks/web");
@@ -157,11 +157,11 @@ fn a_file_compiled_ahead_is_run_from_a_path_that_the_operator_wrote() {
     wait_for_status(agent.address, "here", "passing");
     wait_for_status(agent.address, "anywhere", "passing");
     let found = get_until(agent.address, "/v1/health/checks/elsewhere", |found| {
-        found[0]["Output"].as_str().is_some_and(|said| said.contains("compiled ahead"))
+        found[0]["Output"].as_str().is_some_and(|said| said.contains("precompiled plugin"))
     });
     assert_eq!(found[0]["Status"], "critical");
     let said = found[0]["Output"].as_str().expect("a text");
-    assert!(said.contains("compile it again with `lictor plugin compile`"), "{said}");
+    assert!(said.contains("recompile it for this CPU with this version of `lictor plugin compile`"), "{said}");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn a_file_compiled_ahead_is_run_from_the_store_when_somebody_trusted_has_signed_
         push(&server, &file).expect("the servers keep any file");
 
         if signed {
-            client.wait_for_line("a plugin serves");
+            client.wait_for_line("activated a plugin version");
         } else {
             client.wait_for_line("refused a new version of a plugin");
             let said = plugin(client.address)["Refused"]["Reason"].take();

@@ -27,7 +27,7 @@ fn agent_with_file(folder: &Path, component: &[u8], config: &str) -> (Agent, Pat
     );
     let config = config_file(folder, "agent.hcl", &text);
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")]);
-    agent.wait_for_line("a plugin serves");
+    agent.wait_for_line("activated a plugin version");
     (agent, file)
 }
 
@@ -53,7 +53,7 @@ fn a_check_is_registered_only_with_a_declared_plugin_and_a_config_that_fits() {
     assert_eq!(register("check", r#"{"do": "pass"}"#).0, 200);
     let (status, text) = register("check", r#"{"do": 7}"#);
     assert!(
-        status == 400 && text.contains("Config does not fit plugin \"check\"") && text.contains("/do"),
+        status == 400 && text.contains("Config does not match the schema of plugin \"check\"") && text.contains("/do"),
         "{status} {text}"
     );
     let (status, text) = register("other", "{}");
@@ -70,7 +70,7 @@ fn a_changed_file_takes_over_after_its_trials() {
 
     install(&file, &another_version(&trivial, 2));
 
-    agent.wait_for_line("a plugin serves");
+    agent.wait_for_line("activated a plugin version");
     let now = plugin(agent.address);
     assert_ne!(now["Serving"]["Digest"], before);
     assert_eq!((&now["Swapped"], &now["Refused"]), (&1.into(), &Value::Null));
@@ -90,7 +90,7 @@ fn of_many_changes_in_a_row_the_last_one_serves() {
         std::thread::yield_now();
     }
 
-    agent.wait_for_line(&format!("a plugin serves: plugin=check digest={}", digest(&last)));
+    agent.wait_for_line(&format!("activated a plugin version: plugin=check digest={}", digest(&last)));
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn a_torn_or_worse_version_is_refused_and_the_old_one_goes_on() {
         assert_eq!(now["Serving"], before);
     }
     install(&file, &another_version(&trivial, 3));
-    agent.wait_for_line("a plugin serves");
+    agent.wait_for_line("activated a plugin version");
     assert_eq!(plugin(agent.address)["Refused"], Value::Null, "what came after is good again");
 }
 
@@ -185,8 +185,8 @@ fn a_client_follows_what_the_cluster_publishes_and_rolls_back_with_a_key() {
     let first = plugin(client.address)["Serving"]["Digest"].as_str().expect("it serves").to_owned();
 
     push(&servers[1], &write(folder.path(), "two.wasm", &another_version(&trivial, 2)));
-    client.wait_for_line("a plugin serves");
-    client.wait_for_line("a plugin serves");
+    client.wait_for_line("activated a plugin version");
+    client.wait_for_line("activated a plugin version");
     assert_ne!(plugin(client.address)["Serving"]["Digest"], first.as_str());
 
     push(&client, &write(folder.path(), "worse.wasm", &guest("hostile")));
@@ -195,6 +195,6 @@ fn a_client_follows_what_the_cluster_publishes_and_rolls_back_with_a_key() {
 
     let (ok, said) = client.command(&["kv", "put", "lictor/plugins/published", &first]);
     assert!(ok, "{said}");
-    client.wait_for_line("a plugin serves");
+    client.wait_for_line("activated a plugin version");
     assert_eq!(plugin(client.address)["Serving"]["Digest"], first.as_str());
 }

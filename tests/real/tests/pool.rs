@@ -127,7 +127,7 @@ fn a_stranger_with_another_key_is_refused_and_counted() {
 fn a_stranger_with_our_name_or_of_another_data_centre_is_refused_and_counted() {
     let mut one = start("one", &[]);
     for (node, more, reason, said) in [
-        ("one", [].as_slice(), "name", "two members claim one name"),
+        ("one", [].as_slice(), "name", "two members claim the same node name"),
         ("two", &["-datacenter=dc2"], "pool", "refused gossip packets from another pool"),
     ] {
         let stranger = start(node, more);

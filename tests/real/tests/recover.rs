@@ -121,7 +121,7 @@ fn the_last_of_three_servers_is_recovered_and_new_ones_join_it() {
     let (output, said) = recover(folder, "one", &[]);
     assert!(!output.status.success() && said.contains("Nothing was changed"), "{said}");
     let (output, said) = recover(folder, "one", &["-yes"]);
-    assert!(output.status.success() && said.contains("Without     three"), "{said}");
+    assert!(output.status.success() && said.contains("Removes     three"), "{said}");
 
     let mut one = server(folder, "one", addresses[0], &addresses);
     one.wait_for_leadership();

@@ -103,7 +103,7 @@ fn a_plugin_is_loaded_and_checks() {
     );
     let config = format!("-config-file={}", config_file(folder.path(), "agent.hcl", &text));
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
-    agent.wait_for_line("a plugin serves");
+    agent.wait_for_line("activated a plugin version");
     wait_for_status(agent.address, "web", "passing");
 }
 

@@ -203,7 +203,7 @@ fn what_is_wrong_is_said_with_file_and_line_and_the_others_go_on() {
             (14, "failed to read template: open gone.ctmpl: no such file or directory\n"),
         ),
         (vec!["-config", "gone.hcl"], (15, "gone.hcl: no such file or directory\n")),
-        (vec![], (15, "there is no template: name one by -template, or in a file by -config\n")),
+        (vec![], (15, "no template is configured: use -template, or -config with a template block\n")),
         (
             vec!["-template", "good.ctmpl:out:exit 3", "-once"],
             (

@@ -95,7 +95,7 @@ fn a_program_gets_all_keys_of_a_prefix_from_any_server() {
         let (_following, mut output, mut errors) = Following::start(watch(agent.address, &words));
         assert_eq!(next(&mut output), "null");
         if binary == Binary::Consul {
-            assert_eq!(next(&mut errors), "This server can't push changes: it is asked again after each.");
+            assert_eq!(next(&mut errors), "This server does not support streaming; using blocking queries instead.");
         }
         let mut keys = || {
             let entries: Value = serde_json::from_str(&next(&mut output)).expect("JSON");

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use agent_compat::go::escape_path;
 use agent_core::acl::record::MANAGEMENT_ID;
-use agent_core::consul_snapshot::{Key, MeshCa, Saved};
+use agent_core::consul_snapshot::{ConsulState, Key, MeshCa};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -75,7 +75,7 @@ pub struct Report {
 ///
 /// # Errors
 /// The servers are unavailable, or the token lacks a permission.
-pub fn import(client: &Client, saved: &Saved, progress: &Progress) -> Result<Report, String> {
+pub fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Result<Report, String> {
     let ids = [((POLICY.path, MANAGEMENT_ID.to_owned()), Some(MANAGEMENT_ID.to_owned()))].into();
     let mut writer = Writer { client, progress, ids, report: Report::default() };
     writer.acls(saved)?;
@@ -101,7 +101,7 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn acls(&mut self, saved: &Saved) -> Result<(), String> {
+    fn acls(&mut self, saved: &ConsulState) -> Result<(), String> {
         let kinds = [
             (POLICY, &saved.policies),
             (ROLE, &saved.roles),
@@ -183,7 +183,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn mesh(&mut self, saved: &Saved) -> Result<(), String> {
+    fn mesh(&mut self, saved: &ConsulState) -> Result<(), String> {
         self.progress.start("Importing the mesh", (saved.entries.len() + saved.intentions.len()) as u64);
         // Entries are validated against those that they depend on.
         let kinds = ["proxy-defaults", "service-defaults", "service-resolver"];

@@ -46,7 +46,7 @@ pub const COMMANDS: &[Command] = &[
             MODIFY_INDEX,
             FlagSpec::bool("recurse", "Delete every key with the given prefix. The default is false."),
         ],
-        wrong_flags: 1,
+        flag_error_code: 1,
         run: Some(delete),
     },
     Command {
@@ -76,7 +76,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("recurse", "Show every key with the given prefix. The default is false."),
             FlagSpec::value("separator", "string", "Separator between the parts of a name, for -keys. (default \"/\")"),
         ],
-        wrong_flags: 1,
+        flag_error_code: 1,
         run: Some(get),
     },
     Command {
@@ -111,7 +111,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("release", "Unlock the key that -session holds. The default is false."),
             FlagSpec::value("session", "string", "The session for -acquire and -release."),
         ],
-        wrong_flags: 1,
+        flag_error_code: 1,
         run: Some(put),
     },
 ];

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_api::call::Caller;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_proxy::{Inbound, Proxied, Upstream};
+use agent_proxy::{Inbound, ProxySpec, Upstream};
 use agent_runtime::env::{Env, SystemClock};
 use agent_runtime::telemetry::{Level, LogOptions, LogStream};
 use serde_json::{Value, json};
@@ -88,7 +88,7 @@ fn upstream(written: &str) -> Result<Upstream, Failure> {
 }
 
 /// What the flags say, or the registration that they name.
-fn wanted(run: &Invocation, client: &Client) -> Result<Proxied, Failure> {
+fn wanted(run: &Invocation, client: &Client) -> Result<ProxySpec, Failure> {
     let flag = |name: &str| run.flags.last(name).unwrap_or_default();
     let id = match (flag("proxy-id"), flag("sidecar-for")) {
         ("", "") => String::new(),
@@ -98,7 +98,7 @@ fn wanted(run: &Invocation, client: &Client) -> Result<Proxied, Failure> {
     if !id.is_empty() {
         let known = client.json(Call::new("GET", format!("/v1/agent/service/{}", escape_path(&id)))).map_err(wrong)?;
         let port = known["Port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(0);
-        return Ok(Proxied::new(&text(&known, "Address"), port, &known["Proxy"].to_string()));
+        return Ok(ProxySpec::new(&text(&known, "Address"), port, &known["Proxy"].to_string()));
     }
     if flag("service").is_empty() {
         return Err(wrong("-service or -proxy-id must be specified so that proxy can configure itself."));
@@ -115,7 +115,7 @@ fn wanted(run: &Invocation, client: &Client) -> Result<Proxied, Failure> {
         }
     };
     let upstreams = run.flags.all("upstream").iter().map(|written| upstream(written)).collect::<Result<_, _>>()?;
-    Ok(Proxied { service: flag("service").to_owned(), inbound, upstreams })
+    Ok(ProxySpec { service: flag("service").to_owned(), inbound, upstreams })
 }
 
 /// The id of the one proxy that is registered for a service.
@@ -133,7 +133,7 @@ fn proxy_of(client: &Client, service: &str) -> Result<String, Failure> {
 }
 
 /// The registration of a proxy by its flags.
-fn registration(run: &Invocation, what: &Proxied) -> Result<Option<Value>, Failure> {
+fn registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value>, Failure> {
     if !run.flags.bool("register") {
         return Ok(None);
     }

@@ -81,12 +81,12 @@ impl Default for AccessSettings {
 
 impl AccessSettings {
     /// The folder for tokens that are set by the API, if they are kept.
-    pub fn tokens_folder(&self) -> Option<PathBuf> {
+    pub fn tokens_directory(&self) -> Option<PathBuf> {
         self.data_dir.clone().filter(|_| self.keeps_tokens)
     }
 
     /// The data centre that tokens, policies and roles are copied from, if they are.
-    pub fn copied_from(&self) -> Option<&str> {
+    pub fn replicated_from(&self) -> Option<&str> {
         Some(self.primary.as_str()).filter(|primary| self.enabled && self.copies && !primary.is_empty())
     }
 
@@ -98,7 +98,7 @@ impl AccessSettings {
     /// Whether a datacenter that an earlier version left open may stay so. It may not if it has a management token,
     /// configured or replicated, which any caller could read.
     pub fn may_stay_open(&self) -> bool {
-        self.enabled && self.first_secret.0.is_empty() && self.copied_from().is_none()
+        self.enabled && self.first_secret.0.is_empty() && self.replicated_from().is_none()
     }
 
     /// Whether cached responses are served while the token that requested them cannot be checked.
@@ -372,7 +372,7 @@ mod tests {
         let start = || {
             let mut settings = AccessSettings::default();
             settings.tokens.set(TokenUse::Default, "from a file");
-            control(settings, AgentTokens::kept_in(folder.path()))
+            control(settings, AgentTokens::load_from(folder.path()))
         };
         let control = start();
         assert_eq!(control.token(TokenUse::Agent), "from a file");

@@ -67,7 +67,7 @@ impl AgentTokens {
     }
 
     /// Those that were kept in a data folder. Blocks.
-    pub fn kept_in(folder: &Path) -> AgentTokens {
+    pub fn load_from(folder: &Path) -> AgentTokens {
         let (file, mut tokens) = (file(folder), AgentTokens::default());
         let kept = match mirrored::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return tokens,

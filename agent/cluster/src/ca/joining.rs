@@ -9,14 +9,14 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::plugin::digest::Digest;
 use agent_runtime::env::Env;
 use agent_tls::issue::NewKey;
-use agent_tls::{AgentTls, Holders, IssuedCertificate, connect_to_authority};
+use agent_tls::{AgentTls, Holders, IssuedCertificate, connect_with_pinned_ca};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::time::timeout;
 
-use super::{EnrolAnswer, EnrolRequest, Invited, Renewed};
+use super::{EnrolRequest, EnrolResponse, Invited, Renewed};
 use crate::rpc::{CallError, enrol};
 
 /// How long a server may take to answer at all.
@@ -138,7 +138,7 @@ async fn ask_each(
                 Trust::Authority(authority) => authority,
             };
             let stream = env.network.connect(server).await.map_err(|error| error.to_string())?;
-            connect_to_authority(stream, authority, &applicant.server_name).await
+            connect_with_pinned_ca(stream, authority, &applicant.server_name).await
         };
         let stream = timeout(CONNECT_TIMEOUT, connecting)
             .await
@@ -161,7 +161,7 @@ async fn ask_each(
 }
 
 fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, String> {
-    let answer: EnrolAnswer =
+    let answer: EnrolResponse =
         serde_json::from_slice(answer).map_err(|error| format!("could not decode the server's response: {error}"))?;
     if let Trust::Authority(authority) = trust
         && digest(&answer.authority)? != authority

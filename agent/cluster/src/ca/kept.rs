@@ -13,34 +13,34 @@ const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
 /// Where the file is.
 #[derive(Clone, Debug)]
-pub struct KeptCertificate {
+pub struct CertificateFile {
     path: PathBuf,
 }
 
-impl KeptCertificate {
+impl CertificateFile {
     /// That of an agent with this data folder.
-    pub fn below(data_dir: &Path) -> KeptCertificate {
-        KeptCertificate { path: data_dir.join("tls").join("agent.pem") }
+    pub fn below(data_dir: &Path) -> CertificateFile {
+        CertificateFile { path: data_dir.join("tls").join("agent.pem") }
     }
 
     /// The certificate that a server issued for itself.
-    pub fn for_server(data_dir: &Path) -> KeptCertificate {
-        KeptCertificate { path: data_dir.join("tls").join("server.pem") }
+    pub fn for_server(data_dir: &Path) -> CertificateFile {
+        CertificateFile { path: data_dir.join("tls").join("server.pem") }
     }
 
     /// The HTTPS certificate of an `auto_encrypt` client.
-    pub fn for_https(data_dir: &Path) -> KeptCertificate {
-        KeptCertificate { path: data_dir.join("tls").join("https.pem") }
+    pub fn for_https(data_dir: &Path) -> CertificateFile {
+        CertificateFile { path: data_dir.join("tls").join("https.pem") }
     }
 
-    /// [`KeptCertificate::load`] on a blocking thread, for a file that can be replaced. Logs a failure.
+    /// [`CertificateFile::load`] on a blocking thread, for a file that can be replaced. Logs a failure.
     pub async fn recall(&self) -> Option<IssuedCertificate> {
         let file = self.clone();
         let loaded = tokio::task::spawn_blocking(move || file.load()).await.ok()?;
         loaded.inspect_err(|error| tracing::warn!(%error, "ignoring a stored certificate")).ok()?
     }
 
-    /// [`KeptCertificate::store`] on a blocking thread. Logs a failure.
+    /// [`CertificateFile::store`] on a blocking thread. Logs a failure.
     pub async fn save(&self, issued: IssuedCertificate) {
         let file = self.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.store(&issued)).await {
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn a_certificate_comes_back_as_it_was() {
         let folder = tempfile::tempdir().expect("a folder");
-        let kept = KeptCertificate::below(folder.path());
+        let kept = CertificateFile::below(folder.path());
         assert_eq!(kept.load(), Ok(None));
         let block = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
         let (ours, authority) = (block("CERTIFICATE").replace("AAAA", "BBBB"), block("CERTIFICATE"));

@@ -80,7 +80,7 @@ pub struct Renewed {
 /// What it gets.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct EnrolAnswer {
+pub struct EnrolResponse {
     /// Its certificate.
     pub certificate: String,
     /// The authority that signed it, which all agents trust.

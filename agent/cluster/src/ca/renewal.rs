@@ -8,10 +8,10 @@ use std::time::Duration;
 use agent_core::ca::invitation::Invitation;
 use agent_core::leader::reconcile::Presence;
 use agent_runtime::env::Env;
-use agent_tls::{AgentTls, IssuedCertificate, PortTls, life_of};
+use agent_tls::{AgentTls, IssuedCertificate, PortTls, validity_of};
 
 use super::joining::{Applicant, Credentials, accept, ask, renew};
-use super::kept::KeptCertificate;
+use super::kept::CertificateFile;
 use super::{EARLIER_MS, half_of};
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
@@ -54,7 +54,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
         // The stored certificate serves until a server answers. The configured names may have changed since.
         wait = Duration::ZERO;
         if let Some(data_dir) = &deps.data_dir
-            && let Some(stored) = KeptCertificate::for_https(data_dir).recall().await
+            && let Some(stored) = CertificateFile::for_https(data_dir).recall().await
         {
             report(https.hold(stored).await);
         }
@@ -123,7 +123,7 @@ async fn alive_servers(deps: &Deps) -> Vec<SocketAddr> {
 
 /// When half of a certificate's life is over.
 fn due_in(held: &IssuedCertificate, env: &Env) -> Duration {
-    let Some((from_ms, until_ms)) = life_of(&held.chain) else { return Duration::ZERO };
+    let Some((from_ms, until_ms)) = validity_of(&held.chain) else { return Duration::ZERO };
     let issued_ms = from_ms + EARLIER_MS;
     let life = Duration::from_millis(until_ms.saturating_sub(issued_ms));
     let spent = Duration::from_millis(env.clock.wall_ms().saturating_sub(issued_ms));
@@ -133,9 +133,9 @@ fn due_in(held: &IssuedCertificate, env: &Env) -> Duration {
 /// Stores the certificates, and presents them from now on.
 async fn install(deps: &Deps, issued: &Credentials) {
     if let Some(data_dir) = &deps.data_dir {
-        KeptCertificate::below(data_dir).save(issued.agent.clone()).await;
+        CertificateFile::below(data_dir).save(issued.agent.clone()).await;
         if let Some(https) = &issued.https {
-            KeptCertificate::for_https(data_dir).save(https.clone()).await;
+            CertificateFile::for_https(data_dir).save(https.clone()).await;
         }
     }
     report(deps.tls.hold(issued.agent.clone()).await);

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::{Patience, Servers, Unanswered};
+use super::{RetryPolicy, Servers, Unanswered};
 use crate::acl::TokenUse;
 use crate::catalog::Catalog;
 use crate::rpc::{CatalogHead, Head, Lane};
@@ -34,9 +34,10 @@ impl ServersCatalog {
     ) -> Result<T, Unanswered> {
         let servers = &self.0;
         // Registrations say how things are, not how they change: twice is as good as once.
-        let patience = Patience { until: Instant::now() + servers.hold_time, repeatable: true, limit };
+        let patience = RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, limit };
         let head = by(token, head);
-        let answer = servers.ask_limited(patience, |to| servers.pool.ask(to, Lane::Requests, &head, payload.clone()));
+        let answer =
+            servers.call_rate_limited(patience, |to| servers.pool.ask(to, Lane::Requests, &head, payload.clone()));
         let answer = answer.await?;
         postcard::from_bytes(&answer).map_err(|error| Unanswered::Unknown(error.to_string()))
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Patience, Servers};
+use super::{RetryPolicy, Servers};
 use crate::acl::TokenUse;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 
@@ -15,11 +15,11 @@ impl Servers {
     /// Forwards a query to a server, or returns the answer cached under `cache_key` if none responds.
     pub async fn dns(&self, question: &DnsQuestion, cache_key: &[u8]) -> Option<DnsAnswer> {
         // Resolvers ask again by themselves.
-        let patience = Patience { until: Instant::now(), repeatable: true, limit: Some(LIMIT) };
+        let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: Some(LIMIT) };
         let token = self.token(|access| access.token(TokenUse::Dns));
-        let answered = self.ask_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;
+        let answered = self.call_rate_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;
         match self.access.settings.serves_cached() {
-            true => self.seen_dns.or_seen(cache_key, &self.access.token(TokenUse::Dns), answered),
+            true => self.dns_cache.or_cached(cache_key, &self.access.token(TokenUse::Dns), answered),
             false => answered.ok(),
         }
     }

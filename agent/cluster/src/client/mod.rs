@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use agent_core::client::retry::may_ask_again;
+use agent_core::client::retry::is_retryable_request;
 use agent_core::client::server_list::{Input, Output, ServerList};
 use agent_core::gossip::Status;
 use agent_core::leader::reconcile::Presence;
@@ -40,7 +40,7 @@ use crate::rpc::{CallError, Pool};
 use count::Count;
 
 pub use catalog::ServersCatalog;
-pub use seen::{Seen, SeenAnswers, SeenDns};
+pub use seen::{Seen, StaleDnsAnswers, StaleResponses};
 
 /// The first pause after no server answered; doubles up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_millis(50);
@@ -65,8 +65,8 @@ pub struct Servers {
     /// What others wait for.
     happened: Happened,
     /// Responses that are served while no server is reachable.
-    pub seen: SeenAnswers,
-    seen_dns: SeenDns,
+    pub seen: StaleResponses,
+    dns_cache: StaleDnsAnswers,
     /// The agent's own tokens.
     access: Arc<AccessControl>,
     /// All servers understand messages with a token.
@@ -89,7 +89,7 @@ struct Happened {
 
 /// How a question is asked.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct RetryPolicy {
     /// Until when servers are tried again.
     pub until: Instant,
     /// Whether it may be asked again although a server may have acted upon it.
@@ -116,7 +116,7 @@ impl Unanswered {
             CallError::NotSent(why) | CallError::Refused(why) => (false, why),
             CallError::Lost(why) => (true, why),
         };
-        match may_ask_again(may_be_done, reads) {
+        match is_retryable_request(may_be_done, reads) {
             true => Unanswered::Unreachable(why),
             false => Unanswered::Unknown(why),
         }
@@ -147,8 +147,8 @@ impl Servers {
         seen_bytes_max: usize,
     ) -> Arc<Servers> {
         let list = Mutex::new(ServerList::new(env.random.u64()));
-        let seen = SeenAnswers::new(env.clone(), seen_bytes_max - seen_bytes_max / 5);
-        let seen_dns = SeenDns::new(env.clone(), seen_bytes_max / 5);
+        let seen = StaleResponses::new(env.clone(), seen_bytes_max - seen_bytes_max / 5);
+        let dns_cache = StaleDnsAnswers::new(env.clone(), seen_bytes_max / 5);
         let members = AtomicUsize::new(1);
         let happened = Happened::default();
         let take_tokens = AtomicBool::new(false);
@@ -161,7 +161,7 @@ impl Servers {
             members,
             happened,
             seen,
-            seen_dns,
+            dns_cache,
             access,
             take_tokens,
             rates: OnceLock::new(),
@@ -175,7 +175,11 @@ impl Servers {
     }
 
     /// As [`Servers::ask`], within `limits.rpc_rate`.
-    async fn ask_limited<T, F>(&self, patience: Patience, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
+    async fn call_rate_limited<T, F>(
+        &self,
+        patience: RetryPolicy,
+        call: impl Fn(SocketAddr) -> F,
+    ) -> Result<T, Unanswered>
     where
         F: Future<Output = Result<T, CallError>>,
     {
@@ -194,7 +198,7 @@ impl Servers {
     /// Forgets what servers have answered.
     pub fn forget(&self) {
         self.seen.clear();
-        self.seen_dns.clear();
+        self.dns_cache.clear();
     }
 
     /// A token for a message between agents; empty as long as some server would not understand it.
@@ -232,7 +236,7 @@ impl Servers {
     }
 
     /// Asks one server after the other until one answers, and again for as long as `patience` says.
-    pub async fn ask<T, F>(&self, patience: Patience, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
+    pub async fn ask<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
     where
         F: Future<Output = Result<T, CallError>>,
     {
@@ -258,7 +262,7 @@ impl Servers {
     }
 
     /// Asks every server once at most.
-    async fn ask_each<T, F>(&self, patience: Patience, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
+    async fn ask_each<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
     where
         F: Future<Output = Result<T, CallError>>,
     {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use agent_core::client::last_seen::LastSeen;
+use agent_core::client::last_seen::StaleCache;
 use agent_http::message::Response;
 use agent_http::message::response::{Content, names};
 use agent_runtime::env::Env;
@@ -22,25 +22,25 @@ pub struct Seen {
 }
 
 /// Answers by question, within a number of bytes.
-pub struct LastAnswers<T> {
+pub struct SharedStaleCache<T> {
     env: Env,
-    kept: Mutex<LastSeen<T>>,
+    kept: Mutex<StaleCache<T>>,
 }
 
 /// Those to HTTP requests.
-pub type SeenAnswers = LastAnswers<Seen>;
+pub type StaleResponses = SharedStaleCache<Seen>;
 
 /// Those to DNS questions.
-pub type SeenDns = LastAnswers<DnsAnswer>;
+pub type StaleDnsAnswers = SharedStaleCache<DnsAnswer>;
 
-impl<T: Clone> LastAnswers<T> {
+impl<T: Clone> SharedStaleCache<T> {
     /// None yet.
-    pub fn new(env: Env, bytes_max: usize) -> LastAnswers<T> {
-        LastAnswers { env, kept: Mutex::new(LastSeen::new(bytes_max)) }
+    pub fn new(env: Env, bytes_max: usize) -> SharedStaleCache<T> {
+        SharedStaleCache { env, kept: Mutex::new(StaleCache::new(bytes_max)) }
     }
 
     /// Every change of it is complete in itself, so a panic elsewhere leaves it usable.
-    fn kept(&self) -> MutexGuard<'_, LastSeen<T>> {
+    fn kept(&self) -> MutexGuard<'_, StaleCache<T>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -50,7 +50,7 @@ impl<T: Clone> LastAnswers<T> {
     }
 }
 
-impl SeenAnswers {
+impl StaleResponses {
     /// Keeps an answer, if it is one that may be given again.
     pub fn remember(&self, question: &str, response: &Response) {
         if response.status == StatusCode::FORBIDDEN {
@@ -67,7 +67,7 @@ impl SeenAnswers {
 
     /// Evicts the responses whose question ends with `suffix`.
     pub fn evict_ending_with(&self, suffix: &str) {
-        self.kept().forget_ending_with(suffix.as_bytes());
+        self.kept().evict_by_suffix(suffix.as_bytes());
     }
 
     /// The newest answer to a question and its age in milliseconds.
@@ -82,9 +82,9 @@ impl SeenAnswers {
     }
 }
 
-impl SeenDns {
+impl StaleDnsAnswers {
     /// The answer to a question, or the last one to the same question where there is none now.
-    pub fn or_seen<E: fmt::Display>(
+    pub fn or_cached<E: fmt::Display>(
         &self,
         cache_key: &[u8],
         token: &str,

@@ -36,8 +36,8 @@ fn three() -> Arc<Servers> {
     servers
 }
 
-fn patience(repeatable: bool) -> Patience {
-    Patience { until: Instant::now() + HOLD, repeatable, limit: None }
+fn patience(repeatable: bool) -> RetryPolicy {
+    RetryPolicy { until: Instant::now() + HOLD, repeatable, limit: None }
 }
 
 fn unsent() -> CallError {
@@ -116,7 +116,7 @@ async fn a_server_that_never_answers_is_left_after_a_while() {
         true => std::future::pending().await,
         false => Ok(to),
     };
-    let patience = Patience { limit: Some(Duration::from_secs(2)), ..patience(true) };
+    let patience = RetryPolicy { limit: Some(Duration::from_secs(2)), ..patience(true) };
     let started = Instant::now();
     assert!(servers.ask(patience, ask).await.is_ok());
     assert_eq!(started.elapsed().as_secs(), 2);

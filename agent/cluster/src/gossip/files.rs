@@ -142,7 +142,7 @@ pub(super) async fn keep_peers(files: Files, mut changed: watch::Receiver<Arc<Pe
 ///
 /// # Errors
 /// One is no key, or the file can't be written.
-pub fn keep_keys(data_dir: &Path, keys: &[String]) -> Result<(), String> {
+pub fn save_keyring(data_dir: &Path, keys: &[String]) -> Result<(), String> {
     if keys.is_empty() {
         return Ok(());
     }

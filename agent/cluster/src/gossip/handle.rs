@@ -15,7 +15,7 @@ use agent_runtime::env::Network;
 use tokio::sync::{mpsc, oneshot};
 
 use super::addresses;
-use super::heard::Heard;
+use super::heard::ReceivedEvents;
 use super::published::Published;
 use super::streams::Limits;
 
@@ -94,7 +94,7 @@ impl std::error::Error for JoinError {}
 pub struct GossipHandle {
     requests: mpsc::Sender<Request>,
     roster: Published<Roster>,
-    heard: Published<Heard>,
+    heard: Published<ReceivedEvents>,
     limits: Arc<Limits>,
     /// Where names of hosts are looked up.
     network: Arc<dyn Network>,
@@ -105,7 +105,7 @@ impl GossipHandle {
     pub(super) fn new(
         requests: mpsc::Sender<Request>,
         roster: Published<Roster>,
-        heard: Published<Heard>,
+        heard: Published<ReceivedEvents>,
         limits: Arc<Limits>,
         network: Arc<dyn Network>,
         port: u16,
@@ -134,12 +134,12 @@ impl GossipHandle {
     }
 
     /// The user events that concern this agent.
-    pub fn heard(&self) -> Arc<Heard> {
+    pub fn heard(&self) -> Arc<ReceivedEvents> {
         self.heard.get()
     }
 
     /// What was heard once it has another version than `seen`; never resolves when the loop is gone.
-    pub async fn heard_more(&self, seen: u64) -> Arc<Heard> {
+    pub async fn events_changed(&self, seen: u64) -> Arc<ReceivedEvents> {
         self.heard.wait_for(|heard| heard.version != seen).await
     }
 

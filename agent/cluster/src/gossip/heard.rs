@@ -14,22 +14,22 @@ use regex::Regex;
 
 /// The latest events that concern this agent.
 #[derive(Clone, Debug, Default)]
-pub struct Heard {
+pub struct ReceivedEvents {
     /// How many there have been.
     pub version: u64,
     /// The latest of them, oldest first; at most as many as Consul keeps.
     pub events: VecDeque<Arc<UserEvent>>,
 }
 
-impl Heard {
+impl ReceivedEvents {
     /// The same with one more.
-    pub(super) fn with(&self, event: Arc<UserEvent>) -> Heard {
+    pub(super) fn with(&self, event: Arc<UserEvent>) -> ReceivedEvents {
         let mut events = self.events.clone();
         if events.len() == RECENT_MAX {
             events.pop_front();
         }
         events.push_back(event);
-        Heard { version: self.version + 1, events }
+        ReceivedEvents { version: self.version + 1, events }
     }
 
     /// Those of a name, all for an empty one, oldest first.
@@ -111,7 +111,7 @@ mod tests {
     fn the_latest_are_kept() {
         let event =
             |id| Arc::new(UserEvent { time: agent_core::gossip::LamportTime(1), fired: Fired { id, ..fired("", "") } });
-        let heard = (0..300).fold(Heard::default(), |heard, id| heard.with(event(id)));
+        let heard = (0..300).fold(ReceivedEvents::default(), |heard, id| heard.with(event(id)));
         assert_eq!((heard.version, heard.events.len(), heard.events[0].fired.id), (300, RECENT_MAX, 44));
     }
 }

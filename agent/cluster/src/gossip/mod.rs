@@ -39,10 +39,10 @@ use tokio::task::JoinSet;
 use self::published::Published;
 
 pub use addresses::resolve;
-pub use files::keep_keys;
+pub use files::save_keyring;
 pub use files::{decode_key, encode_key};
 pub use handle::{GossipError, GossipHandle, JoinError, Roster};
-pub use heard::{Heard, Interest};
+pub use heard::{Interest, ReceivedEvents};
 pub use settings::{MemberIdentity, PoolSettings, RetryJoin};
 
 /// Requests of the rest of the agent that wait for the loop; more wait at the sender.
@@ -140,7 +140,7 @@ pub async fn start(
     let machine = Gossip::new(env.now(), config, rng(&env));
 
     let (requests, queue) = mpsc::channel(REQUESTS);
-    let (roster, heard) = (Published::new(Roster::of(&machine, 1)), Published::new(Heard::default()));
+    let (roster, heard) = (Published::new(Roster::of(&machine, 1)), Published::new(ReceivedEvents::default()));
     let (rosters, events) = (roster.clone(), heard.clone());
     let (peers, changed) = watch::channel(Arc::default());
     let port = bound.address.port();

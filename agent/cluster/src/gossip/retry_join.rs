@@ -21,7 +21,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Consul's words for having tried as often as allowed.
-pub async fn keep_joining(pool: GossipHandle, wanted: RetryJoin) -> Result<(), &'static str> {
+pub async fn maintain_membership(pool: GossipHandle, wanted: RetryJoin) -> Result<(), &'static str> {
     if wanted.addresses.is_empty() {
         return Ok(());
     }
@@ -235,7 +235,9 @@ mod tests {
         let (addresses, interval) = (vec!["servers.internal".to_owned()], Duration::from_millis(20));
         tasks.spawn({
             let pool = client.clone();
-            async move { keep_joining(pool, RetryJoin { addresses, interval, attempts_max: 1 }).await.expect("it joined") }
+            async move {
+                maintain_membership(pool, RetryJoin { addresses, interval, attempts_max: 1 }).await.expect("it joined")
+            }
         });
         let sees = async |name: &str| {
             let mut roster = client.roster();

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use agent_core::API_VERSION;
-use agent_core::ca::invitation::{Entrance, SERVERS_MAX};
+use agent_core::ca::invitation::{SERVERS_MAX, ServerEndpoint};
 use agent_core::gossip::{Member, Status};
 use agent_core::leader::autopilot::{CLUSTER_TAG, Candidate, Known};
 use agent_core::leader::reconcile::{self, Presence, ServerTags};
@@ -93,18 +93,18 @@ fn level_tag(member: &Member, tag: &str) -> Level {
 }
 
 /// Where new agents may come in: the servers that are heard.
-pub fn entrances(roster: &Roster, datacenter: &str) -> Vec<Entrance> {
+pub fn entrances(roster: &Roster, datacenter: &str) -> Vec<ServerEndpoint> {
     let heard = roster.members.iter().filter(|member| member.status == Status::Alive);
     let of_ours = heard.filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let entrance = |member: &Member| {
         let address = member.profile.address;
-        Some(Entrance { address: address.ip(), server_port: rpc_port(member)?, gossip_port: address.port() })
+        Some(ServerEndpoint { address: address.ip(), server_port: rpc_port(member)?, gossip_port: address.port() })
     };
     of_ours.filter_map(entrance).take(SERVERS_MAX).collect()
 }
 
 /// The servers of `datacenter` that are heard and answer other data centres: the name of each, and where.
-pub fn linked_servers(roster: &Roster, datacenter: &str) -> Vec<(String, SocketAddr)> {
+pub fn federated_servers(roster: &Roster, datacenter: &str) -> Vec<(String, SocketAddr)> {
     let heard = roster.members.iter().filter(|member| member.status == Status::Alive);
     let of_ours = heard.filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let server = |member: &Member| {

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use super::files::{Files, Peers};
 use super::handle::{Joined, Request, Roster};
-use super::heard::{Heard, Interest};
+use super::heard::{Interest, ReceivedEvents};
 use super::notes;
 use super::published::Published as Shown;
 use super::streams::{self, Arrival, Limits};
@@ -39,7 +39,7 @@ pub(super) struct Parts {
 /// Where it publishes, and what decides which user events are.
 pub(super) struct Published {
     pub roster: Shown<Roster>,
-    pub heard: Shown<Heard>,
+    pub heard: Shown<ReceivedEvents>,
     pub peers: watch::Sender<Arc<Peers>>,
     pub interest: Interest,
 }
@@ -220,7 +220,7 @@ impl Task {
                     self.published.heard.set(heard);
                 }
             }
-            Event::KeysChanged(ring) => self.keep_keys(ring).await,
+            Event::KeysChanged(ring) => self.save_keyring(ring).await,
             Event::KeysAnswered { ticket, report } => {
                 if let Some(reply) = self.waiting.keys.remove(&ticket) {
                     let _ = reply.send(report);
@@ -246,7 +246,7 @@ impl Task {
     }
 
     /// Keys are on disk before anybody is told that we have them.
-    async fn keep_keys(&self, ring: KeyRing) {
+    async fn save_keyring(&self, ring: KeyRing) {
         let Some(files) = self.keys.clone() else { return };
         let kept = tokio::task::spawn_blocking(move || files.store_keys(&ring)).await;
         if let Err(error) = kept.unwrap_or_else(|error| Err(error.to_string())) {

@@ -28,16 +28,16 @@ pub struct Levels {
 
 /// Some agents are older than the level that is asked for, as far as known. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Older {
+pub struct OutdatedAgents {
     /// The level that is asked for.
     pub level: Level,
     /// The names of the agents.
     pub agents: Vec<String>,
 }
 
-impl fmt::Display for Older {
+impl fmt::Display for OutdatedAgents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Older { level, agents } = self;
+        let OutdatedAgents { level, agents } = self;
         let (release, agents) = (release(*level), agents.join(", "));
         write!(
             f,
@@ -47,7 +47,7 @@ impl fmt::Display for Older {
     }
 }
 
-impl std::error::Error for Older {}
+impl std::error::Error for OutdatedAgents {}
 
 impl Levels {
     /// The level in the state that `store` publishes.
@@ -90,8 +90,8 @@ impl Levels {
     /// Wants `level` and waits until it is reached, or until somebody is known to be in the way.
     ///
     /// # Errors
-    /// [`Older`].
-    pub async fn reach(&self, level: Level) -> Result<(), Older> {
+    /// [`OutdatedAgents`].
+    pub async fn reach(&self, level: Level) -> Result<(), OutdatedAgents> {
         tokio::select! {
             biased;
             () = self.until(level) => Ok(()),
@@ -99,7 +99,7 @@ impl Levels {
         }
     }
 
-    async fn older(&self, level: Level) -> Older {
+    async fn older(&self, level: Level) -> OutdatedAgents {
         loop {
             let mut looked = std::pin::pin!(self.looked.notified());
             // From here on no look is missed.
@@ -107,7 +107,7 @@ impl Levels {
             if let Some(view) = &*self.view.load() {
                 let agents: Vec<String> = view.older_than(level).into_iter().map(str::to_owned).collect();
                 if !agents.is_empty() {
-                    return Older { level, agents };
+                    return OutdatedAgents { level, agents };
                 }
             }
             looked.await;

@@ -164,7 +164,7 @@ struct Opening {
 impl Line {
     fn is_open(&self) -> Option<Arc<Calling>> {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let open = open.as_ref().filter(|open| !open.calling.is_closed() && !open.changes.are_there());
+        let open = open.as_ref().filter(|open| !open.calling.is_closed() && !open.changes.has_changed());
         open.map(|open| Arc::clone(&open.calling))
     }
 

@@ -13,13 +13,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use agent_core::ca::identity::{Asks, Principal, may};
-use agent_core::peering::{About, Introduction};
+use agent_core::peering::{About, PeerHandshake};
 use agent_http::message::Response;
 use agent_raft::{Refused, Rpc};
 use agent_runtime::accept::{self, AddressCounts, Slot};
 use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_runtime::telemetry::Counter;
-use agent_tls::Proof;
+use agent_tls::VerifiedNames;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -62,7 +62,12 @@ pub trait Serve: Send + Sync + 'static {
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response>;
 
     /// The same for another data centre, which may not ask for everything, or for the peer of this name, which sees what is exported to it.
-    fn http_of_site(&self, _peer: Option<Arc<str>>, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
+    fn http_from_remote(
+        &self,
+        _peer: Option<Arc<str>>,
+        head: HttpHead<'_>,
+        body: Bytes,
+    ) -> BoxFuture<'static, Response> {
         self.http(head, body)
     }
 
@@ -93,7 +98,7 @@ pub trait Serve: Send + Sync + 'static {
     }
 
     /// Has another data centre answer a DNS question that is about it; `None` for all other questions.
-    fn dns_elsewhere(
+    fn dns_remote(
         &self,
         _token: &str,
         _head: &DnsHead,
@@ -106,7 +111,7 @@ pub trait Serve: Send + Sync + 'static {
     ///
     /// # Errors
     /// Why it is refused.
-    fn dns_of_site(
+    fn dns_from_remote(
         &self,
         _head: DnsHead,
         _packet: Bytes,
@@ -116,7 +121,7 @@ pub trait Serve: Send + Sync + 'static {
     }
 
     /// Opens a connection to a proxy of the service mesh, for another data centre or for the peer of this name.
-    fn proxy_of_site(
+    fn proxy_from_remote(
         &self,
         _peer: Option<Arc<str>>,
         _to: ProxyAddress<'_>,
@@ -125,12 +130,12 @@ pub trait Serve: Send + Sync + 'static {
     }
 
     /// Lets a peer in whose certificate has proven its servers. Returns its name.
-    fn peer(&self, _who: Introduction) -> BoxFuture<'static, Result<String, String>> {
+    fn peer(&self, _who: PeerHandshake) -> BoxFuture<'static, Result<String, String>> {
         Box::pin(std::future::ready(Err("cluster peering is not enabled on this server".to_owned())))
     }
 
     /// Takes what a peer has said of itself.
-    fn peer_said(&self, _name: String, _about: About) -> BoxFuture<'static, Result<(), String>> {
+    fn peer_updated(&self, _name: String, _about: About) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -177,7 +182,7 @@ pub(super) struct Caller {
     /// It has requested a certificate, which takes longer than a handshake.
     is_enrolling: AtomicBool,
     /// What its certificate says.
-    proof: Proof,
+    proof: VerifiedNames,
     /// Who it is by that, where it has to be somebody.
     who: OnceLock<Principal>,
 }
@@ -444,7 +449,7 @@ impl RequestHandler {
     }
 
     fn dns(&self, token: &str, head: &DnsHead, payload: &Bytes) -> Work {
-        if let Some(asking) = self.serve.dns_elsewhere(token, head, payload) {
+        if let Some(asking) = self.serve.dns_remote(token, head, payload) {
             return Work::Dns(asking);
         }
         Work::Ready(Some(match self.serve.dns(token, head, payload) {
@@ -454,7 +459,7 @@ impl RequestHandler {
     }
 
     /// Admits a caller that may at least send queries. Returns its identity, where the settings restrict it.
-    pub(super) fn check(&self, hello: &Hello, proof: &Proof) -> Result<Option<Principal>, String> {
+    pub(super) fn check(&self, hello: &Hello, proof: &VerifiedNames) -> Result<Option<Principal>, String> {
         let Hello { datacenter, node, cluster } = hello;
         let who = self.identity.tls.principal(proof);
         if who.is_some() && proof.names().is_none() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent_runtime::accept::Slot;
 use agent_runtime::env::Stream;
-use agent_tls::{Begun, Proof};
+use agent_tls::{Begun, VerifiedNames};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
@@ -104,7 +104,7 @@ impl Pool {
 pub(super) async fn or_frames(
     handler: &Arc<RequestHandler>,
     (mut stream, slot): (Box<dyn Stream>, Slot),
-    proof: &Proof,
+    proof: &VerifiedNames,
     peer: Option<SocketAddr>,
     deadline: Instant,
     mut closing: watch::Receiver<bool>,
@@ -140,7 +140,7 @@ pub(super) async fn or_frames(
 async fn carry(
     handler: &Arc<RequestHandler>,
     (mut stream, slot): (Box<dyn Stream>, Slot),
-    proof: &Proof,
+    proof: &VerifiedNames,
     deadline: Instant,
 ) -> io::Result<()> {
     let question = timeout_at(deadline, read(&mut *stream)).await??;

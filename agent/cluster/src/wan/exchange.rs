@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::io;
 use std::sync::Arc;
 
-use agent_core::peering::Introduction;
+use agent_core::peering::PeerHandshake;
 use agent_core::wan::Server;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub enum Asks<'a> {
     #[serde(borrow)]
     Proxy(ProxyAddress<'a>),
     /// The first of a link with a peer: who opened it.
-    Peer(Box<Introduction>),
+    Peer(Box<PeerHandshake>),
 }
 
 impl Asks<'_> {

@@ -8,7 +8,7 @@ use agent_compat::go::{encode_query, escape_path};
 use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Check, Node, Service, ServiceAddress, Status, Weights};
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
@@ -63,7 +63,12 @@ impl Wan {
         let uri = Uri::from_static("/v1/internal/query");
         let asked = Request::new(Method::POST, &uri, &HeaderMap::new(), Bytes::from(body), None)?;
         let asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };
-        listed(self.http(Far::Site(datacenter), &asked, false).await.map_err(|error| failed(error.to_string()))?).await
+        listed(
+            self.http(RemoteTarget::Site(datacenter), &asked, false)
+                .await
+                .map_err(|error| failed(error.to_string()))?,
+        )
+        .await
     }
 
     /// The instances that a peer has for a question of DNS, or had last while none of its servers can be reached.
@@ -76,7 +81,7 @@ impl Wan {
         let asked = async {
             let uri: Uri = target.parse().map_err(|_| ApiError::bad_request("invalid service name"))?;
             let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None)?;
-            let answer = self.http(Far::Peer(&wanted.failover.peer), &request, false).await;
+            let answer = self.http(RemoteTarget::Peer(&wanted.failover.peer), &request, false).await;
             answer.map_err(|error| ApiError::internal(error.to_string()))
         };
         let response = match timeout(TIMEOUT, asked).await {

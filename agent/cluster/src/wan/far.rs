@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 use std::{fmt, io};
 
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_http::message::response::Content;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::Stream;
@@ -49,44 +49,44 @@ const WHOLE_BYTES_MAX: usize = 256 << 10;
 
 /// Why a data centre has not answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FarError {
+pub enum RemoteError {
     /// It is not known.
     NoPath,
     /// None of its servers did.
     Unanswered(Unanswered),
 }
 
-impl fmt::Display for FarError {
+impl fmt::Display for RemoteError {
     /// In Consul's words, which clients know.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            FarError::NoPath => f.write_str("No path to datacenter"),
-            FarError::Unanswered(why) => why.fmt(f),
+            RemoteError::NoPath => f.write_str("No path to datacenter"),
+            RemoteError::Unanswered(why) => why.fmt(f),
         }
     }
 }
 
-impl std::error::Error for FarError {}
+impl std::error::Error for RemoteError {}
 
-fn is_known(to: Far<'_>, links: &Links) -> bool {
+fn is_known(to: RemoteTarget<'_>, links: &Links) -> bool {
     match to {
-        Far::Site(name) => links.knows(name),
-        Far::Peer(name) => links.deps.store.read(|state| state.peer(name).is_some()),
+        RemoteTarget::Site(name) => links.knows(name),
+        RemoteTarget::Peer(name) => links.deps.store.read(|state| state.peer(name).is_some()),
     }
 }
 
-fn open_paths(to: Far<'_>, links: &Links) -> Vec<(Name, Path)> {
+fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(Name, Path)> {
     match to {
-        Far::Site(name) => links.paths(name),
-        Far::Peer(name) => links.peers.paths(name),
+        RemoteTarget::Site(name) => links.paths(name),
+        RemoteTarget::Peer(name) => links.peers.paths(name),
     }
 }
 
 /// The head of a request for it. A peer is told nothing of whoever asks, tokens least of all.
-fn head<'r>(to: Far<'_>, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
+fn head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
     match to {
-        Far::Site(_) => HttpHead::of(request, agent),
-        Far::Peer(_) => {
+        RemoteTarget::Site(_) => HttpHead::of(request, agent),
+        RemoteTarget::Peer(_) => {
             let (method, uri) = (request.method.as_str(), super::peers::target(request).into());
             HttpHead { method, uri, ..HttpHead::default() }
         }
@@ -97,9 +97,14 @@ impl Wan {
     /// Has a server far away answer a request. Where `has_older`, an answer from before will do soon.
     ///
     /// # Errors
-    /// [`FarError`].
-    pub async fn http(&self, to: Far<'_>, request: &Request, has_older: bool) -> Result<Response, FarError> {
-        let links = self.links.get().ok_or(FarError::NoPath)?;
+    /// [`RemoteError`].
+    pub async fn http(
+        &self,
+        to: RemoteTarget<'_>,
+        request: &Request,
+        has_older: bool,
+    ) -> Result<Response, RemoteError> {
+        let links = self.links.get().ok_or(RemoteError::NoPath)?;
         let head = head(to, request, &self.identity.node);
         let reads = matches!(request.method, Method::GET | Method::HEAD);
         let waits = request.parameter("index").is_some_and(|index| !matches!(index, "" | "0"));
@@ -116,19 +121,19 @@ impl Wan {
     /// Has a server of another data centre answer a DNS question.
     ///
     /// # Errors
-    /// [`FarError`].
-    pub async fn dns(&self, datacenter: &str, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, FarError> {
-        let links = self.links.get().ok_or(FarError::NoPath)?;
+    /// [`RemoteError`].
+    pub async fn dns(&self, datacenter: &str, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, RemoteError> {
+        let links = self.links.get().ok_or(RemoteError::NoPath)?;
         let ask = |path: Path| self.dns_by(path, question, token);
-        ask_each(links, Far::Site(datacenter), true, Some(DNS_TIMEOUT), ask).await
+        ask_each(links, RemoteTarget::Site(datacenter), true, Some(DNS_TIMEOUT), ask).await
     }
 
     /// Has a server far away open a connection to a proxy there.
     ///
     /// # Errors
-    /// [`FarError`].
-    pub async fn proxy(&self, far: Far<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, FarError> {
-        let links = self.links.get().ok_or(FarError::NoPath)?;
+    /// [`RemoteError`].
+    pub async fn proxy(&self, far: RemoteTarget<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
+        let links = self.links.get().ok_or(RemoteError::NoPath)?;
         let ask = |path: Path| async move {
             let (answer, stream) = begin(&path, Asks::Proxy(to.clone()), &[]).await?;
             match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
@@ -187,16 +192,16 @@ impl Wan {
 /// upon is asked again only if it `reads`.
 async fn ask_each<T, F>(
     links: &Links,
-    to: Far<'_>,
+    to: RemoteTarget<'_>,
     reads: bool,
     limit: Option<Duration>,
     ask: impl Fn(Path) -> F,
-) -> Result<T, FarError>
+) -> Result<T, RemoteError>
 where
     F: Future<Output = Result<T, CallError>>,
 {
     if !is_known(to, links) {
-        return Err(FarError::NoPath);
+        return Err(RemoteError::NoPath);
     }
     let mut failure = Unanswered::Unreachable(format!("no route to {to}"));
     let until = limit.map(|limit| Instant::now() + limit);
@@ -219,7 +224,7 @@ where
             }
         }
     }
-    Err(FarError::Unanswered(failure))
+    Err(RemoteError::Unanswered(failure))
 }
 
 /// Asks by a path, and waits for the beginning of the answer. The rest follows on the stream.
@@ -252,7 +257,7 @@ where
 }
 
 /// The paths there, after a moment if there are none: links come back by themselves.
-async fn paths(links: &Links, to: Far<'_>) -> Vec<(Name, Path)> {
+async fn paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(Name, Path)> {
     let until = Instant::now() + MOMENT;
     loop {
         let paths = open_paths(to, links);

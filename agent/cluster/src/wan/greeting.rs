@@ -7,14 +7,14 @@ use std::time::Duration;
 use agent_core::ca::invitation::Invitation;
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
-use agent_tls::SiteTls;
+use agent_tls::WanTls;
 use tokio::time::timeout;
 
 use super::PORT;
 use super::exchange::{Asks, Envelope, Greeting, Invited, read, read_up_to, refusal, taken, write};
 use super::links::Links;
 use super::quic::{Dialer, Uplink};
-use super::trust::{Proven, identify, identify_by_digest};
+use super::trust::{VerifiedServer, identify, identify_by_digest};
 use crate::gossip::resolve;
 use crate::rpc::frame::ReplyHead;
 
@@ -71,7 +71,7 @@ where
 pub(super) async fn greet(
     links: &Arc<Links>,
     uplink: &Uplink,
-    tls: &SiteTls,
+    tls: &WanTls,
     invitation: Option<&Invitation>,
 ) -> Result<Server, String> {
     let proven = match invitation {
@@ -124,7 +124,7 @@ pub(super) enum Come {
 ///
 /// # Errors
 /// Why it was turned away.
-pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &SiteTls) -> Result<Come, String> {
+pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<Come, String> {
     let welcoming = async {
         let mut stream = uplink.next().await?;
         let who = identify(&uplink.chain, tls, &links.deps.sites, &links.identity);
@@ -177,9 +177,9 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &SiteTls) 
 async fn admit(
     links: &Links,
     uplink: &Uplink,
-    who: Result<Proven, String>,
+    who: Result<VerifiedServer, String>,
     greeting: &Greeting,
-) -> Result<Proven, String> {
+) -> Result<VerifiedServer, String> {
     let (Err(_), Some(Invited { id, secret, authority })) = (&who, &greeting.invitation) else { return who };
     let digest = agent_core::plugin::digest::Digest::of(authority);
     let proven = identify_by_digest(&uplink.chain, digest, &links.identity)?;
@@ -188,7 +188,7 @@ async fn admit(
 }
 
 /// Whether a server may be who it says.
-fn judge(links: &Links, proven: &Proven, server: &Server) -> Result<(), String> {
+fn judge(links: &Links, proven: &VerifiedServer, server: &Server) -> Result<(), String> {
     if !proven.is(&server.name, &server.datacenter) {
         return Err(format!("the remote server's certificate is not valid for {}", server.name));
     }

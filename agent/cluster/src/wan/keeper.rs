@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::wan::pool::Status;
-use agent_core::wan::{Dialling, Origin, Outcome, Server, Target};
+use agent_core::wan::{DialSchedule, Origin, Outcome, Server, Target};
 use agent_runtime::accept::{AddressCounts, Slot};
-use agent_tls::SiteTls;
+use agent_tls::WanTls;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::greeting::{Come, DIAL_TIMEOUT, ITSELF, greet, link, welcome};
 use super::links::Links;
-use super::quic::{Dialer, Newcomer, Quic, Uplink};
+use super::quic::{Dialer, IncomingConnection, Quic, Uplink};
 use super::serving::serve;
 use super::{Deps, Wan, reset_key};
 use crate::gossip::{JoinError, roster};
@@ -50,8 +50,8 @@ type Dialled = (String, Result<(Server, Uplink), String>);
 struct Keeper {
     links: Arc<Links>,
     quic: Quic,
-    tls: Arc<SiteTls>,
-    dialling: Dialling,
+    tls: Arc<WanTls>,
+    dialling: DialSchedule,
     joining: Vec<Joining>,
     dials: JoinSet<Dialled>,
     /// Those who have come and say who they are.
@@ -98,7 +98,7 @@ impl Keeper {
     async fn start(wan: &Arc<Wan>, deps: Deps) -> Result<Keeper, String> {
         let mut certificates = deps.tls.changes();
         let tls = loop {
-            match deps.tls.for_sites().await? {
+            match deps.tls.for_wan().await? {
                 Some(tls) => break Arc::new(tls),
                 None => certificates.next().await,
             }
@@ -111,7 +111,7 @@ impl Keeper {
             .map_err(|error| format!("could not listen for WAN connections on {}: {error}", settings.bind))?;
         tracing::info!(address = %settings.bind, "Started WAN server");
         let links = Links::new(wan.env.clone(), wan.identity.clone(), wan.me(), deps);
-        let mut dialling = Dialling::new(settings.retry_interval);
+        let mut dialling = DialSchedule::new(settings.retry_interval);
         for text in &settings.join {
             dialling.add(text, Origin::Configured)?;
         }
@@ -206,7 +206,7 @@ impl Keeper {
                 true => tokio::select! {
                     biased;
                     why = serving => why,
-                    never = uplink.stay_lively() => match never {},
+                    never = uplink.keep_nat_open() => match never {},
                 },
                 false => serving.await,
             };
@@ -215,7 +215,7 @@ impl Keeper {
     }
 
     /// Has somebody who has come say who it is.
-    fn receive(&mut self, newcomer: Newcomer) {
+    fn receive(&mut self, newcomer: IncomingConnection) {
         let has_capacity = self.greeted.len() < HANDSHAKES_MAX && self.tasks.len() + self.greeted.len() < LINKS_MAX;
         match self.handshakes.admit(newcomer.address().ip(), HANDSHAKES_PER_ADDRESS_MAX).filter(|_| has_capacity) {
             Some(slot) => {
@@ -237,7 +237,7 @@ impl Keeper {
 
     /// Shows the certificates that are in use now.
     async fn renew(&mut self) {
-        let renewed = match self.links.deps.tls.for_sites().await {
+        let renewed = match self.links.deps.tls.for_wan().await {
             Ok(Some(tls)) => self.quic.renew(&tls).map(|()| {
                 self.tls = Arc::new(tls);
                 self.links.peers.dial_with(self.quic.dialer(), Arc::clone(&self.tls));
@@ -260,7 +260,12 @@ impl Keeper {
     }
 }
 
-async fn receive(links: Arc<Links>, tls: Arc<SiteTls>, newcomer: Newcomer, _slot: Slot) -> Option<(Come, Uplink)> {
+async fn receive(
+    links: Arc<Links>,
+    tls: Arc<WanTls>,
+    newcomer: IncomingConnection,
+    _slot: Slot,
+) -> Option<(Come, Uplink)> {
     let uplink = match timeout(DIAL_TIMEOUT, newcomer.accept()).await {
         Ok(Ok(uplink)) => uplink,
         Ok(Err(_)) | Err(_) => return None,
@@ -277,7 +282,7 @@ async fn receive(links: Arc<Links>, tls: Arc<SiteTls>, newcomer: Newcomer, _slot
     }
 }
 
-async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<SiteTls>, target: Target) -> Dialled {
+async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: Target) -> Dialled {
     let greeted = async |uplink: Uplink| greet(&links, &uplink, &tls, target.invitation.as_ref()).await;
     let linked = link(&links, &dialer, &target.address, greeted).await;
     (target.address, linked)
@@ -285,7 +290,7 @@ async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<SiteTls>, target: Targ
 
 /// Where the siblings are that this server has to link with: of two, the one with the smaller name dials.
 fn siblings(links: &Links) -> BTreeSet<String> {
-    let linked = roster::linked_servers(&links.deps.gossip.roster(), &links.identity.datacenter);
+    let linked = roster::federated_servers(&links.deps.gossip.roster(), &links.identity.datacenter);
     let later = linked.into_iter().filter(|(name, _)| *name > links.identity.node);
     later.map(|(_, address)| address.to_string()).collect()
 }

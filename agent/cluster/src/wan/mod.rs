@@ -47,11 +47,11 @@ use agent_runtime::env::Env;
 use agent_tls::AgentTls;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::client::{SeenAnswers, SeenDns};
+use crate::client::{StaleDnsAnswers, StaleResponses};
 use crate::gossip::{GossipHandle, JoinError};
 use crate::rpc::Serve;
 
-pub use far::FarError;
+pub use far::RemoteError;
 use keeper::Join;
 use links::Links;
 pub use links::{FailureView, LinkView};
@@ -65,7 +65,7 @@ const SEEN_BYTES_MAX: usize = 1 << 20;
 const JOINS_MAX: usize = 16;
 
 /// Why a server can't be linked with others.
-pub const PORT_IS_OFF: &str = "ports.serf_wan is disabled on this server";
+pub const PORT_DISABLED: &str = "ports.serf_wan is disabled on this server";
 
 /// The port between data centres, unless another one is configured.
 pub const PORT: u16 = 8302;
@@ -146,8 +146,8 @@ pub struct Wan {
     /// The port, once it is open.
     opened: watch::Sender<Option<u16>>,
     /// What other data centres answered last.
-    pub seen: SeenAnswers,
-    seen_dns: SeenDns,
+    pub seen: StaleResponses,
+    dns_cache: StaleDnsAnswers,
     joins: mpsc::Sender<Join>,
     to_join: Mutex<Option<mpsc::Receiver<Join>>>,
 }
@@ -180,8 +180,8 @@ impl Wan {
         let (joins, to_join) = mpsc::channel(JOINS_MAX);
         let is_wanted = watch::Sender::new(settings.is_open || !settings.join.is_empty());
         let (to_join, opened) = (Mutex::new(Some(to_join)), watch::Sender::default());
-        let seen = SeenAnswers::new(env.clone(), SEEN_BYTES_MAX);
-        let seen_dns = SeenDns::new(env.clone(), SEEN_BYTES_MAX / 4);
+        let seen = StaleResponses::new(env.clone(), SEEN_BYTES_MAX);
+        let dns_cache = StaleDnsAnswers::new(env.clone(), SEEN_BYTES_MAX / 4);
         Arc::new(Wan {
             env,
             settings,
@@ -190,7 +190,7 @@ impl Wan {
             is_wanted,
             opened,
             seen,
-            seen_dns,
+            dns_cache,
             joins,
             to_join,
         })
@@ -216,7 +216,7 @@ impl Wan {
     /// Forgets what other data centres have answered.
     pub fn forget(&self) {
         self.seen.clear();
-        self.seen_dns.clear();
+        self.dns_cache.clear();
     }
 
     /// This server as others see it.
@@ -270,7 +270,7 @@ impl Wan {
     pub async fn join(&self, address: &str) -> Result<(), JoinError> {
         let refused = |why: &str| JoinError { reasons: vec![why.to_owned()] };
         if self.port() == 0 {
-            return Err(refused(PORT_IS_OFF));
+            return Err(refused(PORT_DISABLED));
         }
         self.want();
         let (reply, joined) = oneshot::channel();

@@ -34,7 +34,7 @@ impl Wan {
     }
 
     /// The answer of another data centre, or its last one while none of its servers can be reached.
-    pub async fn dns_or_seen(
+    pub async fn dns_or_stale(
         &self,
         datacenter: &str,
         question: &DnsQuestion,
@@ -43,6 +43,6 @@ impl Wan {
         acl: &AccessSettings,
     ) -> Option<DnsAnswer> {
         let answered = self.dns(datacenter, question, token).await;
-        if acl.serves_cached() { self.seen_dns.or_seen(cache_key, token, answered) } else { answered.ok() }
+        if acl.serves_cached() { self.dns_cache.or_cached(cache_key, token, answered) } else { answered.ok() }
     }
 }

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
-use agent_core::peering::{About, DELETED, Introduction, Kept, Token};
+use agent_core::peering::{About, DELETED, Kept, PeerHandshake, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_http::message::Request;
 use agent_runtime::env::Stream;
-use agent_tls::SiteTls;
+use agent_tls::WanTls;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::sync::watch;
@@ -28,7 +28,7 @@ use super::links::{Links, Name, Path};
 use super::quic::{Dialer, Uplink};
 use super::serving::serve;
 use super::trust::prove;
-use super::{PORT_IS_OFF, Wan};
+use super::{PORT_DISABLED, Wan};
 use crate::rpc::frame::ReplyHead;
 
 /// The first backoff after a connection fails. It doubles with each failure.
@@ -73,7 +73,7 @@ struct Open {
 
 /// The status of this server's connections to a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PeerLinks {
+pub struct PeerStatus {
     /// The number of open connections.
     pub open: usize,
     /// The last failure; empty before the first attempt.
@@ -89,7 +89,7 @@ pub(super) struct Peers {
     /// Told of links that came and went.
     changed: watch::Sender<()>,
     /// What opens links, with the certificates of now.
-    dialling: watch::Sender<Option<(Dialer, Arc<SiteTls>)>>,
+    dialling: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
 }
 
 impl Peers {
@@ -99,7 +99,7 @@ impl Peers {
     }
 
     /// Opens links by these certificates from now on.
-    pub fn dial_with(&self, dialer: Dialer, tls: Arc<SiteTls>) {
+    pub fn dial_with(&self, dialer: Dialer, tls: Arc<WanTls>) {
         self.dialling.send_replace(Some((dialer, tls)));
     }
 
@@ -199,7 +199,7 @@ async fn reach(links: Arc<Links>, target: Target) {
         let why = match greet(&links, &dialer, &tls, &target, "").await {
             Ok((about, uplink)) => {
                 pause = PAUSE;
-                if let Err(error) = links.deps.serve.peer_said(target.name.clone(), about).await {
+                if let Err(error) = links.deps.serve.peer_updated(target.name.clone(), about).await {
                     tracing::debug!(
                         peer = target.name,
                         error,
@@ -247,7 +247,7 @@ pub(super) async fn hold(
         true => tokio::select! {
             biased;
             why = serving => why,
-            never = uplink.stay_lively() => match never {},
+            never = uplink.keep_nat_open() => match never {},
         },
         false => serving.await,
     };
@@ -275,7 +275,7 @@ fn about(links: &Links) -> About {
 async fn greet(
     links: &Arc<Links>,
     dialer: &Dialer,
-    tls: &SiteTls,
+    tls: &WanTls,
     target: &Target,
     secret: &str,
 ) -> Result<(About, Uplink), String> {
@@ -289,12 +289,12 @@ async fn greet(
 async fn introduce(
     links: &Links,
     uplink: &Uplink,
-    tls: &SiteTls,
+    tls: &WanTls,
     target: &Target,
     secret: &str,
 ) -> Result<About, String> {
     prove(&target.authority, &uplink.chain, &target.server_name)?;
-    let who = Introduction {
+    let who = PeerHandshake {
         to: target.peer_id.clone(),
         from: target.id.clone(),
         secret: secret.to_owned(),
@@ -321,7 +321,7 @@ pub(super) async fn welcome(
     links: &Arc<Links>,
     uplink: &Uplink,
     mut stream: Box<dyn Stream>,
-    who: Introduction,
+    who: PeerHandshake,
 ) -> Result<(String, String), String> {
     let id = who.to.clone();
     let judged = match prove(&who.authority, &uplink.chain, &who.server_name) {
@@ -347,9 +347,9 @@ impl Wan {
     ///
     /// # Errors
     /// No server of the peer responds or accepts the token.
-    pub async fn come_to_peer(&self, token: &Token, authority: &[u8], from: &str) -> Result<About, String> {
+    pub async fn redeem_peering_token(&self, token: &Token, authority: &[u8], from: &str) -> Result<About, String> {
         if self.port() == 0 {
-            return Err(PORT_IS_OFF.to_owned());
+            return Err(PORT_DISABLED.to_owned());
         }
         self.want();
         let mut opened = self.opened();
@@ -382,14 +382,14 @@ impl Wan {
     }
 
     /// The status of the connections to a peer.
-    pub fn peer_links(&self, name: &str) -> PeerLinks {
-        let Some(links) = self.links.get() else { return PeerLinks::default() };
+    pub fn peer_links(&self, name: &str) -> PeerStatus {
+        let Some(links) = self.links.get() else { return PeerStatus::default() };
         let failures = links.peers.failures.lock().unwrap_or_else(PoisonError::into_inner);
-        PeerLinks { open: links.peers.paths(name).len(), failure: failures.get(name).cloned().unwrap_or_default() }
+        PeerStatus { open: links.peers.paths(name).len(), failure: failures.get(name).cloned().unwrap_or_default() }
     }
 
     /// Waits up to `longest` for a connection to a peer.
-    pub async fn until_linked(&self, name: &str, longest: Duration) {
+    pub async fn until_peer_connected(&self, name: &str, longest: Duration) {
         let Some(links) = self.links.get() else { return };
         let mut changed = links.peers.changed.subscribe();
         let linked = async { while links.peers.paths(name).is_empty() && changed.changed().await.is_ok() {} };

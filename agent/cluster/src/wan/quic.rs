@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
 use agent_runtime::env::Stream;
-use agent_tls::SiteTls;
+use agent_tls::WanTls;
 use bytes::Bytes;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
@@ -104,7 +104,7 @@ fn transport() -> Arc<TransportConfig> {
     Arc::new(transport)
 }
 
-fn configs(tls: &SiteTls) -> Result<(ServerConfig, ClientConfig), String> {
+fn configs(tls: &WanTls) -> Result<(ServerConfig, ClientConfig), String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
     let incoming = tls.incoming().map_err(|error| words(&error))?;
     let incoming = QuicServerConfig::try_from(incoming).map_err(|error| words(&error))?;
@@ -119,7 +119,7 @@ fn configs(tls: &SiteTls) -> Result<(ServerConfig, ClientConfig), String> {
 
 impl Quic {
     /// Listens on `address` with these certificates. By `reset_key` others learn that a link is from before a restart.
-    pub fn listen(address: SocketAddr, allowed: &[Cidr], tls: &SiteTls, reset_key: &ResetKey) -> Result<Quic, String> {
+    pub fn listen(address: SocketAddr, allowed: &[Cidr], tls: &WanTls, reset_key: &ResetKey) -> Result<Quic, String> {
         let (server, client) = configs(tls)?;
         let mut endpoint = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
         endpoint.cid_generator(|| Box::new(RandomIds));
@@ -131,7 +131,7 @@ impl Quic {
     }
 
     /// Shows other certificates from now on. Links that are open stay.
-    pub fn renew(&mut self, tls: &SiteTls) -> Result<(), String> {
+    pub fn renew(&mut self, tls: &WanTls) -> Result<(), String> {
         let (server, client) = configs(tls)?;
         self.0.set_server_config(Some(server));
         self.0.set_default_client_config(client);
@@ -144,7 +144,7 @@ impl Quic {
     }
 
     /// The next connection attempt from an allowed and validated address; `None` at the end.
-    pub async fn next(&self) -> Option<Newcomer> {
+    pub async fn next(&self) -> Option<IncomingConnection> {
         loop {
             tokio::task::coop::consume_budget().await;
             let incoming = self.0.accept().await?;
@@ -152,7 +152,7 @@ impl Quic {
                 tracing::debug!("rejected a WAN connection: {cause}");
                 incoming.refuse();
             } else if incoming.remote_address_validated() {
-                return Some(Newcomer(incoming, self.1.clone()));
+                return Some(IncomingConnection(incoming, self.1.clone()));
             } else {
                 // A Retry packet keeps no state, so a spoofed address costs no handshake. It fails only if validated.
                 let _ = incoming.retry();
@@ -194,9 +194,9 @@ impl Dialer {
 }
 
 /// Somebody who wants a link, before the handshake.
-pub(super) struct Newcomer(Incoming, Allowed);
+pub(super) struct IncomingConnection(Incoming, Allowed);
 
-impl Newcomer {
+impl IncomingConnection {
     /// Its validated address.
     pub fn address(&self) -> SocketAddr {
         self.0.remote_address()
@@ -230,7 +230,7 @@ impl Uplink {
     }
 
     /// Speaks up every second that is silent, for as long as the link is in use.
-    pub async fn stay_lively(&self) -> Infallible {
+    pub async fn keep_nat_open(&self) -> Infallible {
         loop {
             self.used.notified().await;
             let mut until = Instant::now() + LIVELY_FOR;

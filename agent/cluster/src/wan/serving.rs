@@ -144,20 +144,20 @@ async fn begin(
             write(&mut stream, &ReplyHead::Done, &links.known()).await.map_err(words)?;
         }
         Asks::Dns { head, wan_addresses } => {
-            let answer = match links.deps.serve.dns_of_site(head, payload, wan_addresses).await {
+            let answer = match links.deps.serve.dns_from_remote(head, payload, wan_addresses).await {
                 Ok(answer) => write(&mut stream, &ReplyHead::Dns(answer.head), &answer.packet).await,
                 Err(why) => write(&mut stream, &refusal(why), &[]).await,
             };
             answer.map_err(words)?;
         }
-        Asks::Proxy(to) => match links.deps.serve.proxy_of_site(peer, to).await {
+        Asks::Proxy(to) => match links.deps.serve.proxy_from_remote(peer, to).await {
             Ok(proxy) => {
                 write(&mut stream, &ReplyHead::Done, &[]).await.map_err(words)?;
                 return Ok(Begun::Joined(stream, proxy));
             }
             Err(why) => write(&mut stream, &refusal(why), &[]).await.map_err(words)?,
         },
-        Asks::Http(head) => return Ok(Begun::Asked(stream, links.deps.serve.http_of_site(peer, head, payload))),
+        Asks::Http(head) => return Ok(Begun::Asked(stream, links.deps.serve.http_from_remote(peer, head, payload))),
     }
     Ok(Begun::Done)
 }

@@ -2,8 +2,8 @@
 
 use agent_core::ca::identity::{Name, Principal};
 use agent_core::plugin::digest::Digest;
-use agent_tls::SiteTls;
-use agent_tls::sites::names_by_authority;
+use agent_tls::WanTls;
+use agent_tls::sites::verify_with_ca;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
@@ -12,12 +12,12 @@ use super::{Identity, Sites};
 
 /// Who proves to be a server: its data centre, and its node if the certificate is for that one alone.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Proven {
+pub(super) struct VerifiedServer {
     pub datacenter: String,
     pub node: Option<String>,
 }
 
-impl Proven {
+impl VerifiedServer {
     /// Whether that fits what it says of itself.
     pub fn is(&self, name: &str, datacenter: &str) -> bool {
         let is_node = |node: &String| name.eq_ignore_ascii_case(&format!("{node}.{datacenter}"));
@@ -25,10 +25,10 @@ impl Proven {
     }
 }
 
-fn server(names: &[String], ours: &Identity) -> Result<Proven, String> {
+fn server(names: &[String], ours: &Identity) -> Result<VerifiedServer, String> {
     let names = names.iter().map(|name| Name::from(&**name));
     match Principal::of(names, &ours.domain, &ours.datacenter) {
-        Principal::Server { datacenter, node } => Ok(Proven { datacenter, node }),
+        Principal::Server { datacenter, node } => Ok(VerifiedServer { datacenter, node }),
         other => Err(format!("a server certificate is required, but the remote certificate is {other}")),
     }
 }
@@ -37,15 +37,15 @@ fn server(names: &[String], ours: &Identity) -> Result<Proven, String> {
 /// in the name of that site alone.
 pub(super) fn identify(
     chain: &[CertificateDer<'_>],
-    tls: &SiteTls,
+    tls: &WanTls,
     sites: &Sites,
     ours: &Identity,
-) -> Result<Proven, String> {
+) -> Result<VerifiedServer, String> {
     let by_ours = tls.names(chain).and_then(|names| server(&names, ours));
     let Err(why) = by_ours else { return by_ours };
     for (datacenter, authority) in sites() {
         let Ok(authority) = STANDARD.decode(authority) else { continue };
-        let proven = names_by_authority(&authority.into(), chain).and_then(|names| server(&names, ours));
+        let proven = verify_with_ca(&authority.into(), chain).and_then(|names| server(&names, ours));
         if let Ok(proven) = proven
             && proven.datacenter == datacenter
         {
@@ -57,7 +57,7 @@ pub(super) fn identify(
 
 /// Whether this certificate is a server's by this authority, which proves a peer's servers and nobody else. Those are called `server_name`.
 pub(super) fn prove(authority: &[u8], chain: &[CertificateDer<'_>], server_name: &str) -> Result<(), String> {
-    let names = names_by_authority(&CertificateDer::from(authority), chain)?;
+    let names = verify_with_ca(&CertificateDer::from(authority), chain)?;
     let below = format!(".{server_name}");
     let wildcard = server_name.replacen("server.", "*.", 1);
     let is_it = |name: &String| {
@@ -76,8 +76,8 @@ pub(super) fn identify_by_digest(
     chain: &[CertificateDer<'_>],
     authority: Digest,
     ours: &Identity,
-) -> Result<Proven, String> {
+) -> Result<VerifiedServer, String> {
     let sent = chain.iter().find(|certificate| Digest::of(certificate) == authority);
     let sent = sent.ok_or("the server's certificate is not signed by the CA in the invitation")?;
-    server(&names_by_authority(sent, chain)?, ours)
+    server(&verify_with_ca(sent, chain)?, ours)
 }

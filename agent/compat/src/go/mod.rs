@@ -29,4 +29,4 @@ pub use quote::{quote, unquote, unquote_bytes};
 pub use time_layout::{format_time, parse_time};
 pub use time_parse::parse_time_by;
 pub use url::{encode_query, escape_path, escape_query, parse_query, unescape_path};
-pub use uuid::uuid_fault;
+pub use uuid::uuid_error;

@@ -2,7 +2,7 @@
 
 /// Why `text` is no UUID; `None` when it is one.
 #[must_use]
-pub fn uuid_fault(text: &str) -> Option<String> {
+pub fn uuid_error(text: &str) -> Option<String> {
     if text.len() != 36 {
         return Some("uuid string is wrong length".to_owned());
     }
@@ -28,7 +28,7 @@ mod tests {
             ("x0e4a748-2192-161a-0510-9bf59fe950b9", Some("encoding/hex: invalid byte: U+0078 'x'")),
             ("ée4a748-2192-161a-0510-9bf59fe950b9", Some("encoding/hex: invalid byte: U+00C3 'Ã'")),
         ] {
-            assert_eq!(uuid_fault(text).as_deref(), fault, "{text}");
+            assert_eq!(uuid_error(text).as_deref(), fault, "{text}");
         }
     }
 }

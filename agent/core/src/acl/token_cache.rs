@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Default as DefaultPolicy, Resolved};
 use crate::Instant;
-use crate::client::last_seen::LastSeen;
+use crate::client::last_seen::StaleCache;
 use crate::state::tables::UnixMs;
 
 /// How long the down policy applies after a failed lookup before the next attempt.
@@ -39,16 +39,16 @@ pub enum Lookup {
 pub struct TokenCache {
     ttl: Duration,
     down_policy: DownPolicy,
-    found: LastSeen<Lookup>,
+    found: StaleCache<Lookup>,
     /// Separate, so that invalid secrets cannot evict valid tokens during an outage.
-    failed: LastSeen<Lookup>,
+    failed: StaleCache<Lookup>,
 }
 
 impl TokenCache {
     /// An empty cache whose entries are fresh for `ttl`.
     #[must_use]
     pub fn new(ttl: Duration, down_policy: DownPolicy, bytes_max: usize) -> TokenCache {
-        TokenCache { ttl, down_policy, found: LastSeen::new(bytes_max), failed: LastSeen::new(bytes_max / 8) }
+        TokenCache { ttl, down_policy, found: StaleCache::new(bytes_max), failed: StaleCache::new(bytes_max / 8) }
     }
 
     /// The last lookup of a token, and whether it is still fresh.

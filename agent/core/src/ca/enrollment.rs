@@ -145,7 +145,7 @@ impl Invited {
     ///
     /// # Errors
     /// Why it may not.
-    pub fn redeem_for_site(
+    pub fn redeem_for_datacenter(
         &self,
         secret: &[u8],
         authority: Digest,
@@ -193,7 +193,7 @@ impl State {
     }
 
     /// The authorities of other data centres, by the name of each, as DER in base 64.
-    pub fn site_authorities(&self) -> BTreeMap<String, String> {
+    pub fn datacenter_cas(&self) -> BTreeMap<String, String> {
         let of_site = |document: &Arc<Document>| {
             let datacenter = document.id.strip_prefix(SITE_PREFIX)?.to_owned();
             let site: Content<Site> = Content::parse(&document.text).ok()?;
@@ -203,7 +203,7 @@ impl State {
     }
 
     /// Whether there are other data centres or peers, or such that were invited and may still come.
-    pub fn has_sites(&self, now_ms: UnixMs) -> bool {
+    pub fn has_remote_clusters(&self, now_ms: UnixMs) -> bool {
         let is_for_site = |document: &Arc<Document>| {
             Content::<Invited>::parse(&document.text)
                 .is_ok_and(|found| found.known.site && found.known.until_ms > now_ms)
@@ -235,7 +235,7 @@ pub fn found(authority: Authority) -> DocumentOp {
 }
 
 /// Trusts this authority in the name of another data centre alone.
-pub fn trust_site(datacenter: &str, authority: String) -> DocumentOp {
+pub fn trust_datacenter(datacenter: &str, authority: String) -> DocumentOp {
     let id = format!("{SITE_PREFIX}{datacenter}");
     let document = Document::new(Collection::Authority, &id, text(&Content::new(Site { authority })));
     DocumentOp::Put { document: Box::new(document), cas: None }
@@ -293,10 +293,10 @@ mod tests {
     fn an_invitation_for_a_data_centre_is_good_for_all_of_its_servers_and_no_agent() {
         let (theirs, other) = (Digest::of(b"their authority"), Digest::of(b"another authority"));
         let for_site = Invited { site: true, ..invited() };
-        let used = for_site.redeem_for_site(SECRET, theirs, 1000).unwrap().expect("it is used now");
-        assert_eq!(used.redeem_for_site(SECRET, theirs, 9000), Ok(None));
-        assert_eq!(used.redeem_for_site(SECRET, other, 1000), Err(Refusal::Used));
+        let used = for_site.redeem_for_datacenter(SECRET, theirs, 1000).unwrap().expect("it is used now");
+        assert_eq!(used.redeem_for_datacenter(SECRET, theirs, 9000), Ok(None));
+        assert_eq!(used.redeem_for_datacenter(SECRET, other, 1000), Err(Refusal::Used));
         assert_eq!(for_site.redeem(SECRET, ("n1", theirs), false, 1000), Err(Refusal::Guest { site: true }));
-        assert_eq!(invited().redeem_for_site(SECRET, theirs, 1000), Err(Refusal::Guest { site: false }));
+        assert_eq!(invited().redeem_for_datacenter(SECRET, theirs, 1000), Err(Refusal::Guest { site: false }));
     }
 }

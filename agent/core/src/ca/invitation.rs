@@ -25,7 +25,7 @@ pub const SERVERS_MAX: usize = 5;
 
 /// Where one server is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entrance {
+pub struct ServerEndpoint {
     /// Its address.
     pub address: IpAddr,
     /// The port on which it answers agents.
@@ -40,7 +40,7 @@ pub struct Invitation {
     /// The data centre.
     pub datacenter: String,
     /// Its servers, or some of them.
-    pub servers: Vec<Entrance>,
+    pub servers: Vec<ServerEndpoint>,
     /// The certificate of the authority that proves them.
     pub authority: Digest,
     /// Which invitation it is.
@@ -101,8 +101,8 @@ mod tests {
 
     fn invitation() -> Invitation {
         let servers = vec![
-            Entrance { address: IpAddr::from([192, 168, 1, 7]), server_port: 8300, gossip_port: 8301 },
-            Entrance { address: "fd00::7".parse().unwrap(), server_port: 8300, gossip_port: 8301 },
+            ServerEndpoint { address: IpAddr::from([192, 168, 1, 7]), server_port: 8300, gossip_port: 8301 },
+            ServerEndpoint { address: "fd00::7".parse().unwrap(), server_port: 8300, gossip_port: 8301 },
         ];
         Invitation { datacenter: "dc1".to_owned(), servers, authority: Digest::of(b"ca"), id: 7, secret: [9; 16] }
     }

@@ -8,7 +8,7 @@ use crate::Instant;
 
 /// Responses keyed by request, bounded in bytes.
 #[derive(Clone, Debug)]
-pub struct LastSeen<V> {
+pub struct StaleCache<V> {
     bytes_max: usize,
     bytes: usize,
     /// Counts uses; the smallest was used longest ago.
@@ -28,10 +28,10 @@ struct Kept<V> {
 /// What an answer costs beside its own bytes: the entries in both maps.
 const OVERHEAD_BYTES: usize = 192;
 
-impl<V: Clone> LastSeen<V> {
+impl<V: Clone> StaleCache<V> {
     /// Keeps at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        LastSeen { bytes_max, bytes: 0, clock: 0, answers: BTreeMap::new(), by_use: BTreeMap::new() }
+        StaleCache { bytes_max, bytes: 0, clock: 0, answers: BTreeMap::new(), by_use: BTreeMap::new() }
     }
 
     /// Remembers an answer of `size` bytes, in place of an older one to the same question. One that alone would take
@@ -70,11 +70,11 @@ impl<V: Clone> LastSeen<V> {
 
     /// Forgets everything.
     pub fn clear(&mut self) {
-        *self = LastSeen::new(self.bytes_max);
+        *self = StaleCache::new(self.bytes_max);
     }
 
     /// Evicts the answers to all questions that end with `suffix`.
-    pub fn forget_ending_with(&mut self, suffix: &[u8]) {
+    pub fn evict_by_suffix(&mut self, suffix: &[u8]) {
         let evicted: Vec<_> = self.answers.keys().filter(|question| question.ends_with(suffix)).cloned().collect();
         evicted.iter().for_each(|question| self.forget(question));
     }
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn the_newest_answer_is_found_with_its_age() {
-        let mut seen = LastSeen::new(10_000);
+        let mut seen = StaleCache::new(10_000);
         let later = Instant::START + Duration::from_secs(5);
         seen.keep(Instant::START, b"q", 1, 10);
         seen.keep(later, b"q", 2, 10);
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn what_was_asked_for_longest_ago_makes_room() {
-        let mut seen = LastSeen::new(10_000);
+        let mut seen = StaleCache::new(10_000);
         for number in 0..20_u8 {
             seen.keep(Instant::START, &[number], number, 1_000);
             // Asked for all the time, so it stays.
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn an_answer_that_is_too_large_leaves_no_older_one_behind() {
-        let mut seen = LastSeen::new(10_000);
+        let mut seen = StaleCache::new(10_000);
         seen.keep(Instant::START, b"q", 1, 10);
         seen.keep(Instant::START, b"q", 2, 5_000);
         assert_eq!((seen.find(b"q"), seen.bytes()), (None, 0));
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn nothing_is_kept_of_what_was_forgotten() {
-        let mut seen = LastSeen::new(4_000);
+        let mut seen = StaleCache::new(4_000);
         for number in 0..1_000_u16 {
             seen.keep(Instant::START, &number.to_be_bytes(), number, 300);
         }

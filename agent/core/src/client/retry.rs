@@ -2,6 +2,6 @@
 
 /// Whether the same may be asked of another server. `may_be_done` says that the last one may have acted upon it, and that only its
 /// answer was lost.
-pub fn may_ask_again(may_be_done: bool, reads: bool) -> bool {
+pub fn is_retryable_request(may_be_done: bool, reads: bool) -> bool {
     reads || !may_be_done
 }

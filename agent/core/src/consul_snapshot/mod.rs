@@ -1,7 +1,7 @@
 //! Converts the state in a Consul snapshot to request bodies of the HTTP API.
 //!
 //! The state is a list of records, each a type byte and a MessagePack value. So a record of an unknown type can be
-//! skipped. Records keep their IDs, and every record that is not converted is listed in [`Saved::skipped`].
+//! skipped. Records keep their IDs, and every record that is not converted is listed in [`ConsulState::skipped`].
 
 pub mod msgpack;
 
@@ -34,7 +34,7 @@ pub struct Key {
 
 /// The contents of a Consul snapshot, in record order.
 #[derive(Clone, Default, PartialEq)]
-pub struct Saved {
+pub struct ConsulState {
     /// Keys.
     pub keys: Vec<Key>,
     /// Nodes, and each of their services and checks, as registrations.
@@ -98,11 +98,11 @@ mod kind {
 ///
 /// # Errors
 /// It is damaged, and where.
-pub fn read(state: &[u8]) -> Result<Saved, String> {
+pub fn read(state: &[u8]) -> Result<ConsulState, String> {
     let mut reader = Reader::new(state);
     let head = reader.item().filter(|head| head.get("LastIndex").is_some());
     head.ok_or("not a Consul server state: the index header is missing")?;
-    let mut saved = Saved::default();
+    let mut saved = ConsulState::default();
     let mut ca_records = Vec::new();
     let mut number = 1_usize;
     while let Some(kind) = reader.byte() {
@@ -118,7 +118,7 @@ pub fn read(state: &[u8]) -> Result<Saved, String> {
     Ok(saved)
 }
 
-impl Saved {
+impl ConsulState {
     fn take(&mut self, kind: u8, record: &Item) {
         if let Some((reason, name_field)) = skip_reason(kind, record) {
             return self.skip(reason, record.text(name_field));
@@ -335,7 +335,7 @@ mod tests {
     fn a_token_with_rules_of_its_own_is_not_brought_without_them() {
         let text = |text: &str| Item::Bytes(text.as_bytes().to_vec());
         let fields = [("SecretID", text("s")), ("Rules", text("key \"\" { policy = \"read\" }"))];
-        let mut saved = Saved::default();
+        let mut saved = ConsulState::default();
         saved.take(17, &Item::Map(fields.map(|(name, item)| (name.to_owned(), item)).into()));
         assert_eq!((saved.tokens.len(), saved.skipped.len()), (0, 1));
     }

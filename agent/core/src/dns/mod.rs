@@ -23,7 +23,7 @@ pub use answer::{Verdict, View, answer};
 pub use config::DnsConfig;
 pub use record::{Answer, Code, Data, Kind, Owner, Record};
 pub use recursor::Recursor;
-pub use service::of_query_elsewhere;
+pub use service::remote_query_answer;
 pub use share::{Share, Shares, shares};
 
 /// The largest DNS message, in bytes.

@@ -116,7 +116,7 @@ impl KnownAddresses {
     }
 
     /// It did not answer at any address.
-    pub fn did_not_answer(&mut self) {
+    pub fn record_no_response(&mut self) {
         self.in_doubt = true;
     }
 }
@@ -154,7 +154,7 @@ mod tests {
         place.found(after(0), Some(vec![address("10.0.0.1:53")]));
         assert_eq!((place.is_due(after(29)), place.is_due(after(30))), (false, true));
 
-        place.did_not_answer();
+        place.record_no_response();
         assert_eq!((place.is_due(after(0)), place.is_due(after(1))), (false, true));
 
         place.found(after(1), Some(vec![address("10.0.0.2:53")]));
@@ -178,7 +178,7 @@ mod tests {
     fn a_silent_recursor_that_is_where_it_was_stays_in_doubt_until_it_answers() {
         let mut place = KnownAddresses::default();
         place.found(after(0), Some(vec![address("10.0.0.1:53")]));
-        place.did_not_answer();
+        place.record_no_response();
         place.found(after(1), Some(vec![address("10.0.0.1:53")]));
         assert!(!place.is_reliable());
 

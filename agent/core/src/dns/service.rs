@@ -32,7 +32,7 @@ pub(super) fn of_query(view: &View<'_>, name: &str, kind: Kind, depth: usize) ->
     let view = &View { rights: rights.as_ref().or(view.rights), ..*view };
     let instances = visible(view, query.instances(view.state));
     let mut answer = of_instances(view, &instances, kind, ttl_s(view, &query), depth);
-    if instances.is_empty() && query.names_others() {
+    if instances.is_empty() && query.has_failover_targets() {
         answer.failover = Some(Box::new(query));
     }
     answer
@@ -57,7 +57,7 @@ pub(super) fn of_peer(view: &View<'_>, peer: &str, (name, tag): (&str, Option<&s
 
 /// The answer of a prepared query with what another data centre has for it; `view` is of that one.
 #[must_use]
-pub fn of_query_elsewhere(view: &View<'_>, query: &Query, kind: Kind, instances: Vec<HealthInstance>) -> Answer {
+pub fn remote_query_answer(view: &View<'_>, query: &Query, kind: Kind, instances: Vec<HealthInstance>) -> Answer {
     of_instances(view, &visible(view, instances), kind, ttl_s(view, query), 0)
 }
 

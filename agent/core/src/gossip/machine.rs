@@ -31,7 +31,7 @@ use super::timers::{Timer, Timers};
 use super::user_event::{Fired, UserEvent, UserEvents};
 use super::wire::{self, Answer, Message, Request};
 use crate::Instant;
-use crate::coordinate::{Coordinate, Locator};
+use crate::coordinate::{Coordinate, CoordinateTracker};
 
 /// The most notes remembered as said, of those about packets and of the others each: strangers cannot use up what members
 /// are entitled to. After that none of them is said.
@@ -69,7 +69,7 @@ pub struct Gossip {
     pub(super) leaving: Leaving,
     pub(super) events: UserEvents,
     pub(super) key_queries: KeyQueries,
-    pub(super) locator: Locator,
+    pub(super) locator: CoordinateTracker,
     pub(super) counters: Counters,
     noted: BTreeSet<Note>,
     noted_of_packets: BTreeSet<Note>,
@@ -138,7 +138,7 @@ impl Gossip {
             leaving: Leaving::No,
             events: UserEvents::default(),
             key_queries: KeyQueries::default(),
-            locator: Locator::default(),
+            locator: CoordinateTracker::default(),
             counters: Counters::default(),
             noted: BTreeSet::new(),
             noted_of_packets: BTreeSet::new(),

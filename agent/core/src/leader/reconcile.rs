@@ -338,7 +338,7 @@ mod tests {
         run(vec![Command::Register(Box::new(external))], &mut state);
         assert_eq!(duties(&[server()], &state), Vec::new());
 
-        let forgetting = plan(&[server()], "alpha", true, &state);
-        assert_eq!(forgetting, [deregister("beta")]);
+        let cache_evictor = plan(&[server()], "alpha", true, &state);
+        assert_eq!(cache_evictor, [deregister("beta")]);
     }
 }

@@ -29,7 +29,7 @@ pub use story::Story;
 use cause::Trouble;
 
 /// Decides whether the caller can read a node or a service.
-pub type Sees<'a> = &'a dyn Fn(Resource<'_>) -> bool;
+pub type Visibility<'a> = &'a dyn Fn(Resource<'_>) -> bool;
 
 /// Everything at a glance.
 #[derive(Debug, Serialize)]
@@ -119,7 +119,7 @@ struct Making<'a> {
 
 impl Overview {
     /// All that somebody sees.
-    pub fn of(state: &State, history: &History, sees: Sees<'_>) -> Overview {
+    pub fn of(state: &State, history: &History, sees: Visibility<'_>) -> Overview {
         let names = state.service_list(&BTreeMap::new()).value;
         let names: Vec<&str> = names.keys().map(String::as_str).collect();
         let is_shown = |name: &&&str| **name != SERVER_SERVICE && sees(Resource::Service(name));
@@ -188,7 +188,7 @@ impl<'a> Making<'a> {
     fn note(&mut self, check: &'a Check, services: BTreeSet<&'a str>) {
         let condition = Condition::of_check(check, Some(check.status));
         if condition.is_trouble() {
-            self.troubles.push(Trouble { check, condition, since_ms: self.history.turned_ms(check), services });
+            self.troubles.push(Trouble { check, condition, since_ms: self.history.status_changed_ms(check), services });
         }
     }
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::condition::{Condition, Counts};
 use super::story::{self, Story};
-use super::{Sees, instance};
+use super::{Visibility, instance};
 use crate::acl::Resource;
 use crate::history::History;
 use crate::state::State;
@@ -78,7 +78,7 @@ pub struct CheckDetail {
 
 impl ServiceDetail {
     /// The service with a name, as far as somebody sees it.
-    pub fn of(state: &State, history: &History, name: &str, sees: Sees<'_>) -> ServiceDetail {
+    pub fn of(state: &State, history: &History, name: &str, sees: Visibility<'_>) -> ServiceDetail {
         let mut found = state.health_instances(name, &[]).value;
         found.retain(|one| sees(Resource::Service(&one.service.name)) && sees(Resource::Node(&one.node.name)));
         let instances: Vec<InstanceDetail> = found.iter().map(|one| detail(history, one)).collect();
@@ -121,7 +121,7 @@ fn check_detail(history: &History, check: &Check) -> CheckDetail {
         id: check.id.clone(),
         name: check.name.clone(),
         condition: Condition::of_check(check, Some(check.status)),
-        since: history.turned_ms(check).unwrap_or(0),
+        since: history.status_changed_ms(check).unwrap_or(0),
         output: check.output.clone(),
         notes: check.notes.clone(),
         is_of_node: check.service_id.is_empty(),

@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{About, Introduction, Kept, Peer, put};
+use super::{About, Kept, Peer, PeerHandshake, put};
 use crate::plugin::digest::Digest;
 use crate::state::State;
 use crate::state::document::Content;
@@ -36,7 +36,7 @@ impl State {
     ///
     /// # Errors
     /// The peering does not exist, the token is invalid, or the trust domain is in use.
-    pub fn admit_peer(&self, who: &Introduction) -> Result<Admitted, String> {
+    pub fn admit_peer(&self, who: &PeerHandshake) -> Result<Admitted, String> {
         let peer = self.peers().into_iter().find(|peer| peer.content.known.id == who.to).ok_or(DELETED)?;
         let known = &peer.content.known;
         let authority = STANDARD.encode(&who.authority);
@@ -45,7 +45,7 @@ impl State {
         if !comes_again && !has_secret {
             return Err("the token was used already or replaced by a newer one: generate another".to_owned());
         }
-        let Peer { datacenter, trust_domain, .. } = self.peer_by_its_words(&peer.name, who.about.clone())?;
+        let Peer { datacenter, trust_domain, .. } = self.validate_peer_info(&peer.name, who.about.clone())?;
         let now = Peer {
             peer_id: who.from.clone(),
             authority,
@@ -66,7 +66,7 @@ impl State {
     ///
     /// # Errors
     /// Another cluster has that trust domain.
-    pub fn peer_by_its_words(&self, name: &str, about: About) -> Result<Peer, String> {
+    pub fn validate_peer_info(&self, name: &str, about: About) -> Result<Peer, String> {
         let About { datacenter, trust_domain } = about;
         let is_ours = self
             .mesh_authority()
@@ -82,10 +82,10 @@ impl State {
     /// The write that stores a peer's description of itself, if it changed.
     ///
     /// # Errors
-    /// As [`State::peer_by_its_words`].
-    pub fn learn_of_peer(&self, name: &str, about: About) -> Result<Option<DocumentOp>, String> {
+    /// As [`State::validate_peer_info`].
+    pub fn update_peer_info(&self, name: &str, about: About) -> Result<Option<DocumentOp>, String> {
         let Some(peer) = self.peer(name) else { return Ok(None) };
-        let Peer { datacenter, trust_domain, .. } = self.peer_by_its_words(name, about)?;
+        let Peer { datacenter, trust_domain, .. } = self.validate_peer_info(name, about)?;
         Ok(peer.change_to(Peer { datacenter, trust_domain, ..peer.content.known.clone() }))
     }
 }
@@ -110,8 +110,8 @@ mod tests {
         About { datacenter: "dc1".to_owned(), trust_domain: trust_domain.to_owned() }
     }
 
-    fn come(secret: &str, authority: &[u8]) -> Introduction {
-        Introduction {
+    fn come(secret: &str, authority: &[u8]) -> PeerHandshake {
+        PeerHandshake {
             to: "id of east".to_owned(),
             from: "id of us".to_owned(),
             secret: secret.to_owned(),
@@ -168,15 +168,15 @@ mod tests {
         let mut state = invited();
         peer(&mut state, "west", Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() });
         assert!(state.admit_peer(&come("secret", b"a")).expect_err("west has it").contains("east.consul"));
-        assert!(state.learn_of_peer("east", about("east.consul")).is_err());
+        assert!(state.update_peer_info("east", about("east.consul")).is_err());
         assert_eq!(
-            state.learn_of_peer("west", about("east.consul")).map(|change| change.is_some()),
+            state.update_peer_info("west", about("east.consul")).map(|change| change.is_some()),
             Ok(true),
             "its data centre is news"
         );
-        assert_eq!(state.learn_of_peer("unknown", about("")), Ok(None));
+        assert_eq!(state.update_peer_info("unknown", about("")), Ok(None));
         for name in ["east", "west"] {
-            assert!(state.peer_by_its_words(name, about("")).is_ok(), "{name} has no mesh");
+            assert!(state.validate_peer_info(name, about("")).is_ok(), "{name} has no mesh");
         }
     }
 }

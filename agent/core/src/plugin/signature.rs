@@ -51,7 +51,7 @@ impl Signature {
 
 /// Why a file is not to be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Distrust {
+pub enum SignatureError {
     /// Nobody vouches for it.
     Unsigned,
     /// The signature is not by its key, or for another file.
@@ -64,14 +64,14 @@ pub enum Distrust {
 /// are, it must be there, and by one of them.
 ///
 /// # Errors
-/// [`Distrust`].
-pub fn check(digest: &Digest, signature: Option<&Signature>, trusted: &[PublicKey]) -> Result<(), Distrust> {
+/// [`SignatureError`].
+pub fn check(digest: &Digest, signature: Option<&Signature>, trusted: &[PublicKey]) -> Result<(), SignatureError> {
     match signature {
-        Some(signature) if !signature.verifies(digest) => Err(Distrust::Forged),
+        Some(signature) if !signature.verifies(digest) => Err(SignatureError::Forged),
         Some(signature) if !trusted.is_empty() && !trusted.contains(&signature.key) => {
-            Err(Distrust::Unknown(signature.key))
+            Err(SignatureError::Unknown(signature.key))
         }
-        None if !trusted.is_empty() => Err(Distrust::Unsigned),
+        None if !trusted.is_empty() => Err(SignatureError::Unsigned),
         Some(_) | None => Ok(()),
     }
 }
@@ -139,12 +139,12 @@ mod tests {
             (Some(good), file, &trusted[..], Ok(())),
             (Some(good), file, &[], Ok(())),
             (None, file, &[], Ok(())),
-            (None, file, &trusted, Err(Distrust::Unsigned)),
-            (Some(good), other, &trusted, Err(Distrust::Forged)),
-            (Some(good), other, &[], Err(Distrust::Forged)),
-            (Some(bent), file, &trusted, Err(Distrust::Forged)),
-            (Some(foreign), file, &trusted, Err(Distrust::Forged)),
-            (Some(key(2).sign(&file)), file, &trusted, Err(Distrust::Unknown(key(2).public()))),
+            (None, file, &trusted, Err(SignatureError::Unsigned)),
+            (Some(good), other, &trusted, Err(SignatureError::Forged)),
+            (Some(good), other, &[], Err(SignatureError::Forged)),
+            (Some(bent), file, &trusted, Err(SignatureError::Forged)),
+            (Some(foreign), file, &trusted, Err(SignatureError::Forged)),
+            (Some(key(2).sign(&file)), file, &trusted, Err(SignatureError::Unknown(key(2).public()))),
         ] {
             assert_eq!(check(&digest, signature.as_ref(), trusted), expected);
         }

@@ -238,7 +238,7 @@ impl Query {
 
     /// Whether there is anywhere to look after here.
     #[must_use]
-    pub fn names_others(&self) -> bool {
+    pub fn has_failover_targets(&self) -> bool {
         let Failover { nearest_n, datacenters, .. } = &self.service.failover;
         *nearest_n > 0 || datacenters.as_ref().is_some_and(|named| !named.is_empty())
     }

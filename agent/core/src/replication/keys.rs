@@ -92,7 +92,7 @@ impl Rule {
             let value = STANDARD
                 .decode(value.unwrap_or_default())
                 .map_err(|error| format!("could not decode the value of {key}: {error}"))?;
-            let known = state.kv_look(&here).value;
+            let known = state.kv_get_ref(&here).value;
             if known.is_none_or(|known| known.flags != flags || known.value[..] != value[..]) {
                 ops.push(KvOp::Set(KvWrite { key: here.clone(), value: Arc::from(value), flags }));
             }
@@ -111,7 +111,7 @@ impl Rule {
                 ours.filter(|here| !is_kept(here)).collect()
             }
         };
-        let gone = gone.into_iter().filter(|here| state.kv_look(here).value.is_some());
+        let gone = gone.into_iter().filter(|here| state.kv_get_ref(here).value.is_some());
         ops.extend(gone.map(|key| KvOp::Delete { key }));
         Ok(transactions(ops))
     }

@@ -40,7 +40,8 @@ pub fn news(state: &State, collections: &[Collection], since: Index) -> Answer<N
     let index = lists.iter().map(|list| list.index).max().unwrap_or(1);
     let since = if since > index { 0 } else { since };
     let records = || lists.iter().flat_map(|list| &list.value).filter(|document| !is_local(&Record::of(document)));
-    let is_complete = since == 0 || collections.iter().any(|collection| state.documents_gone(*collection) > since);
+    let is_complete =
+        since == 0 || collections.iter().any(|collection| state.documents_removed_index(*collection) > since);
     let all = is_complete.then(|| records().map(|document| (document.collection, document.id.clone())).collect());
     let changed = records().filter(|document| document.modify_index > since).map(|document| Document::clone(document));
     let changed = changed.collect();

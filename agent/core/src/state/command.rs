@@ -137,7 +137,7 @@ impl Command {
                 write.deregister(node, service_id.as_deref(), check_id.as_deref());
                 Reply::Done
             }
-            Command::Kv(op) => write.kv_alone(op),
+            Command::Kv(op) => write.kv_single(op),
             Command::SessionCreate(session) => write.session_create(session).into(),
             Command::SessionDestroy { id } => {
                 write.session_end(id);

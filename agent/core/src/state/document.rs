@@ -352,7 +352,7 @@ impl State {
     }
 
     /// When a document of a collection was last removed or lost a name; zero for never.
-    pub fn documents_gone(&self, collection: Collection) -> Index {
+    pub fn documents_removed_index(&self, collection: Collection) -> Index {
         self.document_indexes(collection).extinction
     }
 

@@ -38,12 +38,12 @@ impl State {
 
     /// One key. The index is that of its last change or deletion. Topic: `KvKey`.
     pub fn kv_get(&self, key: &str) -> Answer<Option<Arc<KvEntry>>> {
-        let Answer { index, value } = self.kv_look(key);
+        let Answer { index, value } = self.kv_get_ref(key);
         Answer { index, value: value.cloned() }
     }
 
     /// The same for who only looks: a reference counted up and down by every processor costs more than the lookup.
-    pub fn kv_look(&self, key: &str) -> Answer<Option<&Arc<KvEntry>>> {
+    pub fn kv_get_ref(&self, key: &str) -> Answer<Option<&Arc<KvEntry>>> {
         let value = self.kv.get(key);
         let index = match value {
             Some(entry) => entry.modify_index,
@@ -152,7 +152,7 @@ struct Holder {
 
 impl Write<'_> {
     /// Runs one operation outside a transaction.
-    pub fn kv_alone(&mut self, op: &KvOp) -> Reply {
+    pub fn kv_single(&mut self, op: &KvOp) -> Reply {
         let outcome = match self.kv(op) {
             Ok(outcome) => outcome,
             Err(refusal) => return Reply::Refused(refusal),

@@ -154,7 +154,7 @@ impl Topic {
 impl State {
     /// One plugin. Topics: `plugin`, and `KvKey` of [`key`].
     pub fn plugin(&self, name: &str) -> Answer<Option<PluginFound>> {
-        let wanted = self.kv_look(&key(name)).index;
+        let wanted = self.kv_get_ref(&key(name)).index;
         let plugin = self.plugins.get(name);
         let index = plugin.map_or(self.plugin_indexes.extinction, |plugin| plugin.modify_index).max(wanted);
         Answer { index, value: plugin.map(|plugin| self.plugin_found(plugin)) }

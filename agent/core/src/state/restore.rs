@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(content(&trial.state), content(&saved.state));
         assert_eq!(trial.changes, [Topic::Everything]);
         assert!(trial.touched(&Topic::KvKey("new".to_owned())));
-        assert_eq!(trial.state.kv_look("new").index, trial.index, "whoever waits for a key that is gone is told");
+        assert_eq!(trial.state.kv_get_ref("new").index, trial.index, "whoever waits for a key that is gone is told");
         let again = snapshot::decode(&snapshot::encode(&trial.state)).unwrap();
         assert_eq!(again, trial.state);
     }

@@ -72,15 +72,15 @@ struct Wanted {
 
 /// All links that this server wants to open.
 #[derive(Clone, Debug)]
-pub struct Dialling {
+pub struct DialSchedule {
     wanted: Vec<Wanted>,
     pause_max: Duration,
 }
 
-impl Dialling {
+impl DialSchedule {
     /// None yet. `pause_max` is the longest pause between two attempts.
-    pub fn new(pause_max: Duration) -> Dialling {
-        Dialling { wanted: Vec::new(), pause_max: pause_max.max(PAUSE) }
+    pub fn new(pause_max: Duration) -> DialSchedule {
+        DialSchedule { wanted: Vec::new(), pause_max: pause_max.max(PAUSE) }
     }
 
     /// Wants a link to an address, or to those that the line of an invitation names. Returns them.
@@ -92,7 +92,7 @@ impl Dialling {
             false => vec![Target { address: text.to_owned(), invitation: None }],
             true => {
                 let invitation = Invitation::parse(text)?;
-                let target = |server: &invitation::Entrance| Target {
+                let target = |server: &invitation::ServerEndpoint| Target {
                     address: SocketAddr::new(server.address, server.gossip_port).to_string(),
                     invitation: Some(invitation.clone()),
                 };
@@ -174,7 +174,7 @@ impl Dialling {
         failed.map(|wanted| (wanted.target.address.clone(), wanted.told.clone())).collect()
     }
 
-    /// Those to dial now, given the servers that there are links with. Each is told about by [`Dialling::ended`].
+    /// Those to dial now, given the servers that there are links with. Each is told about by [`DialSchedule::ended`].
     pub fn due(&mut self, now: Instant, linked: &BTreeSet<Arc<str>>) -> Vec<Target> {
         for wanted in self.wanted.iter_mut().filter(|wanted| wanted.is_linked(linked)) {
             wanted.linked_at = Some(now);
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_and_each_reason_is_told_once() {
-        let mut dialling = Dialling::new(Duration::from_secs(3));
+        let mut dialling = DialSchedule::new(Duration::from_secs(3));
         dialling.add("hub", Origin::Configured).expect("an address");
         let nobody = BTreeSet::new();
         let failed = || Outcome::Failed("no answer".to_owned());
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_link_that_is_lost_is_opened_again_and_our_own_address_is_left_out() {
-        let mut dialling = Dialling::new(PAUSE);
+        let mut dialling = DialSchedule::new(PAUSE);
         for address in ["hub", "here"] {
             dialling.add(address, Origin::Configured).expect("an address");
         }
@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn a_link_that_was_open_lately_is_tried_more_often() {
-        let mut dialling = Dialling::new(Duration::from_secs(30));
+        let mut dialling = DialSchedule::new(Duration::from_secs(30));
         dialling.add("hub", Origin::Configured).expect("an address");
         let (nobody, linked) = (BTreeSet::new(), BTreeSet::from(["s1.hub".into()]));
         dialling.due(at(0), &nobody);
@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn a_second_server_of_a_site_is_linked_and_forgotten_with_it() {
-        let mut dialling = Dialling::new(PAUSE);
+        let mut dialling = DialSchedule::new(PAUSE);
         dialling.add("hub", Origin::Configured).expect("an address");
         dialling.due(at(0), &BTreeSet::new());
         dialling.ended(at(0), "hub", Outcome::Linked("s1.hub".into()));
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn what_an_operator_asked_for_is_tried_once() {
-        let mut dialling = Dialling::new(PAUSE);
+        let mut dialling = DialSchedule::new(PAUSE);
         dialling.add("hub", Origin::Asked).expect("an address");
         dialling.due(at(0), &BTreeSet::new());
         assert!(dialling.ended(at(0), "hub", Outcome::Failed("no answer".to_owned())));

@@ -16,6 +16,6 @@ pub mod pool;
 mod simulated_tests;
 pub mod target;
 
-pub use dialling::{Dialling, Origin, Outcome, Target};
+pub use dialling::{DialSchedule, Origin, Outcome, Target};
 pub use directory::{Directory, Notice, Way};
 pub use pool::{Exchange, Input, Output, Pool, Server};

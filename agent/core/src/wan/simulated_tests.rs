@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::Instant;
-use crate::client::retry::may_ask_again;
+use crate::client::retry::is_retryable_request;
 use crate::split_mix::SplitMix64;
 use crate::wan::pool::Status;
 
@@ -221,7 +221,7 @@ impl World {
     fn go_on(&mut self, write: Write, may_be_done: bool) {
         let Write { number, mut passed, mut others, .. } = write;
         passed.truncate(1);
-        if may_ask_again(may_be_done, false) && !others.is_empty() {
+        if is_retryable_request(may_be_done, false) && !others.is_empty() {
             let through = others.remove(0);
             self.pass_on(Write { number, passed, through, others });
         }

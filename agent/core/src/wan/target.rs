@@ -4,18 +4,18 @@ use std::fmt;
 
 /// Whom a question is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Far<'a> {
+pub enum RemoteTarget<'a> {
     /// Another data centre.
     Site(&'a str),
     /// A peer.
     Peer(&'a str),
 }
 
-impl fmt::Display for Far<'_> {
+impl fmt::Display for RemoteTarget<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Far::Site(name) => write!(f, "datacenter {name}"),
-            Far::Peer(name) => write!(f, "peer {name}"),
+            RemoteTarget::Site(name) => write!(f, "datacenter {name}"),
+            RemoteTarget::Peer(name) => write!(f, "peer {name}"),
         }
     }
 }

@@ -10,7 +10,7 @@ use agent_core::acl::enforcement::{is_bootstrapped, record_upgrade};
 use agent_core::level::ACLS;
 use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
-use agent_endpoints::acl::{PrimaryOverWan, make_configured};
+use agent_endpoints::acl::{PrimaryOverWan, create_configured_token};
 use agent_endpoints::read::{Consistency, barrier};
 use agent_http::message::ApiError;
 use agent_runtime::durable_file::replace_secret;
@@ -65,7 +65,7 @@ impl AclStartup {
         loop {
             // A restored snapshot may be from before ACLs were enabled.
             let restored = api.store.watch(&[Topic::Everything]);
-            while let Err(error) = make_configured(&api).await {
+            while let Err(error) = create_configured_token(&api).await {
                 tracing::debug!(%error, "could not install the initial management token; retrying");
                 sleep(RETRY).await;
             }

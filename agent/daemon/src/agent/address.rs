@@ -48,7 +48,7 @@ async fn next_after(given: &Parsed, current: IpAddr) -> IpAddr {
 /// What others would be told by an agent that starts now.
 async fn by_now(given: &Parsed) -> Option<IpAddr> {
     let given = given.clone();
-    tokio::task::spawn_blocking(move || config::address_by_now(&given)).await.ok().flatten()
+    tokio::task::spawn_blocking(move || config::current_advertise_address(&given)).await.ok().flatten()
 }
 
 /// Whether an address is none of this host's.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use agent_cluster::ca::joining;
-use agent_cluster::ca::kept::KeptCertificate;
+use agent_cluster::ca::kept::CertificateFile;
 use agent_cluster::gossip::{self, GossipHandle, RetryJoin, retry_join};
 use agent_compat::goflag::Parsed;
 use agent_local::checks::SystemProber;
@@ -65,7 +65,7 @@ fn prepare(given: &Parsed, name: &str) -> Result<(Loaded, Runtime, LogStream), S
     }
     let mut loaded = config::load(given).map_err(|error| error.to_string())?;
     if loaded.config.limits.memory_bytes_max.is_some()
-        && let Err(error) = reexec::with_memory_given_back()
+        && let Err(error) = reexec::with_eager_memory_release()
     {
         let warning = format!(
             "limits.memory: could not restart with tuned allocator settings, so freed memory is returned to \
@@ -116,13 +116,13 @@ enum End {
 }
 
 async fn live(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -> End {
-    lead_a_life(given, loaded, name, log).await.unwrap_or_else(|error| {
+    run_agent(given, loaded, name, log).await.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
         End::Stopped
     })
 }
 
-async fn lead_a_life(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -> Result<End, String> {
+async fn run_agent(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -> Result<End, String> {
     let Loaded { config, warnings, definitions, watches, templates } = loaded;
     let manager = ServiceManager::from_environment()?;
     let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
@@ -194,7 +194,7 @@ async fn lead_a_life(given: Parsed, loaded: Loaded, name: &str, log: &LogStream)
 
 /// Joins as soon as somebody answers; resolves only when that has failed for good, which it has not without a network.
 async fn join_in_time(pool: GossipHandle, wanted: RetryJoin, has_no_network: bool) -> &'static str {
-    match retry_join::keep_joining(pool, wanted).await {
+    match retry_join::maintain_membership(pool, wanted).await {
         Err(reason) if !has_no_network => reason,
         Ok(()) | Err(_) => std::future::pending().await,
     }
@@ -241,13 +241,13 @@ async fn certificate(config: &Config, settings: &Settings, env: &Env) -> Result<
             None => Ok(None),
         };
     };
-    let kept = KeptCertificate::below(data_dir);
+    let kept = CertificateFile::below(data_dir);
     let (held, invitation) = (kept.load()?, &config.gossip.invitation);
     let (None, Some(invitation)) = (&held, invitation) else { return Ok(held) };
     let accepted = joining::accept(env, &settings.applicant(), invitation).await;
     let joining::Credentials { agent: issued, gossip_keys, .. } =
         accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
-    gossip::keep_keys(data_dir, &gossip_keys)?;
+    gossip::save_keyring(data_dir, &gossip_keys)?;
     kept.store(&issued)?;
     tracing::info!(datacenter = invitation.datacenter, "obtained an agent certificate");
     Ok(Some(issued))

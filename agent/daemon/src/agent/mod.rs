@@ -36,7 +36,7 @@ use agent_cluster::catalog::Catalog;
 use agent_cluster::gossip::{self, GossipHandle};
 use agent_cluster::load_shedding::LoadShedding;
 use agent_core::local::{Definitions, Input};
-use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns, SitesDns};
+use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns, WanDns};
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::plugin::fetch::Fetcher;
 use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions};
@@ -157,8 +157,8 @@ fn addresses(listeners: &[Box<dyn Listener>]) -> Vec<ListenAddress> {
 
 /// Access control, with the tokens that were set by the API in an earlier life.
 async fn access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
-    let kept = match settings.access.tokens_folder() {
-        Some(folder) => spawn_blocking(move || AgentTokens::kept_in(&folder)).await.unwrap_or_default(),
+    let kept = match settings.access.tokens_directory() {
+        Some(folder) => spawn_blocking(move || AgentTokens::load_from(&folder)).await.unwrap_or_default(),
         None => AgentTokens::default(),
     };
     let place = (settings.identity.datacenter.as_str(), settings.identity.node_name.as_str());
@@ -386,9 +386,9 @@ impl Agent {
 }
 
 /// A task that is ended when this is dropped, like those of a [`JoinSet`].
-struct EndsWithUs(JoinHandle<()>);
+struct AbortOnDropTask(JoinHandle<()>);
 
-impl EndsWithUs {
+impl AbortOnDropTask {
     async fn ended(mut self) {
         if let Err(error) = (&mut self.0).await
             && error.is_panic()
@@ -398,7 +398,7 @@ impl EndsWithUs {
     }
 }
 
-impl Drop for EndsWithUs {
+impl Drop for AbortOnDropTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -406,7 +406,7 @@ impl Drop for EndsWithUs {
 
 async fn listen(settings: &Settings, env: &Env) -> Result<Vec<Box<dyn Listener>>, AgentError> {
     let mut listeners = listen_on("HTTP", &settings.http, settings, env).await?;
-    if let Some(address) = settings.http_besides {
+    if let Some(address) = settings.http_extra_loopback {
         match env.network.listen(&ListenAddress::Tcp(address)).await {
             Ok(listener) => listeners.push(listener),
             Err(error) => do_without("HTTP", address, &error),
@@ -459,12 +459,12 @@ async fn start_dns(
     let source = match prepared {
         Prepared::Server(prepared) => agent_dns::Source::Here(
             Arc::clone(&prepared.store),
-            Some(Arc::new(SitesDns(Arc::clone(&prepared.wan), Arc::clone(access)))),
+            Some(Arc::new(WanDns(Arc::clone(&prepared.wan), Arc::clone(access)))),
         ),
         Prepared::Client(parts) => agent_dns::Source::Servers(Arc::new(ServersDns(Arc::clone(&parts.servers)))),
     };
     let mut addresses = settings.dns_addresses.clone();
-    if let Some(address) = settings.dns_besides {
+    if let Some(address) = settings.dns_extra_loopback {
         match TcpListener::bind(address).await {
             Ok(_) => addresses.push(address),
             Err(error) => do_without("DNS", address, &error),
@@ -526,6 +526,6 @@ async fn start_local(
     .await
     .map_err(AgentError::Definitions)?;
     // Nobody sees the API before: whoever asks it sees every definition.
-    running.tasks.spawn(EndsWithUs(sync).ended());
+    running.tasks.spawn(AbortOnDropTask(sync).ended());
     Ok(local)
 }

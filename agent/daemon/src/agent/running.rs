@@ -44,7 +44,7 @@ impl Running {
 
     /// Starts the loops that the settings ask for.
     pub fn run_configured(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
-        self.keep_below(settings.memory_bytes_max, api, dns);
+        self.enforce_limit(settings.memory_bytes_max, api, dns);
         self.send_metrics(settings.collectors.clone(), api);
         self.follow_containers(&settings.containers, &api.local);
         if let (Some(backup), Api::Server(server)) = (&settings.backup, &**api) {
@@ -56,9 +56,9 @@ impl Running {
     }
 
     /// Keeps memory below a limit, if there is one.
-    fn keep_below(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
+    fn enforce_limit(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
         if let Some(limit_bytes) = limit_bytes {
-            self.tasks.spawn(keep_below(limit_bytes, Arc::clone(api), dns.forgetting(), self.until_stopped()));
+            self.tasks.spawn(enforce_limit(limit_bytes, Arc::clone(api), dns.cache_evictor(), self.until_stopped()));
         }
     }
 
@@ -109,10 +109,10 @@ impl Running {
     }
 }
 
-async fn keep_below(limit_bytes: u64, api: Arc<Api>, forget_dns: impl Fn(), stopped: impl Future<Output = ()>) {
+async fn enforce_limit(limit_bytes: u64, api: Arc<Api>, forget_dns: impl Fn(), stopped: impl Future<Output = ()>) {
     tokio::select! {
         biased;
         () = stopped => {}
-        () = memory::keep_below(limit_bytes, &api, forget_dns) => {}
+        () = memory::enforce_limit(limit_bytes, &api, forget_dns) => {}
     }
 }

@@ -239,7 +239,7 @@ async fn link_sites(api: Arc<ServerApi>, tls: Arc<AgentTls>, serve: Arc<dyn rpc:
     let store = Arc::clone(&api.store);
     let deps = wan::Deps {
         tls,
-        sites: Arc::new(move || store.read(State::site_authorities)),
+        sites: Arc::new(move || store.read(State::datacenter_cas)),
         store: Arc::clone(&api.store),
         gossip: api.gossip.clone(),
         serve,

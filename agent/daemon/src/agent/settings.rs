@@ -20,7 +20,7 @@ use agent_core::local::{self, Definitions, ScriptPolicy};
 use agent_core::replication::keys::Rule;
 use agent_core::state::tables::{AutopilotConfig, Node};
 use agent_dns::EncryptedAddresses;
-use agent_endpoints::{Adjustable, AgentIdentity, Limits, Ui};
+use agent_endpoints::{AgentIdentity, Limits, ReloadableSettings, Ui};
 use agent_local::persist::Persist;
 use agent_local::plugin::HostOptions;
 use agent_raft::Timing;
@@ -42,11 +42,11 @@ pub struct Settings {
     /// HTTP API limits and settings.
     pub limits: Limits,
     /// The HTTP API settings that a reload can change.
-    pub adjustable: Adjustable,
+    pub adjustable: ReloadableSettings,
     /// Where the HTTP API listens.
     pub http: Vec<ListenAddress>,
     /// An additional HTTP address, bound if possible.
-    pub http_besides: Option<SocketAddr>,
+    pub http_extra_loopback: Option<SocketAddr>,
     /// The HTTPS listen addresses.
     pub https: Vec<ListenAddress>,
     /// The HTTPS certificates.
@@ -60,7 +60,7 @@ pub struct Settings {
     /// Where DNS listens; empty switches it off.
     pub dns_addresses: Vec<SocketAddr>,
     /// An additional DNS address, bound if possible.
-    pub dns_besides: Option<SocketAddr>,
+    pub dns_extra_loopback: Option<SocketAddr>,
     /// Where DNS listens for encrypted questions.
     pub encrypted_dns: EncryptedAddresses,
     /// How DNS answers.
@@ -155,7 +155,7 @@ fn shown(config: &Config) -> Map<String, Value> {
 impl Settings {
     /// What is copied from other datacenters.
     pub(super) fn replication(&self) -> Replication {
-        Replication::new(self.replicate.clone(), self.access.copied_from(), self.entries_from())
+        Replication::new(self.replicate.clone(), self.access.replicated_from(), self.entries_from())
     }
 
     /// The datacenter that has the configuration entries of all, if this is another one with a service mesh. Where access control is on, that one
@@ -186,14 +186,14 @@ impl Settings {
             access: AccessSettings { data_dir: config.data_dir.clone(), ..config.access.clone() },
             adjustable: adjustable(&config.identity.node_meta, config.limits.http_conns_per_client_max),
             http: config.network.http.clone(),
-            http_besides: config.network.http_besides,
+            http_extra_loopback: config.network.http_extra_loopback,
             https: config.network.https.clone(),
             https_tls: config.https_tls.clone(),
             agent_tls: config.agent_tls.clone(),
             issued: None,
             unix_sockets: config.unix_sockets.clone(),
             dns_addresses: config.network.dns.clone(),
-            dns_besides: config.network.dns_besides,
+            dns_extra_loopback: config.network.dns_extra_loopback,
             encrypted_dns: config.network.encrypted_dns.clone(),
             dns: config.dns.clone(),
             rpc_address: SocketAddr::new(config.network.advertise, rpc_port),
@@ -258,16 +258,16 @@ impl Settings {
         let node = Node { id: node_id.to_owned(), name: node_name.to_owned(), address, ..Node::default() };
         Settings {
             limits: Limits::default(),
-            adjustable: Adjustable::default(),
+            adjustable: ReloadableSettings::default(),
             http: vec![ListenAddress::Tcp(http)],
             unix_sockets: UnixSockets::default(),
-            http_besides: None,
+            http_extra_loopback: None,
             https: Vec::new(),
             https_tls: PortTlsSettings::default(),
             agent_tls: AgentTlsSettings::default(),
             issued: None,
             dns_addresses: Vec::new(),
-            dns_besides: None,
+            dns_extra_loopback: None,
             encrypted_dns: EncryptedAddresses::default(),
             dns: DnsConfig::default(),
             rpc_address: SocketAddr::from((Ipv4Addr::LOCALHOST, 8300)),
@@ -374,9 +374,12 @@ pub(super) fn node_meta(written: &BTreeMap<String, String>) -> BTreeMap<String, 
 }
 
 /// Of the configuration what the API takes while it runs; no connections at all stands for no limit.
-pub(super) fn adjustable(node_meta_written: &BTreeMap<String, String>, conns_per_client_max: usize) -> Adjustable {
+pub(super) fn adjustable(
+    node_meta_written: &BTreeMap<String, String>,
+    conns_per_client_max: usize,
+) -> ReloadableSettings {
     let connections_per_client_max = if conns_per_client_max == 0 { usize::MAX } else { conns_per_client_max };
-    Adjustable { meta: node_meta(node_meta_written), connections_per_client_max }
+    ReloadableSettings { meta: node_meta(node_meta_written), connections_per_client_max }
 }
 
 fn limits(config: &Config) -> Limits {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_core::local::sidecar::PROXY;
 use agent_endpoints::own_api::OwnApi;
 use agent_local::sync::LocalHandle;
-use agent_proxy::{Proxied, run};
+use agent_proxy::{ProxySpec, run};
 use agent_runtime::env::Env;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The configuration and token with which a proxy was started.
-type Begun = (Proxied, String);
+type Begun = (ProxySpec, String);
 
 /// Runs the proxies for as long as it is polled.
 pub async fn supervise(local: LocalHandle, api: OwnApi, env: Env) {
@@ -31,7 +31,7 @@ pub async fn supervise(local: LocalHandle, api: OwnApi, env: Env) {
         let proxies = view.services.values().filter(|known| known.service.kind == PROXY);
         let wanted: BTreeMap<&str, Begun> = proxies
             .map(|known| {
-                let what = Proxied::new(&known.service.address, known.service.port, &known.service.proxy_json);
+                let what = ProxySpec::new(&known.service.address, known.service.port, &known.service.proxy_json);
                 (known.service.id.as_str(), (what, known.token.clone()))
             })
             .collect();

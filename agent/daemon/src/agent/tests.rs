@@ -67,7 +67,7 @@ async fn an_address_that_nobody_asked_for_may_be_taken() {
     let free = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     for (besides, listeners) in [(taken, 1), (free, 2)] {
         let alone = Settings::alone("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
-        let settings = Settings { http_besides: besides, dns_besides: besides, ..alone };
+        let settings = Settings { http_extra_loopback: besides, dns_extra_loopback: besides, ..alone };
         let parts = Parts {
             disks: Arc::new(SystemDisks::default()),
             prober: Arc::new(SystemProber::default()),

@@ -137,7 +137,7 @@ fn carry_out(
         (Err(goflag::FlagError::Help), _) => Failure::new(goflag::usage_after_error(&table).trim_end()),
         (Err(error), _) => {
             let message = format!("{error}\n{}", goflag::usage_after_error(&table).trim_end());
-            Failure { message, code: command.wrong_flags }
+            Failure { message, code: command.flag_error_code }
         }
         (Ok(_), None) => Failure::new(help),
     };

@@ -32,7 +32,7 @@ pub const COMMANDS: &[Command] = &[
         http: Http::Servers,
         namespaced: true,
         flags: &[FlagSpec::value("id", "string", "ID of the service.")],
-        wrong_flags: 1,
+        flag_error_code: 1,
         run: Some(deregister),
     },
     Command {
@@ -54,7 +54,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::pair("tagged-address", "A tagged address as name=host:port. May be given several times.")
                 .repeated(),
         ],
-        wrong_flags: 1,
+        flag_error_code: 1,
         run: Some(register),
     },
 ];

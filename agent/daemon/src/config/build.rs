@@ -11,7 +11,7 @@ use std::time::Duration;
 use agent_api::definition;
 use agent_compat::cidr::Cidr;
 use agent_compat::duration;
-use agent_compat::go::{error_list, uuid_fault};
+use agent_compat::go::{error_list, uuid_error};
 use agent_core::dns::DnsConfig;
 use agent_core::dns::config::{RecursorStrategy, SoaConfig};
 use agent_core::state::tables::AutopilotConfig;
@@ -90,7 +90,7 @@ pub(super) fn config(
     // Nothing goes by these, but a mistake is one all the same.
     reader.duration("dns_config.max_stale", 0);
     reader.duration("telemetry.prometheus_retention_time", 0);
-    network.http_besides = network.http_besides.filter(|address| may_write(&http, address));
+    network.http_extra_loopback = network.http_extra_loopback.filter(|address| may_write(&http, address));
     reader.finish()?;
     let data_dir = path(document, "data_dir");
     if data_dir.is_none() && !dev {
@@ -481,7 +481,7 @@ fn name_warning(name: &str) -> Option<String> {
 
 fn node_id(document: &Document) -> Result<Option<String>, ConfigError> {
     let Some(text) = document.text("node_id").filter(|text| !text.is_empty()) else { return Ok(None) };
-    match uuid_fault(text) {
+    match uuid_error(text) {
         None => Ok(Some(text.to_ascii_lowercase())),
         Some(fault) => Err(ConfigError::new(format!("failed to setup node ID: specified NodeID is invalid: {fault}"))),
     }

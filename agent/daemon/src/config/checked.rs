@@ -137,11 +137,11 @@ pub struct NetworkConfig {
     /// The HTTP API with TLS; empty when it is off.
     pub https: Vec<ListenAddress>,
     /// The IPv6 loopback address for HTTP, bound if possible; `None` if addresses are configured explicitly.
-    pub http_besides: Option<SocketAddr>,
+    pub http_extra_loopback: Option<SocketAddr>,
     /// DNS over UDP and TCP; empty when it is off.
     pub dns: Vec<SocketAddr>,
-    /// As [`NetworkConfig::http_besides`].
-    pub dns_besides: Option<SocketAddr>,
+    /// As [`NetworkConfig::http_extra_loopback`].
+    pub dns_extra_loopback: Option<SocketAddr>,
     /// DNS over TLS, HTTPS and QUIC.
     pub encrypted_dns: EncryptedAddresses,
     /// Port numbers.

@@ -125,7 +125,7 @@ pub fn load(given: &Parsed) -> Result<Loaded, ConfigError> {
 
 /// The address that others would be told by an agent that is started now, unless that or one it needs is still a fallback.
 /// Whoever began without a network asks this until there is one.
-pub(crate) fn address_by_now(given: &Parsed) -> Option<IpAddr> {
+pub(crate) fn current_advertise_address(given: &Parsed) -> Option<IpAddr> {
     if agent_core::host_address::is_offline(&interfaces::candidates(&interfaces::all())) {
         return None;
     }

@@ -63,7 +63,8 @@ pub(super) fn config(
         let address = SocketAddr::new(OTHER_LOOPBACK, port?);
         (!is_written && host.iter().any(|found| found.address == OTHER_LOOPBACK)).then_some(address)
     };
-    let (http_besides, dns_besides) = (besides("addresses.http", ports.http), besides("addresses.dns", ports.dns));
+    let (http_extra_loopback, dns_extra_loopback) =
+        (besides("addresses.http", ports.http), besides("addresses.dns", ports.dns));
     let missed = fallbacks.warning();
     let is_fallback = is_fallback || missed.is_some();
     warnings.extend(missed);
@@ -73,9 +74,9 @@ pub(super) fn config(
         is_fallback,
         http,
         https,
-        http_besides,
+        http_extra_loopback,
         dns,
-        dns_besides,
+        dns_extra_loopback,
         encrypted_dns,
         ports,
     })

@@ -185,7 +185,7 @@ fn a_wrong_copy_is_refused_by_its_place() {
     for (rule, why) in [
         (r#"datacenter = "dc2" source = "a" exclude = "b""#, "invalid type: string \"b\", expected a sequence"),
         (r#"datacenter = "dc2" sorce = "b""#, "unknown field `sorce`, expected one of `datacenter`, `source`,"),
-        (r#"datacenter = "dc1" source = "a""#, "name the other data centre that the keys come from"),
+        (r#"datacenter = "dc1" source = "a""#, "must name the source datacenter, which cannot be the local one"),
     ] {
         let refusal = refusal(&format!("replicate {{ {rule} }}"));
         assert!(refusal.contains("replicate[0]") && refusal.contains(why), "{refusal}");
@@ -200,7 +200,7 @@ fn a_service_that_asks_for_a_proxy_keeps_no_other_from_being_served() {
     let loaded = finish(&document, false, &[], Vec::new()).expect("valid values");
     assert_eq!(loaded.definitions.services.len(), 2);
     let [proxy, duration] = &loaded.warnings[..] else { panic!("two warnings, not {:?}", loaded.warnings) };
-    assert!(proxy.contains(r#"without the proxy of sidecar_service: "web""#), "{proxy}");
+    assert!(proxy.contains(r#"without a sidecar proxy: "web""#), "{proxy}");
     assert!(duration.contains(r#""web": ttl = 30 has no unit"#), "{duration}");
 }
 
@@ -269,7 +269,10 @@ fn localhost_is_both_loopback_addresses_unless_addresses_are_written() {
     let (v4, v6) = (["127.0.0.1"], ["127.0.0.1", "::1"]);
     let besides = |hcl: &str, host: &[&str]| {
         let network = on_host(hcl, host).0.network;
-        (network.http_besides.map(|found| found.to_string()), network.dns_besides.map(|found| found.to_string()))
+        (
+            network.http_extra_loopback.map(|found| found.to_string()),
+            network.dns_extra_loopback.map(|found| found.to_string()),
+        )
     };
     let (http, dns) = (Some("[::1]:8500".to_owned()), Some("[::1]:8600".to_owned()));
     assert_eq!(besides("", &v6), (http.clone(), dns.clone()));

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use agent_compat::go::uuid_fault;
+use agent_compat::go::uuid_error;
 use agent_core::acl::enforcement::{BOOTSTRAP_ID, is_bootstrapped};
 use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
 use agent_core::level::ACLS;
@@ -55,7 +55,7 @@ async fn make(api: &ServerApi, secret: &str, about: &str, reset: Index) -> Resul
 ///
 /// # Errors
 /// It can't be written yet.
-pub async fn make_configured(api: &ServerApi) -> Result<(), ApiError> {
+pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
     barrier(api, Consistency::Default).await?;
     let secret = &api.access.settings.first_secret.0;
     if secret.is_empty() || secret == ANONYMOUS_SECRET {
@@ -75,7 +75,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     enabled(api)?;
     if !api.access.settings.first_secret.0.is_empty() {
         // The caller must not get ahead of the configured token.
-        make_configured(api).await?;
+        create_configured_token(api).await?;
     }
     let primary = &api.access.settings.primary;
     if !primary.is_empty() && api.access.holds(&api.store) && !api.store.read(is_bootstrapped) {
@@ -84,14 +84,14 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     }
     // An older leader does not know the question; who writes says that it is in the way.
     if api.levels.reached(ACLS)
-        && let Some(answer) = Box::pin(api.by_leader(request)).await
+        && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
     {
         return answer;
     }
     let body = if request.body.trim_ascii().is_empty() { Ok(json!({})) } else { first_value(&request.body) };
     let body = body.map_err(|reason| bad_request(format!("Request decode failed: {reason}")))?;
     let wanted = text_of(&body, "BootstrapSecret");
-    if !wanted.is_empty() && uuid_fault(wanted).is_some() {
+    if !wanted.is_empty() && uuid_error(wanted).is_some() {
         return Err(bad_request("BootstrapSecret is not a valid UUID"));
     }
     let file = api.access.settings.reset_file();

@@ -31,7 +31,7 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 
-pub use bootstrap::make_configured;
+pub use bootstrap::create_configured_token;
 pub(super) use replication::belongs_to;
 pub(super) use replication::news_of;
 pub use secondary::PrimaryOverWan;

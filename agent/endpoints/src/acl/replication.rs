@@ -59,7 +59,7 @@ pub(super) async fn progress(api: &ServerApi, request: &Request) -> Result<Respo
 /// The data centre that a written token, policy or role belongs to, if that is another one. New ones belong to the primary data
 /// centre, unless they are tokens for this one alone; known ones to where they come from.
 pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
-    let primary = api.access.settings.copied_from().filter(|_| !request.is_from_site)?;
+    let primary = api.access.settings.replicated_from().filter(|_| !request.is_remote_origin)?;
     let family = request.path.trim_start_matches("/v1/acl/").split('/').next()?;
     let collection = match family {
         "token" => Collection::AclToken,

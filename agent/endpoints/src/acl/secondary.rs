@@ -10,7 +10,7 @@ use agent_core::acl::resolve::{Place, resolve};
 use agent_core::replication::records::is_local;
 use agent_core::state::Command;
 use agent_core::state::tables::{Collection, Index};
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::BoxFuture;
@@ -45,7 +45,8 @@ impl PrimaryOverWan {
         let uri = format!("/v1/internal/acl/resolve?{query}").parse().ok()?;
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).ok()?;
         let request = Request { authorizer: Authorizer::new(secret.to_owned()), ..request };
-        let response = api.wan.http(Far::Site(&api.access.settings.primary), &request, is_cached).await.ok()?;
+        let response =
+            api.wan.http(RemoteTarget::Site(&api.access.settings.primary), &request, is_cached).await.ok()?;
         match response.status {
             StatusCode::OK => {
                 let body = response.body.whole_within(RULES_BYTES_MAX).await.ok()?;
@@ -78,7 +79,9 @@ pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) ->
 /// # Errors
 /// 400 for a local token, whose policies this datacenter would not have.
 pub fn delegated_to<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<&'a str>, ApiError> {
-    let Some(primary) = api.access.settings.resolved_at().filter(|_| !request.is_from_site) else { return Ok(None) };
+    let Some(primary) = api.access.settings.resolved_at().filter(|_| !request.is_remote_origin) else {
+        return Ok(None);
+    };
     let (collection, id) = match request.path.trim_start_matches("/v1/acl/") {
         "token/self" | "logout" => {
             return Ok(api.access.is_of_primary(&api.store, request.authorizer.token()).then_some(primary));

@@ -3,7 +3,7 @@
 use agent_api::definition::Fields;
 use agent_cluster::acl::UnknownToken;
 use agent_compat::duration;
-use agent_compat::go::{parse_time, uuid_fault};
+use agent_compat::go::{parse_time, uuid_error};
 use agent_core::acl::record::Record;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, UnixMs};
@@ -92,7 +92,7 @@ fn new_id(api: &ServerApi, given: String, what: &str) -> Result<String, ApiError
     if given.is_empty() {
         return Ok(api.env.uuid());
     }
-    if uuid_fault(&given).is_some() {
+    if uuid_error(&given).is_some() {
         return Err(TOKEN.invalid(format!("{what} is not a valid UUID")));
     }
     if given.starts_with(RESERVED) {

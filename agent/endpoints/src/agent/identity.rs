@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::routes::{Route, route};
 use crate::view::{CoordinateView, MemberView};
-use crate::{Adjustable, AgentIdentity, Api};
+use crate::{AgentIdentity, Api, ReloadableSettings};
 
 /// Lictor's own version; [`API_VERSION`] is the one clients decide by.
 const LICTOR_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -86,7 +86,7 @@ fn serf_address(identity: &AgentIdentity) -> String {
     }
 }
 
-fn debug_config(api: &Api, adjustable: &Adjustable) -> Value {
+fn debug_config(api: &Api, adjustable: &ReloadableSettings) -> Value {
     let identity = &api.identity;
     let mut config = json!({
         "ACLsEnabled": api.access.settings.enabled,

@@ -7,7 +7,7 @@
 //! | `auto_encrypt`, with `node:write` if ACLs are enabled | a client, and optionally an HTTPS certificate |
 
 use agent_cluster::acl::DENIED;
-use agent_cluster::ca::{EnrolAnswer, EnrolRequest, Invited, Renewed, names, validity};
+use agent_cluster::ca::{EnrolRequest, EnrolResponse, Invited, Renewed, names, validity};
 use agent_cluster::gossip::encode_key;
 use agent_core::acl::{Access, Resource};
 use agent_core::ca::enrollment::{AlternativeNames, Refusal, check_node_name, invite, readmit};
@@ -34,7 +34,7 @@ enum Credential {
     AutoEncrypt,
 }
 
-/// Answers an [`EnrolRequest`] with an [`EnrolAnswer`].
+/// Answers an [`EnrolRequest`] with an [`EnrolResponse`].
 ///
 /// # Errors
 /// Why there is no certificate, for the log of the applicant.
@@ -73,14 +73,14 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
     let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
     let certificate = signer.sign(&public_key, &names, validity)?;
     tracing::info!(node = request.node, server = request.server, ?credential, "issued a certificate");
-    let answer = EnrolAnswer { certificate, authority: authority.certificate, gossip_keys, https_chain };
+    let answer = EnrolResponse { certificate, authority: authority.certificate, gossip_keys, https_chain };
     serde_json::to_vec(&answer).map_err(|error| error.to_string())
 }
 
 /// The CA for a request. A client pins its CA, so it renews with that one even after a restore has replaced it.
 fn issuer(state: &State, request: &EnrolRequest) -> Option<agent_core::ca::enrollment::Authority> {
     let chain = request.renewal.as_ref().map_or("", |renewed| &renewed.certificate);
-    let former = state.former_authorities().into_iter().find(|former| chain.ends_with(&former.certificate));
+    let former = state.former_cas().into_iter().find(|former| chain.ends_with(&former.certificate));
     former.or_else(|| state.authority())
 }
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::ca::kept::KeptCertificate;
+use agent_cluster::ca::kept::CertificateFile;
 use agent_cluster::ca::{half_of, names, validity};
 use agent_core::ca::enrollment::{AUTHORITY_ID, Authority};
 use agent_core::state::State;
@@ -116,7 +116,7 @@ async fn certify(api: &ServerApi, tls: &AgentTls, authority: &Authority) -> Resu
     let current_ca = &authority.certificate;
     let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
     // After a restore, some agents know only the CA that it replaced. So does a follower that has not applied it yet.
-    for former in api.store.read(State::former_authorities) {
+    for former in api.store.read(State::former_cas) {
         let cross_signer = issue::Authority::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
         chain.push_str(&cross_signer.cross_sign(&signer, validity)?);
         chain.push_str(&former.certificate);
@@ -134,6 +134,6 @@ async fn certify(api: &ServerApi, tls: &AgentTls, authority: &Authority) -> Resu
     Ok(())
 }
 
-fn certificate_file(api: &ServerApi) -> Option<KeptCertificate> {
-    api.access.settings.data_dir.as_deref().map(KeptCertificate::for_server)
+fn certificate_file(api: &ServerApi) -> Option<CertificateFile> {
+    api.access.settings.data_dir.as_deref().map(CertificateFile::for_server)
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_cluster::gossip::roster;
-use agent_core::ca::enrollment::{Refusal, invite, trust_site};
+use agent_core::ca::enrollment::{Refusal, invite, trust_datacenter};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::document::Content;
 use agent_core::state::tables::Collection;
@@ -36,15 +36,15 @@ pub async fn admit(
     loop {
         let known = api.store.read(|state| state.invitation(invitation)).ok_or(Refusal::Unknown.to_string())?;
         let now_ms = api.env.clock.wall_ms();
-        let used = known.content.known.redeem_for_site(&secret, Digest::of(authority), now_ms);
+        let used = known.content.known.redeem_for_datacenter(&secret, Digest::of(authority), now_ms);
         let encoded = STANDARD.encode(authority);
         let Some(used) = used.map_err(|refusal| refusal.to_string())? else {
             // A used invitation admits only further servers of the same datacenter, not the same CA under another name.
-            let is_same = api.store.read(|state| state.site_authorities().get(datacenter) == Some(&encoded));
+            let is_same = api.store.read(|state| state.datacenter_cas().get(datacenter) == Some(&encoded));
             return if is_same { Ok(()) } else { Err(Refusal::Used.to_string()) };
         };
         let used = invite(invitation, &Content { known: used, ..known.content }, known.index);
-        let ops = vec![trust_site(datacenter, encoded), used];
+        let ops = vec![trust_datacenter(datacenter, encoded), used];
         let applied = api.write(Command::Documents(ops)).await.map_err(|error| error.to_string())?;
         match applied.reply {
             Reply::Bool(false) => barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?,
@@ -79,7 +79,7 @@ pub async fn prepare(api: Arc<ServerApi>, tls: Arc<AgentTls>) {
 async fn until_sibling_is_linked(api: &ServerApi) {
     loop {
         let roster = api.gossip.roster();
-        if !roster::linked_servers(&roster, &api.identity.datacenter).is_empty() {
+        if !roster::federated_servers(&roster, &api.identity.datacenter).is_empty() {
             return;
         }
         api.gossip.roster_changed(roster.version).await;
@@ -90,7 +90,7 @@ async fn until_invited(api: &ServerApi) {
     loop {
         let changed =
             api.store.watch(&[Topic::documents(Collection::Authority), Topic::documents(Collection::Invitation)]);
-        if api.store.read(|state| state.has_sites(api.env.clock.wall_ms())) {
+        if api.store.read(|state| state.has_remote_clusters(api.env.clock.wall_ms())) {
             return;
         }
         changed.await;

@@ -6,7 +6,7 @@
 use agent_api::definition::{
     DecodeError, Fields, Proxy, Source, decode_meta, milliseconds, tagged_addresses, validate_proxy,
 };
-use agent_compat::go::uuid_fault;
+use agent_compat::go::uuid_error;
 use agent_core::state::Command;
 use agent_core::state::command::Register;
 use agent_core::state::tables::{Check, CheckDefinition, Node, Service, Status, Weights};
@@ -157,7 +157,7 @@ fn validate_node(node: &Node, skip_node_update: bool) -> Result<(), BodyError> {
     if node.id.is_empty() {
         return Ok(());
     }
-    uuid_fault(&node.id).map_or(Ok(()), |fault| Err(refused(format!("Bad node ID: {fault}"))))
+    uuid_error(&node.id).map_or(Ok(()), |fault| Err(refused(format!("Bad node ID: {fault}"))))
 }
 
 /// A service right in shape, not judged yet.

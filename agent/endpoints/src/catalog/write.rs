@@ -35,10 +35,10 @@ async fn write(api: &ServerApi, request: &Request, write: CatalogWrite) -> Resul
     check_namespace(request)?;
     let CatalogWrite { command, datacenter } = write;
     if !datacenter.is_empty() && !datacenter.eq_ignore_ascii_case(&api.identity.datacenter) {
-        if request.is_from_site {
+        if request.is_remote_origin {
             return Err(no_path_to_datacenter());
         }
-        return api.by_site(&datacenter, request).await;
+        return api.forward_to_datacenter(&datacenter, request).await;
     }
     api.write_as(request, command).await?;
     Ok(Response::json(request, api.limits.pretty, &true))

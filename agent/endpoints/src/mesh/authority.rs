@@ -80,8 +80,9 @@ fn seconds(at_ms: UnixMs) -> String {
 /// A root as Consul shows it.
 fn view(root: &Root, kept: &Kept) -> Value {
     let marks = marks(&root.certificate).ok();
-    let of =
-        |part: fn(&agent_tls::issue::mesh::Marks) -> &String| marks.as_ref().map_or("", |marks| part(marks).as_str());
+    let of = |part: fn(&agent_tls::issue::mesh::CertificateIds) -> &String| {
+        marks.as_ref().map_or("", |marks| part(marks).as_str())
+    };
     let vouched = if root.vouched.is_empty() { Value::Null } else { json!([root.vouched]) };
     json!({
         "ID": of(|marks| &marks.id), "Name": "Consul CA Root Cert", "SerialNumber": root.serial,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_cluster::wan::PEER_PARAMETERS;
 use agent_core::mesh::Entry;
 use agent_core::state::tables::{Collection, Index};
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::{Content, names};
@@ -32,7 +32,7 @@ pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
             "there is no peer {peer:?}: list the peers with `lictor peering list`"
         )));
     }
-    let mut response = api.by_far(Far::Peer(peer), request).await?;
+    let mut response = api.forward_to_remote(RemoteTarget::Peer(peer), request).await?;
     // The token may have lost permissions while the peer held a blocking query.
     identify(api, request, route).await?;
     authorize(request)?;
@@ -65,7 +65,7 @@ pub async fn answer(
     let topics = [Topic::document(Collection::ConfigEntry, &Entry::id("exported-services", "default"))];
     loop {
         let changed = api.store.watch(&topics);
-        let (exports, rights) = api.store.read(|state| (state.exports_changed(), state.rights_of_peer(peer)));
+        let (exports, rights) = api.store.read(|state| (state.exports_changed(), state.peer_permissions(peer)));
         let mark = rights.mark;
         request.authorizer.limit(Ok(Some(Arc::new(rights))));
         if exports > seen {
@@ -76,7 +76,7 @@ pub async fn answer(
             answered = handler(api, request) => Some(answered?),
             () = changed => None,
         };
-        let is_same = api.store.read(|state| state.rights_of_peer(peer)).mark == mark;
+        let is_same = api.store.read(|state| state.peer_permissions(peer)).mark == mark;
         match answered {
             Some(mut response) if is_same => {
                 let index = index_of(&response).max(exports);

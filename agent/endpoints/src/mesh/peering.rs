@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_cluster::wan::PORT_IS_OFF;
+use agent_cluster::wan::PORT_DISABLED;
 use agent_core::peering::{
-    About, Admitted, DELETED, Introduction, Kept, PROTOCOL, Peer, Remote, Token, check_name, delete, put,
+    About, Admitted, DELETED, Kept, PROTOCOL, Peer, PeerHandshake, Remote, Token, check_name, delete, put,
 };
 use agent_core::plugin::digest::Digest;
 use agent_core::state::document::Content;
 use agent_core::state::tables::Collection;
 use agent_core::state::{Answer, State};
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{first_value, member_of, text_of};
@@ -101,7 +101,7 @@ fn known(api: &ServerApi, name: &str) -> (Content<Peer>, u64) {
 async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (body, name) = about_peer(request)?;
     if api.wan.port() == 0 {
-        return Err(ApiError::new(StatusCode::CONFLICT, PORT_IS_OFF));
+        return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
     }
     let external = member_of(&body, "ServerExternalAddresses").map(|list| serde_json::from_value(list.clone()));
     let external: Vec<String> = external
@@ -156,7 +156,7 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     let _ = trust_domain(api).await;
     let (mut content, index) = known(api, &name);
     let id = if content.known.id.is_empty() { api.env.uuid() } else { content.known.id };
-    let about = api.wan.come_to_peer(&token, &authority, &id).await;
+    let about = api.wan.redeem_peering_token(&token, &authority, &id).await;
     let about = about.map_err(ApiError::internal)?;
     content.known = Peer {
         id,
@@ -166,12 +166,12 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
         addresses: token.server_addresses,
         secret: None,
         meta: meta.unwrap_or(content.known.meta),
-        ..api.store.read(|state| state.peer_by_its_words(&name, about)).map_err(ApiError::internal)?
+        ..api.store.read(|state| state.validate_peer_info(&name, about)).map_err(ApiError::internal)?
     };
     if !write(api, vec![put(&name, &content, index)]).await? {
         return Err(super::overtaken());
     }
-    api.wan.until_linked(&name, LINK_TIME).await;
+    api.wan.until_peer_connected(&name, LINK_TIME).await;
     Ok(Response::json(request, api.limits.pretty, &json!({})))
 }
 
@@ -179,7 +179,7 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
 ///
 /// # Errors
 /// Why it has to stay out.
-pub async fn admit(api: &ServerApi, who: &Introduction) -> Result<String, String> {
+pub async fn admit(api: &ServerApi, who: &PeerHandshake) -> Result<String, String> {
     if api.limits.mesh.peering_disabled {
         return Err(PEERING_DISABLED.to_owned());
     }
@@ -198,7 +198,7 @@ pub async fn admit(api: &ServerApi, who: &Introduction) -> Result<String, String
 /// # Errors
 /// It can't be written down, or is another cluster's.
 pub async fn learn(api: &ServerApi, name: &str, about: About) -> Result<(), String> {
-    if let Some(change) = api.store.read(|state| state.learn_of_peer(name, about))? {
+    if let Some(change) = api.store.read(|state| state.update_peer_info(name, about))? {
         // Where another server was quicker, it has written the same.
         write(api, vec![change]).await.map_err(|error| error.to_string())?;
     }
@@ -239,7 +239,7 @@ async fn imported(api: &ServerApi, name: &str) -> Vec<String> {
     let asked = async {
         let uri = hyper::Uri::from_static("/v1/catalog/services?stale");
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).ok()?;
-        let response = api.wan.http(Far::Peer(name), &request, false).await.ok()?;
+        let response = api.wan.http(RemoteTarget::Peer(name), &request, false).await.ok()?;
         let names: BTreeMap<String, Value> = serde_json::from_slice(response.whole()).ok()?;
         Some(names.into_keys().collect())
     };

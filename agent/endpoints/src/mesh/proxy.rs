@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_compat::go::{encode_query, escape_path};
-use agent_core::wan::target::Far;
+use agent_core::wan::target::RemoteTarget;
 use agent_http::message::Request;
 use agent_http::message::authorize::{Access, Authorizer, DENIED, Resource};
 use agent_http::message::response::Content;
@@ -42,7 +42,7 @@ pub async fn open(
     let request =
         Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).map_err(|error| error.to_string())?;
     let authorizer = Authorizer::new(token.clone().into_owned());
-    let request = Request { authorizer, is_from_site: true, of_peer: peer, ..request };
+    let request = Request { authorizer, is_remote_origin: true, of_peer: peer, ..request };
     let env = api.env.clone();
     let response = respond_to_agent(api, request).await;
     let Content::Whole(body) = response.body else { return Err("unexpected streaming response".to_owned()) };
@@ -62,9 +62,13 @@ pub async fn open(
 ///
 /// # Errors
 /// The token is unknown or does not suffice; or there is no way to the proxy.
-pub async fn open_far(api: &ServerApi, to: Far<'_>, proxy: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, String> {
+pub async fn open_far(
+    api: &ServerApi,
+    to: RemoteTarget<'_>,
+    proxy: &ProxyAddress<'_>,
+) -> Result<Box<dyn Stream>, String> {
     let mut proxy = proxy.clone();
-    if matches!(to, Far::Peer(_)) {
+    if matches!(to, RemoteTarget::Peer(_)) {
         let rights = api.access.resolve(&api.store, &proxy.token).await.map_err(|error| error.to_string())?;
         if !rights.is_none_or(|known| known.rights.allows(Access::Read, Resource::Service(&proxy.service))) {
             return Err(DENIED.to_owned());

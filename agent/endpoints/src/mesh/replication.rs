@@ -35,7 +35,7 @@ async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 /// The primary datacenter, if the request changes an entry that it owns. It owns all entries except those created
 /// locally before replication began.
 pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
-    let primary = api.replication.entries_from().filter(|_| !request.is_from_site)?;
+    let primary = api.replication.entries_from().filter(|_| !request.is_remote_origin)?;
     let is_ours = about(api, request).is_some_and(|(kind, name)| {
         api.store.read(|state| Entry::find(state, kind, &name)).is_some_and(|entry| entry.source.is_empty())
     });

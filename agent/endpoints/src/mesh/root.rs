@@ -11,9 +11,9 @@ use agent_core::state::State;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::watch::Topic;
 use agent_http::message::ApiError;
-use agent_tls::issue::mesh::{check_root, common_name, root, vouch};
+use agent_tls::issue::mesh::{check_root, common_name, cross_sign_root, root};
 use agent_tls::issue::{Issued, Validity};
-use agent_tls::life_of;
+use agent_tls::validity_of;
 use serde_json::{Map, Value};
 
 use super::{overtaken, write};
@@ -87,7 +87,7 @@ pub(super) fn new_root(authority: &Authority, config: &Map<String, Value>, now_m
         (Some(_), None) => return Err(format!("{CERTIFICATE} needs its {KEY}")),
         (None, key) => root(&generated_name(authority, serial), domain, serial, key, validity)?,
     };
-    let (from_ms, until_ms) = life_of(&issued.certificate).ok_or("RootCert is not a valid PEM certificate")?;
+    let (from_ms, until_ms) = validity_of(&issued.certificate).ok_or("RootCert is not a valid PEM certificate")?;
     if until_ms <= now_ms {
         return Err(format!("{CERTIFICATE} expired at {}: supply a current certificate", time(until_ms)));
     }
@@ -98,7 +98,7 @@ pub(super) fn new_root(authority: &Authority, config: &Map<String, Value>, now_m
     let previous = authority.active().filter(|root| !root.private_key.is_empty() && now_ms < root.until_ms);
     let cross_signed = previous.map(|previous| {
         let previous = Issued { certificate: previous.certificate.clone(), key: previous.private_key.clone() };
-        vouch(&previous, &issued, domain, Validity { until_ms, ..validity })
+        cross_sign_root(&previous, &issued, domain, Validity { until_ms, ..validity })
     });
     Ok(Root {
         vouched: cross_signed.transpose()?.unwrap_or_default(),

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use agent_core::plugin::digest::Digest;
-use agent_core::plugin::signature::{self, Distrust, PublicKey};
+use agent_core::plugin::signature::{self, PublicKey, SignatureError};
 use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_core::state::tables::{Index, PluginVersion};
 use agent_http::message::Response;
@@ -32,7 +32,7 @@ pub enum FetchError {
     /// The servers have no such file.
     Missing(Digest),
     /// It is not to be run.
-    Distrusted(Digest, Distrust),
+    Distrusted(Digest, SignatureError),
 }
 
 impl fmt::Display for FetchError {

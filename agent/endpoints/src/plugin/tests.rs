@@ -94,19 +94,19 @@ async fn what_does_not_fit_is_refused_with_the_reason() {
     let put = |rest: &str| format!("PUT /v1/plugin/chunk/{other}{rest}");
     let long = vec![0; CHUNK_BYTES as usize + 1];
     let cases: [(String, &[u8], u16, &str); 10] = [
-        ("PUT /v1/plugin/chunk/x?offset=0&size=1".to_owned(), b"x", 400, "\"x\" is not a digest: write sha256: and"),
+        (
+            "PUT /v1/plugin/chunk/x?offset=0&size=1".to_owned(),
+            b"x",
+            400,
+            "\"x\" is not a digest: expected \"sha256:\" followed by",
+        ),
         (put("?offset=0"), b"x", 400, "the parameter size is missing"),
         (put("?offset=a&size=1"), b"x", 400, "the parameter offset is not a number: strconv.ParseUint: parsing \"a\""),
         (put("?offset=262144&size=300000"), b"x", 409, "the file is not complete: send the chunk at offset 0 next"),
-        (put("?offset=0&size=16777217"), b"x", 400, "the file has 16777217 bytes, and a plugin may have 16777216"),
+        (put("?offset=0&size=16777217"), b"x", 400, "the file has 16777217 bytes; the limit for a plugin is 16777216"),
         (put("?offset=0&size=262145"), &long, 413, "the chunk has 262145 bytes, but the limit is 262144"),
         (put("?offset=0&size=5"), b"bogus", 400, "the uploaded file has digest sha256:"),
-        (
-            "PUT /v1/plugin/name/Redis".to_owned(),
-            b"{}",
-            400,
-            "\"Redis\" is not a plugin name: write 1 to 64 characters",
-        ),
+        ("PUT /v1/plugin/name/Redis".to_owned(), b"{}", 400, "\"Redis\" is not a plugin name: use 1 to 64 characters"),
         ("PUT /v1/plugin/name/redis".to_owned(), digest_only.as_bytes(), 409, "the file is not complete"),
         (
             "PUT /v1/plugin/name/redis".to_owned(),

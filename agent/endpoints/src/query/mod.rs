@@ -2,7 +2,7 @@
 
 mod body;
 
-use agent_compat::go::{Fault, strconv_error, uuid_fault};
+use agent_compat::go::{Fault, strconv_error, uuid_error};
 use agent_core::query::{Dns, HIDDEN, Query};
 use agent_core::split_mix::shuffle;
 use agent_core::state::tables::{Collection, DocumentOp};
@@ -163,7 +163,7 @@ async fn write(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> R
         return Err(ApiError::denied());
     }
     if !query.session.is_empty() {
-        if uuid_fault(&query.session).is_some() {
+        if uuid_error(&query.session).is_some() {
             return Err(ApiError::internal("invalid session: index error: UUID must be 36 characters"));
         }
         if !api.store.read(|state| state.sessions.contains_key(&query.session)) {
@@ -210,7 +210,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
     let mut found: Vec<Value> =
         serde_json::from_slice(&found).map_err(|error| ApiError::internal(error.to_string()))?;
     let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
-    if found.is_empty() && query.names_others() {
+    if found.is_empty() && query.has_failover_targets() {
         let elsewhere = api.wan.carry_out(&query, request.authorizer.token()).await;
         (found, failovers) = (elsewhere.instances, elsewhere.failovers);
         datacenter = elsewhere.datacenter.unwrap_or(datacenter);

@@ -38,7 +38,7 @@ async fn a_peer_may_ask_for_nothing_but_what_is_exported_to_it() {
         let uri = format!("{pattern}?dc=dc1&peer=other&token=x").parse().expect("patterns are paths");
         let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
         let of_peer = Some("east".into());
-        let request = Request { of_peer, is_from_site: true, ..request.expect("a good request") };
+        let request = Request { of_peer, is_remote_origin: true, ..request.expect("a good request") };
         let response = crate::respond_to_agent(Arc::clone(server), request).await;
         match reach {
             Reach::Peers => open.push(*pattern),

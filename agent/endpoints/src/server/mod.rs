@@ -113,9 +113,9 @@ async fn answer(api: &Arc<Api>, request: Result<Request, ApiError>, body: Incomi
 
 /// Answers a request; one that waits is let go of when memory runs out.
 pub(super) async fn respond_within_memory(api: &Api, request: &mut Request) -> Response {
-    match api.shedding.may_let_go(request) {
+    match api.shedding.is_sheddable(request) {
         // In a box, so that the many requests that never wait don't carry room for it.
-        true => Box::pin(async { api.shedding.or_let_go(pin!(respond(api, request))).await }).await,
+        true => Box::pin(async { api.shedding.run_sheddable(pin!(respond(api, request))).await }).await,
         false => respond(api, request).await,
     }
 }

@@ -34,7 +34,7 @@ pub(super) async fn admit<'a>(
         Some(route) if elsewhere(api, request).is_none() => may_write(api, request, route).await?,
         Some(_) | None => false,
     };
-    if is_verified { Ok(None) } else { api.shedding.room_for_unverified(bytes).await.map(Some) }
+    if is_verified { Ok(None) } else { api.shedding.reserve_unverified(bytes).await.map(Some) }
 }
 
 async fn may_write(api: &Api, request: &mut Request, route: &Route) -> Result<bool, ApiError> {

@@ -5,7 +5,7 @@
 use std::io::Read;
 use std::time::Duration;
 
-use agent_cluster::leader::levels::Older;
+use agent_cluster::leader::levels::OutdatedAgents;
 use agent_core::level::{MESH, RECOVERY};
 use agent_core::state::restore::{CHUNK_LENGTH, ORIGINAL_SIZE_BYTES_MAX, PIECE_BYTES, RestorePiece};
 use agent_core::state::{Command, snapshot};
@@ -106,7 +106,7 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
     }
     if offset == size {
         tracing::info!(bytes = size, "restored a snapshot");
-        if let Some(Older { agents, .. }) = older {
+        if let Some(OutdatedAgents { agents, .. }) = older {
             tracing::warn!(
                 ?agents,
                 "some agents run an older version, so the restore kept the existing CA and replaced all ACL tokens"
@@ -118,7 +118,7 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
 
 /// Raises the feature level as far as possible, since a new cluster starts below that of its backup. Returns the agents
 /// that prevent [`RECOVERY`].
-async fn raise_level(api: &ServerApi) -> Result<Option<Older>, ApiError> {
+async fn raise_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
         let older = api.levels.reach(RECOVERY).await.err()?;
         // If this fails too, the state machine rejects a snapshot that needs it.

@@ -1,6 +1,6 @@
 //! Keeps the secrets in a request's URL out of the log.
 
-use agent_compat::go::uuid_fault;
+use agent_compat::go::uuid_error;
 use agent_core::ca::invitation;
 
 use super::Request;
@@ -9,7 +9,7 @@ const HIDDEN: &str = "<hidden>";
 
 impl Request {
     /// The URL for the log, without secrets.
-    pub fn shown_url(&self) -> String {
+    pub fn redacted_url(&self) -> String {
         let mut url = hide(self.path.clone(), path_secret(&self.path));
         for (place, (name, value)) in self.query.iter().enumerate() {
             url.push(if place == 0 { '?' } else { '&' });
@@ -41,7 +41,7 @@ fn path_secret(path: &str) -> Option<&str> {
     }
     let mut segments =
         path.split('/').filter(|segment| !matches!(*segment, "" | ".")).skip_while(|segment| *segment != "v1");
-    let is_uuid = |segment: &&str| uuid_fault(segment).is_none();
+    let is_uuid = |segment: &&str| uuid_error(segment).is_none();
     match (segments.nth(1)?, segments.next()?) {
         // Legacy token IDs are secrets, and may contain slashes.
         ("acl", action @ ("info" | "clone" | "destroy")) => Some(path.split_once(action)?.1.trim_matches('/')),
@@ -80,7 +80,7 @@ mod tests {
         ] {
             let uri = url.replace('$', secret).parse().unwrap();
             let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).unwrap();
-            assert_eq!(request.shown_url(), url.replace('$', HIDDEN));
+            assert_eq!(request.redacted_url(), url.replace('$', HIDDEN));
             assert_eq!(request.without_secrets(format!("no {secret}")), "no <hidden>");
         }
     }

@@ -37,7 +37,7 @@ pub struct Request {
     /// The node of the agent that passed it on; `None` when it came in here.
     pub agent: Option<Box<str>>,
     /// Whether another data centre has asked.
-    pub is_from_site: bool,
+    pub is_remote_origin: bool,
     /// The peer that has asked: it sees what is exported to it, and nothing else.
     pub of_peer: Option<Arc<str>>,
     /// The session of whoever has signed in to the web UI, if one of its pages asks.
@@ -81,7 +81,7 @@ impl Request {
             rest_at: 0,
             authorizer: Authorizer::new(token),
             agent: None,
-            is_from_site: false,
+            is_remote_origin: false,
             of_peer: None,
             session: None,
             follows: None,
@@ -135,7 +135,7 @@ impl Request {
     }
 
     /// The sender for the log.
-    pub fn shown_peer(&self) -> String {
+    pub fn peer_label(&self) -> String {
         self.peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string())
     }
 }
@@ -214,6 +214,6 @@ mod tests {
 
     #[test]
     fn the_log_never_shows_a_token() {
-        assert_eq!(request("/v1/kv/a?token=secret&raw", &[]).shown_url(), "/v1/kv/a?token=<hidden>&raw");
+        assert_eq!(request("/v1/kv/a?token=secret&raw", &[]).redacted_url(), "/v1/kv/a?token=<hidden>&raw");
     }
 }

@@ -217,7 +217,7 @@ async fn a_server_that_is_trusted_itself_has_to_prove_its_name_within_its_dates(
     let stranger = refusal(9999, "", another).await;
     assert_eq!(
         stranger,
-        "x509: the certificate is an authority's: lictor takes it from a server only if it is trusted itself"
+        "x509: the server presented a CA certificate as its own: add it to the trusted CAs, or reissue it with CA:FALSE"
     );
 }
 
@@ -226,11 +226,15 @@ async fn what_can_not_be_verified_is_named() {
     let (old, certificate) = version_1();
     let small = self_signed("rsa:1024");
     for (folder, certificate, expected) in [
-        (&old, certificate, "x509: the certificate is of version 1, which names no host"),
+        (
+            &old,
+            certificate,
+            "x509: a version 1 certificate has no subject alternative names, so the hostname cannot be verified",
+        ),
         (
             &small,
             small.path().join("server.pem"),
-            "x509: the server's RSA key has 1024 bits, and lictor verifies none of less than 2048",
+            "x509: the server's RSA key has 1024 bits, but at least 2048 are required",
         ),
     ] {
         let server = OpensslServer::start(folder.path(), &["-cipher", "DEFAULT@SECLEVEL=0"]);
@@ -243,8 +247,7 @@ async fn what_can_not_be_verified_is_named() {
 #[tokio::test]
 async fn what_lictor_does_not_speak_is_named() {
     let folder = self_signed("rsa:2048");
-    let versions =
-        "remote error: tls: protocol version not supported: lictor speaks TLS 1.2 and 1.3, the server neither";
+    let versions = "remote error: tls: protocol version not supported: the server supports neither TLS 1.2 nor TLS 1.3";
     let suites = "remote error: tls: handshake failure: the server wants something that lictor does not speak, such as \
         cipher suites with CBC or without ECDHE, or a client certificate";
     for (flags, expected) in [
@@ -272,7 +275,7 @@ async fn the_only_version_of_an_old_server_is_named() {
             // Until the client has gone.
             let _ = stream.read_to_end(&mut Vec::new()).await;
         });
-        let expected = format!("tls: the server offers only {name}, which lictor does not speak");
+        let expected = format!("tls: the server offers only {name}, which lictor does not support");
         assert_eq!(run(tcp(address, blind()), &[]).await, super::critical(expected));
         server.await.unwrap();
     }

@@ -232,7 +232,10 @@ mod tests {
             (r#"plugin "a" { limits { memory = "1KiB" } }"#, "limits.memory must be 64 KiB to 1 GiB"),
             (r#"plugin "a" { limits { cpu = "fast" } }"#, "invalid duration"),
             (r#"plugin "a" { limits { cpu = 100 } }"#, r#"limits.cpu: 100 has no unit: write "100ms" or "100s""#),
-            (r#"plugin "a" { digest = "abc" }"#, r#""abc" is not a digest: write sha256: and 64 hexadecimal digits"#),
+            (
+                r#"plugin "a" { digest = "abc" }"#,
+                r#""abc" is not a digest: expected "sha256:" followed by 64 hexadecimal digits"#,
+            ),
             (r#"plugin "a" { path = "x" digest = "y" }"#, "path and digest can't both be set"),
             (r#"plugin "a" { trials = 1000 }"#, "trials is 1000; at most 100 are allowed"),
             (r#"plugin "a" {} plugin "a" {}"#, r#"plugin "a": declared twice"#),

@@ -2,7 +2,7 @@
 //!
 //! Verification is in `plugin::signature`.
 
-use agent_core::plugin::signature::{Distrust, PublicKey, Signature};
+use agent_core::plugin::signature::{PublicKey, Signature, SignatureError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -63,13 +63,15 @@ pub fn parse_sig_file(text: &str) -> Result<Signature, String> {
 }
 
 /// Why a file is not trusted, for people.
-pub fn distrust_text(distrust: &Distrust) -> String {
+pub fn distrust_text(distrust: &SignatureError) -> String {
     match distrust {
-        Distrust::Unsigned => {
+        SignatureError::Unsigned => {
             "the plugin is not signed, and plugin_trust is set: sign it with `lictor plugin sign`".to_owned()
         }
-        Distrust::Forged => "the plugin's signature is bad: it was made for another file, or by another key".to_owned(),
-        Distrust::Unknown(key) => {
+        SignatureError::Forged => {
+            "the plugin's signature is bad: it was made for another file, or by another key".to_owned()
+        }
+        SignatureError::Unknown(key) => {
             format!("the plugin is signed by {}, which is not one of the keys of plugin_trust", key_text(key))
         }
     }

@@ -66,9 +66,9 @@ pub trait Host {
 }
 
 /// A host with nothing to tell, for tests and fuzzing.
-pub struct SilentHost;
+pub struct NullHost;
 
-impl Host for SilentHost {
+impl Host for NullHost {
     fn variable(&self, _: &str) -> Option<String> {
         None
     }
@@ -364,7 +364,7 @@ mod tests {
                         values[(number / values.len().pow(place % 2) + place as usize / 2) % values.len()].clone()
                     };
                     let arguments: Vec<Value> = (0..u32::try_from(count).expect("a few")).map(value).collect();
-                    let mut scope = Scope::new(Dialect::Confd, &facts, &NO_KEYS, &SilentHost, &options);
+                    let mut scope = Scope::new(Dialect::Confd, &facts, &NO_KEYS, &NullHost, &options);
                     let _ = (function.run)(&mut scope, &Arguments(&arguments));
                 }
             }

@@ -11,10 +11,10 @@ use rustls::{ClientConfig, Error, ServerConfig};
 
 use super::{AgentTlsSettings, Demand, Holders, IssuedCertificate};
 use crate::files::{certificates, unusable};
-use crate::sites::names_by_authority;
+use crate::sites::verify_with_ca;
 use crate::trusted_client::TrustedClient;
 use crate::trusted_server::TrustedServer;
-use crate::{Defect, Expiry, OwnCertificate, SiteTls, TlsConnector, TrustedRoots};
+use crate::{Defect, Expiry, OwnCertificate, TlsConnector, TrustedRoots, WanTls};
 
 pub(super) const NO_SERVER_CA: &str =
     "verify_outgoing needs a CA to verify servers: set ca_file or ca_path, or join with an invitation";
@@ -65,11 +65,11 @@ impl Sources {
             return Ok(None);
         }
         let own = certificates(cert_file)?;
-        let signer = certificates(ca_file)?.into_iter().find(|authority| names_by_authority(authority, &own).is_ok());
+        let signer = certificates(ca_file)?.into_iter().find(|authority| verify_with_ca(authority, &own).is_ok());
         signer.map(Some).ok_or_else(|| format!("no CA in {ca_file} has signed the certificate in {cert_file}"))
     }
 
-    pub fn for_sites(&self) -> Result<Option<SiteTls>, String> {
+    pub fn for_wan(&self) -> Result<Option<WanTls>, String> {
         let AgentTlsSettings { cert_file, key_file, ca_file, ca_path, .. } = &self.settings;
         let own = match (&self.issued, cert_file.is_empty()) {
             (_, false) => OwnCertificate::read(cert_file, key_file)?,
@@ -84,7 +84,7 @@ impl Sources {
             authority = authority.or(Some(issued.map_err(|error| error.to_string())?));
         }
         let authority = authority.ok_or("WAN federation requires this datacenter's CA certificate: set ca_file")?;
-        Ok(Some(SiteTls::new(own, roots, authority)))
+        Ok(Some(WanTls::new(own, roots, authority)))
     }
 
     /// Reads the files that the settings name, and builds the configurations.

@@ -13,7 +13,7 @@ use crate::certificate::Certificate;
 
 /// What a certificate says of itself, as the API shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Marks {
+pub struct CertificateIds {
     /// By which it is known: the digest of its bytes.
     pub id: String,
     /// The number that its authority gave it.
@@ -47,7 +47,12 @@ pub fn root(
 ///
 /// # Errors
 /// One of them can't be read.
-pub fn vouch(before: &Issued, next: &Issued, trust_domain: &str, validity: Validity) -> Result<String, String> {
+pub fn cross_sign_root(
+    before: &Issued,
+    next: &Issued,
+    trust_domain: &str,
+    validity: Validity,
+) -> Result<String, String> {
     let next_certificate = certificate(&next.certificate)?;
     let known = Certificate::read(&next_certificate).ok_or("could not parse the new root certificate")?;
     let mut wanted = vouching(params("", validity)?, trust_domain)?;
@@ -96,7 +101,7 @@ fn hex(bytes: &[u8]) -> String {
 ///
 /// # Errors
 /// There is none.
-pub fn marks(pem: &str) -> Result<Marks, String> {
+pub fn marks(pem: &str) -> Result<CertificateIds, String> {
     let certificate = certificate(pem)?;
     let serial = || {
         let (signed, _) = element(&certificate, SEQUENCE)?;
@@ -105,7 +110,7 @@ pub fn marks(pem: &str) -> Result<Marks, String> {
         element(skip(rest, 0xa0), INTEGER).map(|(number, _)| hex(number.strip_prefix(&[0]).unwrap_or(number)))
     };
     let key_id = Certificate::read(&certificate).and_then(|known| known.key_id).map(|id| hex(&id));
-    Ok(Marks {
+    Ok(CertificateIds {
         id: hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &certificate).as_ref()),
         serial: serial().unwrap_or_default(),
         key_id: key_id.unwrap_or_default(),
@@ -154,7 +159,7 @@ mod tests {
     #[test]
     fn whoever_trusts_the_first_root_trusts_what_the_next_one_signs() {
         let [old, new] = [1, 2].map(|serial| root(&format!("mesh {serial}"), "a.consul", serial, None, LONG).unwrap());
-        let vouched = vouch(&old, &new, "a.consul", LONG).unwrap();
+        let vouched = cross_sign_root(&old, &new, "a.consul", LONG).unwrap();
         let signer = Authority::read(new.certificate.as_bytes(), new.key.as_bytes()).unwrap();
         let names = Names {
             common_name: "web".to_owned(),

@@ -59,7 +59,7 @@ async fn servers_prove_who_they_are() {
         (settings(&files, "server"), by_name.clone(), None),
         (settings(&files, "leaf"), by_name, Some("x509: certificate is not valid for server.dc1.consul")),
         (settings(&files, "leaf"), settings(&others, "leaf"), Some("x509: certificate signed by unknown authority")),
-        (AgentTlsSettings::default(), settings(&files, "leaf"), Some("the server speaks no TLS")),
+        (AgentTlsSettings::default(), settings(&files, "leaf"), Some("the server does not have TLS enabled")),
     ];
     for (server, client, reason) in cases {
         let (address, _) = start_as(agent(&tls(&server).await)).await;
@@ -138,7 +138,7 @@ async fn files_that_do_not_work_change_nothing() {
     let (address, _) = start_as(agent(&server)).await;
     let pool = Pool::new(Env::real(), agent(&tls(&good).await));
     let cases = [
-        (AgentTlsSettings { cert_file: String::new(), ..good.clone() }, "there is a key_file, but no cert_file"),
+        (AgentTlsSettings { cert_file: String::new(), ..good.clone() }, "key_file is set, but cert_file is not"),
         (AgentTlsSettings { key_file: files.path("ca.pem"), ..good.clone() }, "could not read the key in"),
         (AgentTlsSettings { ca_file: String::new(), ..good.clone() }, "set ca_file or ca_path"),
         (AgentTlsSettings { ca_file: files.path("leaf.pem"), ..good.clone() }, "leaf.pem holds no authority"),

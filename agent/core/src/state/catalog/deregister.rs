@@ -50,7 +50,7 @@ impl Write<'_> {
             self.check_remove(node, &check);
         }
         let name = fold_name(&record.name);
-        self.speaks_for(node, &record.id, record.spoken_for(), None);
+        self.speaks_for(node, &record.id, record.mesh_service_name(), None);
         self.state.services.remove(&(node.clone(), record.id.clone()));
         self.state.services_by_name.remove(&(name.clone(), node.clone(), record.id.clone()));
         self.state.indexes.services = self.index;

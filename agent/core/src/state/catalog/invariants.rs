@@ -45,7 +45,7 @@ fn services(state: &State) -> Result<(), String> {
         "services_by_name lists removed instances".to_string()
     })?;
     let speak = |(key, service): (&(String, String), &Arc<Service>)| {
-        Some((service.spoken_for()?, key.0.clone(), key.1.clone()))
+        Some((service.mesh_service_name()?, key.0.clone(), key.1.clone()))
     };
     let speakers: BTreeSet<_> = state.services.iter().filter_map(speak).collect();
     ensure(state.speakers.keys().eq(&speakers), || "speakers does not match the mesh-capable instances".to_string())?;

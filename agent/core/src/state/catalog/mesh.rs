@@ -19,7 +19,7 @@ struct Proxy {
 impl Service {
     /// The folded name of the service that it speaks the mesh protocol for: natively, or as its proxy.
     #[must_use]
-    pub fn spoken_for(&self) -> Option<ServiceName> {
+    pub fn mesh_service_name(&self) -> Option<ServiceName> {
         let destination = self.proxy_destination().map(|name| fold_name(&name));
         destination.or_else(|| self.connect_native.then(|| fold_name(&self.name)))
     }
@@ -84,7 +84,7 @@ impl State {
         let (names, service) = (self.mesh_names(service), fold_name(service));
         let found = names.iter().flat_map(|name| self.health_instances(name, &[]).value);
         let mut found: Vec<HealthInstance> =
-            found.filter(|one| one.service.spoken_for().as_ref() == Some(&service)).collect();
+            found.filter(|one| one.service.mesh_service_name().as_ref() == Some(&service)).collect();
         found.sort_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));
         found
     }

@@ -76,8 +76,8 @@ impl State {
     /// Puts an instance of a snapshot back.
     pub(super) fn restore_service(&mut self, service: Arc<Service>) {
         let (name, node) = (fold_name(&service.name), fold_name(&service.node));
-        if let Some(spoken_for) = service.spoken_for() {
-            self.speakers.insert((spoken_for, node.clone(), service.id.clone()), ());
+        if let Some(mesh_service_name) = service.mesh_service_name() {
+            self.speakers.insert((mesh_service_name, node.clone(), service.id.clone()), ());
         }
         self.services.insert((node.clone(), service.id.clone()), service.clone());
         self.services_by_name.insert((name, node, service.id.clone()), service);

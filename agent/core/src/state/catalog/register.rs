@@ -177,7 +177,7 @@ impl Write<'_> {
             self.state.services_by_name.remove(&(fold_name(&old.name), node.clone(), old.id.clone()));
             self.mark_service(&fold_name(&old.name));
         }
-        self.speaks_for(node, &record.id, existing.and_then(Service::spoken_for), record.spoken_for());
+        self.speaks_for(node, &record.id, existing.and_then(Service::mesh_service_name), record.mesh_service_name());
         self.state.services.insert((node.clone(), record.id.clone()), record.clone());
         self.state.services_by_name.insert((name.clone(), node.clone(), record.id.clone()), record.clone());
         self.state.indexes.services = self.index;

@@ -40,7 +40,7 @@ struct Adoption {
 
 impl State {
     /// The built-in CAs that restores replaced. Agents that joined before such a restore still depend on them.
-    pub fn former_authorities(&self) -> Vec<Authority> {
+    pub fn former_cas(&self) -> Vec<Authority> {
         let former = documents(self, &[Collection::Authority]).into_iter().filter(|document| is_former(document));
         former.filter_map(|document| Some(Content::parse(&document.text).ok()?.known)).collect()
     }
@@ -81,7 +81,7 @@ fn merge_acls(saved: &mut State, live: &State) {
 
 /// `None` if the running membership stays. Otherwise the index of the adoption that this one supersedes, or zero.
 fn superseded_adoption(saved: &State, live: &State, next: &Adoption) -> Option<Index> {
-    let is_known = |ca: &Authority| live.authority().as_ref() == Some(ca) || live.former_authorities().contains(ca);
+    let is_known = |ca: &Authority| live.authority().as_ref() == Some(ca) || live.former_cas().contains(ca);
     if live.documents_changed(Collection::Authority) == 0 || saved.authority().is_some_and(|ca| !is_known(&ca)) {
         return Some(0);
     }

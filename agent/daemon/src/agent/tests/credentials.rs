@@ -1,6 +1,6 @@
 //! Every path to a certificate or into the federation, with requests that a well-behaved agent never sends.
 
-use agent_cluster::ca::{EnrolAnswer, EnrolRequest, Invited, Renewed};
+use agent_cluster::ca::{EnrolRequest, EnrolResponse, Invited, Renewed};
 use agent_cluster::wan::exchange;
 use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::invitation::{Invitation, PREFIX};
@@ -48,7 +48,7 @@ async fn an_invitation_and_its_certificate_are_good_for_one_node_and_role() {
     }
     assert_refused(enrol(&server, invited("db")).await, "used by another agent");
     assert_refused(enrol(&server, EnrolRequest { server: true, ..invited("web") }).await, "is for a client");
-    assert_refused(enrol(&server, renewal("db", &key, &issued)).await, "not one of node db");
+    assert_refused(enrol(&server, renewal("db", &key, &issued)).await, "not issued to node db");
     assert_refused(
         enrol(&server, EnrolRequest { server: true, ..renewal("web", &key, &issued) }).await,
         "requires an invitation",
@@ -142,7 +142,7 @@ async fn enrol(server: &Secured, request: EnrolRequest) -> Result<String, String
     let answer = agent_cluster::rpc::enrol(stream, serde_json::to_vec(&request).unwrap().into())
         .await
         .map_err(|error| error.to_string())?;
-    Ok(serde_json::from_slice::<EnrolAnswer>(&answer).unwrap().certificate)
+    Ok(serde_json::from_slice::<EnrolResponse>(&answer).unwrap().certificate)
 }
 
 #[track_caller]

@@ -9,7 +9,7 @@ use agent_cluster::rpc::wire::{Kind, PREAMBLE, header};
 use agent_cluster::rpc::{CallError, CatalogHead, DnsHead, Head, HttpHead, Lane, PeerIdentity, Pool, enrol};
 use agent_cluster::wan::exchange::Asks;
 use agent_compat::cidr::Cidr;
-use agent_core::peering::{About, Introduction, Token};
+use agent_core::peering::{About, PeerHandshake, Token};
 use agent_core::state::Command;
 use agent_raft::Rpc;
 use agent_tls::AgentTlsSettings;
@@ -28,23 +28,23 @@ const TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
 /// Errors of handlers about the sample payloads: the message was accepted.
 const HANDLER_ERRORS: [&str; 6] = [
     "message cannot be read",
-    "request for a certificate is damaged",
+    "could not decode the certificate request",
     "has no proxy at",
-    "no link leads",
+    "no WAN connection from",
     "No path to",
     "peer nowhere",
 ];
 
 /// Errors that reject the caller.
 const REJECTIONS: [&str; 9] = [
-    "shows no certificate",
-    "does not allow that",
-    "is not for node",
-    "no authority that this data centre knows",
-    "a peer may ask",
+    "presented no certificate",
+    "does not permit this request",
+    "is not valid for node",
+    "with any trusted CA",
+    "a peer may only query",
     "disconnected",
     "the server did not answer",
-    "its certificate is for",
+    "certificate is for",
     "the token was used already",
 ];
 
@@ -250,7 +250,7 @@ async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &st
         "Http" => Asks::Http(http_head()),
         "Dns" => Asks::Dns { head: dns_head(), wan_addresses: false },
         "Proxy" => Asks::Proxy(proxy()),
-        "Peer" => Asks::Peer(Box::new(Introduction {
+        "Peer" => Asks::Peer(Box::new(PeerHandshake {
             to: token.peer_id.clone(),
             from: "caller".to_owned(),
             secret: token.establishment_secret.clone(),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_ID, is_left_open};
-use crate::ca::enrollment::{found, readmit, revoke, trust_site};
+use crate::ca::enrollment::{found, readmit, revoke, trust_datacenter};
 use crate::level::{RECOVERY, raise};
 use crate::state::tables::{DocumentOp, RestorePiece};
 use crate::state::trial::Trial;
@@ -14,7 +14,7 @@ fn a_replacement_adopts_the_ca_and_keeps_all_revocations() {
     let mut new = cluster(vec![found(ca("new")), revoke("b"), site("dc3")]);
     for _ in 0..2 {
         restore(&mut new, &lost.state);
-        assert!(new.state.authority() == Some(ca("lost")) && new.state.former_authorities() == [ca("new")]);
+        assert!(new.state.authority() == Some(ca("lost")) && new.state.former_cas() == [ca("new")]);
         assert!(new.state.is_revoked("a") && new.state.is_revoked("b"));
         assert_eq!(sites(&new), ["dc2", "dc3"]);
     }
@@ -45,7 +45,7 @@ fn the_newest_backup_of_the_lost_cluster_decides_in_any_order() {
         let own_backup = new.state.clone();
         write(&mut new, vec![remove_site("dc3")]);
         restore(&mut new, &own_backup);
-        assert!(sites(&new).is_empty() && new.state.former_authorities() == [ca("new")]);
+        assert!(sites(&new).is_empty() && new.state.former_cas() == [ca("new")]);
     }
 }
 
@@ -103,7 +103,7 @@ fn ca(name: &str) -> Authority {
 }
 
 fn site(name: &str) -> DocumentOp {
-    trust_site(name, String::new())
+    trust_datacenter(name, String::new())
 }
 
 fn remove_site(name: &str) -> DocumentOp {
@@ -111,5 +111,5 @@ fn remove_site(name: &str) -> DocumentOp {
 }
 
 fn sites(trial: &Trial) -> Vec<String> {
-    trial.state.site_authorities().into_keys().collect()
+    trial.state.datacenter_cas().into_keys().collect()
 }
