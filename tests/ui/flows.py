@@ -22,7 +22,7 @@ LIBRARIES_BYTES_MAX = 10 * 1024
 def failure_appears_by_itself(site, browser):
     site.register("web")
     browser.open(site.ui)
-    browser.sees("Everything works")
+    browser.sees("No problems found")
     site.tell("web", "critical", "connection refused")
     told = time.monotonic()
     browser.sees("web is failing", "h1")
@@ -31,7 +31,7 @@ def failure_appears_by_itself(site, browser):
     browser.sees("connection refused", ".cause")
     until(lambda: browser.js("return document.title").startswith("(1)"))
     browser.click(".cause")
-    browser.sees("Clients are given none of 1 instance")
+    browser.sees("Discovery returns none of 1 instance")
     return f"seen after {took * 1000:.0f} ms"
 
 
@@ -59,7 +59,7 @@ def service_rests_for_a_reason(site, browser):
     browser.sees("new disk", ".check")
     browser.sees("none of 1 instance")
     browser.press("End maintenance")
-    browser.sees("Clients are given 1 instance")
+    browser.sees("Discovery returns 1 instance")
 
 
 def text_stays_text(site, browser):
@@ -97,7 +97,7 @@ def nobody_is_overwritten(site, browser):
     browser.press("Edit")
     browser.type("textarea", "mine")
     site.api("PUT", f"/v1/kv/shared?flags={flags}", b"a\ntheirs\n")
-    browser.sees("Somebody else changed this key")
+    browser.sees("Another client changed this key")
     browser.sees("+ theirs", ".note")
     browser.press("Save")
     browser.sees("Not saved")
@@ -121,7 +121,7 @@ def folder_is_copied_and_deleted_alone(site, browser):
     assert site.api("GET", "/v1/kv/copy/of/7?raw") == bytes([255, 7])
     browser.open(site.ui + "#/keys/test/")
     browser.press("Delete this folder")
-    browser.sees("cannot be brought back")
+    browser.sees("cannot be undone")
     browser.press("Delete 20 keys")
     until(lambda: site.api("GET", "/v1/kv/?keys&separator=/") == ["copy/", "test2/"])
 
@@ -135,11 +135,11 @@ def token_stays_with_the_agent(site, browser):
     assert not re.search("web|harbour", browser.js(overview)), "not even names"
     browser.type("input[name=token]", "wrong")
     browser.press("Sign in")
-    browser.sees("does not know this token")
+    browser.sees("token is not valid")
     browser.clear("input[name=token]")
     browser.type("input[name=token]", MASTER)
     browser.press("Sign in")
-    browser.sees("Everything works")
+    browser.sees("No problems found")
     assert browser.js("return document.cookie + JSON.stringify(localStorage) + JSON.stringify(sessionStorage)") == "{}{}"
     plain = "return fetch('../v1/agent/self').then(answer => answer.status)"
     assert browser.js(plain) == 403, "a cookie alone opens nothing"
@@ -175,7 +175,8 @@ def token_is_made_with_a_policy(site, browser):
     browser.press("Sign in")
     browser.press("New policy")
     browser.type("input[name=name]", "app-config")
-    browser.type("textarea", 'key_prefix "app/" {\n  policy = "write"\n}')
+    browser.type("textarea", 'key_prefix "app/" {\n  policy = "write"\n}\nmesh = "read"\npeering = "read"\n'
+                             'service "db" { policy = "read" intentions = "write" }')
     browser.press("Create")
     browser.sees("app-config", "h1")
     browser.open(site.ui + "#/access/tokens/new")
@@ -183,10 +184,12 @@ def token_is_made_with_a_policy(site, browser):
     find = "return [...document.querySelectorAll('fieldset label')].find(one => one.innerText.includes('app-config'))"
     browser.call(f"element/{browser.element(find)}/click", {})
     browser.press("Create")
-    browser.sees("shown only now")
+    browser.sees("shown only once")
     secret = browser.text(".note .copy").strip()
     browser.press("Done")
-    browser.sees("read and change keys that begin with app/", ".words")
+    browser.sees("Read and write keys with the prefix app/", ".words")
+    for rule in ("Read mesh settings", "Read peerings", "Read and write the intentions of service db"):
+        browser.sees(rule, ".words")
     site.token = secret
     site.api("PUT", "/v1/kv/app/x", b"1")
     site.token = MASTER
@@ -223,11 +226,11 @@ def browsers_follow_keys(site, browser):
 def cluster_and_agent_are_shown(site, browser):
     site.register("web")
     browser.open(site.ui + "#/cluster")
-    browser.sees("The only server is well", "h1")
-    browser.sees("has every write")
+    browser.sees("The only server is healthy", "h1")
+    browser.sees("up to date")
     browser.sees("1 member")
     browser.click(".site a:nth-child(2)")
-    browser.sees("a server of dc1")
+    browser.sees("a server in dc1")
     browser.sees("MiB of memory")
     site.register("logged")
     browser.sees("service=logged", ".log")
@@ -238,7 +241,7 @@ def rules_of_the_mesh_are_written(site, browser):
     browser.open(site.ui)
     until(lambda: "Mesh" in browser.text())
     browser.open(site.ui + "#/mesh")
-    browser.sees("Nothing is said yet")
+    browser.sees("No intentions yet")
     browser.type("input[name=source]", "web")
     browser.type("input[name=destination]", "db")
     browser.press("Add")
@@ -248,19 +251,19 @@ def rules_of_the_mesh_are_written(site, browser):
     assert site.api("GET", "/v1/connect/intentions/check?source=web&destination=db") == {"Allowed": False}
     browser.press("Remove")
     browser.press("Remove")
-    browser.sees("Nothing is said yet")
+    browser.sees("No intentions yet")
 
 
 def lost_agent_is_said_and_found_again(site, browser):
     site.register("web")
     browser.open(site.ui)
-    browser.sees("Everything works")
+    browser.sees("No problems found")
     site.stop()
-    browser.sees("The agent does not answer")
-    browser.sees("Everything works")  # what was known stays
+    browser.sees("The agent is unreachable")
+    browser.sees("No problems found")  # what was known stays
     site.start()
     browser.click(".lost button")
-    until(lambda: "does not answer" not in browser.text())
+    until(lambda: "is unreachable" not in browser.text())
 
 
 def keyboard_is_enough(site, browser):

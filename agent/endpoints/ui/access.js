@@ -1,4 +1,4 @@
-/** Who may do what: tokens, the policies that they have, and roles, which bundle policies. */
+/** The Access page: ACL tokens, policies and roles. */
 import { ask, there } from './api.js';
 import { html, useState } from './html.js';
 import { useAnswer } from './live.js';
@@ -26,7 +26,7 @@ function All({ kind, of, route }) {
   const [mayWrite] = useAllowed(['acl', 'write']);
   const shown = answer.data?.filter(one => contains([of.nameOf(one), one[of.id], one.Description], route.query.get('find') ?? ''));
   return html`
-    <div class="headline"><h1>Access</h1><p>Tokens have policies, by themselves or through roles. A policy says what may be done.</p></div>
+    <div class="headline"><h1>Access</h1><p>ACL policies grant permissions. Tokens get policies directly or through roles.</p></div>
     <div class="tools">
       <${Search} route=${route} what=${`Find a ${of.one}`} />
       <nav class="choice" aria-label="Show">
@@ -38,7 +38,7 @@ function All({ kind, of, route }) {
     <ul class="rows">${shown?.map(one => html`<li key=${one[of.id]}><a class="row" href=${linkTo('access', `${kind}/${one[of.id]}`)}>
       <b>${of.nameOf(one)}</b>
       <span class="tags">${[...(one.Policies ?? []), ...(one.Roles ?? [])].map(({ Name }) => html`<i>${Name}</i>`)}${kind !== 'tokens' && one.Description}</span>
-      ${one.ExpirationTime && html`<span class="amount">until ${new Date(one.ExpirationTime).toLocaleString()}</span>`}
+      ${one.ExpirationTime && html`<span class="amount">expires ${new Date(one.ExpirationTime).toLocaleString()}</span>`}
     </a></li>`)}</ul>`;
 }
 
@@ -60,7 +60,7 @@ function One({ kind, of, id }) {
   return html`<section class="value">
     <${Back} kind=${kind} of=${of} />
     <header>
-      <h1>${of.nameOf(record)}</h1><${Copy} text=${id} label="Copy its id" />
+      <h1>${of.nameOf(record)}</h1><${Copy} text=${id} label="Copy ID" />
       ${mayWrite && html`<span class="actions">
         <${Sure} label="Delete" question=${`Delete this ${of.one}?`} busy="Deleting" done=${remove} onFailure=${setFailure} />
         <button type="button" class="main" onClick=${() => setEdited(true)}>Edit</button>
@@ -72,32 +72,32 @@ function One({ kind, of, id }) {
     ${record.Rules && html`<pre tabindex="0">${record.Rules}</pre>`}
     ${['Roles', 'Policies'].map(member => record[member]?.length > 0 && html`<h2>${member}</h2>
       <p class="tags">${record[member].map(({ ID, Name }) => html`<a href=${linkTo('access', `${member.toLowerCase()}/${ID}`)}><i>${Name}</i></a>`)}</p>`)}
-    ${record.ExpirationTime && html`<p class="soft">It ends on ${new Date(record.ExpirationTime).toLocaleString()}.</p>`}
+    ${record.ExpirationTime && html`<p class="soft">Expires on ${new Date(record.ExpirationTime).toLocaleString()}.</p>`}
   </section>`;
 }
 
-const MAY = { read: 'read', list: 'read and list', write: 'read and change', deny: 'never see' };
-const WHOLE = { acl: 'tokens, policies and roles', keyring: 'the keys of gossip', operator: 'how the cluster runs' };
-const THINGS = { agent: ['agent', 'agents'], event: ['event', 'events'], key: ['key', 'keys'], node: ['node', 'nodes'], query: ['query', 'queries'], service: ['service', 'services'], session: ['sessions of node', 'sessions of nodes'] };
+const MAY = { read: 'Read', list: 'Read and list', write: 'Read and write', deny: 'No access to' };
+const WHOLE = { acl: 'tokens, policies and roles', keyring: 'gossip keys', operator: 'cluster settings', mesh: 'mesh settings', peering: 'peerings' };
+const THINGS = { agent: ['agent', 'agents'], event: ['event', 'events'], intention: ['intentions of service', 'intentions of services'], key: ['key', 'keys'], node: ['node', 'nodes'], query: ['query', 'queries'], service: ['service', 'services'], session: ['sessions of node', 'sessions of nodes'] };
 
-/** One rule in words: "read and change keys below app/". */
+/** One rule in words: "Read and write keys with the prefix app/". */
 function inWords({ Resource, Name, IsPrefix, Access: access }) {
   const [one, several] = THINGS[Resource] ?? [];
   if (!one) return [MAY[access], ` ${WHOLE[Resource]}`];
   if (!IsPrefix) return [MAY[access], ` the ${one} `, html`<code>${Name}</code>`];
-  return Name ? [MAY[access], ` ${several} that begin with `, html`<code>${Name}</code>`] : [MAY[access], ` all ${several}`];
+  return Name ? [MAY[access], ` ${several} with the prefix `, html`<code>${Name}</code>`] : [MAY[access], ` all ${several}`];
 }
 
 function Rights({ accessor, version }) {
   const rules = useAnswer(`/v1/internal/ui/rights/${accessor}`, version).data;
   if (!rules) return null;
-  return html`<h2>Who has it may</h2>
+  return html`<h2>Permissions</h2>
     <ul class="words">${rules.map(rule => html`<li class=${rule.Access}>${inWords(rule)}</li>`)}</ul>
-    ${rules.length === 0 && html`<p class="soft">do nothing that is not open to everybody.</p>`}`;
+    ${rules.length === 0 && html`<p class="soft">This token has no rules, so the default policy applies.</p>`}`;
 }
 
 const EXAMPLE = 'key_prefix "app/" {\n  policy = "write"\n}\nservice "web" {\n  policy = "read"\n}';
-const LIVES = { '': 'for ever', '1h': 'for an hour', '24h': 'for a day', '720h': 'for 30 days' };
+const LIVES = { '': 'never', '1h': 'in 1 hour', '24h': 'in 1 day', '720h': 'in 30 days' };
 
 function Form({ kind, of, record, onDone }) {
   const isNew = !record[of.id];
@@ -124,20 +124,20 @@ function Form({ kind, of, record, onDone }) {
     }
   };
   if (secret) return html`<section class="value">
-    <h1>The new token</h1>
-    <p class="note">This is its secret. Whoever has it may use the token, and it is shown only now: <${Copy} text=${secret.SecretID} /></p>
+    <h1>Token created</h1>
+    <p class="note">Copy the secret ID and store it safely. It is shown only once: <${Copy} text=${secret.SecretID} /></p>
     <a class="button" href=${linkTo('access', `tokens/${secret.AccessorID}`)}>Done</a>
   </section>`;
   return html`<form class="value" onSubmit=${save}>
     <${Back} kind=${kind} of=${of} />
     <header><h1>${isNew ? `New ${of.one}` : of.nameOf(record)}</h1></header>
     ${kind !== 'tokens' && html`<label>Name<input name="name" required value=${record.Name} autocomplete="off" autocapitalize="off" spellcheck=${false} /></label>`}
-    <label>${kind === 'tokens' ? 'What it is for' : 'Description'}<input name="about" value=${record.Description} autocomplete="off" /></label>
+    <label>Description<input name="about" value=${record.Description} autocomplete="off" /></label>
     ${kind === 'policies'
       ? html`<label>Rules<textarea name="rules" rows="12" spellcheck=${false} autocapitalize="off" placeholder=${EXAMPLE}>${record.Rules}</textarea></label>`
       : html`<${Boxes} title="Policies" name="policy" path="/v1/acl/policies" chosen=${record.Policies} />`}
     ${kind === 'tokens' && html`<${Boxes} title="Roles" name="role" path="/v1/acl/roles" chosen=${record.Roles} />`}
-    ${kind === 'tokens' && isNew && html`<label>It lives<select name="lives">${Object.entries(LIVES).map(([value, text]) => html`<option value=${value}>${text}</option>`)}</select></label>`}
+    ${kind === 'tokens' && isNew && html`<label>Expires<select name="lives">${Object.entries(LIVES).map(([value, text]) => html`<option value=${value}>${text}</option>`)}</select></label>`}
     <${Refused} what="Not saved" failure=${failure} />
     <footer class="actions">
       ${isNew ? html`<a class="button" href=${linkTo('access', kind)}>Cancel</a>` : html`<button type="button" onClick=${onDone}>Cancel</button>`}

@@ -1,4 +1,4 @@
-/** The agent that serves this page: its own checks, plugins and templates, its memory, and its log as it comes. */
+/** The Agent page: the local agent's checks, plugins, templates, memory and live log. */
 import { open } from './api.js';
 import { html, useEffect, useRef, useState } from './html.js';
 import { useAnswer, useEvery } from './live.js';
@@ -18,17 +18,17 @@ export function Agent({ route }) {
   return html`
     <div class="headline">
       <h1>${config.NodeName}</h1>
-      <p>lictor ${config.LictorVersion}, a ${config.Server ? 'server' : 'client'} of ${config.Datacenter} at ${member.Addr}</p>
+      <p>lictor ${config.LictorVersion}, a ${config.Server ? 'server' : 'client agent'} in ${config.Datacenter} at ${member.Addr}</p>
     </div>
     <${Memory} limit=${more.MemoryLimit} />
     <${List} title="Checks" rows=${Object.values(checks)} none="This agent runs no checks." show=${check => html`
       <${State} of=${CONDITION_OF[check.Status]} /><b>${check.Name}</b><span class="said">${check.Output.trim() || check.ServiceName}</span>`} />
     <${List} title="Plugins" rows=${plugins} show=${({ Name, Serving, Refused, SourceError }) => html`
       <${State} of=${Refused || SourceError ? 'warning' : Serving ? 'passing' : 'failing'} /><b>${Name}</b>
-      <span class="said">${Serving ? `${Serving.Name} ${Serving.Version} serves` : 'none serves'}${Refused && `; a newer one was refused: ${Refused.Reason}`}${SourceError && `; ${SourceError}`}</span>`} />
+      <span class="said">${Serving ? `${Serving.Name} ${Serving.Version} is active` : 'no active version'}${Refused && `; update rejected: ${Refused.Reason}`}${SourceError && `; ${SourceError}`}</span>`} />
     <${List} title="Templates" rows=${templates} show=${({ Destination, Source, Error: error, WaitsFor }) => html`
       <${State} of=${error ? 'failing' : WaitsFor.length > 0 ? 'warning' : 'passing'} /><b>${Destination}</b>
-      <span class="said">${error || (WaitsFor.length > 0 ? `waits for ${WaitsFor.join(', ')}` : `from ${Source}`)}</span>`} />
+      <span class="said">${error || (WaitsFor.length > 0 ? `waiting for ${WaitsFor.join(', ')}` : `from ${Source}`)}</span>`} />
     <${Log} route=${route} />`;
 }
 
@@ -42,7 +42,7 @@ function Memory({ limit }) {
   const gauges = useEvery('/v1/agent/metrics').data?.Gauges ?? [];
   const used = gauges.find(({ Name }) => Name.endsWith('runtime.sys_bytes'))?.Value;
   if (!used) return null;
-  const text = `${Math.round(used / MIB)} MiB of memory${limit ? ` of ${Math.round(limit / MIB)}` : ''}`;
+  const text = `${Math.round(used / MIB)} MiB of memory${limit ? ` (limit: ${Math.round(limit / MIB)} MiB)` : ''}`;
   return html`<p class="soft">${limit ? html`<${Bar} of=${used} most=${limit}>${text}<//>` : text}</p>`;
 }
 
@@ -71,13 +71,13 @@ async function read(signal, onLines) {
     let rest = '';
     for (;;) {
       const { done, value } = await reader.read();
-      if (done) return onLines(['the agent has ended the log']);
+      if (done) return onLines(['The agent closed the log stream.']);
       const lines = (rest + decoder.decode(value, { stream: true })).split('\n');
       rest = lines.pop();
       if (lines.length > 0) onLines(lines);
     }
   } catch (error) {
-    if (!signal.aborted) onLines(['the agent does not answer any more']);
+    if (!signal.aborted) onLines(['The connection to the agent was lost.']);
   }
 }
 
@@ -87,14 +87,14 @@ function Log({ route }) {
   const find = route.query.get('find') ?? '';
   const shown = lines.filter(line => contains([line], find));
   return html`<section aria-label="Log">
-    <h2>Log, the newest line first</h2>
+    <h2>Log (newest first)</h2>
     <div class="tools">
-      <${Search} route=${route} what="Find in the log" />
-      <button type="button" aria-pressed=${paused} onClick=${() => setPaused(!paused)}>${paused ? 'Go on' : 'Pause'}</button>
+      <${Search} route=${route} what="Search the log" />
+      <button type="button" aria-pressed=${paused} onClick=${() => setPaused(!paused)}>${paused ? 'Resume' : 'Pause'}</button>
       ${shown.length > 0 && html`<${Copy} text=${shown.join('\n')} label=${`Copy ${many(shown.length, 'line')}`} />`}
     </div>
     ${shown.length > 0
       ? html`<pre class="log" tabindex="0">${[...shown].reverse().join('\n')}</pre>`
-      : html`<p class="soft">What the agent logs from now on appears here.</p>`}
+      : html`<p class="soft">New log lines appear here.</p>`}
   </section>`;
 }

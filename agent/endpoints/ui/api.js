@@ -43,7 +43,7 @@ export async function open(path, { method = 'GET', body, signal } = {}) {
     return await fetch(ROOT + path, { method, body, signal, headers });
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Failure('lost', 'The agent does not answer.');
+    throw new Failure('lost', 'The agent is unreachable.');
   }
 }
 
@@ -54,7 +54,7 @@ export async function ask(path, { method, query = {}, body, signal } = {}) {
   const sent = body === undefined || typeof body === 'string' || body instanceof Blob ? body : JSON.stringify(body);
   const response = await open(url, { method, body: sent, signal });
   const text = await response.text().catch(error => {
-    throw signal?.aborted ? error : new Failure('lost', 'The agent does not answer.');
+    throw signal?.aborted ? error : new Failure('lost', 'The agent is unreachable.');
   });
   const date = Date.parse(response.headers.get('Date'));
   if (date && Math.abs(date - now()) > 2000) ahead_ms = date - Date.now();

@@ -1,4 +1,4 @@
-/** The servers that keep everything, the members around them, and the other data centres. */
+/** The Cluster page: servers, members, datacenters and peers. */
 import { ask, there } from './api.js';
 import { html, useState } from './html.js';
 import { useAnswer, useEvery } from './live.js';
@@ -20,7 +20,7 @@ export function Cluster() {
   const report = health.data ?? (health.error?.message.startsWith('{') ? JSON.parse(health.error.message) : undefined);
   return html`
     ${report ? html`<${Headline} ...${report} />` : html`<${Instead} answer=${health} />`}
-    <${Refused} what="Not done" failure=${failure} />
+    <${Refused} what="Request failed" failure=${failure} />
     ${report && html`<${Servers} servers=${report.Servers} ...${{ mayOperate, setFailure }} />`}
     <${DataCentres} />
     <${Peers} />
@@ -29,10 +29,10 @@ export function Cluster() {
 
 function Headline({ Servers: servers, FailureTolerance: spare }) {
   const well = servers.filter(one => one.Healthy).length;
-  const all = servers.length === 1 ? 'The only server is well' : `All ${servers.length} servers are well`;
+  const all = servers.length === 1 ? 'The only server is healthy' : `All ${servers.length} servers are healthy`;
   return html`<div class="headline">
-    <h1 aria-live="polite">${well === servers.length ? all : `${well} of ${many(servers.length, 'server')} are well`}</h1>
-    <p>${spare > 0 ? `${spare} may be lost, and everything goes on.` : 'If one is lost, nothing can be changed until it is back.'}</p>
+    <h1 aria-live="polite">${well === servers.length ? all : `${well} of ${many(servers.length, 'server')} are healthy`}</h1>
+    <p>${spare > 0 ? `The cluster tolerates ${many(spare, 'server failure')}.` : 'No failure tolerance: if a voter fails, the cluster loses its quorum and rejects writes.'}</p>
   </div>`;
 }
 
@@ -53,10 +53,10 @@ function Servers({ servers, mayOperate, setFailure }) {
     ${servers.map(one => html`<li class="row figures" key=${one.ID}>
       <${State} of=${one.Healthy ? 'passing' : 'failing'} />
       <b>${one.Name}</b>
-      <span class="tags"><i>${one.Leader ? 'leader' : one.Voter ? 'votes' : 'no vote yet'}</i>${one.Address}</span>
-      <${Bar} of=${behind(one)} most=${most}>${behind(one) ? `${many(behind(one), 'write')} behind` : 'has every write'}<//>
-      <${Bar} of=${contact(one)} most=${longest}>${one.Leader ? 'leads' : `heard ${duration(contact(one))} ago`}<//>
-      ${one.Leader && mayOperate && servers.length > 1 && html`<${Work} label="Hand over" busy="Handing over" done=${handOver} onFailure=${setFailure} />`}
+      <span class="tags"><i>${one.Leader ? 'leader' : one.Voter ? 'voter' : 'non-voter'}</i>${one.Address}</span>
+      <${Bar} of=${behind(one)} most=${most}>${behind(one) ? `${many(behind(one), 'write')} behind` : 'up to date'}<//>
+      <${Bar} of=${contact(one)} most=${longest}>${one.Leader ? 'leader' : `last contact ${duration(contact(one))} ago`}<//>
+      ${one.Leader && mayOperate && servers.length > 1 && html`<${Work} label="Transfer leadership" busy="Transferring" done=${handOver} onFailure=${setFailure} />`}
     </li>`)}
   </ul></section>`;
 }
@@ -65,11 +65,11 @@ function DataCentres() {
   const names = useAnswer('/v1/catalog/datacenters').data ?? [];
   const links = useEvery('/v1/operator/links').data ?? [];
   if (names.length < 2) return null;
-  return html`<section aria-label="Data centres"><h2>Data centres</h2><ul class="causes">
+  return html`<section aria-label="Datacenters"><h2>Datacenters</h2><ul class="causes">
     ${names.map(name => {
       const trips = links.filter(link => link.Datacenter === name).map(link => link.RoundTripMs);
       return html`<li><a class="card" href=${linkTo('services', '', { dc: name })}>
-        <b>${name}</b><span>${trips.length > 0 ? `${Math.min(...trips).toFixed(1)} ms away` : 'no link from here'}</span>
+        <b>${name}</b><span>${trips.length > 0 ? `${Math.min(...trips).toFixed(1)} ms round trip` : 'no direct WAN connection'}</span>
       </a></li>`;
     })}
   </ul></section>`;
@@ -85,7 +85,7 @@ function Peers() {
     ${peers.map(({ Name, State: state, StreamStatus: { ImportedServices: seen, ExportedServices: shared }, LastError }) => html`<li class="row figures" key=${Name}>
       <${State} of=${PEER[state] ?? 'failing'} />
       <b>${Name}</b>
-      <span class="said">${state === 'ACTIVE' ? `shows ${many(seen.length, 'service')}, sees ${shared.length} of ours` : LastError ?? 'has not come yet'}</span>
+      <span class="said">${state === 'ACTIVE' ? `${many(seen.length, 'service')} imported, ${shared.length} exported` : LastError ?? 'not connected yet'}</span>
     </li>`)}
   </ul></section>`;
 }
@@ -106,15 +106,15 @@ function Members({ members, mayOperate, setFailure }) {
   const sorted = [...members].sort((a, b) => (b.Status === FAILED) - (a.Status === FAILED) || distance(a) - distance(b) || a.Name.localeCompare(b.Name));
   const most = Math.max(1, ...members.map(distance));
   const forget = name => ask(`/v1/agent/force-leave/${encodeURIComponent(name)}`, { method: 'PUT', query: { prune: '' } });
-  return html`<section aria-label="Members"><h2>${many(members.length, 'member')}, the nearest to this agent first</h2><ul class="rows">
+  return html`<section aria-label="Members"><h2>${many(members.length, 'member')} (nearest first)</h2><ul class="rows">
     ${sorted.slice(0, MEMBERS_SHOWN).map(one => html`<li class="row figures" key=${one.Name}>
       <${State} of=${one.Status === FAILED ? 'failing' : one.Status === LEFT ? 'unchecked' : 'passing'} />
       <b>${one.Name}</b>
       <span class="tags">${one.Tags.role === 'consul' && html`<i>server</i>`}${one.Addr}</span>
       ${one.Status === FAILED || one.Status === LEFT
-        ? html`<span class="amount">${one.Status === LEFT ? 'has left' : 'out of reach'}</span>`
+        ? html`<span class="amount">${one.Status === LEFT ? 'left' : 'failed'}</span>`
         : html`<${Bar} of=${distance(one)} most=${most}>${one.Name === own ? 'this agent' : isKnown(one) ? `${distance(one).toFixed(1)} ms` : 'not measured yet'}<//>`}
-      ${one.Status === FAILED && mayOperate && html`<${Sure} label="Remove" question="Remove it from the pool?" busy="Removing" done=${() => forget(one.Name)} onFailure=${setFailure} />`}
+      ${one.Status === FAILED && mayOperate && html`<${Sure} label="Remove" question="Remove this member from the cluster?" busy="Removing" done=${() => forget(one.Name)} onFailure=${setFailure} />`}
     </li>`)}
   </ul></section>`;
 }

@@ -1,4 +1,4 @@
-/** Deletes or copies everything below a folder: counted first, in steps, and stopped at any time. */
+/** Deletes or copies all keys under a prefix, in batches that the user can cancel. */
 import { ask, there } from './api.js';
 import { html, useRef, useState } from './html.js';
 import { pathOf, remove, write } from './key.js';
@@ -35,15 +35,15 @@ export function WholeFolder({ folder }) {
     setDone();
   };
   if (!task) return html`<footer class="actions whole">
-    <${Refused} what="Not counted" failure=${failure} />
+    <${Refused} what="Could not list the keys" failure=${failure} />
     <button type="button" class="bare" onClick=${() => begin('copy')}>Copy this folder</button>
     <button type="button" class="bare danger" onClick=${() => begin('delete')}>Delete this folder</button>
   </footer>`;
   const { label, past } = TASKS[task.what];
   const all = many(task.names.length, 'key');
   return html`<section class="note" aria-label=${`${label} ${folder}`}>
-    <p>${label} <b>${all}</b> below <code>${folder}</code>${task.what === 'delete' && '? They cannot be brought back.'}</p>
-    ${task.what === 'copy' && html`<label>to the folder<input value=${target} onInput=${event => setTarget(event.target.value)} /></label>`}
+    <p>${label} <b>${all}</b> under <code>${folder}</code>${task.what === 'delete' && '? This cannot be undone.'}</p>
+    ${task.what === 'copy' && html`<label>Destination folder<input value=${target} onInput=${event => setTarget(event.target.value)} /></label>`}
     <${Refused} what="Stopped" failure=${failure} />
     ${done !== undefined
       ? html`<p class="actions"><progress max=${task.names.length} value=${done} /> ${done} of ${task.names.length} ${past}

@@ -1,4 +1,4 @@
-/** One key: read it, change it, make it, delete it. Nothing is written over what somebody else wrote meanwhile. */
+/** Views, edits, creates and deletes one key. Every write uses check-and-set. */
 import { ask, Failure, there } from './api.js';
 import { html, useEffect, useMemo, useRef, useState } from './html.js';
 import { useAnswer, useLive } from './live.js';
@@ -19,13 +19,13 @@ export const pathOf = key => `/v1/kv/${encodeURIComponent(key)}`;
 /** Writes a key if it is still what `ModifyIndex` says; zero means that there must be none. */
 export async function write(name, value, { ModifyIndex = 0, Flags = 0 } = {}) {
   const { data } = await ask(there(pathOf(name)), { method: 'PUT', query: { cas: ModifyIndex, flags: Flags }, body: new Blob([value]) });
-  if (!data) throw new Failure('changed', ModifyIndex ? 'somebody else has changed it meanwhile' : 'there is a key of this name already');
+  if (!data) throw new Failure('changed', ModifyIndex ? 'another client modified the key' : 'a key with this name already exists');
 }
 
 /** Deletes a key if it is still what `ModifyIndex` says. */
 export async function remove({ Key: name, ModifyIndex }) {
   const { data } = await ask(there(pathOf(name)), { method: 'DELETE', query: { cas: ModifyIndex } });
-  if (!data) throw new Failure('changed', 'somebody else has changed it meanwhile');
+  if (!data) throw new Failure('changed', 'another client modified the key');
 }
 
 /** Brings a deleted key back, unless there is one of its name again. */
@@ -47,7 +47,7 @@ export function Key({ name, onDeleted }) {
   if (!entry) {
     return html`<section class="value">
       <${Back} folder=${folder} />
-      <${Instead} answer=${answer}><div class="empty"><h1>${name}</h1><p>There is no such key now.</p></div><//>
+      <${Instead} answer=${answer}><div class="empty"><h1>${name}</h1><p>This key does not exist.</p></div><//>
     </section>`;
   }
   const { bytes, text } = value;
@@ -68,7 +68,7 @@ export function Key({ name, onDeleted }) {
       ${!edited && html`<span class="actions">
         ${mayWrite && html`<${Work} class="danger" label="Delete" busy="Deleting" done=${discard} onFailure=${setFailure} />`}
         ${text === undefined && html`<${Download} name=${name.slice(folder.length)} bytes=${bytes} />`}
-        ${mayWrite && text === undefined && html`<label class="button">Replace by a file<input class="unseen" type="file" onChange=${replace} /></label>`}
+        ${mayWrite && text === undefined && html`<label class="button">Replace with a file<input class="unseen" type="file" onChange=${replace} /></label>`}
         ${mayWrite && text !== undefined && html`<button type="button" class="main" onClick=${() => setEdited(entry)}>Edit</button>`}
       </span>`}
     </header>
@@ -78,7 +78,7 @@ export function Key({ name, onDeleted }) {
       ? html`<${Editor} name=${name} first=${edited} newest=${entry} onDone=${() => setEdited()} />`
       : html`<${Text} text=${text ?? dumpOf(bytes)} />
           <footer>
-            ${text === undefined ? 'Not text' : kindOf(text).name}, ${sizeOf(bytes.length)}${text?.endsWith('\n') && ', ends with a line break'}
+            ${text === undefined ? 'Binary' : kindOf(text).name}, ${sizeOf(bytes.length)}${text?.endsWith('\n') && ', ends with a line break'}
             <span>index ${entry.ModifyIndex}</span>
           </footer>`}
   </section>`;
@@ -99,7 +99,7 @@ function Download({ name, bytes }) {
 function Text({ text }) {
   const [whole, setWhole] = useState(false);
   return html`<pre tabindex="0">${(whole ? text : text.slice(0, LONG)) || html`<i>empty</i>`}</pre>
-    ${text.length > LONG && !whole && html`<button type="button" onClick=${() => setWhole(true)}>Show all of it</button>`}`;
+    ${text.length > LONG && !whole && html`<button type="button" onClick=${() => setWhole(true)}>Show the full value</button>`}`;
 }
 
 /** A text once it rests: what takes a while to work out waits until nobody types. */
@@ -149,7 +149,7 @@ function Editor({ name, first, newest, onDone }) {
   };
   return html`
     ${newest.ModifyIndex !== base.ModifyIndex && html`<div class="note warning" role="alert">
-      <p>Somebody else changed this key while you edit it:</p>
+      <p>Another client changed this key while you were editing it:</p>
       <${Difference} changed=${changedLines(before.text ?? '', readValue(newest.Value).text ?? '')} />
       <p class="actions">
         <button type="button" onClick=${() => take(true)}>Take theirs</button>
@@ -162,14 +162,14 @@ function Editor({ name, first, newest, onDone }) {
     <${Refused} what="Not saved" failure=${failure} />
     <${Difference} changed=${changed} />
     <footer class="actions">
-      <span>${changed.length > 0 ? `${many(added, 'line')} added, ${changed.length - added} removed` : 'Nothing changed yet'}</span>
+      <span>${changed.length > 0 ? `${many(added, 'line')} added, ${changed.length - added} removed` : 'No changes'}</span>
       <button type="button" onClick=${onDone}>Cancel</button>
       <button type="button" class="main" disabled=${saving || same} onClick=${save}>${saving ? 'Saving' : 'Save'}</button>
     </footer>`;
 }
 
 const Difference = ({ changed }) =>
-  changed.length > 0 && html`<ul class="difference" aria-label="What changes">
+  changed.length > 0 && html`<ul class="difference" aria-label="Changes">
     ${changed.slice(0, LINES_SHOWN).map(({ sign, line, at }) => html`<li class=${NAMES[sign]}><i>${at}</i>${sign} ${line}</li>`)}
     ${changed.length > LINES_SHOWN && html`<li>and ${changed.length - LINES_SHOWN} more</li>`}
   </ul>`;

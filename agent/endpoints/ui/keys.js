@@ -46,12 +46,12 @@ function Folder({ route, folder, reads }) {
   const [mayWrite] = useAllowed(['key', 'write', folder]);
   return html`<section class="folder" aria-label="Folder">
     ${!reads && html`<h1 class="unseen">${folder || 'Keys'}</h1>`}
-    <nav class="steps" aria-label="Folders above">
+    <nav class="steps" aria-label="Parent folders">
       <a href=${linkTo('keys')}>Keys</a>
       ${steps.map((step, place) => html`<a href=${linkTo('keys', `${steps.slice(0, place + 1).join('/')}/`)}>${step || '(empty)'}</a>`)}
     </nav>
     <div class="tools">
-      <${Search} route=${route} what="Find in here and below" />
+      <${Search} route=${route} what="Search this folder" />
       ${mayWrite && html`<a class="button" href=${linkTo('keys', folder, { new: 1 })}>New key</a>`}
     </div>
     <${Instead} answer=${listed}><div class="empty"><p>${folder ? 'This folder is empty.' : 'No keys yet.'}</p></div><//>
@@ -63,7 +63,7 @@ function Folder({ route, folder, reads }) {
       </li>`)}
     </ul>
     ${find && shown?.length === 0 && html`<div class="empty"><p>No key here contains “${find}”.</p></div>`}
-    ${shown?.length > KEYS_SHOWN && html`<p class="more">${shown.length - KEYS_SHOWN} more: narrow them down above</p>`}
+    ${shown?.length > KEYS_SHOWN && html`<p class="more">${shown.length - KEYS_SHOWN} more. Use the search to narrow the list.</p>`}
     ${mayWrite && folder && !reads && !find && shown?.length > 0 && html`<${WholeFolder} key=${folder} folder=${folder} />`}
   </section>`;
 }

@@ -19,7 +19,7 @@ export function SignIn({ onDone, onCancel }) {
       await savePageKey(data.PageKey);
       onDone();
     } catch (error) {
-      setFailure(error.kind === 'denied' ? 'The agent does not know this token.' : error.message);
+      setFailure(error.kind === 'denied' ? 'This token is not valid.' : error.message);
       setBusy(false);
     }
   };
@@ -29,9 +29,9 @@ export function SignIn({ onDone, onCancel }) {
     <input class="unseen" name="username" autocomplete="username" value=${location.host} tabindex="-1" aria-hidden="true" readonly />
     <label>Token<input name="token" type="password" required autofocus autocomplete="current-password" aria-describedby="about" /></label>
     ${failure && html`<p class="note failing" role="alert">${failure}</p>`}
-    ${open && html`<p class="note warning">This connection is not encrypted: others in this network could read the token.</p>`}
+    ${open && html`<p class="note warning">This connection is not encrypted: others on this network could read the token.</p>`}
     <button class="main" disabled=${busy}>${busy ? 'Signing in' : 'Sign in'}</button>
-    ${onCancel && html`<button type="button" class="bare" onClick=${onCancel}>Go on without</button>`}
-    <p id="about">The secret ID of an ACL token. It stays with the agent; this browser is signed out after 12 hours.</p>
+    ${onCancel && html`<button type="button" class="bare" onClick=${onCancel}>Continue without signing in</button>`}
+    <p id="about">Enter the secret ID of an ACL token. The page does not store it. The session ends after 12 hours.</p>
   </form></main>`;
 }

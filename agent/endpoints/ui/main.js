@@ -1,4 +1,4 @@
-/** The frame around every page: where one is, where one can go, and whether the agent is in reach. */
+/** The application shell: navigation, sign-in state and connection status. */
 import { html, render, useEffect, useRef, useState } from './html.js';
 import { forgetAll, retry, useAnswer, useConnection, useOverview } from './live.js';
 import { SignIn, signOut } from './login.js';
@@ -65,7 +65,7 @@ function App({ onSignIn, onSignOut, onDenied }) {
   useEffect(() => addEventListener('keydown', toSearch), []); // for as long as the page is there
 
   return html`
-    <a class="skip" href="#main" onClick=${event => (event.preventDefault(), main.current.focus())}>To the content</a>
+    <a class="skip" href="#main" onClick=${event => (event.preventDefault(), main.current.focus())}>Skip to content</a>
     <header class="top">
       <div class="site">
         <a href=${linkTo('services')} aria-label="Overview"><${Mark} lost=${lost} site=${agent?.NodeName} /></a>
@@ -83,7 +83,7 @@ function App({ onSignIn, onSignOut, onDenied }) {
         : html`<button type="button" class="bare" onClick=${onSignIn}>Sign in</button>`)}
     </header>
     ${lost && html`<${Lost} ...${lost} />`}
-    ${!lost && !led && html`<div class="lost" role="status"><p><b>No server leads.</b> Nothing can be changed now, and what you see may be old.</p></div>`}
+    ${!lost && !led && html`<div class="lost" role="status"><p><b>No cluster leader.</b> Writes are unavailable, and this data may be stale.</p></div>`}
     <main id="main" ref=${main} tabindex="-1" class=${lost ? 'old' : ''}>${page.show(route)}</main>
   `;
 }
@@ -96,7 +96,7 @@ function DataCentre({ own, route }) {
   const all = useAnswer('/v1/catalog/datacenters').data ?? [];
   const chosen = route.query.get('dc') ?? own;
   if (all.length < 2) return html`<small>${own}</small>`;
-  return html`<select aria-label="Data centre" value=${chosen} onChange=${event => (location.hash = linkTo('services', '', { dc: event.target.value === own ? '' : event.target.value }))}>
+  return html`<select aria-label="Datacenter" value=${chosen} onChange=${event => (location.hash = linkTo('services', '', { dc: event.target.value === own ? '' : event.target.value }))}>
     ${all.map(name => html`<option value=${name}>${name}</option>`)}
   </select>`;
 }
@@ -118,12 +118,12 @@ function Mark({ lost, site = 'lictor' }) {
 function Lost({ since, next }) {
   const at = useNow(1000);
   return html`<div class="lost" role="status">
-    <p><b>The agent does not answer.</b> What you see is ${duration(at - since)} old.</p>
-    <button type="button" onClick=${retry}>Try now${next > at ? ` (${Math.ceil((next - at) / 1000)})` : ''}</button>
+    <p><b>The agent is unreachable.</b> This data is ${duration(at - since)} old.</p>
+    <button type="button" onClick=${retry}>Retry now${next > at ? ` (${Math.ceil((next - at) / 1000)})` : ''}</button>
   </div>`;
 }
 
-const THEMES = { '': 'as the device', light: 'light', dark: 'dark' };
+const THEMES = { '': 'system', light: 'light', dark: 'dark' };
 
 function Theme() {
   const [theme, set] = useState(localStorage.getItem('lictor-theme') ?? '');
@@ -134,7 +134,7 @@ function Theme() {
     dispatchEvent(new Event('storage'));
     set(chosen);
   };
-  const label = `Colours: ${THEMES[theme]}`;
+  const label = `Theme: ${THEMES[theme]}`;
   return html`<button type="button" class="bare" onClick=${next} title=${label} aria-label=${label}><${Icon} of="theme" /></button>`;
 }
 

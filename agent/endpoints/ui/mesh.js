@@ -1,4 +1,4 @@
-/** Who may talk to whom through the service mesh. */
+/** The Mesh page: intentions. */
 import { ask, there } from './api.js';
 import { html, useState } from './html.js';
 import { useLive, useOverview } from './live.js';
@@ -26,11 +26,11 @@ export function Mesh({ route }) {
   const shown = all?.filter(one => contains([one.SourceName, one.DestinationName, one.Description], route.query.get('find') ?? ''));
   return html`
     <div class="headline">
-      <h1>Who may talk to whom</h1>
-      <p>${all?.length === 0 ? 'Nothing is said yet: everybody may, unless access control denies by default.' : 'The rule that names both services counts before one for every service.'}</p>
+      <h1>Intentions</h1>
+      <p>${all?.length === 0 ? 'No intentions yet. The default policy applies to all connections.' : 'Intentions allow or deny connections between services. The most specific one applies.'}</p>
     </div>
     ${mayWrite && html`<${Add} onFailure=${setFailure} />`}
-    <${Refused} what="Not done" failure=${failure} />
+    <${Refused} what="Request failed" failure=${failure} />
     ${all?.length > 0 && html`<div class="tools"><${Search} route=${route} what="Find a service" /></div>`}
     <${Instead} answer=${answer} />
     <ul class="rows">${shown?.map(one => html`<${Rule} key=${one.ID} ...${{ one, mayWrite, onFailure: setFailure }} />`)}</ul>`;
@@ -45,10 +45,10 @@ function Rule({ one, mayWrite, onFailure }) {
   return html`<li class="row figures">
     <b>${inWords(SourceName, SourceNS, SourcePeer)} → ${inWords(DestinationName, DestinationNS)}</b>
     <span class="tags">${one.Description}</span>
-    <span class="amount">${{ allow: 'allowed', deny: 'denied' }[Action] ?? 'depends on the request'}</span>
+    <span class="amount">${{ allow: 'allowed', deny: 'denied' }[Action] ?? 'denied (HTTP permissions are not supported)'}</span>
     ${mayChange && html`<span class="actions">
       <${Work} label=${other === 'allow' ? 'Allow' : 'Deny'} busy="Changing" done=${() => change('PUT', ...names, { Action: other, Description: one.Description, Meta: one.Meta })} onFailure=${onFailure} />
-      <${Sure} label="Remove" question="Remove this rule?" busy="Removing" done=${() => change('DELETE', ...names)} onFailure=${onFailure} />
+      <${Sure} label="Remove" question="Remove this intention?" busy="Removing" done=${() => change('DELETE', ...names)} onFailure=${onFailure} />
     </span>`}
   </li>`;
 }
@@ -68,9 +68,9 @@ function Add({ onFailure }) {
   };
   const names = { required: true, list: 'services', autocomplete: 'off', autocapitalize: 'off', spellcheck: false };
   return html`<form class="tools" onSubmit=${add}>
-    <label class="long"><span class="unseen">Who talks</span><input name="source" placeholder="Who talks, or *" ...${names} /></label>
-    <select name="action" aria-label="Whether it may" class="short"><option value="allow">may talk to</option><option value="deny">may not talk to</option></select>
-    <label class="long"><span class="unseen">To whom</span><input name="destination" placeholder="To whom, or *" ...${names} /></label>
+    <label class="long"><span class="unseen">Source service</span><input name="source" placeholder="Source service, or *" ...${names} /></label>
+    <select name="action" aria-label="Action" class="short"><option value="allow">may connect to</option><option value="deny">may not connect to</option></select>
+    <label class="long"><span class="unseen">Destination service</span><input name="destination" placeholder="Destination service, or *" ...${names} /></label>
     <datalist id="services">${services.map(({ Name }) => html`<option value=${Name} />`)}</datalist>
     <button class="main">Add</button>
   </form>`;

@@ -1,4 +1,4 @@
-/** Every node: a wall that shows where it hurts, and a list that says how long. */
+/** The Nodes page: a health grid, and a list with the history of each node. */
 import { html } from './html.js';
 import { useOverview } from './live.js';
 import { byCondition, Columns, CONDITIONS, contains, countConditions, Instead, many, Search, State, Strip, useNow, useOrder, Wall, WORDS } from './parts.js';
@@ -34,6 +34,6 @@ export function Nodes({ route }) {
         <span class="amount">${one.Services.length}</span>
       </a></li>`)}
     </ul>
-    ${rows.length > ROWS_SHOWN && html`<p class="more">${rows.length - ROWS_SHOWN} more: narrow them down above</p>`}
-    ${answer.partial && html`<p class="more">There is more that you may not see.</p>`}`;
+    ${rows.length > ROWS_SHOWN && html`<p class="more">${rows.length - ROWS_SHOWN} more. Use the search to narrow the list.</p>`}
+    ${answer.partial && html`<p class="more">Some results are hidden by ACLs.</p>`}`;
 }

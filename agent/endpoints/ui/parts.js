@@ -1,4 +1,4 @@
-/** Small things that pages are made of. */
+/** Components that several pages share. */
 import { now } from './api.js';
 import { html, useEffect, useRef, useState } from './html.js';
 import { linkToNode, narrow } from './route.js';
@@ -27,7 +27,7 @@ export const WORDS = {
   maintenance: 'in maintenance',
   passing: 'passing',
   unchecked: 'not checked',
-  unknown: 'not known',
+  unknown: 'unknown',
 };
 
 /** Whether every word of `find` is somewhere in the texts. */
@@ -93,7 +93,7 @@ async function toClipboard(text) {
 const NARROWEST = 4;
 
 /** A span of time, drawn: the higher the red, the more of the instances failed. What nobody recorded is a thin line. */
-export function Strip({ story, span, label = 'Health until now' }) {
+export function Strip({ story, span, label = 'Health history' }) {
   const place = at => ((at - span.from) / (span.to - span.from)) * 1000;
   const bars = storyBetween(story, span).flatMap(({ from, to, counts = {} }) => {
     const all = Object.values(counts).reduce((sum, count) => sum + count, 0);
@@ -194,10 +194,10 @@ export function Sure({ label, question, busy, done, onFailure }) {
 }
 
 const EXPLAINED = {
-  lost: ['The agent does not answer', 'It is asked again by itself. Is the device on, and are you in its network?'],
-  'sign-in': ['You may not see this', 'Sign in with a token that may.'],
-  denied: ['You may not see this', 'Sign in with a token that may.'],
-  missing: ['There is nothing here', 'It may have been removed since the link was made.'],
-  refused: ['The agent refused', 'This is what it said:'],
-  broken: ['The agent cannot answer now', 'It is asked again by itself. This is what it said:'],
+  lost: ['The agent is unreachable', 'Retrying automatically. Check your network connection and that the agent is running.'],
+  'sign-in': ['Permission denied', 'Sign in with a token that has read access.'],
+  denied: ['Permission denied', 'Sign in with a token that has read access.'],
+  missing: ['Not found', 'This item may have been deleted.'],
+  refused: ['Request rejected', 'The agent returned this error:'],
+  broken: ['Request failed', 'Retrying automatically. The agent returned this error:'],
 };

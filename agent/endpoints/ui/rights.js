@@ -1,4 +1,4 @@
-/** What whoever sits here may do: buttons for anything else are missing. */
+/** Queries the session's permissions, so that pages can hide actions that would be denied. */
 import { ask, there } from './api.js';
 import { useEffect, useState } from './html.js';
 import { visitor } from './visitor.js';

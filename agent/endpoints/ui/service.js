@@ -1,4 +1,4 @@
-/** One service: what its clients are given, and each instance with what its checks say. */
+/** The page of one service: its instances and their checks. */
 import { ask, there } from './api.js';
 import { html, useState } from './html.js';
 import { useAnswer, useLive } from './live.js';
@@ -16,7 +16,7 @@ export function Service({ route }) {
     ${!service && html`<${Instead} answer=${answer} />`}
     ${service?.Instances.length === 0 && html`<div class="empty">
       <h1>${name}</h1>
-      <p>${answer.partial ? 'You may not see this service.' : 'Nothing is registered under this name now. Should it come back, it appears here by itself.'}</p>
+      <p>${answer.partial ? 'You do not have permission to read this service.' : 'This service has no registered instances. The page updates automatically.'}</p>
     </div>`}
     ${service?.Instances.length > 0 && html`<${Known} name=${name} service=${service} />`}
   `;
@@ -38,7 +38,7 @@ function Known({ name, service }) {
     <div class="headline">
       <h1><${State} of=${condition} />${name}</h1>
       <p>
-        Clients are given ${given === instances.length ? all : html`<b>${given || 'none'} of ${all}</b>`} under <${Copy} text=${`${name}.service.${domain}`} />
+        Discovery returns ${given === instances.length ? all : html`<b>${given || 'none'} of ${all}</b>`} for <${Copy} text=${`${name}.service.${domain}`} />
       </p>
       ${tags.length > 0 && html`<p class="tags">${tags.map(tag => html`<i>${tag}</i>`)}</p>`}
     </div>
@@ -58,7 +58,7 @@ function Instance({ one, at, span, mayWrite, isOwn }) {
       <${State} of=${one.Condition} />
       <h2>${one.Node}</h2>
       <${Copy} text=${one.Port ? `${host}:${one.Port}` : host} />
-      <${Strip} story=${one.Story} span=${span} label=${`${one.Node} until now`} />
+      <${Strip} story=${one.Story} span=${span} label=${`Health history of ${one.Node}`} />
       <button type="button" class="bare more" aria-expanded=${open} onClick=${() => setOpen(!open)}>
         ${many(quiet.length, 'check')} passing<${Icon} of="back" />
       </button>
@@ -72,7 +72,7 @@ function Instance({ one, at, span, mayWrite, isOwn }) {
 
 function Check({ check: { Name, Condition, Since, Output, Notes, IsOfNode }, at }) {
   return html`<div class=${`check ${Condition}`}>
-    <h3><${State} of=${Condition} />${Name}${IsOfNode && html` <small>of the node</small>`}</h3>
+    <h3><${State} of=${Condition} />${Name}${IsOfNode && html` <small>node check</small>`}</h3>
     ${Since > 0 && html`<time>${WORDS[Condition]} for ${duration(at - Since)}</time>`}
     ${Output.trim() && html`<pre>${Output.trim()}</pre>`}
     ${Notes && html`<p>${Notes}</p>`}
@@ -86,7 +86,7 @@ function Actions({ one, isOwn }) {
   const [failure, setFailure] = useState();
   const rests = one.Condition === 'maintenance';
   if (one.IsAway) return html`<footer class="actions">
-    <span>Nobody reaches ${one.Node}. Should it come back, it registers its services again.</span>
+    <span>${one.Node} is unreachable. If it returns, it registers its services again.</span>
     <${Refused} what="Not removed" failure=${failure} />
     <${Sure} label="Remove" question="Remove this instance?" busy="Removing" onFailure=${setFailure}
       done=${() => ask(there('/v1/catalog/deregister'), { method: 'PUT', body: { Node: one.Node, ServiceID: one.ID } })} />
@@ -94,7 +94,7 @@ function Actions({ one, isOwn }) {
   if (!isOwn) return html`<footer class="actions"><span>
     To ${rests ? 'end' : 'begin'} maintenance, run on ${one.Node}:
     <${Copy} text=${`lictor maint ${rests ? '-disable' : '-enable'} -service=${quote(one.ID)}`} />
-    To remove it there: <${Copy} text=${`lictor services deregister -id=${quote(one.ID)}`} />
+    To deregister the instance: <${Copy} text=${`lictor services deregister -id=${quote(one.ID)}`} />
   </span></footer>`;
   const maintain = async event => {
     event.preventDefault();
@@ -103,7 +103,7 @@ function Actions({ one, isOwn }) {
   };
   return html`<form class="actions" onSubmit=${maintain}>
     <${Refused} what="Not changed" failure=${failure} />
-    ${!rests && html`<label>Reason, which everybody sees<input name="reason" autocomplete="off" /></label>`}
+    ${!rests && html`<label>Reason (shown in the health check)<input name="reason" autocomplete="off" /></label>`}
     <button>${rests ? 'End maintenance' : 'Begin maintenance'}</button>
   </form>`;
 }

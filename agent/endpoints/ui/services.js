@@ -1,4 +1,4 @@
-/** The first page: what needs somebody now, then every service. */
+/** The Services page: current problems, then all services. */
 import { html, useMemo } from './html.js';
 import { useOverview } from './live.js';
 import { Columns, CONDITIONS, contains, countConditions, Instead, many, Search, State, Strip, useNow, Wall, WORDS } from './parts.js';
@@ -36,11 +36,11 @@ export function Services({ route }) {
       <${Columns} names=${['Service', 'Instances']} span=${span} shown=${shown.length > 0} />
       <ul class="rows">${shown.slice(0, ROWS_SHOWN).map(one => html`<${Row} key=${one.Name} service=${one} span=${span} />`)}</ul>
       ${shown.length === 0 && html`<div class="empty">
-        <p>No service fits.</p>
+        <p>No matching services.</p>
         <button type="button" onClick=${() => narrow(route, { find: '', state: '' })}>Show all</button>
       </div>`}
-      ${shown.length > ROWS_SHOWN && html`<p class="more">${shown.length - ROWS_SHOWN} more: narrow them down above</p>`}
-      ${answer.partial && html`<p class="more">There is more that you may not see.</p>`}
+      ${shown.length > ROWS_SHOWN && html`<p class="more">${shown.length - ROWS_SHOWN} more. Use the search to narrow the list.</p>`}
+      ${answer.partial && html`<p class="more">Some results are hidden by ACLs.</p>`}
     </section>`;
 }
 
@@ -51,14 +51,14 @@ const titleOf = cause => cause.Service || cause.Nodes[0];
 function Headline({ Causes: causes, CauseCount: count, Services: services, Nodes: nodes }) {
   const troubled = nodes.filter(({ Condition }) => Condition === 'failing' || Condition === 'warning').length;
   const phrases = [
-    [causes.filter(cause => cause.IsAway), 'is out of reach', 'are out of reach'],
+    [causes.filter(cause => cause.IsAway), 'is unreachable', 'are unreachable'],
     [causes.filter(cause => !cause.IsAway && cause.Condition === 'failing'), 'is failing', 'are failing'],
-    [causes.filter(cause => cause.Condition === 'warning'), 'warns', 'warn'],
+    [causes.filter(cause => cause.Condition === 'warning'), 'has a warning', 'have warnings'],
   ].map(([some, one, several]) => {
     const names = [...new Set(some.map(titleOf))];
     return names.length > 0 && `${new Intl.ListFormat('en').format(names)} ${names.length === 1 ? one : several}`;
   });
-  const few = phrases.filter(Boolean).join(', ') || 'Everything works';
+  const few = phrases.filter(Boolean).join(', ') || 'No problems found';
   return html`<div class="headline">
     <h1 aria-live="polite">${count > NAMED_MAX ? `${troubled} of ${many(nodes.length, 'node')} need attention` : few}</h1>
     <p>${many(services.length, 'service')} on ${many(nodes.length, 'node')}</p>
@@ -75,7 +75,7 @@ const named = (names, count, what) => (count > 0 && count <= names.length ? name
 
 function Cause({ cause, at }) {
   const { Condition, Service, Check, Output, Since, IsAway } = cause;
-  const along = `${IsAway ? 'out of reach, ' : ''}with ${named(cause.Services, cause.ServiceCount, 'service')}`;
+  const along = `${IsAway ? 'unreachable, ' : ''}affects ${named(cause.Services, cause.ServiceCount, 'service')}`;
   return html`<a class="cause ${Condition}" href=${Service ? linkTo('services', Service) : linkToNode(cause.Nodes[0])}>
     <${State} of=${Condition} />
     <h2>${titleOf(cause)}</h2>
@@ -113,12 +113,12 @@ function Row({ service: { Name, Tags, Condition, Story }, span }) {
 
 function First({ partial }) {
   if (partial) return html`<div class="empty">
-    <h1>Nothing that you may see</h1>
-    <p>${visitor.SignedIn ? 'Your token may read no service. Sign in with another one.' : 'Sign in with a token that may read services.'}</p>
+    <h1>No readable services</h1>
+    <p>${visitor.SignedIn ? 'Your token cannot read any service. Sign in with another token.' : 'Sign in with a token that can read services.'}</p>
   </div>`;
   return html`<div class="empty">
     <h1>No services yet</h1>
-    <p>Register one, and it appears here by itself:</p>
+    <p>Register a service to see it here:</p>
     <pre>curl -X PUT ${location.origin}/v1/agent/service/register -d '{
   "Name": "web", "Port": 9000,
   "Check": { "HTTP": "http://localhost:9000/", "Interval": "10s" }

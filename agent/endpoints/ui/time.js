@@ -1,4 +1,4 @@
-/** Times as people say them. Pure. */
+/** Pure functions for durations and health timelines. */
 
 /** 95 000 → "95 s", and so on: one number, the largest unit that says enough. */
 export function duration(ms) {
