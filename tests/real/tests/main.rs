@@ -22,6 +22,7 @@ mod lifecycle;
 mod limits;
 mod lock;
 mod malformed;
+mod manual;
 mod mesh;
 mod mesh_ca;
 mod moving;

@@ -1,0 +1,137 @@
+//! Runs the shell blocks of each page as one script, and compares their output with the page. Needs root.
+//!
+//! Each page has its own network and PID namespace, so the default ports are free and no process outlives the test.
+
+use std::os::unix::fs::symlink;
+use std::process::Command;
+use std::{env, fs};
+
+use real::agent::Binary;
+use real::readme::blocks;
+use real::tools::target_folder;
+use regex::Regex;
+
+use super::{read, task_pages};
+
+/// Shell functions that set up what a page assumes.
+const FIXTURES: &str = include_str!("fixtures.sh");
+
+/// Printed before each block, to split the output.
+const SEPARATOR: &str = "=== next block ===";
+
+/// Ends a page whose `until` loop never finishes.
+const TIMEOUT: &str = "180s";
+
+macro_rules! pages {
+    ($($test:ident: $page:literal, $fixture:literal;)*) => {
+        const TESTED: &[&str] = &[$($page),*];
+        $(#[test]
+        fn $test() {
+            check($page, $fixture);
+        })*
+    };
+}
+
+pages! {
+    readme: "README.md", "prebuilt_checkout";
+    access: "docs/access.md", "agent_with_acls; signed_jwt";
+    backup: "docs/backup.md", "running_agent -dev";
+    certificates: "docs/certificates.md", "";
+    clusters: "docs/clusters.md", "";
+    installation: "docs/installation.md", "";
+    mesh: "docs/mesh.md", "";
+    monitoring: "docs/monitoring.md", "running_agent -dev";
+    moving: "docs/moving.md", "running_consul; running_agent -dev";
+    peering: "docs/peering.md", "";
+    plugins: "docs/plugins.md", "";
+    services: "docs/services.md", "";
+    sites: "docs/sites.md", "";
+    storage: "docs/storage.md", "stopped_server";
+    streams: "docs/streams.md", "running_agent -dev";
+    templates: "docs/templates.md", "running_agent -dev";
+    troubleshooting: "docs/troubleshooting.md", "running_agent -dev";
+    upgrading: "docs/upgrading.md", "running_agent -dev";
+}
+
+#[test]
+fn every_page_with_an_example_is_tested() {
+    // The example of security.md spans four machines; `secure_example` runs it.
+    for page in task_pages().iter().filter(|page| *page != "docs/security.md") {
+        assert_eq!(TESTED.contains(&page.as_str()), !examples(page).is_empty(), "update `pages!` for {page}");
+    }
+}
+
+/// A shell block, and the output that the page shows for it.
+struct Example {
+    commands: String,
+    expected: String,
+}
+
+fn examples(page: &str) -> Vec<Example> {
+    let mut blocks = blocks(&read(page)).into_iter().peekable();
+    let mut examples = Vec::new();
+    while let Some(block) = blocks.find(|block| block.language == "sh") {
+        let expected = blocks.next_if(|next| next.language == "text").map(|next| next.text).unwrap_or_default();
+        examples.push(Example { commands: block.text, expected });
+    }
+    examples
+}
+
+fn check(page: &str, fixture: &str) {
+    let examples = examples(page);
+    let steps: Vec<_> = examples.iter().map(|example| format!("echo '{SEPARATOR}'\n{}", example.commands)).collect();
+    let output = run(&format!("{FIXTURES}\n{fixture}\n{}", steps.concat()));
+    let outputs: Vec<_> = output.split(SEPARATOR).skip(1).collect();
+    assert_eq!(outputs.len(), examples.len(), "{page} ended early:\n{output}");
+    for (Example { commands, expected }, output) in examples.iter().zip(outputs) {
+        assert!(contains_lines(output, expected), "{page}:\n{commands}\nprinted:{output}\nexpected:\n{expected}");
+    }
+}
+
+/// Runs a script in a directory that looks like a built checkout, and returns its output.
+fn run(script: &str) -> String {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let binaries = directory.path().join("target/trial");
+    fs::create_dir_all(&binaries).expect("the directory is writable");
+    symlink(Binary::Lictor.path(), binaries.join("lictor")).expect("a link");
+    symlink(target_folder().join("plugins"), directory.path().join("target/plugins")).expect("a link");
+    let done = Command::new("unshare")
+        .args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "timeout", TIMEOUT, "bash", "-ec", script])
+        .current_dir(&directory)
+        .env_clear()
+        .env("PATH", format!("{}:{}:/usr/sbin:/sbin", binaries.display(), env::var("PATH").expect("PATH is set")))
+        .env("TMPDIR", directory.path())
+        .env("REAL_CONSUL", Binary::Consul.path())
+        .output()
+        .expect("unshare is installed");
+    let output = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+    if !done.status.success() {
+        let logs = Command::new("sh").args(["-c", "tail -n 30 ./*.log ./*/*.log"]).current_dir(&directory).output();
+        panic!("{}:\n{output}\n{}", done.status, String::from_utf8_lossy(&logs.expect("sh runs").stdout));
+    }
+    output
+}
+
+/// Whether the expected lines occur in order. `...` matches any text, and the width of whitespace is ignored.
+fn contains_lines(output: &str, expected: &str) -> bool {
+    let normalize = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut lines = output.lines().map(normalize);
+    expected.lines().all(|expected| {
+        let parts: Vec<_> = normalize(expected).split("...").map(regex::escape).collect();
+        let pattern = Regex::new(&format!("^{}$", parts.join(".*"))).expect("the text is escaped");
+        lines.any(|line| pattern.is_match(&line))
+    })
+}
+
+#[test]
+fn expected_output_matches_whole_lines_in_order() {
+    assert!(contains_lines("a  1 x\nb\nc\n", "a ... x\nc\n"));
+    assert!(!contains_lines("a\nb\n", "b\na\n"));
+    assert!(!contains_lines("not passing\n", "passing\n"));
+}
+
+#[test]
+#[should_panic(expected = "failed: lictor members")]
+fn a_failing_command_fails_the_page() {
+    run(&format!("{FIXTURES}\nlictor members\ntrue"));
+}

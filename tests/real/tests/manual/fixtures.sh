@@ -1,0 +1,59 @@
+# shellcheck shell=bash
+# Runs before the examples of each page. The functions set up what a page tells its reader to have already.
+
+exec 2>&1
+trap 'echo "failed: $BASH_COMMAND"' ERR
+ip link set dev lo up
+
+# The agent is not a job of this shell, as if it ran in another terminal.
+running_agent() {
+  lictor agent "$@" >fixture.log &
+  disown
+  until grep -qs 'Synced node info' fixture.log; do sleep 0.1; done
+}
+
+# The README's first command starts the binary under test, and the README must put that binary on the PATH itself.
+prebuilt_checkout() {
+  # shellcheck disable=SC2317,SC2329 # The README calls it.
+  cargo() {
+    [ "${*:1:5}" = 'run --profile trial -- agent' ]
+    running_agent "${@:6}"
+    PATH=${PATH#*:}
+  }
+}
+
+agent_with_acls() {
+  lictor agent -dev -hcl='acl { enabled = true, default_policy = "deny" }' >fixture.log &
+  until curl -s localhost:8500/v1/status/leader | grep -q 8300; do sleep 0.1; done
+}
+
+stopped_server() {
+  export DATA_DIR=$PWD/data
+  lictor agent -server -bootstrap -bind=127.0.0.1 -data-dir="$DATA_DIR" >fixture.log &
+  until lictor kv put key value; do sleep 0.1; done
+  kill $!
+  wait
+}
+
+consul() {
+  CONSUL_HTTP_ADDR=127.0.0.2:8500 "$REAL_CONSUL" "$@"
+}
+
+running_consul() {
+  consul agent -dev -node=old -bind=127.0.0.2 -client=127.0.0.2 -hcl='disable_update_check = true' >consul.log &
+  until consul kv put key value; do sleep 0.1; done
+}
+
+base64url() {
+  base64 -w0 | tr '+/' '-_' | tr -d =
+}
+
+signed_jwt() {
+  local header claims signature
+  openssl genrsa -out issuer.key 2048
+  openssl rsa -in issuer.key -pubout -out issuer.pem
+  header=$(printf '{"alg":"RS256"}' | base64url)
+  claims=$(printf '{"aud":"lictor","app":"web","iat":%d,"exp":%d}' "$EPOCHSECONDS" $((EPOCHSECONDS + 3600)) | base64url)
+  signature=$(printf %s "$header.$claims" | openssl dgst -sha256 -sign issuer.key | base64url)
+  printf %s "$header.$claims.$signature" >jwt
+}

@@ -1,0 +1,79 @@
+//! Checks that relative links in Markdown files lead to an existing file and heading. External URLs are not fetched.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use regex::Regex;
+
+use super::{markdown_files, read, root, task_pages};
+
+/// The lines outside fenced blocks.
+fn prose(text: &str) -> impl Iterator<Item = &str> {
+    let mut in_block = false;
+    text.lines().filter(move |line| {
+        let is_fence = line.trim_start().starts_with("```");
+        in_block ^= is_fence;
+        !in_block && !is_fence
+    })
+}
+
+/// The relative targets of inline links, link definitions and HTML attributes.
+fn links(text: &str) -> Vec<String> {
+    // The first alternative skips code spans.
+    let link = Regex::new(r#"`[^`]*`|(?:\]\(|^\[[^\]]+\]: |(?:src|href)=")([^)" ]+)"#).expect("a valid pattern");
+    let targets = prose(text).flat_map(|line| link.captures_iter(line)).filter_map(|found| found.get(1));
+    targets.map(|target| target.as_str().to_owned()).filter(|target| !target.contains("://")).collect()
+}
+
+/// The anchors that GitHub generates for the headings. A repeated heading gets a numeric suffix.
+fn anchors(text: &str) -> BTreeSet<String> {
+    let mut anchors = BTreeSet::new();
+    for heading in prose(text).filter(|line| line.starts_with('#')) {
+        let mut slug = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        slug.retain(|character| character.is_alphanumeric() || "-_".contains(character));
+        let (mut anchor, mut repeats) = (slug.clone(), 0);
+        while !anchors.insert(anchor) {
+            repeats += 1;
+            anchor = format!("{slug}-{repeats}");
+        }
+    }
+    anchors
+}
+
+fn resolves(page: &str, link: &str) -> bool {
+    let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let page = root().join(page);
+    let target = if file.is_empty() { page } else { page.with_file_name(file) };
+    match anchor {
+        "" => target.exists(),
+        _ => fs::read_to_string(target).is_ok_and(|text| anchors(&text).contains(anchor)),
+    }
+}
+
+#[test]
+fn all_links_resolve() {
+    let mut broken = Vec::new();
+    for page in markdown_files() {
+        let unresolved = links(&read(&page)).into_iter().filter(|link| !resolves(&page, link));
+        broken.extend(unresolved.map(|link| format!("{page}: {link}")));
+    }
+    assert!(broken.is_empty(), "broken links: {broken:#?}");
+}
+
+#[test]
+fn the_readme_links_to_every_page() {
+    let linked = links(&read("README.md"));
+    for page in task_pages() {
+        assert!(page == "README.md" || linked.contains(&page), "add {page} to the README");
+    }
+}
+
+#[test]
+fn broken_links_are_detected_outside_code() {
+    let text = "# A `b`, c\n## A b c\n[`x`](x.md#y) `[no](no)` <img src=\"z.png\">\n```sh\n# [no](no)\n```\n[w]: w.md";
+    assert_eq!(links(text), ["x.md#y", "z.png", "w.md"]);
+    assert_eq!(Vec::from_iter(anchors(text)), ["a-b-c", "a-b-c-1"]);
+    assert!(resolves("docs/mesh.md", "../README.md#lictor"));
+    assert!(!resolves("docs/mesh.md", "#lictor"));
+    assert!(!resolves("docs/mesh.md", "missing.md"));
+}
