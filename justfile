@@ -17,8 +17,11 @@ default:
 dev *ARGS:
     cargo run --profile trial -- agent -dev {{ARGS}}
 
-# Everything CI checks, in the order that fails fastest.
-ci: fmt lint deny test ui
+# Run every CI stage and print its duration.
+ci:
+    @for stage in fmt lint deny test edge ui; do \
+        started=$SECONDS; just "$stage"; echo "ci: $stage took $((SECONDS - started)) s"; \
+    done; tests/runnable >/dev/null
 
 # Before a commit, in under three minutes once built and without root: formatting, lints, the tests of the agent's rules, log and daemon.
 quick:
@@ -35,10 +38,11 @@ fmt:
     cargo fmt --all --check --manifest-path tests/fuzz/Cargo.toml
     rustfmt --check --edition 2024 sdk/templates/rust/src/lib.rs
 
-# The code has no warnings, also without a compiler for plugins.
+# Run the linters and type checkers, including clippy without the plugin compiler.
 lint:
+    tests/lint/run
     cargo clippy --workspace --all-targets --quiet -- -D warnings
-    cargo clippy -p agent-wasm -p lictor --no-default-features --quiet -- -D warnings
+    cargo clippy --workspace --exclude features --no-default-features --bin lictor --test suite --quiet -- -D warnings
     cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" --workspace --all-targets --quiet -- -D warnings
     cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" -p lictor-plugin --all-targets --quiet -- -D warnings
     cargo clippy --manifest-path tests/guests/Cargo.toml --target-dir "$guests" --target wasm32-wasip2 --quiet -- -D warnings
@@ -52,7 +56,15 @@ deny:
 # Build the binaries and run every test: rules, storage, simulator, real processes and clients.
 test *ARGS: plugins
     cargo build --workspace --all-targets --quiet
-    cargo nextest run --workspace {{ARGS}}
+    cargo nextest run --workspace -E "$(tests/runnable)" {{ARGS}}
+
+# Test an agent with the edge feature set.
+edge:
+    tests/edge
+
+# Run the unit tests of one package, such as agent-dns.
+unit PACKAGE *ARGS:
+    cargo nextest run -p features -p {{PACKAGE}} --lib {{ARGS}}
 
 # Build the plugins into <target>/plugins and test what of them and of their SDK needs no component.
 plugins:
@@ -112,6 +124,12 @@ sim-asserts:
 
 # The pages of the web UI in a real browser: all flows, or those named.
 ui *FLOWS:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    if [ "$EUID" -ne 0 ] && ! hash node chromium chromedriver; then
+        echo "skipped, needs node, chromium and chromedriver: the web UI tests" >&2
+        exit 0
+    fi
     node --test tests/ui/
     cargo build --workspace --all-targets --quiet
     timeout 300 tests/ui/flows.py "${CARGO_TARGET_DIR:-target}/debug/lictor" {{FLOWS}}
@@ -141,11 +159,15 @@ release:
     cargo build --release
     @ls -l "${CARGO_TARGET_DIR:-target}/release/lictor"
 
-# Measure beside the real Consul: all parts, or those named (see tests/bench/README.md).
+# Benchmark the shipped binary against Consul: all parts, or those named (see tests/bench/README.md).
 bench *ARGS:
-    cargo build --profile fast --quiet
-    cargo build --profile fast --quiet -p bench
-    CONSUL="${CONSUL:-$(tests/real/get-consul --etcd)}" "${CARGO_TARGET_DIR:-target}/fast/bench" {{ARGS}}
+    cargo build --release --quiet -p bench
+    LICTOR="${LICTOR:-$(cross/binary "$(uname -m)" full)}"; CONSUL="${CONSUL:-$(tests/real/get-consul --etcd)}"; \
+        export LICTOR CONSUL; "${CARGO_TARGET_DIR:-target}/release/bench" {{ARGS}}
+
+# Build one static binary into dist/: x86_64 or aarch64, full or edge.
+binary ARCHITECTURE FLAVOR="full":
+    cross/binary {{ARCHITECTURE}} {{FLAVOR}}
 
 # Everything of a release for x86_64 and aarch64 into dist/, built and checked (see cross/README.md). As root.
 cross *ARCHITECTURES:

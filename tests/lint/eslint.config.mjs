@@ -1,0 +1,5 @@
+// ESLint's recommended rules. `run` copies this file next to the installed packages.
+import js from '@eslint/js';
+import globals from 'globals';
+
+export default [js.configs.recommended, { languageOptions: { globals: { ...globals.browser, ...globals.node } } }];
