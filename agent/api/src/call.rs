@@ -2,49 +2,12 @@
 
 use std::time::Duration;
 
-use agent_compat::go::encode_query;
 use agent_core::wan::target::RemoteTarget;
 use agent_runtime::env::{BoxFuture, Stream};
 use bytes::Bytes;
 use serde_json::Value;
 
-/// A request under construction.
-#[derive(Clone, Debug)]
-pub struct Call {
-    /// The method.
-    pub method: &'static str,
-    /// The path, already escaped.
-    pub path: String,
-    /// Parameters, not yet escaped.
-    pub query: Vec<(String, String)>,
-    /// The body.
-    pub body: Vec<u8>,
-}
-
-impl Call {
-    /// A request for `path`, which is already escaped.
-    pub fn new(method: &'static str, path: impl Into<String>) -> Self {
-        Call { method, path: path.into(), query: Vec::new(), body: Vec::new() }
-    }
-
-    /// With another query parameter.
-    pub fn with(mut self, key: &str, value: impl Into<String>) -> Self {
-        self.query.push((key.to_owned(), value.into()));
-        self
-    }
-
-    /// With this body.
-    pub fn body(mut self, body: Vec<u8>) -> Self {
-        self.body = body;
-        self
-    }
-
-    /// Path and query as they are sent.
-    pub fn target(&self) -> String {
-        let query = encode_query(&self.query);
-        format!("{}{}{query}", self.path, if query.is_empty() { "" } else { "?" })
-    }
-}
+pub use crate::Call;
 
 /// An answer that arrived completely.
 #[derive(Clone, Debug, Default)]

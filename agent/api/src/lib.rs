@@ -1,8 +1,59 @@
-//! Types and a client for the HTTP API.
+//! A typed, asynchronous client for the HTTP API of lictor and Consul. It runs on Tokio.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), agent_api::Error> {
+//! use agent_api::{Client, Config};
+//!
+//! let client = Client::connect(Config::from_env()?).await?;
+//! client.kv().put("app/color", "blue").await?;
+//!
+//! let mut instances = client.health().service("web").passing().watch();
+//! loop {
+//!     match instances.next().await {
+//!         Ok(response) => println!("{} healthy instances", response.value.len()),
+//!         Err(error) => eprintln!("{error}; retrying"),
+//!     }
+//! }
+//! # }
+//! ```
+//!
+//! `examples/service.rs` is a complete program.
+//!
+//! # Layers
+//!
+//! - [`Client`] has typed methods for [`kv`], [`session`], [`catalog`], [`health`], [`agent`] and [`status`]. Use
+//!   [`Client::json`] for any other endpoint. Unknown response fields are ignored.
+//! - Each method returns a [`Request`]. Await it, or turn it into a [`BlockingQuery`].
+//! - A [`Transport`] sends it. [`HttpTransport`] uses a socket. The agent has an in-process transport, so templates,
+//!   watches and locks run the same code inside the agent and as commands.
+//! - Failures are an [`Error`]. Match on its variant or its [`Rejection`], never on its message.
+//!
+//! Writes are never retried. Only connecting and blocking queries have a timeout, because a restore may take minutes:
+//! use `tokio::time::timeout` for other requests. Dropping a future closes its connection.
+//!
+//! # Shared formats
+//!
+//! The agent and the CLI also share [`definition`] (services and checks), [`watch`] (watches and their handlers) and
+//! [`snapshot`] (the archive format).
 
+mod blocking;
 pub mod call;
+mod client;
 pub mod definition;
+mod error;
 pub mod lock_keys;
+mod request;
 pub mod snapshot;
 pub mod template_state;
+mod transport;
 pub mod watch;
+
+pub use blocking::BlockingQuery;
+pub use client::{Client, agent, catalog, health, kv, session, status};
+pub use error::{Error, Rejection};
+pub use request::{Request, Response};
+pub use transport::http::address::{Address, Target};
+pub use transport::http::config::{Config, TlsConfig};
+pub use transport::http::events::{Event, Events};
+pub use transport::http::{HttpTransport, ResponseStream};
+pub use transport::{Call, RawResponse, Transport};

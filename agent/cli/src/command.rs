@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use super::client::Client;
+use super::client::{Client, Reachability};
 use super::options::{self, Http};
 pub use agent_api::call::{list, text};
 use agent_compat::goflag::{FlagSpec, Parsed};
@@ -85,6 +85,8 @@ pub struct Invocation<'a> {
     pub variable: &'a dyn Fn(&str) -> Option<String>,
     /// The command's help, for usage errors.
     pub help: &'a str,
+    /// Whether the command's latest request could connect to the agent.
+    pub reachability: &'a Reachability,
 }
 
 impl Invocation<'_> {
@@ -99,7 +101,7 @@ impl Invocation<'_> {
     /// Settings that can't be used.
     pub fn client(&self) -> Result<Client, Failure> {
         let failed = |error| Failure::new(format!("Error connecting to Consul agent: {error}"));
-        Client::new(options::settings(&self.flags, self.variable).map_err(failed)?).map_err(failed)
+        Client::new(options::settings(&self.flags, self.variable).map_err(failed)?, self.reachability).map_err(failed)
     }
 
     /// Writes a line to standard output.

@@ -102,7 +102,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
         invocation.remark(warning);
     }
     let client = client_settings(&consul(&settings), invocation.variable).map_err(Failure::new)?;
-    let client = Arc::new(Client::new(client).map_err(Failure::new)?);
+    let client = Arc::new(Client::new(client, invocation.reachability).map_err(Failure::new)?);
     let options = LogOptions::console(Level::parse(&settings.log_level).unwrap_or(Level::Error), NAME);
     let log = CommandLog::open(&options).map_err(|error| Failure::new(error.to_string()))?;
     let confd = Confd {

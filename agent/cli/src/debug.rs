@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use agent_api::RawResponse;
 use agent_api::snapshot::archive;
 use agent_compat::duration;
 use agent_compat::goflag::FlagSpec;
@@ -15,7 +16,7 @@ use agent_runtime::env::{Clock, SystemClock};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use super::client::{Answer, Call, Client};
+use super::client::{Call, Client};
 use super::command::{BASE, Command, Failure, Invocation};
 use super::signals::Signals;
 
@@ -94,7 +95,7 @@ fn about(total: Duration, interval: Duration, is_wanted: &impl Fn(&str) -> bool)
 }
 
 fn ask(client: &Client, path: &str) -> Result<Vec<u8>, Failure> {
-    let answer = client.send(Call::new("GET", path).with("pretty", "")).and_then(Answer::ok);
+    let answer = client.execute(Call::new("GET", path).with("pretty", ""));
     answer.map(|answer| answer.body.to_vec()).map_err(|error| Failure::new(format!("{path}: {error}")))
 }
 
@@ -112,7 +113,7 @@ async fn record(
         while metrics && next <= end {
             sleep_until(next).await;
             let path = "/v1/agent/metrics";
-            let answer = client.answer(Call::new("GET", path)).await.and_then(Answer::ok);
+            let answer = client.api().request(Call::get(path), RawResponse::ok).await.map_err(String::from);
             // An agent that is busy or gone is what somebody looks for.
             let found = answer.map_or_else(String::into_bytes, |answer| answer.body.to_vec());
             files.push((format!("{}/metrics.json", SystemClock.wall_ms() / 1_000), found));

@@ -3,7 +3,7 @@
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
-use super::client::{Answer, Call};
+use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation};
 
 /// The rows of the table of commands.
@@ -27,6 +27,6 @@ fn force_leave(run: &mut Invocation) -> Result<(), Failure> {
     if run.flags.bool("prune") {
         call = call.with("prune", "1");
     }
-    let left = run.client()?.send(call).and_then(Answer::ok);
+    let left = run.client()?.execute(call);
     left.map(|_| ()).map_err(|error| Failure::new(format!("Error force leaving: {error}")))
 }

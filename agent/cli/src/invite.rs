@@ -5,7 +5,7 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::ca::invitation::{Invitation, ServerEndpoint};
 use serde_json::json;
 
-use super::client::{Answer, Call};
+use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, text};
 
 /// The rows of the table of commands.
@@ -47,7 +47,7 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let body = json!({ "Server": run.flags.bool("server"), "Wan": run.flags.bool("wan"), "TTL": run.flags.last("ttl").unwrap_or_default() });
     let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).body(body.to_string().into_bytes());
-    let made = run.client()?.send(call).and_then(Answer::ok).and_then(|answer| answer.json());
+    let made = run.client()?.json(call);
     let made = made.map_err(|error| Failure::new(format!("Error inviting: {error}")))?;
     let line = text(&made, "Invitation");
     run.line(&line);
@@ -69,7 +69,7 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     let node = node.clone();
     let call = Call::new("PUT", format!("/v1/operator/revocation/{}", escape_path(&node)));
     let client = run.client()?;
-    let revoked = client.send(call).and_then(Answer::ok);
+    let revoked = client.execute(call);
     revoked.map_err(|error| Failure::new(format!("Error revoking: {error}")))?;
     run.line(&format!("Certificate renewal is blocked for {node}"));
     // One that was lost long ago is in no list, and is revoked all the same.

@@ -3,7 +3,7 @@
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
-use super::client::{Answer, Call};
+use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation};
 
 /// The rows of the table of commands.
@@ -31,7 +31,7 @@ fn join(run: &mut Invocation) -> Result<(), Failure> {
         if run.flags.bool("wan") {
             call = call.with("wan", "1");
         }
-        match client.send(call).and_then(Answer::ok) {
+        match client.execute(call) {
             Ok(_) => joined += 1,
             Err(error) => run.remark(&format!("Error joining address '{address}': {error}")),
         }

@@ -3,7 +3,7 @@
 use agent_compat::goflag::FlagSpec;
 use serde_json::{Value, json};
 
-use super::client::{Answer, Call};
+use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, list, text};
 
 /// The rows of the table of commands.
@@ -66,7 +66,7 @@ fn keyring(run: &mut Invocation) -> Result<(), Failure> {
         run.line(remark);
         let body = json!({ "Key": run.flags.last(flag).unwrap_or_default() }).to_string();
         let call = with_relays(Call::new(method, "/v1/operator/keyring").body(body.into_bytes()));
-        return client.send(call).and_then(Answer::ok).map(|_| ()).map_err(failed);
+        return client.execute(call).map(|_| ()).map_err(failed);
     }
     let [(_, field, remark)] = lists[..] else { return Ok(()) };
     run.line(remark);

@@ -1,6 +1,6 @@
 //! `leave`: makes the agent leave the cluster gracefully and stop.
 
-use super::client::{Answer, Call};
+use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation};
 
 /// The rows of the table of commands.
@@ -18,7 +18,7 @@ fn leave(run: &mut Invocation) -> Result<(), Failure> {
         let given = run.args().join(" ");
         return Err(Failure::new(format!("Error found unexpected args: [{given}]\n{}", run.help)));
     }
-    let left = run.client()?.send(Call::new("PUT", "/v1/agent/leave")).and_then(Answer::ok);
+    let left = run.client()?.execute(Call::new("PUT", "/v1/agent/leave"));
     left.map_err(|error| Failure::new(format!("Error leaving: {error}")))?;
     run.line("Graceful leave complete");
     Ok(())

@@ -1,7 +1,6 @@
 //! The commands that need only the HTTP API.
 
 pub mod acl;
-pub mod address;
 pub mod catalog;
 pub mod certificate;
 pub mod client;
@@ -9,7 +8,6 @@ pub mod command;
 pub mod confd;
 pub mod debug;
 pub mod event;
-pub mod events;
 pub mod force_leave;
 pub mod import_consul;
 pub mod info;
@@ -36,6 +34,5 @@ pub mod signals;
 pub mod snapshot;
 pub mod table;
 pub mod template;
-pub mod tls;
 pub mod version;
 pub mod watch;

@@ -5,7 +5,7 @@
 use agent_compat::go::{escape_path, quote};
 use agent_compat::goflag::FlagSpec;
 
-use super::client::{Answer, Call};
+use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, text};
 
 /// The rows of the table of commands.
@@ -56,7 +56,7 @@ fn switch(run: &mut Invocation, enable: bool, service: &str, reason: String) -> 
         call = call.with("reason", reason);
     }
     let verb = if enable { "enabling" } else { "disabling" };
-    let answer = run.client()?.send(call).and_then(Answer::ok);
+    let answer = run.client()?.execute(call);
     answer.map_err(|error| Failure::new(format!("Error {verb} {what} maintenance: {error}")))?;
     let state = if enable { "enabled" } else { "disabled" };
     run.line(&match service {

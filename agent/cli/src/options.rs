@@ -2,12 +2,8 @@
 //!
 //! Converts them to client settings. Reads token files and sends nothing.
 
-use agent_compat::go;
+use agent_api::Config;
 use agent_compat::goflag::{FlagSpec, Parsed};
-
-use super::address::Address;
-use super::client::Settings;
-use super::tls::TlsSettings;
 
 /// Which requests a command makes, and so which shared flags it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,59 +69,31 @@ impl Http {
     }
 }
 
-/// There is one namespace and one partition; naming another must not read or write in this one.
-fn refuse_other_tenancies(text: &dyn Fn(&str, &str) -> String) -> Result<(), String> {
-    for (flag, variable) in [("namespace", "CONSUL_NAMESPACE"), ("partition", "CONSUL_PARTITION")] {
-        let named = text(flag, variable);
-        if !matches!(named.as_str(), "" | "default") {
-            return Err(format!("there is no {flag} {named:?}: -{flag} and {variable} accept only \"default\""));
-        }
-    }
-    Ok(())
-}
+/// The flags that override environment variables.
+const OVERRIDES: [(&str, &str); 10] = [
+    ("http-addr", "CONSUL_HTTP_ADDR"),
+    ("token", "CONSUL_HTTP_TOKEN"),
+    ("token-file", "CONSUL_HTTP_TOKEN_FILE"),
+    ("ca-file", "CONSUL_CACERT"),
+    ("ca-path", "CONSUL_CAPATH"),
+    ("client-cert", "CONSUL_CLIENT_CERT"),
+    ("client-key", "CONSUL_CLIENT_KEY"),
+    ("tls-server-name", "CONSUL_TLS_SERVER_NAME"),
+    ("namespace", "CONSUL_NAMESPACE"),
+    ("partition", "CONSUL_PARTITION"),
+];
 
-/// The client settings that flags, and behind them the environment, ask for.
+/// The client configuration from flags and the environment.
 ///
 /// # Errors
-/// An address that can't be read, or a token file.
-pub fn settings(flags: &Parsed, variable: &dyn Fn(&str) -> Option<String>) -> Result<Settings, String> {
-    let text = |flag: &str, name: &str| match flags.last(flag) {
-        Some(value) if !value.is_empty() => value.to_owned(),
-        _ => variable(name).unwrap_or_default(),
-    };
-    let switch = |name: &str| variable(name).and_then(|value| go::parse_bool(&value));
-    let https = switch("CONSUL_HTTP_SSL") == Some(true);
-    let address = match text("http-addr", "CONSUL_HTTP_ADDR") {
-        empty if empty.is_empty() => Address { https, ..Address::default() },
-        given => Address::parse(&given, https)?,
-    };
-    refuse_other_tenancies(&text)?;
-    // A file wins, because the variable for tokens is often set for everything else.
-    let token = match text("token-file", "CONSUL_HTTP_TOKEN_FILE") {
-        empty if empty.is_empty() => text("token", "CONSUL_HTTP_TOKEN"),
-        file => {
-            let read = std::fs::read(&file);
-            let read =
-                read.map_err(|error| format!("Error loading token file: open {file}: {}", go::io_error(&error)))?;
-            let text = agent_compat::text::decode(&read);
-            text.map_err(|error| format!("Error loading token file: {file}: {error}"))?.trim().to_owned()
-        }
-    };
-    Ok(Settings {
-        address,
-        token,
-        basic_auth: variable("CONSUL_HTTP_AUTH").filter(|auth| !auth.is_empty()),
-        datacenter: flags.last("datacenter").unwrap_or_default().to_owned(),
-        stale: flags.bool("stale"),
-        tls: TlsSettings {
-            ca_file: text("ca-file", "CONSUL_CACERT"),
-            ca_path: text("ca-path", "CONSUL_CAPATH"),
-            client_cert: text("client-cert", "CONSUL_CLIENT_CERT"),
-            client_key: text("client-key", "CONSUL_CLIENT_KEY"),
-            server_name: text("tls-server-name", "CONSUL_TLS_SERVER_NAME"),
-            skip_verify: switch("CONSUL_HTTP_SSL_VERIFY") == Some(false),
-        },
-    })
+/// As [`Config::from_env`].
+pub fn settings(flags: &Parsed, variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, String> {
+    let config = Config::from_variables(&|name| {
+        let flag = OVERRIDES.iter().find(|(_, overridden)| *overridden == name).and_then(|(flag, _)| flags.last(flag));
+        flag.filter(|value| !value.is_empty()).map(str::to_owned).or_else(|| variable(name))
+    })?;
+    let datacenter = flags.last("datacenter").unwrap_or_default().to_owned();
+    Ok(Config { datacenter, stale: flags.bool("stale"), ..config })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `reload`: reloads the agent's configuration.
 
-use super::client::{Answer, Call};
+use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation};
 
 /// The rows of the table of commands.
@@ -16,7 +16,7 @@ pub const COMMANDS: &[Command] = &[Command {
 
 /// `reload`.
 fn reload(run: &mut Invocation) -> Result<(), Failure> {
-    let reloaded = run.client()?.send(Call::new("PUT", "/v1/agent/reload")).and_then(Answer::ok);
+    let reloaded = run.client()?.execute(Call::new("PUT", "/v1/agent/reload"));
     reloaded.map_err(|error| Failure::new(format!("Error reloading: {error}")))?;
     run.line("Configuration reload triggered");
     Ok(())

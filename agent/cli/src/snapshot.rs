@@ -8,7 +8,7 @@ use agent_api::snapshot::archive;
 use agent_compat::go;
 use agent_runtime::draft_file::Draft;
 
-use super::client::{Answer, Call};
+use super::client::Call;
 use super::command::{BASE, Command, Failure, GROUP, Invocation, text, too_many};
 use super::options::Http;
 use super::progress::Progress;
@@ -95,7 +95,7 @@ fn restore(run: &mut Invocation) -> Result<(), Failure> {
     let archive = open(&file(run)?)?;
     let (progress, line) = Progress::show();
     let answer = run.client()?.upload(Call::new("PUT", "/v1/snapshot"), archive, progress);
-    answer.and_then(Answer::ok).map_err(|error| Failure::new(format!("Error restoring snapshot: {error}")))?;
+    answer.map_err(|error| Failure::new(format!("Error restoring snapshot: {error}")))?;
     drop(line);
     run.line("Restored snapshot");
     Ok(())

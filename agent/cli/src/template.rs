@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use agent_api::{Address, Config};
 use agent_compat::goflag::{FlagSpec, Parsed, Takes};
 use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::host_addresses;
@@ -16,8 +17,7 @@ use serde_json::{Map, Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::address::Address;
-use super::client::{Client, Settings as ClientSettings};
+use super::client::Client;
 use super::command::{BASE, Command, Failure, Invocation};
 use super::options::{self, Http};
 use super::version::version_text;
@@ -291,7 +291,7 @@ fn carry_out(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
     let failed = |reason: String| Failure { message: reason, code: FAILED };
     let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
     let variables = variables(&client);
-    let client = Arc::new(Client::new(client).map_err(failed)?);
+    let client = Arc::new(Client::new(client, run.reachability).map_err(failed)?);
     let log = CommandLog::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
     let settings = Arc::new(settings);
     let session = Session {
@@ -350,7 +350,7 @@ const HEEDED: [Signal; 7] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2, Signal::WINCH];
 
 /// How to reach the agent: the environment, with what is configured in its place.
-pub fn client_settings(consul: &Consul, variable: &dyn Fn(&str) -> Option<String>) -> Result<ClientSettings, String> {
+pub fn client_settings(consul: &Consul, variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, String> {
     // consul-template has variables of its own for the token.
     let variable = |name: &str| match name {
         "CONSUL_HTTP_TOKEN" => variable("CONSUL_TOKEN").or_else(|| variable(name)),
@@ -386,7 +386,7 @@ pub fn client_settings(consul: &Consul, variable: &dyn Fn(&str) -> Option<String
 }
 
 /// What programs are told about the agent, so that they can ask it too.
-fn variables(client: &ClientSettings) -> Vec<(String, String)> {
+fn variables(client: &Config) -> Vec<(String, String)> {
     let mut variables = vec![
         ("CONSUL_HTTP_ADDR".to_owned(), client.address.url_root().replacen("http://", "", 1)),
         ("CONSUL_HTTP_SSL".to_owned(), client.address.https.to_string()),

@@ -9,6 +9,7 @@ use agent_api::call::text;
 use agent_api::watch::handler::{Ran, feed};
 use agent_api::watch::plan::Kind;
 use agent_api::watch::{Fields, Plan, Progress, Script};
+use agent_api::{Event, Events};
 use agent_compat::duration;
 use agent_compat::go::{Fault, parse_bool, strconv_error};
 use agent_compat::goflag::FlagSpec;
@@ -16,9 +17,8 @@ use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::telemetry::{Level, log};
 use serde_json::Value;
 
-use super::client::{Answer, Call, Client};
+use super::client::{Call, Client};
 use super::command::{BASE, Command, Failure, Invocation};
-use super::events::{Event, Events};
 use super::options::Http;
 use super::process_tree;
 use super::signals::{Signals, pass_on};
@@ -140,7 +140,7 @@ async fn follow(
 
 /// Sees whether there is an agent at all.
 async fn greet(client: &Client) -> Result<(), Failure> {
-    let answer = client.answer(Call::new("GET", "/v1/agent/self")).await.and_then(Answer::ok);
+    let answer = client.api().agent().info().await;
     answer.map(drop).map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))
 }
 
@@ -174,8 +174,8 @@ impl<'a> Source<'a> {
             self.is_unable = !self.can_push;
         }
         let Some(events) = &mut self.events else {
-            let answer = self.client.answer(self.call(seen)).await?;
-            return Ok((answer.index, self.plan.read(seen, answer.status, &answer.body)?));
+            let answer = self.client.api().send(self.call(seen)).await?;
+            return Ok((answer.index(), self.plan.read(seen, answer.status, &answer.body)?));
         };
         let Some(Event { index, data }) = events.next().await? else {
             self.events = None;

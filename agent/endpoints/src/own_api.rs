@@ -2,6 +2,8 @@
 //!
 //! Watches, templates and plugins use it. Dropping the future cancels the request.
 
+mod transport;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, watch};
 
 use super::accepted::{Accepted, PlainText, VerifiedNames};
 use super::connector::handshake;
-use super::explain::NOT_TLS;
+use super::explain::HandshakeError;
 use super::{Defect, Expiry, TlsConnector, WanTls};
 pub use settings::{AgentTlsSettings, RpcLimits};
 use sources::{InUse, NO_SERVER_CA, Outgoing, Sources};
@@ -260,7 +260,7 @@ async fn connect(
     };
     match handshake(config, dial().await?, &settings.server_name(), &TlsOptions::default()).await {
         Ok(session) => Ok(Box::new(session)),
-        Err(why) if why != NOT_TLS => Err(why),
+        Err(HandshakeError::Failed(why)) => Err(why),
         Err(_) if matches!(outgoing, Outgoing::Preferred(_)) => dial().await,
         Err(_) => Err("the server does not have TLS enabled: set cert_file and key_file on the server".to_owned()),
     }

@@ -13,7 +13,7 @@ use tokio::sync::OnceCell;
 use tokio_rustls::client::TlsStream;
 
 use super::any_server::AnyServer;
-use super::explain::explain;
+use super::explain::{HandshakeError, explain};
 use super::files::OwnCertificate;
 use super::first_bytes::FirstBytes;
 use super::protocols::Protocols;
@@ -71,7 +71,7 @@ impl TlsConnector {
         // The configuration is for this session alone.
         config.resumption = Resumption::disabled();
         let host = if self.server_name.is_empty() { host } else { &self.server_name };
-        handshake(Arc::new(config), stream, host, options).await
+        Ok(handshake(Arc::new(config), stream, host, options).await?)
     }
 
     /// How to connect to servers that have to prove who they are.
@@ -120,8 +120,8 @@ pub async fn handshake<S: Stream>(
     stream: S,
     host: &str,
     options: &TlsOptions,
-) -> Result<TlsStream<FirstBytes<S>>, String> {
-    let name = server_name(host, options)?;
+) -> Result<TlsStream<FirstBytes<S>>, HandshakeError> {
+    let name = server_name(host, options).map_err(HandshakeError::Failed)?;
     let connecting = tokio_rustls::TlsConnector::from(config).connect(name.clone(), FirstBytes::of(stream));
     connecting.into_fallible().await.map_err(|(error, stream)| explain(&error, stream.bytes(), &name))
 }

@@ -7,8 +7,23 @@ use jiff::Timestamp;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
 
-/// What answered does not speak TLS.
-pub const NOT_TLS: &str = "tls: first record does not look like a TLS handshake";
+/// Why a TLS handshake with a server failed.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    /// The server responded with something other than TLS.
+    #[error("tls: first record does not look like a TLS handshake")]
+    NotTls,
+    /// Any other cause.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// For callers that only display the error.
+impl From<HandshakeError> for String {
+    fn from(error: HandshakeError) -> String {
+        error.to_string()
+    }
+}
 
 const EXPIRED: &str = "x509: certificate has expired or is not yet valid";
 
@@ -16,20 +31,21 @@ const EXPIRED: &str = "x509: certificate has expired or is not yet valid";
 const VERSION_AT: usize = 9;
 
 /// Says why there is no session with the server `name`, whose answer begins with `first`.
-pub fn explain(error: &io::Error, first: &[u8], name: &ServerName<'_>) -> String {
+pub fn explain(error: &io::Error, first: &[u8], name: &ServerName<'_>) -> HandshakeError {
     let Some(inner) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
-        return if error.kind() == io::ErrorKind::UnexpectedEof { "EOF".to_owned() } else { go::io_error(error) };
+        let cause = if error.kind() == io::ErrorKind::UnexpectedEof { "EOF".to_owned() } else { go::io_error(error) };
+        return HandshakeError::Failed(cause);
     };
-    match inner {
+    HandshakeError::Failed(match inner {
         Error::InvalidCertificate(error) => refused(error, name),
-        Error::InvalidMessage(InvalidMessage::InvalidContentType) => NOT_TLS.to_owned(),
+        Error::InvalidMessage(InvalidMessage::InvalidContentType) => return HandshakeError::NotTls,
         Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13) => {
             format!("tls: the server offers only {}, which lictor does not support", version(first))
         }
         Error::AlertReceived(alert) => format!("remote error: tls: {}", told(*alert)),
         Error::General(text) => text.clone(),
         other => format!("tls: {other}"),
-    }
+    })
 }
 
 fn refused(error: &CertificateError, name: &ServerName<'_>) -> String {

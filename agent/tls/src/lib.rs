@@ -36,7 +36,7 @@ pub use begun::Begun;
 pub use certificate::{Expiry, validity_of};
 pub use connector::{Session, TlsConnector, handshake};
 pub use defect::Defect;
-pub use explain::NOT_TLS;
+pub use explain::HandshakeError;
 pub use files::OwnCertificate;
 pub use pinned::connect_with_pinned_ca;
 pub use port::{PortTls, PortTlsSettings};

@@ -37,6 +37,7 @@ mod plugins_renderers;
 mod pool;
 mod recover;
 mod restrictions;
+mod rust_client;
 mod sdk;
 mod secure_example;
 mod sites;

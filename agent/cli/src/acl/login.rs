@@ -8,7 +8,7 @@ use agent_runtime::durable_file::replace_secret;
 use serde_json::{Map, Value, json};
 
 use super::flag;
-use crate::client::{Answer, Call};
+use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
 
@@ -65,6 +65,6 @@ fn login(run: &mut Invocation) -> Result<(), Failure> {
 
 fn logout(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let ended = run.client()?.send(Call::new("POST", "/v1/acl/logout")).and_then(Answer::ok);
+    let ended = run.client()?.execute(Call::new("POST", "/v1/acl/logout"));
     ended.map_err(|error| Failure::new(format!("Error destroying token: {error}"))).map(drop)
 }

@@ -147,7 +147,7 @@ fn find(run: &Invocation, client: &Client) -> Result<(String, Value), Failure> {
     if answer.status == 404 {
         return Err(Failure::new(format!("Auth method not found with name {name:?}")));
     }
-    Ok((path, answer.ok().and_then(|answer| answer.json()).map_err(failed)?))
+    Ok((path, answer.json::<Value>().map_err(String::from).map_err(failed)?))
 }
 
 fn update(run: &mut Invocation) -> Result<(), Failure> {

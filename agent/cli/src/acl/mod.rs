@@ -16,7 +16,7 @@ mod tools;
 use agent_compat::goflag::FlagSpec;
 use serde_json::{Map, Value, json};
 
-use super::client::{Answer, Call, Client};
+use super::client::{Call, Client};
 use super::command::{Command, Failure, GROUP, Invocation, list, text};
 use super::kv::data_of;
 use show::Kind;
@@ -196,7 +196,7 @@ impl Kind {
     }
 
     fn delete(&self, run: &mut Invocation, client: &Client, id: &str) -> Result<(), Failure> {
-        let deleted = client.send(Call::new("DELETE", format!("{}/{id}", self.one))).and_then(Answer::ok);
+        let deleted = client.execute(Call::new("DELETE", format!("{}/{id}", self.one)));
         deleted.map_err(|error| Failure::new(format!("Error deleting {} {id:?}: {error}", self.name)))?;
         let mut title = self.name.to_owned();
         title[..1].make_ascii_uppercase();

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::show::{Kind, Lines, Shown, joined};
 use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, flag, loaded, missing, take};
-use crate::client::{Answer, Call};
+use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, list, text};
 use crate::options::Http;
 
@@ -140,7 +140,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
             true => super::token::accessor_of(&client, &token)?,
             false => token,
         };
-        let rules = client.send(Call::new("GET", format!("/v1/acl/rules/translate/{accessor}"))).and_then(Answer::ok);
+        let rules = client.execute(Call::new("GET", format!("/v1/acl/rules/translate/{accessor}")));
         let rules = rules.map_err(|error| Failure::new(format!("Error reading the rules of the token: {error}")))?;
         body["Rules"] = String::from_utf8_lossy(&rules.body).into();
     }

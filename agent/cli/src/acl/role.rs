@@ -174,7 +174,7 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
     if answer.status == 404 {
         return Err(Failure::new(format!("Role not found with {by} {given:?}")));
     }
-    let role = answer.ok().and_then(|answer| answer.json()).map_err(failed)?;
+    let role = answer.json::<Value>().map_err(String::from).map_err(failed)?;
     ROLE.print(run, &role)
 }
 

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::token::{TOKEN, accessor_of};
 use super::{FORMAT, text_of};
-use crate::client::{Answer, Call};
+use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
 
@@ -77,7 +77,7 @@ fn set_agent_token(run: &mut Invocation) -> Result<(), Failure> {
     let body = json!({"Token": token}).to_string().into_bytes();
     let call = Call::new("PUT", format!("/v1/agent/token/{path}")).body(body);
     let failed = |error| Failure::new(format!("Failed to set ACL token {kind:?}: {error}"));
-    run.client()?.send(call).and_then(Answer::ok).map_err(failed)?;
+    run.client()?.execute(call).map_err(failed)?;
     run.line(&format!("ACL token {kind:?} set successfully"));
     Ok(())
 }
@@ -112,7 +112,7 @@ fn translate_rules(run: &mut Invocation) -> Result<(), Failure> {
         let said = String::from_utf8_lossy(&answer.body).trim_end().to_owned();
         return Err(failed(said.strip_prefix("Bad request: ").map_or(said.clone(), str::to_owned)));
     }
-    let translated = answer.ok().map_err(failed)?;
+    let translated = answer.ok().map_err(String::from).map_err(failed)?;
     run.line(&String::from_utf8_lossy(&translated.body));
     Ok(())
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use agent_api::{RawResponse, Rejection};
 use agent_compat::go::escape_path;
 use agent_core::acl::record::MANAGEMENT_ID;
 use agent_core::consul_snapshot::{ConsulState, Key, MeshCa};
@@ -12,7 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::client::{Answer, Call, Client};
+use crate::client::{Call, Client};
 use crate::command::{list, text};
 use crate::progress::Progress;
 
@@ -21,9 +22,6 @@ const BATCH_KEYS_MAX: usize = 64;
 
 /// The most bytes of keys and values in one transaction, before base64 encoding.
 const BATCH_BYTES_MAX: usize = 128 << 10;
-
-/// Errors of the cluster, not of a record. They share status 500 with validation errors.
-const OUTAGES: [&str; 4] = ["No cluster leader", "No known Consul servers", "No path to datacenter", "rpc error"];
 
 /// A type of record that the API lists, creates and updates.
 struct Kind {
@@ -229,20 +227,20 @@ impl Writer<'_> {
     }
 
     /// Writes one record. `None` if the servers did not accept it.
-    fn write(&mut self, call: Call, label: &str) -> Result<Option<Answer>, String> {
+    fn write(&mut self, call: Call, label: &str) -> Result<Option<RawResponse>, String> {
         self.progress.advance(1);
         let answer = self.client.send(call)?;
-        let status = answer.status;
+        let reason = Rejection::classify(answer.status, &answer.body);
         match answer.ok() {
             Ok(answer) => return Ok(Some(answer)),
-            Err(error) if matches!(status, 403 | 429 | 503) || OUTAGES.iter().any(|text| error.contains(text)) => {
+            Err(error) if reason.is_denial() || reason.is_temporary() => {
                 return Err(format!("Error importing {label}: {error}"));
             }
             // Both clusters were configured with the same management token.
-            Err(error) if error.contains("SecretID is already in use") => {
+            Err(_) if reason == Rejection::SecretInUse => {
                 self.report.remarks.push(format!("Skipped {label}: an existing token has the same secret"));
             }
-            Err(error) if error.contains("Connect must be enabled") || status == 404 && label == "mesh CA" => {
+            Err(_) if reason == Rejection::MeshDisabled || reason == Rejection::NotFound && label == "mesh CA" => {
                 self.report.remarks.push(format!("Skipped {label}: the mesh is disabled. Enable it and import again."));
             }
             Err(error) => self.report.rejected.push(format!("Rejected {label}: {error}")),

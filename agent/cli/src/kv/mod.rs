@@ -11,7 +11,7 @@ use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use serde_json::Value;
 
-use super::client::{Answer, Call};
+use super::client::Call;
 use super::command::{BASE, Command, Failure, GROUP, Invocation};
 use super::options::Http;
 use delete::delete;
@@ -122,7 +122,9 @@ fn read(run: &Invocation, call: Call) -> Result<Vec<Value>, Failure> {
     let answer = run.client()?.send(call).map_err(failed)?;
     match answer.status {
         404 => Ok(Vec::new()),
-        200 => Ok(answer.json().map_err(failed)?.as_array().cloned().unwrap_or_default()),
+        200 => {
+            Ok(answer.json::<Value>().map_err(|error| failed(error.into()))?.as_array().cloned().unwrap_or_default())
+        }
         status => Err(failed(format!("Unexpected response code: {status}"))),
     }
 }
@@ -130,7 +132,7 @@ fn read(run: &Invocation, call: Call) -> Result<Vec<Value>, Failure> {
 /// Sends a write; whether the agent carried it out.
 fn write(run: &Invocation, call: Call) -> Result<bool, String> {
     let client = run.client().map_err(|failure| failure.message)?;
-    Ok(client.send(call).and_then(Answer::ok)?.body.starts_with(b"true"))
+    Ok(client.execute(call)?.body.starts_with(b"true"))
 }
 
 /// The data of an argument: `@file`, `-` for standard input, or the text itself.

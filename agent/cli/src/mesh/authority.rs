@@ -5,7 +5,7 @@ use agent_http::message::json;
 use serde_json::Value;
 
 use super::text_of_file;
-use crate::client::{Answer, Call};
+use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation};
 use crate::options::Http;
 use crate::ordered::Ordered;
@@ -76,7 +76,7 @@ fn set(run: &mut Invocation) -> Result<(), Failure> {
         text_of_file(&file).map_err(|error| Failure::new(format!("Error reading config file: {}", error.message)))?;
     let settings: Value =
         serde_json::from_str(&text).map_err(|error| Failure::new(format!("Error parsing config file: {error}")))?;
-    let done = run.client()?.send(Call::new("PUT", PATH).body(settings.to_string().into_bytes())).and_then(Answer::ok);
+    let done = run.client()?.execute(Call::new("PUT", PATH).body(settings.to_string().into_bytes()));
     done.map_err(|error| Failure::new(format!("Error setting CA configuration: {error}")))?;
     run.line("Configuration updated!");
     Ok(())

@@ -9,7 +9,7 @@ use agent_http::message::json;
 use serde_json::Value;
 
 use super::text_of_file;
-use crate::client::{Answer, Call};
+use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::kv::data_of;
 use crate::options::Http;
@@ -142,7 +142,7 @@ fn names(run: &mut Invocation) -> Result<(), Failure> {
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let (kind, name) = (required(run, "kind")?, required(run, "name")?);
     let call = conditional(run, Call::new("DELETE", path(&kind, &name)));
-    let answer = run.client()?.send(call).and_then(Answer::ok).and_then(|answer| answer.json());
+    let answer = run.client()?.json(call);
     let failed = |error| Failure::new(format!("Error deleting config entry {kind}/{name}: {error}"));
     match answer.map_err(failed)? {
         Value::Bool(false) => Err(failed("the entry's index does not match -modify-index".to_owned())),

@@ -5,7 +5,7 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::{Map, Value, json};
 
 use super::text_of_file;
-use crate::client::{Answer, Call, Client};
+use crate::client::{Call, Client};
 use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 use crate::table::columns;
@@ -121,10 +121,10 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         let body = one.to_string().into_bytes();
         if let Some(before) = before {
             let call = Call::new("PUT", format!("{ALL}/{}", text(&before, "ID"))).body(body);
-            client.send(call).and_then(Answer::ok).map_err(failed)?;
+            client.execute(call).map_err(failed)?;
             continue;
         }
-        client.send(Call::new("POST", ALL).body(body)).and_then(Answer::ok).map_err(failed)?;
+        client.execute(Call::new("POST", ALL).body(body)).map_err(failed)?;
         run.line(&format!("Created: {}", names(&one)));
     }
     Ok(())
@@ -233,7 +233,7 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
         [id] => id.clone(),
         _ => text(&chosen(run, &client)?, "ID"),
     };
-    let gone = client.send(Call::new("DELETE", format!("{ALL}/{}", escape_path(&id)))).and_then(Answer::ok);
+    let gone = client.execute(Call::new("DELETE", format!("{ALL}/{}", escape_path(&id))));
     gone.map_err(|error| Failure::new(format!("Error reading the intention: {error}")))?;
     run.line("Intention deleted.");
     Ok(())

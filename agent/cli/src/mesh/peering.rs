@@ -1,10 +1,11 @@
 //! `peering`: manages cluster peering.
 
+use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use serde_json::{Map, Value, json};
 
-use crate::client::{Answer, Call};
+use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 use crate::table::columns;
@@ -115,8 +116,8 @@ fn metadata(run: &Invocation) -> Map<String, Value> {
     run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), value.into())).collect()
 }
 
-fn ask(run: &Invocation, call: Call, doing: &str) -> Result<Answer, Failure> {
-    let answered = run.client()?.send(call).and_then(Answer::ok);
+fn ask(run: &Invocation, call: Call, doing: &str) -> Result<RawResponse, Failure> {
+    let answered = run.client()?.execute(call);
     answered.map_err(|error| Failure::new(format!("Error {doing}: {error}")))
 }
 
@@ -130,7 +131,8 @@ fn generate(run: &mut Invocation) -> Result<(), Failure> {
     let addresses: Vec<&str> = addresses.split(',').map(str::trim).filter(|address| !address.is_empty()).collect();
     let wanted = json!({"PeerName": name, "Meta": metadata(run), "ServerExternalAddresses": addresses});
     let call = Call::new("POST", "/v1/peering/token").body(body(&wanted));
-    let made = ask(run, call, &format!("generating peering token for {name}"))?.json().map_err(Failure::new)?;
+    let made =
+        ask(run, call, &format!("generating peering token for {name}"))?.json::<Value>().map_err(Failure::new)?;
     match as_json {
         true => print_json(run, &made),
         false => run.line(&text(&made, "PeeringToken")),
@@ -157,8 +159,8 @@ fn found(run: &Invocation) -> Result<Value, Failure> {
     match answer.status {
         404 => Err(Failure::new(format!("No peering with name {name} found."))),
         _ => answer
-            .ok()
-            .and_then(|answer| answer.json())
+            .json::<Value>()
+            .map_err(String::from)
             .map_err(|error| Failure::new(format!("Error reading peering: {error}"))),
     }
 }
@@ -197,7 +199,8 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
 
 fn all(run: &mut Invocation) -> Result<(), Failure> {
     let as_json = prints_json(run)?;
-    let peers = ask(run, Call::new("GET", "/v1/peerings"), "listing peerings")?.json().map_err(Failure::new)?;
+    let peers =
+        ask(run, Call::new("GET", "/v1/peerings"), "listing peerings")?.json::<Value>().map_err(Failure::new)?;
     if as_json {
         print_json(run, &peers);
         return Ok(());

@@ -4,7 +4,7 @@ use agent_compat::go::quote;
 use agent_compat::goflag::FlagSpec;
 use serde_json::Value;
 
-use crate::client::{Answer, Call};
+use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 use crate::table;
@@ -88,7 +88,7 @@ fn remove_peer(run: &mut Invocation) -> Result<(), Failure> {
         (None, Some(address)) => ("address", address),
     };
     let call = Call::new("DELETE", "/v1/operator/raft/peer").with(what, peer.clone());
-    run.client()?.send(call).and_then(Answer::ok).map_err(|error| failed(&error))?;
+    run.client()?.execute(call).map_err(|error| failed(&error))?;
     run.line(&format!("Removed peer with {what} {}", quote(&peer)));
     Ok(())
 }

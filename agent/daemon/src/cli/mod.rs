@@ -17,6 +17,7 @@ use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use agent_cli::client::Reachability;
 use agent_cli::{command, confd, template, version};
 use agent_compat::goflag;
 use agent_runtime::interfaces::ipv4_of;
@@ -126,10 +127,11 @@ fn carry_out(
         true => goflag::parse_anywhere(&table, args),
         false => goflag::parse(&table, args),
     };
+    let reachability = &Reachability::default();
     let failure = match (parsed, command.run) {
         (Ok(flags), Some(run)) => {
             let Shell { program, hints: _, variable } = *shell;
-            match run(&mut Invocation { program, flags, out, err, variable, help: &help }) {
+            match run(&mut Invocation { program, flags, out, err, variable, help: &help, reachability }) {
                 Ok(()) => return 0,
                 Err(failure) => failure,
             }
@@ -142,23 +144,19 @@ fn carry_out(
         (Ok(_), None) => Failure::new(help),
     };
     if !failure.message.is_empty() {
-        let hint = if shell.hints { hint(&failure.message, shell.program) } else { String::new() };
+        let hint = if shell.hints && reachability.is_unreachable() { hint(shell.program) } else { String::new() };
         // As above: a closed standard error leaves the exit code alone.
         let _ = writeln!(err, "{}{hint}", failure.message);
     }
     failure.code
 }
 
-/// What a person can do about an agent that was not reached; empty for other failures.
-fn hint(message: &str, program: &str) -> String {
-    if message.contains(": dial ") {
-        format!(
-            "\nIs an agent running there? Start one with `{program} agent -dev`, or set its address with \
+/// The remedy for an unreachable agent.
+fn hint(program: &str) -> String {
+    format!(
+        "\nIs an agent running there? Start one with `{program} agent -dev`, or set its address with \
              -http-addr."
-        )
-    } else {
-        String::new()
-    }
+    )
 }
 
 #[cfg(test)]

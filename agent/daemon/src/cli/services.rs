@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use agent_api::definition::{self, Source};
-use agent_cli::client::{Answer, Call};
+use agent_cli::client::Call;
 use agent_cli::command::{Command, Failure, GROUP, Invocation, text};
 use agent_cli::options::Http;
 use agent_compat::go::{atoi, escape_path, quote};
@@ -77,8 +77,7 @@ fn register(run: &mut Invocation) -> Result<(), Failure> {
         let name = text(&service, "name");
         let call = Call::new("PUT", "/v1/agent/service/register").body(service.to_string().into_bytes());
         client
-            .send(call)
-            .and_then(Answer::ok)
+            .execute(call)
             .map_err(|error| Failure::new(format!("Error registering service {}: {error}", quote(&name))))?;
         run.line(&format!("Registered service: {name}"));
     }
@@ -125,8 +124,7 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
     for (id, name) in named {
         let call = Call::new("PUT", format!("/v1/agent/service/deregister/{}", escape_path(&id)));
         client
-            .send(call)
-            .and_then(Answer::ok)
+            .execute(call)
             .map_err(|error| Failure::new(format!("Error registering service {}: {error}", quote(&name))))?;
         run.line(&format!("Deregistered service: {id}"));
     }

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use agent_cli::client::{Answer, Call, Client};
+use agent_api::{Error, RawResponse};
+use agent_cli::client::{Call, Client};
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::goflag::FlagSpec;
 use agent_core::plugin::digest::Digest;
@@ -165,15 +166,15 @@ impl Push<'_, '_> {
     }
 
     /// An answer, or `None` where the servers had none and may have one later.
-    fn attempt(&mut self, call: Call) -> Result<Option<Answer>, String> {
-        let failure = match self.client.send(call) {
+    fn attempt(&mut self, call: Call) -> Result<Option<RawResponse>, String> {
+        let failure = match self.client.wait_for(self.client.api().send(call)) {
             Ok(answer) if answer.status < 500 => return Ok(Some(answer)),
-            Ok(answer) => answer.ok().map_or_else(|error| error, |_| String::new()),
+            Ok(answer) => Error::from_status(answer.status, &answer.body),
             // Nobody listens there: that will not change while we wait.
-            Err(error) if self.failures == 0 && error.contains(": dial ") => return Err(error),
+            Err(Error::Connect(error)) if self.failures == 0 => return Err(error),
             Err(error) => error,
         };
-        self.fail(failure)?;
+        self.fail(failure.to_string())?;
         Ok(None)
     }
 

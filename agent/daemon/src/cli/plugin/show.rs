@@ -38,7 +38,7 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     if answer.status == 404 {
         return Err(Failure::new(format!("There is no plugin {name}")));
     }
-    let answer = answer.ok().map_err(|error| failed_to_read(&name, error))?;
+    let answer = answer.ok().map_err(|error| failed_to_read(&name, error.into()))?;
     let plugin: PluginView =
         serde_json::from_slice(&answer.body).map_err(|error| failed_to_read(&name, error.to_string()))?;
     let pairs = [
@@ -75,7 +75,7 @@ pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
     if answer.status == 404 {
         return Err(Failure::new(format!("There is no plugin {name}")));
     }
-    client.send(Call::new("DELETE", path)).and_then(|answer| answer.ok()).map_err(failed)?;
+    client.execute(Call::new("DELETE", path)).map_err(failed)?;
     run.line(&format!("Removed plugin {name}"));
     Ok(())
 }
@@ -98,8 +98,7 @@ fn name(run: &Invocation) -> Result<String, Failure> {
 }
 
 fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
-    let answer = client.send(Call::new("GET", path))?.ok()?;
-    serde_json::from_slice(&answer.body).map_err(|error| format!("could not decode the agent's response: {error}"))
+    Ok(client.send(Call::get(path))?.json()?)
 }
 
 fn failed_to_read(name: &str, error: String) -> Failure {

@@ -1,7 +1,9 @@
-//! Reads server-sent events from a streaming response.
+//! Parses the server-sent events of a streamed read.
 
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+
+use crate::Error;
 
 /// The longest event that is taken, in bytes.
 const EVENT_BYTES_MAX: usize = 256 << 20;
@@ -9,57 +11,57 @@ const EVENT_BYTES_MAX: usize = 256 << 20;
 /// A stream of events.
 pub struct Events {
     body: Incoming,
-    /// What has come of the next event.
-    begun: Vec<u8>,
-    /// How far its end was looked for.
-    looked: usize,
+    /// The received part of the next event.
+    buffer: Vec<u8>,
+    /// How much of it has been searched for the terminator.
+    searched: usize,
 }
 
-/// An answer, with the place to go on from.
+/// One result of a streamed read.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The index that the answer has.
+    /// The index of the result.
     pub index: u64,
-    /// The answer.
+    /// The result as JSON.
     pub data: String,
 }
 
 impl Events {
     /// The events of a body.
-    pub fn new(body: Incoming) -> Events {
-        Events { body, begun: Vec::new(), looked: 0 }
+    pub(super) fn new(body: Incoming) -> Events {
+        Events { body, buffer: Vec::new(), searched: 0 }
     }
 
     /// Waits for the next event; `None` when the stream has ended.
     ///
     /// # Errors
-    /// The question is refused from now on; the text says why.
-    pub async fn next(&mut self) -> Result<Option<Event>, String> {
+    /// The agent aborted the stream, or an event is too large.
+    pub async fn next(&mut self) -> Result<Option<Event>, Error> {
         loop {
-            let end = self.begun[self.looked..].windows(2).position(|two| two == b"\n\n");
+            let end = self.buffer[self.searched..].windows(2).position(|two| two == b"\n\n");
             if let Some(end) = end {
-                let rest = self.begun.split_off(self.looked + end + 2);
-                self.looked = 0;
-                let whole = std::mem::replace(&mut self.begun, rest);
-                match event(&String::from_utf8_lossy(&whole))? {
+                let rest = self.buffer.split_off(self.searched + end + 2);
+                self.searched = 0;
+                let whole = std::mem::replace(&mut self.buffer, rest);
+                match event(&String::from_utf8_lossy(&whole)).map_err(Error::Transport)? {
                     Some(event) => return Ok(Some(event)),
                     None => continue,
                 }
             }
-            self.looked = self.begun.len().saturating_sub(1);
+            self.searched = self.buffer.len().saturating_sub(1);
             // A connection that breaks ends it as well as the server does.
             let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
             if let Some(data) = frame.data_ref() {
-                if self.begun.len() + data.len() > EVENT_BYTES_MAX {
-                    return Err(format!("an event is larger than {EVENT_BYTES_MAX} bytes"));
+                if self.buffer.len() + data.len() > EVENT_BYTES_MAX {
+                    return Err(Error::Decode(format!("an event is larger than {EVENT_BYTES_MAX} bytes")));
                 }
-                self.begun.extend_from_slice(data);
+                self.buffer.extend_from_slice(data);
             }
         }
     }
 }
 
-/// What a block of lines says; nothing for a sign of life.
+/// Parses one event; `None` for a keepalive.
 fn event(block: &str) -> Result<Option<Event>, String> {
     let (mut index, mut data, mut is_refusal) = (0, Vec::new(), false);
     for line in block.lines() {

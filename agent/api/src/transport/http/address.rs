@@ -1,4 +1,6 @@
-//! Parses `-http-addr` and formats the agent URLs that appear in error messages. Opens no socket.
+//! The address of an agent, in the notations of `-http-addr`.
+
+use crate::Error;
 
 /// Where the agent listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,7 +16,7 @@ pub enum Target {
 pub struct Address {
     /// TLS or plain.
     pub https: bool,
-    /// Where.
+    /// The host or socket.
     pub target: Target,
 }
 
@@ -25,17 +27,17 @@ impl Default for Address {
 }
 
 impl Address {
-    /// Reads `host:port`, `http://…`, `https://…` or `unix://…`; `https` is the default scheme's choice.
+    /// Reads `host:port`, `http://…`, `https://…` or `unix://…`; `https` applies if there is no scheme.
     ///
     /// # Errors
-    /// Another scheme.
-    pub fn parse(text: &str, https: bool) -> Result<Address, String> {
+    /// [`Error::Config`] for any other scheme.
+    pub fn parse(text: &str, https: bool) -> Result<Address, Error> {
         let (https, target) = match text.split_once("://") {
             None => (https, Target::Tcp(text.to_owned())),
             Some(("http", host)) => (false, Target::Tcp(host.trim_end_matches('/').to_owned())),
             Some(("https", host)) => (true, Target::Tcp(host.trim_end_matches('/').to_owned())),
             Some(("unix", path)) => (false, Target::Unix(path.to_owned())),
-            Some((scheme, _)) => return Err(format!("Unknown protocol scheme: {scheme}")),
+            Some((scheme, _)) => return Err(Error::Config(format!("Unknown protocol scheme: {scheme}"))),
         };
         Ok(Address { https, target })
     }
@@ -50,7 +52,7 @@ impl Address {
     }
 
     /// What to connect to: the target with the scheme's port if it names none. For a Unix socket, its path.
-    pub fn dialled(&self) -> String {
+    pub(super) fn dial_target(&self) -> String {
         let port = if self.https { 443 } else { 80 };
         match &self.target {
             Target::Tcp(host)
@@ -64,7 +66,7 @@ impl Address {
     }
 
     /// The `Host` header.
-    pub fn host_header(&self) -> &str {
+    pub(super) fn host_header(&self) -> &str {
         match &self.target {
             Target::Tcp(host) => host,
             Target::Unix(_) => "localhost",

@@ -1,0 +1,131 @@
+//! Blocking queries: repeats a read with the index of the previous response.
+
+use std::time::Duration;
+
+use agent_runtime::env::BoxFuture;
+use tokio::time::{Instant, sleep};
+
+use crate::{Error, Response};
+
+/// The default wait time, which is also the agent's.
+const WAIT: Duration = Duration::from_secs(300);
+
+/// The default interval for endpoints that return no index.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The average interval between requests while the result changes constantly.
+const RATE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How far requests may run ahead of that rate, so that occasional changes are never delayed.
+const RATE_BURST: Duration = Duration::from_secs(1);
+
+/// The minimum interval if the agent responds early although the index is unchanged.
+const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A read that yields its current result and then each change. Created by [`crate::Request::watch`].
+///
+/// - **Index reset.** A lower index, as after a restore, counts as a change and replaces the higher one. After an
+///   error the query starts from index 0, because the next server may have different data.
+/// - **Backoff.** Every error is returned, and the next request is delayed: by 250 ms at first, doubling up to 30 s.
+/// - **Rate limit.** After a burst of 50, it sends at most 50 requests per second. Intermediate results may be skipped.
+#[must_use = "a blocking query sends nothing until `next` is awaited"]
+pub struct BlockingQuery<T> {
+    fetch: Box<dyn Fn(u64, Duration) -> BoxFuture<'static, Result<Response<T>, Error>> + Send + Sync>,
+    wait: Duration,
+    poll_interval: Duration,
+    backoff: fn(u32) -> Duration,
+    index: u64,
+    failures: u32,
+    /// The start and length of the delay before the next request.
+    delay: (Instant, Duration),
+    /// When the requests so far would have been sent at the average rate.
+    rate_clock: Instant,
+}
+
+impl<T> BlockingQuery<T> {
+    /// A query over any source. `fetch` receives the last index, or 0, and the wait time.
+    pub fn from_fn(
+        fetch: impl Fn(u64, Duration) -> BoxFuture<'static, Result<Response<T>, Error>> + Send + Sync + 'static,
+    ) -> Self {
+        let now = Instant::now();
+        BlockingQuery {
+            fetch: Box::new(fetch),
+            wait: WAIT,
+            poll_interval: POLL_INTERVAL,
+            backoff: |failures| Duration::from_millis(125 << failures.min(8)).min(Duration::from_secs(30)),
+            index: 0,
+            failures: 0,
+            delay: (now, Duration::ZERO),
+            rate_clock: now,
+        }
+    }
+
+    /// Sets how long the agent may hold each request. Zero selects the default of 5 minutes.
+    pub fn wait(self, wait: Duration) -> Self {
+        BlockingQuery { wait: if wait.is_zero() { WAIT } else { wait }, ..self }
+    }
+
+    /// Sets how often an endpoint without an index is polled. The default is 10 seconds.
+    pub fn poll_interval(self, poll_interval: Duration) -> Self {
+        BlockingQuery { poll_interval, ..self }
+    }
+
+    /// Sets the delay as a function of the number of consecutive failures, which starts at 1.
+    pub fn backoff(self, backoff: fn(u32) -> Duration) -> Self {
+        BlockingQuery { backoff, ..self }
+    }
+
+    /// The number of consecutive failures.
+    pub fn failures(&self) -> u32 {
+        self.failures
+    }
+
+    /// Counts a failure, so that the current result is fetched again after the backoff. For a caller that could not
+    /// process the last result.
+    pub fn retry(&mut self) {
+        self.index = 0;
+        self.failures = self.failures.saturating_add(1);
+        self.delay = (Instant::now(), (self.backoff)(self.failures));
+    }
+
+    /// Returns the current result at first and after an error, and otherwise waits until the index changes. The result
+    /// may equal the previous one. Dropping the future loses no change.
+    ///
+    /// # Errors
+    /// The request failed. Call again to retry.
+    pub async fn next(&mut self) -> Result<Response<T>, Error> {
+        let previous = self.index;
+        loop {
+            let response = self.next_response().await?;
+            if previous == 0 || response.index != previous {
+                return Ok(response);
+            }
+        }
+    }
+
+    /// As [`BlockingQuery::next`], but also returns when the wait time expires.
+    ///
+    /// # Errors
+    /// The request failed. Call again to retry.
+    pub async fn next_response(&mut self) -> Result<Response<T>, Error> {
+        let throttle = self.rate_clock.saturating_duration_since(Instant::now()).saturating_sub(RATE_BURST);
+        let delay = self.delay.1.saturating_sub(self.delay.0.elapsed()).max(throttle);
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        let sent = Instant::now();
+        self.rate_clock = self.rate_clock.max(sent) + RATE_INTERVAL;
+        let result = (self.fetch)(self.index, self.wait).await;
+        let response = result.inspect_err(|_| self.retry())?;
+        let interval = match response.index {
+            0 => self.poll_interval,
+            index if index == self.index => UNCHANGED_INTERVAL.min(self.wait),
+            _ => Duration::ZERO,
+        };
+        (self.index, self.failures, self.delay) = (response.index, 0, (sent, interval));
+        Ok(response)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,80 @@
+//! Blocking queries against a scripted agent, in virtual time.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::*;
+use crate::{Call, Client, RawResponse, Request, Transport};
+
+/// Responds immediately with the next index, or fails for `None`. The body is the request target. Stale responses lag by 5 s.
+struct Script(Vec<Option<u64>>, AtomicUsize);
+
+impl Transport for Script {
+    fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
+        Box::pin(async move {
+            let index = self.0[self.1.fetch_add(1, Ordering::Relaxed)].ok_or(Error::Connect("refused".to_owned()))?;
+            let mut raw =
+                RawResponse { status: 200, body: format!("{:?}", call.target()).into(), ..RawResponse::default() };
+            raw.headers.insert("x-consul-index", index.into());
+            raw.headers.insert("x-consul-lastcontact", 5000.into());
+            Ok(raw)
+        })
+    }
+}
+
+fn request(indexes: impl IntoIterator<Item = Option<u64>>) -> Request<String> {
+    Client::new(Script(indexes.into_iter().collect(), AtomicUsize::new(0))).json(Call::get("/"))
+}
+
+/// The milliseconds until the next result, and its request target or error.
+async fn step(query: &mut BlockingQuery<String>) -> String {
+    let started = Instant::now();
+    let outcome = query.next().await.map_or_else(String::from, |response| response.value);
+    format!("{} {outcome}", started.elapsed().as_millis())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lower_index_is_a_change_and_replaces_the_higher_one() {
+    let mut query = request([9, 3, 4].map(Some)).watch();
+    for expected in ["0 /", "0 /?index=9&wait=300000ms", "0 /?index=3&wait=300000ms"] {
+        assert_eq!(step(&mut query).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_that_does_not_block_is_polled_slowly() {
+    let mut query = request([0, 0, 7, 7, 7, 8].map(Some)).watch().wait(Duration::ZERO);
+    for expected in ["0 /", "10000 /", "10000 /", "2000 /?index=7&wait=300000ms"] {
+        assert_eq!(step(&mut query).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_back_off_and_reset_the_index() {
+    let mut query = request([Some(5)].into_iter().chain([None; 9]).chain([Some(5), None, Some(5)])).watch();
+    assert_eq!(step(&mut query).await, "0 /");
+    for delay in [0, 250, 500, 1000, 2000, 4000, 8000, 16_000, 30_000] {
+        assert_eq!(step(&mut query).await, format!("{delay} refused"));
+    }
+    assert!(tokio::time::timeout(Duration::from_secs(10), query.next()).await.is_err());
+    assert_eq!(step(&mut query).await, "20000 /", "cancellation neither skips nor restarts the backoff");
+    assert_eq!(step(&mut query).await, "0 refused");
+    assert_eq!(step(&mut query).await, "250 /");
+}
+
+#[tokio::test(start_paused = true)]
+async fn constant_change_is_rate_limited_after_a_burst() {
+    let (mut query, started) = (request((1..=151).map(Some)).watch(), Instant::now());
+    for (requests, seconds) in [(51, 0), (100, 2)] {
+        for _ in 0..requests {
+            query.next().await.unwrap();
+        }
+        assert_eq!(started.elapsed(), Duration::from_secs(seconds));
+    }
+}
+
+#[tokio::test]
+async fn a_response_that_is_too_stale_is_requested_from_the_leader() {
+    for (limit, target) in [(5, "/?stale="), (4, "/"), (0, "/")] {
+        assert_eq!(request([Some(1); 2]).max_stale(Duration::from_secs(limit)).await.unwrap(), target);
+    }
+}

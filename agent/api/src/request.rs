@@ -1,0 +1,120 @@
+//! Typed requests: a call, its options, and the decoder of its response.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_runtime::env::BoxFuture;
+
+use crate::{BlockingQuery, Call, Client, Error, RawResponse};
+
+type Decoder<T> = Arc<dyn Fn(RawResponse) -> Result<T, Error> + Send + Sync>;
+
+/// A request with a result of type `T`. Await it to send it once, or call [`Request::watch`].
+#[must_use = "a request is only sent when it is awaited"]
+pub struct Request<T> {
+    client: Client,
+    call: Call,
+    max_stale: Duration,
+    decode: Decoder<T>,
+}
+
+/// A result with its index.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Response<T> {
+    /// The value of `X-Consul-Index`; 0 if the endpoint does not support blocking.
+    pub index: u64,
+    /// The decoded result.
+    pub value: T,
+}
+
+impl<T> Request<T> {
+    pub(crate) fn new(client: Client, call: Call, decode: Decoder<T>) -> Self {
+        Request { client, call, max_stale: Duration::ZERO, decode }
+    }
+
+    /// Adds a query parameter.
+    pub fn with(self, key: &str, value: impl Into<String>) -> Self {
+        Request { call: self.call.with(key, value), ..self }
+    }
+
+    /// Sends the request to another datacenter. An empty name has no effect.
+    pub fn datacenter(self, name: &str) -> Self {
+        self.unless_empty("dc", name)
+    }
+
+    /// Filters a list by an expression such as `Meta.env == "prod"`. An empty expression has no effect.
+    pub fn filter(self, expression: &str) -> Self {
+        self.unless_empty("filter", expression)
+    }
+
+    /// Sorts a list by round-trip time from a node, or from `_agent`. An empty name has no effect.
+    pub fn near(self, node: &str) -> Self {
+        self.unless_empty("near", node)
+    }
+
+    /// Restricts a list to nodes with this metadata.
+    pub fn node_meta(self, key: &str, value: &str) -> Self {
+        self.with("node-meta", format!("{key}:{value}"))
+    }
+
+    /// Lets any server respond, even without a leader.
+    pub fn stale(self) -> Self {
+        self.with("stale", "")
+    }
+
+    /// Lets any server respond, but repeats the read on the leader if that server lags by more than `limit`. Zero has
+    /// no effect.
+    pub fn max_stale(self, limit: Duration) -> Self {
+        Request { max_stale: limit, ..self }
+    }
+
+    /// Makes the leader confirm its leadership with a quorum before it responds.
+    pub fn consistent(self) -> Self {
+        self.with("consistent", "")
+    }
+
+    /// Turns a read into a blocking query.
+    pub fn watch(self) -> BlockingQuery<T>
+    where
+        T: 'static,
+    {
+        let request = Arc::new(self);
+        BlockingQuery::from_fn(move |index, wait| {
+            let request = Arc::clone(&request);
+            Box::pin(async move { request.send_blocking(index, wait).await })
+        })
+    }
+
+    /// Sends the request, and returns the index along with the result.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn send(&self) -> Result<Response<T>, Error> {
+        self.send_blocking(0, Duration::ZERO).await
+    }
+
+    async fn send_blocking(&self, index: u64, wait: Duration) -> Result<Response<T>, Error> {
+        let call = || self.call.clone().blocking(index, wait);
+        let decode = |raw: RawResponse| Ok(Response { index: raw.index(), value: (self.decode)(raw)? });
+        if !self.max_stale.is_zero() && self.call.method == "GET" {
+            let raw = self.client.send(call().with("stale", "")).await?;
+            if raw.last_contact() <= self.max_stale {
+                return decode(raw);
+            }
+        }
+        decode(self.client.send(call()).await?)
+    }
+
+    pub(crate) fn unless_empty(self, key: &str, value: &str) -> Self {
+        if value.is_empty() { self } else { self.with(key, value) }
+    }
+}
+
+impl<T: Send + 'static> IntoFuture for Request<T> {
+    type Output = Result<T, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move { Ok(self.send().await?.value) })
+    }
+}

@@ -1,0 +1,255 @@
+//! The transport over TCP, TLS or a Unix socket. Each request uses a new HTTP/1.1 connection.
+//!
+//! Error messages match those of Consul's Go client, because commands print them.
+
+pub(crate) mod address;
+pub(crate) mod config;
+pub(crate) mod events;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_compat::go;
+use agent_runtime::env::{BoxFuture, Stream};
+use agent_tls::{HandshakeError, handshake};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use hyper::body::{Body, Frame, Incoming};
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
+
+use crate::{Call, Config, Error, Events, RawResponse, Target, Transport};
+
+/// The largest response that is read into memory. It must hold a whole KV tree.
+const RESPONSE_BYTES_MAX: usize = 512 << 20;
+
+/// The timeout for connecting, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a blocking query may exceed its wait time before the connection is considered dead. Covers the agent's
+/// jitter of up to 37.5 seconds, and a leader election.
+const BLOCKING_GRACE: Duration = Duration::from_secs(90);
+
+type RequestBody = UnsyncBoxBody<Bytes, io::Error>;
+
+/// Sends requests over HTTP, HTTPS or a Unix socket. Also streams bodies that are too large for [`Transport::send`].
+#[derive(Clone, Debug)]
+pub struct HttpTransport {
+    config: Config,
+    tls: Option<Arc<ClientConfig>>,
+}
+
+impl Transport for HttpTransport {
+    fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
+        Box::pin(async { self.open(call).await?.collect().await })
+    }
+}
+
+impl HttpTransport {
+    /// Loads the certificates. Opens no connection yet.
+    ///
+    /// # Errors
+    /// [`Error::Config`] for an unusable certificate or key file, even without HTTPS.
+    pub async fn new(config: Config) -> Result<Self, Error> {
+        let files = config.tls.clone();
+        let connector = tokio::task::spawn_blocking(move || files.connector()).await;
+        let connector = connector.unwrap_or_else(|error| Err(error.to_string())).map_err(Error::Config)?;
+        let tls = match config.address.https {
+            true => Some(Arc::new(connector.config(&config.tls.options()).await.map_err(Error::Config)?)),
+            false => None,
+        };
+        Ok(HttpTransport { config, tls })
+    }
+
+    /// Sends a request whose response is read in chunks, such as a snapshot or the log.
+    ///
+    /// # Errors
+    /// The request failed, or the status is not 200.
+    pub async fn stream(&self, call: Call) -> Result<ResponseStream, Error> {
+        self.open(call).await?.ok().await
+    }
+
+    /// Subscribes to a read as server-sent events. `None` if the agent does not support them, like Consul.
+    ///
+    /// # Errors
+    /// As [`HttpTransport::stream`].
+    pub async fn events(&self, call: Call) -> Result<Option<Events>, Error> {
+        let response = self.open(call.with("stream", "")).await?;
+        match response.head.headers.get(CONTENT_TYPE) {
+            Some(kind) if kind.as_bytes().starts_with(b"text/event-stream") => Ok(Some(Events::new(response.body))),
+            _ if response.head.status == 404 => Ok(None),
+            _ => response.ok().await.map(|_| None),
+        }
+    }
+
+    /// Sends a request with a streamed body. `length` is its size in bytes, if known.
+    ///
+    /// # Errors
+    /// As [`Transport::send`].
+    pub async fn upload(
+        &self,
+        call: Call,
+        chunks: impl futures_util::Stream<Item = io::Result<Bytes>> + Send + 'static,
+        length: Option<u64>,
+    ) -> Result<RawResponse, Error> {
+        let body = StreamBody::new(futures_util::TryStreamExt::map_ok(chunks, Frame::data)).boxed_unsync();
+        self.open_with(call, body, length).await?.collect().await
+    }
+
+    async fn open(&self, mut call: Call) -> Result<ResponseStream, Error> {
+        let body = Full::new(Bytes::from(std::mem::take(&mut call.body))).map_err(io::Error::other).boxed_unsync();
+        self.open_with(call, body, None).await
+    }
+
+    async fn open_with(&self, mut call: Call, body: RequestBody, length: Option<u64>) -> Result<ResponseStream, Error> {
+        if !self.config.datacenter.is_empty() && !call.has("dc") {
+            call = call.with("dc", &self.config.datacenter);
+        }
+        if self.config.stale && !call.has("stale") && !call.has("consistent") {
+            call = call.with("stale", "");
+        }
+        let url = format!("{}{}", self.config.address.url_root(), call.target());
+        let context = format!("{} \"{url}\"", title_case(call.method));
+        let request = self.head(&call, length).body(body);
+        let request = request.map_err(|error| Error::Config(format!("{context}: {error}")))?;
+        let stream = timeout(CONNECT_TIMEOUT, self.connect(&context)).await;
+        let stream = stream.map_err(|_| Error::Connect(format!("{context}: dial tcp: i/o timeout")))??;
+        let response = exchange(stream, request, call.wait).await;
+        let (head, body) = response.map_err(|error| Error::Transport(format!("{context}: {error}")))?.into_parts();
+        let head = RawResponse { status: head.status.as_u16(), headers: head.headers, body: Bytes::new() };
+        Ok(ResponseStream { url, head, body })
+    }
+
+    fn head(&self, call: &Call, length: Option<u64>) -> hyper::http::request::Builder {
+        let mut head = hyper::Request::builder()
+            .method(call.method)
+            .uri(call.target())
+            .header(HOST, self.config.address.host_header())
+            .header(USER_AGENT, concat!("lictor/", env!("CARGO_PKG_VERSION")));
+        if !self.config.token.is_empty() {
+            head = head.header("X-Consul-Token", &self.config.token);
+        }
+        if let Some(auth) = &self.config.basic_auth {
+            head = head.header(AUTHORIZATION, format!("Basic {}", STANDARD.encode(auth)));
+        }
+        if let Some(length) = length {
+            head = head.header(CONTENT_LENGTH, length);
+        }
+        head
+    }
+
+    async fn connect(&self, context: &str) -> Result<Box<dyn Stream>, Error> {
+        let failed = |cause: String| Error::Connect(format!("{context}: dial {cause}"));
+        if let Target::Unix(path) = &self.config.address.target {
+            return match UnixStream::connect(path).await {
+                Ok(stream) => Ok(Box::new(stream)),
+                Err(error) => Err(failed(format!("unix {path}: connect: {}", go::io_error(&error)))),
+            };
+        }
+        let address = self.config.address.dial_target();
+        let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+        let stream = TcpStream::connect(&address).await.map_err(|error| match error.raw_os_error() {
+            Some(_) => failed(format!("tcp {address}: connect: {}", go::io_error(&error))),
+            // Only name resolution fails without an errno.
+            None => failed(format!("tcp: lookup {host}: no such host")),
+        })?;
+        let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
+        match handshake(Arc::clone(tls), stream, host.trim_matches(['[', ']']), &self.config.tls.options()).await {
+            Ok(session) => Ok(Box::new(session)),
+            Err(HandshakeError::NotTls) => {
+                Err(Error::Transport(format!("{context}: http: server gave HTTP response to HTTPS client")))
+            }
+            Err(error) => Err(Error::Transport(format!("{context}: {error}"))),
+        }
+    }
+}
+
+/// Sends a request and waits for the response headers. `wait` is the wait time of a blocking query.
+async fn exchange(
+    stream: Box<dyn Stream>,
+    request: hyper::Request<RequestBody>,
+    wait: Option<Duration>,
+) -> io::Result<hyper::Response<Incoming>> {
+    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = connected.map_err(io::Error::other)?;
+    // The task ends when the response is read or dropped. Its errors are reported through the response.
+    tokio::spawn(connection);
+    let response = sender.send_request(request);
+    let Some(wait) = wait else { return response.await.map_err(io::Error::other) };
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the agent's response");
+    timeout(wait.saturating_add(BLOCKING_GRACE), response).await.map_err(timed_out)?.map_err(io::Error::other)
+}
+
+fn title_case(method: &str) -> String {
+    let (first, rest) = method.split_at_checked(1).unwrap_or_default();
+    format!("{first}{}", rest.to_lowercase())
+}
+
+/// A response whose body has not been read yet.
+#[derive(Debug)]
+pub struct ResponseStream {
+    url: String,
+    head: RawResponse,
+    body: Incoming,
+}
+
+impl ResponseStream {
+    /// As [`RawResponse::index`].
+    pub fn index(&self) -> u64 {
+        self.head.index()
+    }
+
+    /// The number of unread bytes, if known.
+    pub fn remaining(&self) -> Option<u64> {
+        self.body.size_hint().exact()
+    }
+
+    /// The next chunk of the body; `None` at its end.
+    ///
+    /// # Errors
+    /// [`Error::Transport`] if the connection fails.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
+        while let Some(frame) = self.body.frame().await {
+            if let Ok(data) = frame.map_err(|error| read_error(&self.url, &error))?.into_data() {
+                return Ok(Some(data));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn collect(self) -> Result<RawResponse, Error> {
+        let body = Limited::new(self.body, RESPONSE_BYTES_MAX).collect().await;
+        Ok(RawResponse { body: body.map_err(|error| read_error(&self.url, &error))?.to_bytes(), ..self.head })
+    }
+
+    async fn ok(self) -> Result<Self, Error> {
+        match self.head.status {
+            200 => Ok(self),
+            status => Err(Error::from_status(status, &self.collect().await?.body)),
+        }
+    }
+}
+
+fn read_error(url: &str, cause: &dyn std::fmt::Display) -> Error {
+    Error::Transport(format!("could not read the response of {url}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_blocking_query_to_a_frozen_agent_times_out() {
+        let (stream, _agent) = tokio::io::duplex(1024);
+        let (started, wait) = (tokio::time::Instant::now(), Duration::from_secs(15));
+        let error = exchange(Box::new(stream), hyper::Request::default(), Some(wait)).await.unwrap_err();
+        assert_eq!((error.kind(), started.elapsed()), (io::ErrorKind::TimedOut, wait + BLOCKING_GRACE));
+    }
+}

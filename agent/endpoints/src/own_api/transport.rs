@@ -1,0 +1,47 @@
+//! The in-process transports of the API client.
+
+use agent_api::{Call, Client, Error, RawResponse, Transport};
+use agent_http::message::response::Content;
+use agent_http::message::{ApiError, Response};
+use agent_runtime::env::BoxFuture;
+
+use super::OwnApi;
+
+impl OwnApi {
+    /// A typed client that sends its requests in process.
+    pub fn client(&self) -> Client {
+        Client::new(self.clone())
+    }
+
+    /// A read-only client that uses the agent token, as [`OwnApi::get_as_agent`] does.
+    pub fn agent_client(&self) -> Client {
+        Client::new(AgentReads(self.clone()))
+    }
+}
+
+impl Transport for OwnApi {
+    fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
+        Box::pin(async { raw(self.respond(call).await) })
+    }
+}
+
+struct AgentReads(OwnApi);
+
+impl Transport for AgentReads {
+    fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
+        Box::pin(async move {
+            match call.method {
+                "GET" => raw(self.0.get_as_agent(&call.target()).await),
+                method => Err(Error::Config(format!("a read-only client cannot send {method} requests"))),
+            }
+        })
+    }
+}
+
+fn raw(result: Result<Response, ApiError>) -> Result<RawResponse, Error> {
+    let response = result.unwrap_or_else(|error| error.response());
+    match response.body {
+        Content::Whole(body) => Ok(RawResponse { status: response.status.as_u16(), headers: response.headers, body }),
+        Content::Stream(_) => Err(Error::Decode("streamed responses are not supported in process".to_owned())),
+    }
+}
