@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent_compat::go::escape_path;
+use agent_api::Request;
+use agent_api::catalog::Node;
 use agent_compat::goflag::FlagSpec;
-use serde_json::Value;
 
-use super::client::Call;
-use super::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
+use super::command::{BASE, Command, Failure, GROUP, Invocation};
 use super::options::Http;
 use super::table;
 
@@ -75,9 +74,10 @@ pub const COMMANDS: &[Command] = &[
 /// `catalog datacenters`.
 fn datacenters(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let answer = run.client()?.json(Call::new("GET", "/v1/catalog/datacenters"));
+    let client = run.client()?;
+    let answer = client.wait_for(client.api().catalog().datacenters());
     let answer = answer.map_err(|error| Failure::new(format!("Error listing datacenters: {error}")))?;
-    for name in list(&answer).iter().filter_map(Value::as_str) {
+    for name in &answer {
         run.line(name);
     }
     Ok(())
@@ -86,18 +86,14 @@ fn datacenters(run: &mut Invocation) -> Result<(), Failure> {
 /// `catalog nodes`.
 fn nodes(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let path = match run.flags.last("service").filter(|service| !service.is_empty()) {
-        Some(service) => format!("/v1/catalog/service/{}", escape_path(service)),
-        None => "/v1/catalog/nodes".to_owned(),
+    let client = run.client()?;
+    let flag = |name| run.flags.last(name).unwrap_or_default();
+    let request = match flag("service") {
+        "" => client.api().catalog().nodes(),
+        service => client.api().catalog().service_nodes(service),
     };
-    let mut call = with_node_meta(run, Call::new("GET", path));
-    for name in ["near", "filter"] {
-        if let Some(value) = run.flags.last(name).filter(|value| !value.is_empty()) {
-            call = call.with(name, value);
-        }
-    }
-    let answer = run.client()?.json(call).map_err(|error| Failure::new(format!("Error listing nodes: {error}")))?;
-    let nodes = list(&answer);
+    let request = with_node_meta(run, request).near(flag("near")).filter(flag("filter"));
+    let nodes = client.wait_for(request).map_err(|error| Failure::new(format!("Error listing nodes: {error}")))?;
     if nodes.is_empty() {
         run.remark("No nodes match the given query - try expanding your search.");
         return Ok(());
@@ -114,44 +110,27 @@ fn nodes(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn node_row(node: &Value, detailed: bool) -> Vec<String> {
-    let id = text(node, "ID");
-    let id = if detailed { id } else { id.split('-').next().unwrap_or_default().to_owned() };
-    let mut row = vec![text(node, "Node"), id, text(node, "Address"), text(node, "Datacenter")];
+fn node_row(node: &Node, detailed: bool) -> Vec<String> {
+    let id = if detailed { &node.id } else { node.id.split('-').next().unwrap_or_default() };
+    let mut row = vec![node.name.clone(), id.to_owned(), node.address.clone(), node.datacenter.clone()];
     if detailed {
-        // An instance's answer calls the node's own metadata NodeMeta.
-        let meta = node.get("NodeMeta").or_else(|| node.get("Meta"));
-        row.extend([pairs(node.get("TaggedAddresses")), pairs(meta)]);
+        row.extend([pairs(&node.tagged_addresses), pairs(&node.meta)]);
     }
     row
 }
 
-fn pairs(map: Option<&Value>) -> String {
-    let entries = map.and_then(Value::as_object).into_iter().flatten();
-    let sorted: BTreeMap<&str, &str> =
-        entries.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or(""))).collect();
-    sorted.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ")
+fn pairs(map: &BTreeMap<String, String>) -> String {
+    map.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ")
 }
 
-fn with_node_meta(run: &Invocation, call: Call) -> Call {
-    let pairs = run.flags.pairs("node-meta");
-    pairs.fold(call, |call, (key, value)| call.with("node-meta", format!("{key}:{value}")))
+fn with_node_meta<T>(run: &Invocation, request: Request<T>) -> Request<T> {
+    run.flags.pairs("node-meta").fold(request, |request, (key, value)| request.node_meta(key, value))
 }
 
 /// `catalog services`.
 fn services(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let node = run.flags.last("node").unwrap_or_default().to_owned();
-    let path = match node.as_str() {
-        "" => "/v1/catalog/services".to_owned(),
-        node => format!("/v1/catalog/node/{}", escape_path(node)),
-    };
-    let answer = run.client()?.json(with_node_meta(run, Call::new("GET", path)));
-    let answer = answer.map_err(|error| match node.as_str() {
-        "" => Failure::new(format!("Error listing services: {error}")),
-        _ => Failure::new(format!("Error listing services for node: {error}")),
-    })?;
-    let services = tags_by_service(&answer, !node.is_empty());
+    let services = tags_by_service(run)?;
     if services.is_empty() {
         run.remark("No services match the given query - try expanding your search.");
         return Ok(());
@@ -166,14 +145,19 @@ fn services(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn tags_by_service(answer: &Value, of_node: bool) -> BTreeMap<String, BTreeSet<String>> {
-    let mut services: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let entries = if of_node { answer.get("Services") } else { Some(answer) };
-    for (key, entry) in entries.and_then(Value::as_object).into_iter().flatten() {
-        let (name, tags) =
-            if of_node { (text(entry, "Service"), entry.get("Tags")) } else { (key.clone(), Some(entry)) };
-        let tags = tags.map_or(&[][..], list).iter().filter_map(Value::as_str).map(str::to_owned);
-        services.entry(name).or_default().extend(tags);
+fn tags_by_service(run: &Invocation) -> Result<BTreeMap<String, BTreeSet<String>>, Failure> {
+    let client = run.client()?;
+    let catalog = client.api().catalog();
+    let Some(node) = run.flags.last("node").filter(|node| !node.is_empty()) else {
+        let services = client.wait_for(with_node_meta(run, catalog.services()));
+        let services = services.map_err(|error| Failure::new(format!("Error listing services: {error}")))?;
+        return Ok(services.into_iter().map(|(name, tags)| (name, BTreeSet::from_iter(tags))).collect());
+    };
+    let node = client.wait_for(with_node_meta(run, catalog.node(node)));
+    let node = node.map_err(|error| Failure::new(format!("Error listing services for node: {error}")))?;
+    let mut services = BTreeMap::<_, BTreeSet<_>>::new();
+    for service in node.into_iter().flat_map(|node| node.services.into_values()) {
+        services.entry(service.name).or_default().extend(service.tags);
     }
-    services
+    Ok(services)
 }

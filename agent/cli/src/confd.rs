@@ -102,12 +102,12 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
         invocation.remark(warning);
     }
     let client = client_settings(&consul(&settings), invocation.variable).map_err(Failure::new)?;
-    let client = Arc::new(Client::new(client, invocation.reachability).map_err(Failure::new)?);
+    let client = Client::new(client, invocation.reachability).map_err(Failure::new)?;
     let options = LogOptions::console(Level::parse(&settings.log_level).unwrap_or(Level::Error), NAME);
     let log = CommandLog::open(&options).map_err(|error| Failure::new(error.to_string()))?;
     let confd = Confd {
         settings,
-        ask: client.clone(),
+        ask: Arc::new(client.api().clone()),
         machine: Machine { addresses: host_addresses },
         report: Arc::new(move |level, message: &str| log.write(level, "confd", message)),
     };

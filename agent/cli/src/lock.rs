@@ -4,7 +4,7 @@ use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use agent_api::lock_keys::LockKeys;
+use agent_api::Lock;
 use agent_api::watch::Script;
 use agent_compat::duration;
 use agent_compat::goflag::FlagSpec;
@@ -117,7 +117,7 @@ fn missing() -> Failure {
 /// Takes the lock, runs the program, gives the lock back. Returns whether the program failed by itself.
 async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &Wish) -> Result<bool, Failure> {
     let mut signals = Signals::listen()?;
-    let opened = signals.until_shutdown(LockKeys::open(client, &wish.prefix, wish.limit, &wish.name)).await;
+    let opened = signals.until_shutdown(Lock::open(client.api(), &wish.prefix, wish.limit, &wish.name)).await;
     let keys = opened.map_err(|_| too_late())?.map_err(refused)?;
     match wish.limit {
         1 => say(run, wish, &format!("Setting up lock at path: {}", keys.key())),
@@ -149,11 +149,11 @@ fn too_late() -> Failure {
     Failure::new("Shutdown triggered or timeout during lock acquisition")
 }
 
-fn refused(error: String) -> Failure {
+fn refused(error: impl std::fmt::Display) -> Failure {
     Failure::new(format!("Lock acquisition failed: {error}"))
 }
 
-async fn acquire(keys: &LockKeys<'_>, signals: &mut Signals, timeout: Option<Duration>) -> Result<(), Failure> {
+async fn acquire(keys: &Lock, signals: &mut Signals, timeout: Option<Duration>) -> Result<(), Failure> {
     let limit = async {
         match timeout {
             Some(timeout) => tokio::time::sleep(timeout).await,
@@ -165,13 +165,13 @@ async fn acquire(keys: &LockKeys<'_>, signals: &mut Signals, timeout: Option<Dur
         _ = signals.next() => Err(too_late()),
         acquired = keys.acquire() => acquired.map_err(refused),
         () = limit => Err(too_late()),
-        () = keys.keep_alive() => Err(refused("the session has ended".to_owned())),
+        () = keys.keep_alive() => Err(refused("the session has ended")),
     }
 }
 
 /// Runs the program until it ends, the lock is lost, or we are asked to stop. Returns whether it failed; one that we
 /// have ended has not.
-async fn run_child(run: &mut Invocation<'_>, keys: &LockKeys<'_>, signals: &mut Signals, wish: &Wish) -> bool {
+async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals, wish: &Wish) -> bool {
     say(run, wish, "Starting handler");
     let mut command = wish.script.command();
     command.env("CONSUL_LOCK_HELD", "true").kill_on_drop(true);

@@ -2,11 +2,10 @@
 //!
 //! Maintenance checks are recognized by their IDs.
 
-use agent_compat::go::{escape_path, quote};
+use agent_compat::go::quote;
 use agent_compat::goflag::FlagSpec;
 
-use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation, text};
+use super::command::{BASE, Command, Failure, Invocation};
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
@@ -47,16 +46,12 @@ fn maint(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn switch(run: &mut Invocation, enable: bool, service: &str, reason: String) -> Result<(), Failure> {
-    let (what, path) = match service {
-        "" => ("node", "/v1/agent/maintenance".to_owned()),
-        id => ("service", format!("/v1/agent/service/maintenance/{}", escape_path(id))),
-    };
-    let mut call = Call::new("PUT", path).with("enable", enable.to_string());
-    if enable {
-        call = call.with("reason", reason);
-    }
+    let (what, id) = if service.is_empty() { ("node", None) } else { ("service", Some(service)) };
+    let client = run.client()?;
+    let agent = client.api().agent();
+    let request = if enable { agent.enable_maintenance(id, &reason) } else { agent.disable_maintenance(id) };
     let verb = if enable { "enabling" } else { "disabling" };
-    let answer = run.client()?.execute(call);
+    let answer = client.wait_for(request);
     answer.map_err(|error| Failure::new(format!("Error {verb} {what} maintenance: {error}")))?;
     let state = if enable { "enabled" } else { "disabled" };
     run.line(&match service {
@@ -68,13 +63,13 @@ fn switch(run: &mut Invocation, enable: bool, service: &str, reason: String) -> 
 
 fn show_maintenance(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
-    let own = client.json(Call::new("GET", "/v1/agent/self"));
+    let own = client.wait_for(client.api().agent().info());
     let own = own.map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))?;
-    let checks = client.json(Call::new("GET", "/v1/agent/checks"));
+    let checks = client.wait_for(client.api().agent().checks());
     let checks = checks.map_err(|error| Failure::new(format!("Error getting checks: {error}")))?;
-    let node = own.get("Config").map(|config| text(config, "NodeName")).unwrap_or_default();
-    for check in checks.as_object().into_iter().flatten().map(|(_, check)| check) {
-        let (id, reason) = (text(check, "CheckID"), text(check, "Notes"));
+    let node = own.node_name;
+    for (id, check) in checks {
+        let reason = check.notes;
         if id == "_node_maintenance" {
             run.line(&format!("Node:\n  Name:   {node}\n  Reason: {reason}\n"));
         } else if let Some(service) = id.strip_prefix("_service_maintenance:") {

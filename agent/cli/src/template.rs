@@ -11,7 +11,7 @@ use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::host_addresses;
 use agent_runtime::telemetry::CommandLog;
 use agent_template::settings::{Consul, load, template_flag};
-use agent_template::{Ask, Ended, Machine, Order, Session, Settings};
+use agent_template::{Ended, Machine, Order, Session, Settings};
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 use tokio::signal::unix::{SignalKind, signal};
@@ -291,13 +291,13 @@ fn carry_out(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
     let failed = |reason: String| Failure { message: reason, code: FAILED };
     let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
     let variables = variables(&client);
-    let client = Arc::new(Client::new(client, run.reachability).map_err(failed)?);
+    let client = Client::new(client, run.reachability).map_err(failed)?;
     let log = CommandLog::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
     let settings = Arc::new(settings);
     let session = Session {
         settings: settings.clone(),
         is_dry: run.flags.bool("dry"),
-        ask: client.clone(),
+        ask: Arc::new(client.api().clone()),
         machine: Machine { addresses: host_addresses },
         variables,
         report: Arc::new(move |level, message: &str| log.write(level, "template", message)),
@@ -400,8 +400,6 @@ fn variables(client: &Config) -> Vec<(String, String)> {
     }
     variables
 }
-
-impl Ask for Client {}
 
 /// The file with the process id, as long as this is there.
 struct PidFile(Option<String>);

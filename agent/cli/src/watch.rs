@@ -9,7 +9,7 @@ use agent_api::call::text;
 use agent_api::watch::handler::{Ran, feed};
 use agent_api::watch::plan::Kind;
 use agent_api::watch::{Fields, Plan, Progress, Script};
-use agent_api::{Event, Events};
+use agent_api::{BlockingQuery, Event, Events};
 use agent_compat::duration;
 use agent_compat::go::{Fault, parse_bool, strconv_error};
 use agent_compat::goflag::FlagSpec;
@@ -17,7 +17,7 @@ use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::telemetry::{Level, log};
 use serde_json::Value;
 
-use super::client::{Call, Client};
+use super::client::Client;
 use super::command::{BASE, Command, Failure, Invocation};
 use super::options::Http;
 use super::process_tree;
@@ -152,30 +152,27 @@ struct Source<'a> {
     /// It has turned out that the server can't push.
     is_unable: bool,
     events: Option<Events>,
+    query: BlockingQuery<Value>,
     /// Of a prefix only changes are pushed: the entries so far, by key.
     entries: BTreeMap<String, Value>,
 }
 
 impl<'a> Source<'a> {
     fn new(client: &'a Client, plan: &'a Plan, can_push: bool) -> Self {
-        Source { client, plan, can_push, is_unable: false, events: None, entries: BTreeMap::new() }
-    }
-
-    fn call(&self, index: u64) -> Call {
-        let (path, query) = self.plan.request(index);
-        query.into_iter().fold(Call::new("GET", path), |call, (name, value)| call.with(&name, value))
+        let query = plan.query(client.api());
+        Source { client, plan, query, can_push, is_unable: false, events: None, entries: BTreeMap::new() }
     }
 
     /// The next answer with its index; `seen` is the one before, zero for none.
     async fn next(&mut self, seen: u64) -> Result<(u64, Value), String> {
         if self.can_push && (seen == 0 || self.events.is_none()) {
-            self.events = self.client.events(self.call(0)).await?;
+            self.events = self.client.events(self.plan.call()).await?;
             self.can_push = self.events.is_some();
             self.is_unable = !self.can_push;
         }
         let Some(events) = &mut self.events else {
-            let answer = self.client.api().send(self.call(seen)).await?;
-            return Ok((answer.index(), self.plan.read(seen, answer.status, &answer.body)?));
+            let response = self.query.next().await?;
+            return Ok((response.index, self.plan.shown(seen, response.value)));
         };
         let Some(Event { index, data }) = events.next().await? else {
             self.events = None;

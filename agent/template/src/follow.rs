@@ -8,10 +8,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::call::{Answer, Call, Caller};
+use agent_api::{BlockingQuery, Call, Client, Error, Request};
 use agent_compat::go::io_error;
 use agent_core::store::Watch;
-use agent_render::answer::{Question, question, read};
+use agent_render::answer::{question, read};
 use agent_render::{Dependency, Value};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::file_watch::FileWatch;
@@ -31,7 +31,10 @@ const LOOK_AGAIN: Duration = Duration::from_secs(2);
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Whoever can ask what templates read.
-pub trait Ask: Caller {
+pub trait Ask: Send + Sync {
+    /// The client for queries.
+    fn client(&self) -> Client;
+
     /// Waits for changes of a dependency, where that takes no question. Tells one too often rather than one too few.
     fn changes(&self, _: &Dependency) -> Option<Watch> {
         None
@@ -43,9 +46,10 @@ pub trait Ask: Caller {
     }
 }
 
-/// The API call that reads a dependency.
-pub fn call_for(question: Question) -> Call {
-    Call { query: question.query, ..Call::new("GET", question.path) }
+impl Ask for Client {
+    fn client(&self) -> Client {
+        self.clone()
+    }
 }
 
 /// A task that ends when this is dropped.
@@ -112,7 +116,7 @@ async fn follow_with_token(
     // Before the first answer, so that no change falls in between.
     let changes = ask.changes(&dependency);
     let turns = Arc::clone(&terms);
-    let mut follower = Follower { ask, dependency, terms, failures: 0, index: None, changes, watch: None };
+    let mut follower = Follower { ask, dependency, terms, failures: 0, index: None, changes, query: None, watch: None };
     loop {
         if let (Some(changes), Some(_)) = (&mut follower.changes, follower.index) {
             changes.await;
@@ -140,6 +144,8 @@ struct Follower {
     index: Option<u64>,
     /// Tells when there is something to ask for.
     changes: Option<Watch>,
+    /// The blocking query, if the source has no change notifications.
+    query: Option<Box<BlockingQuery<Value>>>,
     /// Tells when the file changes.
     watch: Option<Box<FileWatch>>,
 }
@@ -171,7 +177,7 @@ impl Follower {
         if is_heard {
             tokio::time::sleep(wait).await;
             // Asked from the beginning: whoever tells of changes is not waited for after a failure.
-            self.index = None;
+            (self.index, self.query) = (None, None);
         }
         is_heard
     }
@@ -183,67 +189,36 @@ impl Follower {
                 let (path, sandbox) = (path.clone(), sandbox.clone());
                 self.next_file(path, sandbox).await.map(Some)
             }
-            _ => {
-                if self.changes.is_none() && self.index == Some(0) {
-                    tokio::time::sleep(ASK_AGAIN).await;
-                }
-                self.asked().await
-            }
+            Dependency::Datacenters { only_reachable: true } => match self.fetch().await? {
+                Some(all) => Ok(Some(self.reachable(all).await)),
+                None => Ok(None),
+            },
+            _ => Ok(self.fetch().await?),
         }
     }
 
-    /// Asks, and waits for a change if nobody else tells of one.
-    async fn asked(&mut self) -> Result<Option<Value>, String> {
-        let node = match &*self.dependency {
-            Dependency::Node { name, .. } if name.is_empty() => self.node_name().await?,
-            _ => String::new(),
-        };
-        let Some(asked) = question(&self.dependency, &node) else {
-            return Err("the dependency has no API endpoint".to_owned());
-        };
-        let reply = self.reply(asked).await?;
-        let mut value = read(&self.dependency, reply.status, &reply.body)?;
-        if *self.dependency == (Dependency::Datacenters { only_reachable: true }) {
-            value = self.reachable(value).await;
+    /// Queries the API. Blocks until a change, unless the source has already signaled one.
+    async fn fetch(&mut self) -> Result<Option<Value>, Error> {
+        if let Some(query) = &mut self.query {
+            return Ok(Some(query.next().await?.value));
         }
-        let is_news = self.index.is_none_or(|index| index == 0 || index != reply.index);
-        // An index that went back is from another life of the data: it is asked from the beginning.
-        self.index = Some(if self.index.is_some_and(|index| reply.index < index) { 0 } else { reply.index });
-        Ok(is_news.then_some(value))
+        let request = request(&self.ask.client(), &self.dependency).await?.max_stale(self.terms.max_stale);
+        if self.changes.is_none() {
+            let query = self.query.insert(Box::new(request.watch().wait(self.terms.wait).poll_interval(ASK_AGAIN)));
+            return Ok(Some(query.next().await?.value));
+        }
+        let response = request.send().await?;
+        let is_changed = self.index.replace(response.index) != Some(response.index) || response.index == 0;
+        Ok(is_changed.then_some(response.value))
     }
 
-    /// Asks any server, and the leader when that one has not heard of it for too long.
-    async fn reply(&self, mut asked: Question) -> Result<Answer, String> {
-        if let Some(index) = self.index.filter(|index| *index > 0 && self.changes.is_none()) {
-            asked.query.push(("index".to_owned(), index.to_string()));
-            asked.query.push(("wait".to_owned(), format!("{}ms", self.terms.wait.as_millis())));
-        }
-        if self.terms.max_stale.is_zero() {
-            return self.ask.call(call_for(asked)).await;
-        }
-        let mut stale = asked.clone();
-        stale.query.push(("stale".to_owned(), String::new()));
-        let reply = self.ask.call(call_for(stale)).await?;
-        if reply.last_contact <= self.terms.max_stale { Ok(reply) } else { self.ask.call(call_for(asked)).await }
-    }
-
-    async fn node_name(&self) -> Result<String, String> {
-        let asked = Question { path: "/v1/agent/self".to_owned(), query: Vec::new() };
-        let reply = self.ask.call(call_for(asked)).await?;
-        let about = reply.json()?;
-        let name = about["Config"]["NodeName"].as_str();
-        name.map(str::to_owned).ok_or_else(|| "the agent did not report its node name".to_owned())
-    }
-
-    /// Those data centres that answer.
+    /// Removes the datacenters that do not respond.
     async fn reachable(&self, all: Value) -> Value {
         let Value::List(names) = &all else { return all };
-        let mut found = Vec::new();
+        let (client, mut found) = (self.ask.client(), Vec::new());
         for name in names.iter() {
             let Value::Text(text) = name else { continue };
-            let query = vec![("dc".to_owned(), text.chars().into_owned()), ("consistent".to_owned(), String::new())];
-            let asked = Question { path: "/v1/catalog/services".to_owned(), query };
-            if self.ask.call(call_for(asked)).await.is_ok_and(|reply| reply.status == 200) {
+            if client.catalog().services().datacenter(&text.chars()).consistent().await.is_ok() {
                 found.push(name.clone());
             }
         }
@@ -266,6 +241,19 @@ impl Follower {
         self.index = Some(0);
         Ok(Value::from(text))
     }
+}
+
+/// The API request for any dependency except a file.
+pub async fn request(client: &Client, dependency: &Arc<Dependency>) -> Result<Request<Value>, Error> {
+    let node = match &**dependency {
+        Dependency::Node { name, .. } if name.is_empty() => client.agent().info().await?.node_name,
+        _ => String::new(),
+    };
+    let Some(endpoint) = question(dependency, &node) else {
+        return Err(Error::Config("the dependency has no API endpoint".to_owned()));
+    };
+    let (call, dependency) = (Call { query: endpoint.query, ..Call::get(endpoint.path) }, Arc::clone(dependency));
+    Ok(client.request(call, move |raw| read(&dependency, raw.status, &raw.body).map_err(Error::Decode)))
 }
 
 fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {

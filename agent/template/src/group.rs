@@ -9,14 +9,13 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use agent_api::call::Call;
-use agent_api::lock_keys::LockKeys;
+use agent_api::health::CheckStatus;
+use agent_api::{Client, Lock};
 use agent_compat::go::quote;
 use agent_runtime::telemetry::Level;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::follow::Ask;
 use super::product::{Changes, Product, as_file_name, check_staged, folder_of_all, stage_all};
 use super::program::{Variables, run_line};
 use super::session::{Report, Session};
@@ -123,7 +122,7 @@ impl Groups {
             members,
             latest: Arc::clone(&running.latest),
             owes_reload: running.owes_reload,
-            ask: Arc::clone(&session.ask),
+            client: session.ask.client(),
             variables: session.variables.clone(),
             report: Arc::clone(&session.report),
             stopping: self.stopping.subscribe(),
@@ -176,7 +175,7 @@ struct Work {
     journal: PathBuf,
     latest: Arc<Mutex<Latest>>,
     owes_reload: bool,
-    ask: Arc<dyn Ask>,
+    client: Client,
     variables: Variables,
     report: Report,
     stopping: watch::Receiver<bool>,
@@ -233,11 +232,12 @@ impl Work {
         replaced
     }
 
-    async fn turn(&self, prefix: &str, limit: usize) -> Result<LockKeys<'_>, String> {
-        let keys = LockKeys::open(&*self.ask, prefix, limit, &format!("reload of {}", called(&self.name))).await?;
+    async fn turn(&self, prefix: &str, limit: usize) -> Result<Lock, String> {
+        let keys = Lock::open(&self.client, prefix, limit, &format!("reload of {}", called(&self.name))).await;
+        let keys = keys.map_err(|error| error.to_string())?;
         let taken = tokio::select! {
             biased;
-            taken = keys.acquire() => taken,
+            taken = keys.acquire() => taken.map_err(|error| error.to_string()),
             () = keys.keep_alive() => Err("the session has ended".to_owned()),
         };
         match taken {
@@ -316,15 +316,14 @@ impl Work {
             left -= pause;
             status = self.status_of(check).await?;
         }
-        match status.as_str() {
-            "critical" => Err(format!("health check {} is critical after the reload", quote(check))),
+        match status {
+            CheckStatus::Critical => Err(format!("health check {} is critical after the reload", quote(check))),
             _ => Ok(()),
         }
     }
 
-    async fn status_of(&self, check: &str) -> Result<String, String> {
-        let checks = self.ask.call(Call::new("GET", "/v1/agent/checks")).await?.ok()?.json()?;
-        let status = checks[check]["Status"].as_str().map(str::to_owned);
+    async fn status_of(&self, check: &str) -> Result<CheckStatus, String> {
+        let status = self.client.agent().checks().await?.get(check).map(|check| check.status);
         status.ok_or_else(|| format!("the agent has no health check {}", quote(check)))
     }
 }

@@ -5,6 +5,8 @@ use agent_core::gossip::user_event::index_of;
 use serde_json::Value;
 
 use super::Fields;
+use super::progress::backoff;
+use crate::{BlockingQuery, Call, Client, Error, RawResponse};
 
 /// What is watched.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,8 +82,8 @@ impl Plan {
         Ok(Plan { kind, datacenter, token, stale })
     }
 
-    /// The path, escaped, and the query of the read; it waits unless `index` is zero.
-    pub fn request(&self, index: u64) -> (String, Vec<(String, String)>) {
+    /// The API request.
+    pub fn call(&self) -> Call {
         let mut query = Vec::new();
         let mut with = |name: &str, value: &str| query.push((name.to_owned(), value.to_owned()));
         let path = match &self.kind {
@@ -114,31 +116,24 @@ impl Plan {
         if self.stale {
             with("stale", "");
         }
-        if index > 0 {
-            with("index", &index.to_string());
-        }
-        (path, query)
+        Call { query, ..Call::get(path) }
     }
 
-    /// What is watched, from an answer. `seen` is the index of the answer before it, zero for none.
-    ///
-    /// # Errors
-    /// The answer is a refusal or no JSON.
-    pub fn read(&self, seen: u64, status: u16, body: &[u8]) -> Result<Value, String> {
-        let is_keys = matches!(self.kind, Kind::Key(_) | Kind::KeyPrefix(_));
-        match status {
-            200 => {}
-            404 if is_keys => return Ok(Value::Null),
-            _ => {
-                let text = String::from_utf8_lossy(body);
-                return Err(format!("Unexpected response code: {status} ({})", text.trim_end()));
-            }
-        }
-        let value = serde_json::from_slice(body).map_err(|error| format!("the response is not valid JSON: {error}"))?;
-        Ok(self.shown(seen, value))
+    /// The blocking query. `client` must already use the plan's token.
+    pub fn query(&self, client: &Client) -> BlockingQuery<Value> {
+        let plan = self.clone();
+        client.request(self.call(), move |raw| plan.decode(&raw)).watch().backoff(backoff)
     }
 
-    /// What handlers get of an answer.
+    /// The result stays JSON, because handlers receive every field.
+    fn decode(&self, raw: &RawResponse) -> Result<Value, Error> {
+        match self.kind {
+            Kind::Key(_) | Kind::KeyPrefix(_) => raw.optional().map(Option::unwrap_or_default),
+            _ => raw.json(),
+        }
+    }
+
+    /// Converts a result to the input of handlers. `seen` is the index of the previous result, or 0.
     pub fn shown(&self, seen: u64, answer: Value) -> Value {
         match (&self.kind, answer) {
             (Kind::Key(_), Value::Array(mut entries)) if entries.len() == 1 => with_session(entries.remove(0)),
@@ -184,6 +179,11 @@ mod tests {
         fields.refuse_rest().map(|()| plan)
     }
 
+    fn read(plan: &Plan, seen: u64, status: u16, body: &[u8]) -> Result<Value, String> {
+        let raw = RawResponse { status, body: body.to_vec().into(), ..RawResponse::default() };
+        Ok(plan.shown(seen, plan.decode(&raw)?))
+    }
+
     #[test]
     fn every_kind_has_its_read() {
         let cases = [
@@ -202,8 +202,7 @@ mod tests {
             (json!({"type": "event", "name": "deploy"}), "/v1/event/list?index=7&name=deploy"),
         ];
         for (written, expected) in cases {
-            let (path, query) = plan(written).expect(expected).request(7);
-            assert_eq!(format!("{path}?{}", agent_compat::go::encode_query(&query)), expected);
+            assert_eq!(plan(written).expect(expected).call().with("index", "7").target(), expected);
         }
     }
 
@@ -247,12 +246,12 @@ mod tests {
     #[test]
     fn keys_that_are_missing_are_null_and_events_come_once() {
         let key = plan(json!({"type": "key", "key": "a"})).expect("a plan");
-        assert_eq!(key.read(0, 404, b""), Ok(Value::Null));
-        assert_eq!(key.read(0, 200, br#"[{"Key":"a"}]"#), Ok(json!({"Key": "a", "Session": ""})));
-        assert_eq!(key.read(0, 500, b"no\n"), Err("Unexpected response code: 500 (no)".to_owned()));
+        assert_eq!(read(&key, 0, 404, b""), Ok(Value::Null));
+        assert_eq!(read(&key, 0, 200, br#"[{"Key":"a"}]"#), Ok(json!({"Key": "a", "Session": ""})));
+        assert_eq!(read(&key, 0, 500, b"no\n"), Err("Unexpected response code: 500 (no)".to_owned()));
         let event = plan(json!({"type": "event"})).expect("a plan");
         let ids = ["20df50c3-4fcd-471d-5fe5-55ea84af4abb", "1150fba9-d503-86d3-2bf5-87ef60d5263a"];
         let body = json!([{"ID": ids[0]}, {"ID": ids[1]}]).to_string();
-        assert_eq!(event.read(9_167_645_668_530_064_806, 200, body.as_bytes()), Ok(json!([{"ID": ids[1]}])));
+        assert_eq!(read(&event, 9_167_645_668_530_064_806, 200, body.as_bytes()), Ok(json!([{"ID": ids[1]}])));
     }
 }

@@ -44,8 +44,13 @@ impl Progress {
     pub fn failed(&mut self) -> Duration {
         self.index = None;
         self.failures = self.failures.saturating_add(1);
-        RETRY_BASE.saturating_mul(self.failures.saturating_mul(self.failures)).min(RETRY_MAX)
+        backoff(self.failures)
     }
+}
+
+/// The delay after consecutive failures, as in Consul.
+pub(super) fn backoff(failures: u32) -> Duration {
+    RETRY_BASE.saturating_mul(failures.saturating_mul(failures)).min(RETRY_MAX)
 }
 
 #[cfg(test)]

@@ -1,9 +1,6 @@
 //! `kv delete`: removes a key, or everything under a prefix.
 
-use agent_compat::go::escape_path;
-
 use super::write;
-use crate::client::Call;
 use crate::command::{Failure, Invocation, too_many};
 
 /// `kv delete`.
@@ -25,18 +22,17 @@ pub fn delete(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(refusal));
     }
     let key = key.strip_prefix('/').unwrap_or(&key).to_owned();
-    let mut call = Call::new("DELETE", format!("/v1/kv/{}", escape_path(&key)));
-    if recurse {
-        call = call.with("recurse", "");
-    } else if cas {
-        call = call.with("cas", index.to_string());
-    }
+    let deleted = write(run, |kv| match (recurse, cas) {
+        (true, _) => kv.delete_tree(&key),
+        (false, true) => kv.delete_cas(&key, index),
+        (false, false) => kv.delete(&key),
+    });
     let failed = |error: String| match (recurse, cas) {
         (true, _) => Failure::new(format!("Error! Did not delete prefix {key}: {error}")),
         (false, true) => Failure::new(format!("Error! Did not delete key {key}: {error}")),
         (false, false) => Failure::new(format!("Error deleting key {key}: {error}")),
     };
-    if !write(run, call).map_err(failed)? {
+    if !deleted.map_err(failed)? {
         return Err(Failure::new(format!("Error! Did not delete key {key}: CAS failed")));
     }
     let what = if recurse { "keys with prefix" } else { "key" };

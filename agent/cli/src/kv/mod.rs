@@ -7,11 +7,11 @@ mod tree;
 
 use std::io::Read;
 
+use agent_api::Request;
+use agent_api::kv::Kv;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
-use serde_json::Value;
 
-use super::client::Call;
 use super::command::{BASE, Command, Failure, GROUP, Invocation};
 use super::options::Http;
 use delete::delete;
@@ -116,23 +116,20 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// The entries of a read; none when the key does not exist.
-fn read(run: &Invocation, call: Call) -> Result<Vec<Value>, Failure> {
-    let failed = |error: String| Failure::new(format!("Error querying Consul agent: {error}"));
-    let answer = run.client()?.send(call).map_err(failed)?;
-    match answer.status {
-        404 => Ok(Vec::new()),
-        200 => {
-            Ok(answer.json::<Value>().map_err(|error| failed(error.into()))?.as_array().cloned().unwrap_or_default())
-        }
-        status => Err(failed(format!("Unexpected response code: {status}"))),
-    }
+/// Sends a read. Like Consul, reports an error status without the response body.
+fn read<T: Send + 'static>(run: &Invocation, request: impl FnOnce(Kv) -> Request<T>) -> Result<T, Failure> {
+    let client = run.client()?;
+    client.wait_for(request(client.api().kv())).map_err(|error| {
+        let cause =
+            error.status().map_or_else(|| error.to_string(), |status| format!("Unexpected response code: {status}"));
+        Failure::new(format!("Error querying Consul agent: {cause}"))
+    })
 }
 
 /// Sends a write; whether the agent carried it out.
-fn write(run: &Invocation, call: Call) -> Result<bool, String> {
+fn write(run: &Invocation, request: impl FnOnce(Kv) -> Request<bool>) -> Result<bool, String> {
     let client = run.client().map_err(|failure| failure.message)?;
-    Ok(client.execute(call)?.body.starts_with(b"true"))
+    Ok(client.wait_for(request(client.api().kv()))?)
 }
 
 /// The data of an argument: `@file`, `-` for standard input, or the text itself.

@@ -1,9 +1,9 @@
 //! `kv put`: writes a key, optionally with check-and-set or a lock operation.
 
-use agent_compat::go::{base64, escape_path};
+use agent_api::kv::Condition;
+use agent_compat::go::base64;
 
 use super::{data_of, write};
-use crate::client::Call;
 use crate::command::{Failure, Invocation};
 
 /// `kv put`.
@@ -36,59 +36,27 @@ pub fn put(run: &mut Invocation) -> Result<(), Failure> {
             "Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}"
         )));
     }
-    let mut call = Call::new("PUT", format!("/v1/kv/{}", escape_path(&key))).body(data);
-    if flags.uint("flags") != 0 {
-        call = call.with("flags", flags.uint("flags").to_string());
-    }
-    let intent = match (cas, acquire, release) {
-        (true, _, _) => Intent::Compare,
-        (false, true, _) => Intent::Acquire,
-        (false, false, true) => Intent::Release,
-        (false, false, false) => Intent::Set,
+    let condition = match (cas, acquire, release) {
+        (true, _, _) => Condition::Cas(flags.uint("modify-index")),
+        (false, true, _) => Condition::Acquire(&session),
+        (false, false, true) => Condition::Release(&session),
+        (false, false, false) => Condition::Always,
     };
-    call = match intent {
-        Intent::Compare => call.with("cas", flags.uint("modify-index").to_string()),
-        Intent::Acquire => call.with("acquire", session),
-        Intent::Release => call.with("release", session),
-        Intent::Set => call,
-    };
-    let written = write(run, call).map_err(|error| intent.failed(&key, &error))?;
-    if !written {
-        return Err(intent.refused(&key));
-    }
-    run.line(&intent.done(&key));
+    let result = write(run, |kv| kv.put_with(&key, data, flags.uint("flags"), condition));
+    run.line(&report(&key, condition, result).map_err(Failure::new)?);
     Ok(())
 }
 
-/// What a write is for, which decides the words about it.
-enum Intent {
-    Set,
-    Compare,
-    Acquire,
-    Release,
-}
-
-impl Intent {
-    fn failed(&self, key: &str, error: &str) -> Failure {
-        Failure::new(match self {
-            Intent::Compare => format!("Error! Did not write to {key}: {error}"),
-            Intent::Set | Intent::Acquire | Intent::Release => format!("Error! Failed writing data: {error}"),
-        })
-    }
-
-    fn refused(&self, key: &str) -> Failure {
-        Failure::new(match self {
-            Intent::Set | Intent::Compare => format!("Error! Did not write to {key}: CAS failed"),
-            Intent::Acquire => "Error! Did not acquire lock".to_owned(),
-            Intent::Release => "Error! Did not release lock".to_owned(),
-        })
-    }
-
-    fn done(&self, key: &str) -> String {
-        match self {
-            Intent::Set | Intent::Compare => format!("Success! Data written to: {key}"),
-            Intent::Acquire => format!("Success! Lock acquired on: {key}"),
-            Intent::Release => format!("Success! Lock released on: {key}"),
-        }
+/// Consul's message for the result of a write.
+fn report(key: &str, condition: Condition, result: Result<bool, String>) -> Result<String, String> {
+    match (result, condition) {
+        (Ok(true), Condition::Acquire(_)) => Ok(format!("Success! Lock acquired on: {key}")),
+        (Ok(true), Condition::Release(_)) => Ok(format!("Success! Lock released on: {key}")),
+        (Ok(true), _) => Ok(format!("Success! Data written to: {key}")),
+        (Ok(false), Condition::Acquire(_)) => Err("Error! Did not acquire lock".to_owned()),
+        (Ok(false), Condition::Release(_)) => Err("Error! Did not release lock".to_owned()),
+        (Ok(false), _) => Err(format!("Error! Did not write to {key}: CAS failed")),
+        (Err(error), Condition::Cas(_)) => Err(format!("Error! Did not write to {key}: {error}")),
+        (Err(error), _) => Err(format!("Error! Failed writing data: {error}")),
     }
 }

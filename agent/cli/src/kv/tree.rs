@@ -2,12 +2,13 @@
 //!
 //! The format is Consul's: a list of objects with key, flags and the value in base 64.
 
-use agent_compat::go::{base64, escape_path, json_error, json_field_error, json_type_error};
+use ::base64::prelude::{BASE64_STANDARD, Engine};
+use agent_api::kv::Condition;
+use agent_compat::go::{base64, json_error, json_field_error, json_type_error};
 use serde_json::Value;
 
 use super::{data_of, read, write};
-use crate::client::Call;
-use crate::command::{Failure, Invocation, text, too_many};
+use crate::command::{Failure, Invocation, too_many};
 
 /// `kv export`.
 pub fn export(run: &mut Invocation) -> Result<(), Failure> {
@@ -17,16 +18,16 @@ pub fn export(run: &mut Invocation) -> Result<(), Failure> {
         more => return Err(too_many(1, more.len())),
     };
     let prefix = prefix.strip_prefix('/').unwrap_or(&prefix).to_owned();
-    let entries = read(run, Call::new("GET", format!("/v1/kv/{}", escape_path(&prefix))).with("recurse", ""))?;
+    let entries = read(run, |kv| kv.list(&prefix))?;
     let exported: Vec<String> = entries
         .iter()
         .map(|entry| {
-            let key = Value::String(text(entry, "Key")).to_string();
+            let key = Value::String(entry.key.clone()).to_string();
             format!(
                 "\t{{\n\t\t\"key\": {},\n\t\t\"flags\": {},\n\t\t\"value\": \"{}\"\n\t}}",
                 go_html(&key),
-                text(entry, "Flags"),
-                text(entry, "Value")
+                entry.flags,
+                BASE64_STANDARD.encode(&entry.value)
             )
         })
         .collect();
@@ -50,11 +51,8 @@ pub fn import(run: &mut Invocation) -> Result<(), Failure> {
     for Entry { key, flags, value } in entries(&data)? {
         let value = base64::decode(value.as_bytes())
             .map_err(|error| Failure::new(format!("Error base 64 decoding value for key {key}: {error}")))?;
-        let mut call = Call::new("PUT", format!("/v1/kv/{}", escape_path(&key))).body(value);
-        if flags != 0 {
-            call = call.with("flags", flags.to_string());
-        }
-        write(run, call).map_err(|error| Failure::new(format!("Error! Failed writing data for key {key}: {error}")))?;
+        write(run, |kv| kv.put_with(&key, value, flags, Condition::Always))
+            .map_err(|error| Failure::new(format!("Error! Failed writing data for key {key}: {error}")))?;
         run.line(&format!("Imported: {key}"));
     }
     Ok(())

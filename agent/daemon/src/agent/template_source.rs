@@ -1,10 +1,10 @@
-//! The agent's own API as templates of its configuration ask it.
+//! The agent's own API as the data source of its templates.
 //!
-//! A server tells changes of its state by itself; a client has its servers told.
+//! A server watches its state store directly. A client agent sends blocking queries to the servers.
 
 use std::sync::Arc;
 
-use agent_api::call::{Answer, Call, Caller};
+use agent_api::Client;
 use agent_core::plugin::render::Read;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
@@ -19,13 +19,11 @@ use tokio::sync::watch;
 /// The agent's own API as a data source for templates.
 pub struct AgentSource(pub OwnApi);
 
-impl Caller for AgentSource {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, String>> {
-        self.0.call(call)
-    }
-}
-
 impl Ask for AgentSource {
+    fn client(&self) -> Client {
+        self.0.client()
+    }
+
     fn token_changed(&self) -> BoxFuture<'_, ()> {
         self.0.default_token_changed()
     }
@@ -63,7 +61,7 @@ impl PluginRenderer for AgentRenderer {
 
     fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (Made, Vec<Read>)> {
         Box::pin(async move {
-            let catalog = Arc::new(AgentCatalog::new(Arc::new(self.api.clone())));
+            let catalog = Arc::new(AgentCatalog::new(self.api.client()));
             match self.plugins.serving(&template.plugin) {
                 Ok((slot, serving)) => {
                     serving.render(&slot, &template.subject, template.request.clone(), catalog).await

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use agent_api::watch::{Handler, Plan, Progress, Watch};
-use agent_compat::go::encode_query;
+use agent_api::Response;
+use agent_api::watch::{Handler, Progress, Watch};
 use agent_core::state::tables::Status;
 use agent_endpoints::own_api::OwnApi;
-use agent_http::message::response::names;
 use agent_local::checks::Prober;
 use serde_json::Value;
 
 /// Follows a watch for as long as it is polled.
 pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
     let Watch { plan, handler } = watch;
+    let client = api.with_token(&plan.token).client();
+    let mut query = plan.query(&client);
     let mut progress = Progress::default();
     let mut token_changed = api.default_token_changed();
     loop {
@@ -21,12 +22,14 @@ pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
             // Another token may read other records at the same index.
             () = &mut token_changed, if plan.token.is_empty() => {
                 (progress, token_changed) = (Progress::default(), api.default_token_changed());
+                query = plan.query(&client);
                 continue;
             }
-            answered = ask(&api, &plan, progress.index()) => answered,
+            answered = query.next() => answered,
         };
         match answered {
-            Ok((index, value)) => {
+            Ok(Response { index, value }) => {
+                let value = plan.shown(progress.index(), value);
                 if let Some(news) = progress.answered(index, value) {
                     handle(&*prober, &handler, index, news).await;
                 }
@@ -34,20 +37,9 @@ pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
             Err(error) => {
                 let retry = progress.failed();
                 tracing::error!(watch = ?plan.kind, %error, ?retry, "Watch errored");
-                tokio::time::sleep(retry).await;
             }
         }
     }
-}
-
-/// Asks once; waits for an answer with another index unless `index` is zero.
-async fn ask(api: &OwnApi, plan: &Plan, index: u64) -> Result<(u64, Value), String> {
-    let (path, query) = plan.request(index);
-    let response = api.get(&format!("{path}?{}", encode_query(&query)), &plan.token).await;
-    let response = response.map_err(|error| error.to_string())?;
-    let found = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
-    let value = plan.read(index, response.status.as_u16(), response.whole())?;
-    Ok((found.unwrap_or(0), value))
 }
 
 /// Hands news over. What goes wrong is the handler's, and is only told.

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_api::BlockingQuery;
 use agent_core::plugin::digest::Digest;
-use agent_core::state::tables::{Index, PluginVersion};
+use agent_core::state::tables::PluginVersion;
 use agent_endpoints::plugin::fetch::{FetchError, Fetcher, Published};
 use agent_local::plugin::VersionFile;
 use agent_runtime::file_watch::FileWatch;
@@ -70,10 +71,8 @@ pub(super) struct StoreSource {
     fetcher: Arc<Fetcher>,
     name: String,
     pinned: Option<Digest>,
-    /// What the servers said was at this index of theirs.
-    index: Index,
-    /// How often in a row they could not be reached.
-    failures: u32,
+    query: BlockingQuery<Option<Published>>,
+    is_first_query: bool,
     /// The version told last.
     told: Option<Digest>,
 }
@@ -81,7 +80,9 @@ pub(super) struct StoreSource {
 impl StoreSource {
     /// What is published under `name`: the file its key says, or the one with the digest `pinned`.
     pub(super) fn new(fetcher: Arc<Fetcher>, name: String, pinned: Option<Digest>) -> StoreSource {
-        StoreSource { fetcher, name, pinned, index: 0, failures: 0, told: None }
+        let backoff = |failures: u32| Duration::from_secs(1 << failures.min(5)).min(RETRY_MAX);
+        let query = fetcher.published(&name).watch().backoff(backoff);
+        StoreSource { fetcher, name, pinned, query, is_first_query: true, told: None }
     }
 
     /// The version that is wanted: at once the first time, whenever another is wanted from then on.
@@ -103,7 +104,7 @@ impl StoreSource {
                 }
                 Err(error) => {
                     if matches!(error, FetchError::Unavailable(_)) {
-                        self.ask_again();
+                        self.query.retry();
                     }
                     return Err(error.to_string());
                 }
@@ -112,26 +113,15 @@ impl StoreSource {
     }
 
     async fn ask(&mut self) -> Result<Option<Published>, String> {
-        if self.failures > 0 {
-            tokio::time::sleep(Duration::from_secs(1 << self.failures.min(5)).min(RETRY_MAX)).await;
-        }
-        let error = match self.fetcher.published(&self.name, self.index).await {
-            Ok((index, published)) => {
-                (self.index, self.failures) = (index, 0);
-                return Ok(published);
+        let is_first = std::mem::take(&mut self.is_first_query);
+        match self.fetcher.next(&self.name, &mut self.query).await {
+            Ok(published) => Ok(published),
+            Err(error) => {
+                // An agent that starts without servers runs the cached version.
+                let cached = if is_first { self.fetcher.last_published(&self.name).await } else { None };
+                cached.map(Some).ok_or_else(|| error.to_string())
             }
-            Err(error) => error.to_string(),
-        };
-        let first = self.index == 0 && self.failures == 0;
-        self.ask_again();
-        // Right after a start, what ran before is better than nothing.
-        let last = if first { self.fetcher.last_published(&self.name).await } else { None };
-        last.map(Some).ok_or(error)
-    }
-
-    /// The next question is answered at once, whatever was heard before.
-    fn ask_again(&mut self) {
-        (self.failures, self.index) = (self.failures.saturating_add(1), 0);
+        }
     }
 
     fn choose(&self, published: Option<Published>) -> Result<PluginVersion, String> {

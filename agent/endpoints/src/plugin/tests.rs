@@ -152,10 +152,11 @@ async fn a_follower_wakes_for_its_plugin_and_its_key() {
     let one = push(&api, "redis", b"one").await;
     push(&api, "redis", b"two").await;
     let fetcher = Fetcher::new(Arc::clone(&api), None, Vec::new());
-    let (index, _) = fetcher.published("redis", 0).await.unwrap();
+    let mut query = fetcher.published("redis").watch();
+    let index = query.next().await.unwrap().index;
     let started = tokio::time::Instant::now();
 
-    let (news, ()) = tokio::join!(fetcher.published("redis", index), async {
+    let (news, ()) = tokio::join!(query.next_response(), async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         push(&api, "other", b"three").await;
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -163,7 +164,7 @@ async fn a_follower_wakes_for_its_plugin_and_its_key() {
     });
 
     assert_eq!(started.elapsed().as_secs(), 2);
-    let (next, published) = news.unwrap();
+    let agent_api::Response { index: next, value: published } = news.unwrap();
     assert!(next > index);
     assert_eq!(published.unwrap().wanted.unwrap().digest, one);
 }
@@ -175,7 +176,8 @@ async fn a_file_is_fetched_once_and_checked_each_time() {
     let bytes = vec![9; CHUNK_BYTES as usize * 2 + 1];
     let digest = push(&api, "redis", &bytes).await;
     let fetcher = Fetcher::new(Arc::clone(&api), Some(folder.path()), Vec::new());
-    let (_, published) = fetcher.published("redis", 0).await.unwrap();
+    let mut query = fetcher.published("redis").watch();
+    let published = fetcher.next("redis", &mut query).await.unwrap();
     let version = published.clone().unwrap().wanted.unwrap();
     assert_eq!(fetcher.fetch(&version).await.unwrap(), bytes);
     let copy = folder.path().join(format!("plugins/files/{}.wasm", digest.hex()));
@@ -186,7 +188,7 @@ async fn a_file_is_fetched_once_and_checked_each_time() {
 
     assert_eq!(fetcher.fetch(&version).await.unwrap(), bytes, "from the disk");
     assert_eq!(fetcher.last_published("redis").await, published);
-    assert_eq!(fetcher.published("redis", 0).await.unwrap().1, None);
+    assert_eq!(fetcher.next("redis", &mut query).await.unwrap(), None);
     assert_eq!(fetcher.last_published("redis").await, None);
     std::fs::remove_file(&copy).unwrap();
     assert_eq!(fetcher.fetch(&version).await, Err(FetchError::Missing(digest)));

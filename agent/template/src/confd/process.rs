@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use agent_compat::go::{clean_path, io_error, quote};
 use agent_compat::text;
-use agent_render::answer::{question, read as read_answer};
 use agent_render::language::{Record, Text};
 use agent_render::{Delimiters, Dependency, Dialect, Keys, Template, Value, render_keys};
 use agent_runtime::file_watch::FileWatch;
@@ -22,7 +21,7 @@ use super::resource::{Resource, read};
 use super::settings::{Backend, Settings};
 use crate::consul::Retry;
 use crate::files::{Target, stage};
-use crate::follow::{Ask, News, Terms, call_for, follow};
+use crate::follow::{Ask, News, Terms, follow, request};
 use crate::machine::Machine;
 use crate::program::{filled, run_line};
 use crate::session::Report;
@@ -225,12 +224,9 @@ impl Confd {
         Ok(found.into_iter().map(|(key, value)| (without_prefix(key), value)).collect())
     }
 
-    async fn fetch(&self, dependency: &Dependency) -> Result<Value, String> {
-        let Some(question) = question(dependency, "") else {
-            return Err("the dependency has no API endpoint".to_owned());
-        };
-        let reply = self.ask.call(call_for(question)).await.map_err(|reason| format!("{dependency}: {reason}"))?;
-        read_answer(dependency, reply.status, &reply.body).map_err(|reason| format!("{dependency}: {reason}"))
+    async fn fetch(&self, dependency: &Arc<Dependency>) -> Result<Value, String> {
+        let failed = |error| format!("{dependency}: {error}");
+        request(&self.ask.client(), dependency).await.map_err(failed)?.await.map_err(failed)
     }
 }
 

@@ -120,7 +120,7 @@ impl Push<'_, '_> {
             self.upload()?;
             let call = Call::new("PUT", format!("/v1/plugin/name/{}", self.name)).body(body.clone());
             match self.attempt(call)? {
-                Some(answer) if answer.status != 409 => return answer.ok().map(drop),
+                Some(answer) if answer.status != 409 => return answer.ok().map_err(String::from).map(drop),
                 Some(_) => self.fail(
                     "the servers discarded the upload because other plugins were pushed at the same time".to_owned(),
                 )?,

@@ -6,7 +6,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use agent_api::call::Caller;
 use agent_cli::client::Client;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
@@ -47,7 +46,7 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
     let settings = settings(call)?;
     let config = config(call)?;
     let component = super::read(&path, COMPILED_BYTES_MAX)?;
-    let client = Arc::new(call.client()?);
+    let client = call.client()?;
     let plugin = client.wait_for(super::load(component)).map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
     let judged = serde_json::from_str(&config)
         .map_err(|error| vec![format!("invalid JSON: {error}")])
@@ -91,7 +90,7 @@ fn check(
 
 fn render(
     call: &mut Invocation,
-    client: &Arc<Client>,
+    client: &Client,
     plugin: &Plugin,
     settings: &PluginSettings,
     config: String,
@@ -103,10 +102,11 @@ fn render(
     };
     wishes(call, plugin, settings);
     let ran = client.wait_for(async {
-        let caller: Arc<dyn Caller> = client.clone();
-        let (node, datacenter) = AgentCatalog::identity(&*caller).await;
+        // A renderer that reads nothing must run without an agent.
+        let info = client.api().agent().info().await.unwrap_or_default();
+        let (node, datacenter) = (info.node_name, info.datacenter);
         let request = RenderRequest { config, template, node, datacenter };
-        let catalog = Arc::new(AgentCatalog::new(caller));
+        let catalog = Arc::new(AgentCatalog::new(client.api().clone()));
         plugin.render(&settings.grants, &settings.limits, "run", request, catalog).await
     });
     remarks(call, &ran);

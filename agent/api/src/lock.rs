@@ -1,0 +1,333 @@
+//! Distributed locks and semaphores, in the key layout that Consul's clients use.
+//!
+//! A lock is one key, held by a session. A semaphore is one key that lists the holders as JSON and is updated by
+//! check-and-set, plus one key per contender. A key that is used for anything else is never modified.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::kv::{Condition, KvEntry};
+use crate::session::{Behavior, NewSession};
+use crate::{Client, Error, Request};
+
+/// Marks the key of a lock.
+const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
+
+/// Marks the keys of a semaphore.
+const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
+
+/// The wait time of blocking queries.
+const WAIT: Duration = Duration::from_secs(15);
+
+/// The delay before retrying a free lock that could not be acquired, as during a lock delay.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// How long the session outlives its last renewal.
+const SESSION_TTL: Duration = Duration::from_secs(15);
+
+/// How often the session is renewed.
+const RENEW_INTERVAL: Duration = Duration::from_secs(7);
+
+/// Why a lock operation failed. Messages match those of Consul's Go client.
+#[derive(Debug, thiserror::Error)]
+pub enum LockError {
+    /// The session could not be created.
+    #[error("failed to create session: {0}")]
+    Session(Error),
+    /// Another request failed.
+    #[error(transparent)]
+    Request(#[from] Error),
+    /// The key exists and is not the expected `lock` or `semaphore`.
+    #[error("Existing key does not match {0} use")]
+    KeyConflict(&'static str),
+    /// The semaphore exists with another limit.
+    #[error("semaphore limit conflict (lock: {stored}, local: {requested})")]
+    LimitConflict {
+        /// The limit in the key.
+        stored: usize,
+        /// The limit of this contender.
+        requested: usize,
+    },
+    /// The semaphore's key has an invalid value.
+    #[error("lock decoding failed: {0}")]
+    Decode(#[from] serde_json::Error),
+}
+
+/// The value of a semaphore's key.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Holders {
+    limit: usize,
+    holders: BTreeMap<String, bool>,
+}
+
+/// The outcome of one attempt to acquire.
+enum Attempt {
+    Acquired,
+    /// The keys will change before another attempt can succeed.
+    Contended,
+    /// The lock looked free. It may become available without a change of the keys.
+    Delayed,
+}
+
+/// A contender for a lock or semaphore. Poll [`Lock::keep_alive`] while acquiring and holding it.
+pub struct Lock {
+    client: Client,
+    prefix: String,
+    limit: usize,
+    session: String,
+}
+
+impl Lock {
+    /// Creates a session called `name` for a lock, or for a semaphore if `limit` is above 1.
+    ///
+    /// # Errors
+    /// [`LockError::Session`].
+    pub async fn open(client: &Client, prefix: &str, limit: usize, name: &str) -> Result<Lock, LockError> {
+        // A contender's key is deleted with its session.
+        let behavior = if limit > 1 { Behavior::Delete } else { Behavior::Release };
+        let session = NewSession { name: name.to_owned(), ttl: Some(SESSION_TTL), behavior, ..NewSession::default() };
+        let session = client.sessions().create(&session).await.map_err(LockError::Session)?;
+        Ok(Lock { client: client.clone(), prefix: prefix.trim_end_matches('/').to_owned(), limit, session })
+    }
+
+    /// The key that records the holders.
+    pub fn key(&self) -> String {
+        format!("{}/.lock", self.prefix)
+    }
+
+    /// Renews the session for as long as it is polled. Returns when the servers report that the session has ended.
+    pub async fn keep_alive(&self) {
+        loop {
+            tokio::time::sleep(RENEW_INTERVAL).await;
+            // After an error, the next renewal is still within the TTL.
+            if let Ok(None) = self.client.sessions().renew(&self.session).await {
+                return;
+            }
+        }
+    }
+
+    /// Waits until the lock is acquired.
+    ///
+    /// # Errors
+    /// A request failed, or the existing keys conflict.
+    pub async fn acquire(&self) -> Result<(), LockError> {
+        if self.limit > 1 {
+            self.put(&self.contender(), Vec::new(), Condition::Acquire(&self.session)).await?;
+        }
+        let mut query = self.keys().watch().wait(WAIT).backoff(|_| RETRY);
+        loop {
+            let keys = query.next_response().await?.value;
+            let attempt = if self.limit == 1 { self.try_lock(&keys).await } else { self.try_semaphore(&keys).await };
+            match attempt? {
+                Attempt::Acquired => return Ok(()),
+                Attempt::Contended => {}
+                Attempt::Delayed => query.retry(),
+            }
+        }
+    }
+
+    /// Returns when the lock is lost. Tolerates `retries` consecutive failed queries, one second apart.
+    pub async fn lost(&self, retries: u32) {
+        let mut query = self.keys().watch().wait(WAIT).backoff(|_| Duration::from_secs(1));
+        while query.failures() <= retries {
+            if query.next_response().await.is_ok_and(|keys| !self.holds(&keys.value)) {
+                return;
+            }
+        }
+    }
+
+    /// Stops contending and ends the session. Releases a lock that was granted at the last moment.
+    ///
+    /// # Errors
+    /// A request failed. The session then expires by its TTL.
+    pub async fn abandon(&self) -> Result<(), LockError> {
+        // A semaphore ignores holders without a contender key.
+        if self.limit == 1 { self.release().await } else { self.end_session().await }
+    }
+
+    /// Releases the lock and ends the session.
+    ///
+    /// # Errors
+    /// A request failed, in which case the lock is freed when the session expires; or the key now has another use.
+    pub async fn release(&self) -> Result<(), LockError> {
+        let released = if self.limit == 1 { self.release_lock().await } else { self.leave_semaphore().await };
+        released.and(self.end_session().await)
+    }
+
+    /// Deletes the key if it has no holder. Returns whether it is gone.
+    ///
+    /// # Errors
+    /// A request failed, or the key now has another use.
+    pub async fn clean_up(&self) -> Result<bool, LockError> {
+        let keys = self.keys().await?;
+        let Some(entry) = self.lock_entry(&keys)? else { return Ok(true) };
+        let is_in_use = match self.limit {
+            1 => entry.session.is_some(),
+            _ => !self.live_holders(&keys)?.holders.is_empty(),
+        };
+        Ok(!is_in_use && self.client.kv().delete_cas(&entry.key, entry.modify_index).await?)
+    }
+
+    /// Has no effect unless this session holds the lock.
+    async fn release_lock(&self) -> Result<(), LockError> {
+        self.put(&self.key(), Vec::new(), Condition::Release(&self.session)).await?;
+        Ok(())
+    }
+
+    async fn end_session(&self) -> Result<(), LockError> {
+        Ok(self.client.sessions().destroy(&self.session).await?)
+    }
+
+    async fn try_lock(&self, keys: &[KvEntry]) -> Result<Attempt, LockError> {
+        if let Some(holder) = self.lock_entry(keys)?.and_then(|entry| entry.session.as_ref()) {
+            return Ok(if *holder == self.session { Attempt::Acquired } else { Attempt::Contended });
+        }
+        let is_acquired = self.put(&self.key(), Vec::new(), Condition::Acquire(&self.session)).await?;
+        Ok(if is_acquired { Attempt::Acquired } else { Attempt::Delayed })
+    }
+
+    async fn try_semaphore(&self, keys: &[KvEntry]) -> Result<Attempt, LockError> {
+        let mut holders = self.live_holders(keys)?;
+        if holders.limit != 0 && holders.limit != self.limit {
+            return Err(LockError::LimitConflict { stored: holders.limit, requested: self.limit });
+        }
+        if holders.holders.len() >= self.limit {
+            return Ok(Attempt::Contended);
+        }
+        holders.limit = self.limit;
+        holders.holders.insert(self.session.clone(), true);
+        Ok(if self.write(keys, &holders).await? { Attempt::Acquired } else { Attempt::Contended })
+    }
+
+    async fn leave_semaphore(&self) -> Result<(), LockError> {
+        loop {
+            let keys = self.keys().await?;
+            let mut holders = self.holders(&keys)?;
+            if holders.holders.remove(&self.session).is_none() || self.write(&keys, &holders).await? {
+                break;
+            }
+        }
+        self.client.kv().delete(&self.contender()).await?;
+        Ok(())
+    }
+
+    async fn write(&self, keys: &[KvEntry], holders: &Holders) -> Result<bool, LockError> {
+        let index = find(keys, &self.key()).map_or(0, |entry| entry.modify_index);
+        Ok(self.put(&self.key(), serde_json::to_vec(holders)?, Condition::Cas(index)).await?)
+    }
+
+    fn holds(&self, keys: &[KvEntry]) -> bool {
+        if self.limit == 1 {
+            return find(keys, &self.key()).is_some_and(|entry| entry.session.as_ref() == Some(&self.session));
+        }
+        find(keys, &self.contender()).is_some()
+            && self.holders(keys).is_ok_and(|holders| holders.holders.contains_key(&self.session))
+    }
+
+    /// The holders whose sessions still exist.
+    fn live_holders(&self, keys: &[KvEntry]) -> Result<Holders, LockError> {
+        let mut holders = self.holders(keys)?;
+        holders.holders.retain(|session, _| keys.iter().any(|entry| entry.session.as_ref() == Some(session)));
+        Ok(holders)
+    }
+
+    fn holders(&self, keys: &[KvEntry]) -> Result<Holders, LockError> {
+        match self.lock_entry(keys)? {
+            Some(entry) if !entry.value.is_empty() => Ok(serde_json::from_slice(&entry.value)?),
+            _ => Ok(Holders::default()),
+        }
+    }
+
+    /// The key that records the holders, after checking that it has no other use.
+    fn lock_entry<'k>(&self, keys: &'k [KvEntry]) -> Result<Option<&'k KvEntry>, LockError> {
+        match find(keys, &self.key()) {
+            Some(entry) if entry.flags != self.flags() => {
+                Err(LockError::KeyConflict(if self.limit == 1 { "lock" } else { "semaphore" }))
+            }
+            found => Ok(found),
+        }
+    }
+
+    fn flags(&self) -> u64 {
+        if self.limit == 1 { LOCK_FLAGS } else { SEMAPHORE_FLAGS }
+    }
+
+    fn contender(&self) -> String {
+        format!("{}/{}", self.prefix, self.session)
+    }
+
+    fn put(&self, key: &str, value: Vec<u8>, condition: Condition<'_>) -> Request<bool> {
+        self.client.kv().put_with(key, value, self.flags(), condition)
+    }
+
+    fn keys(&self) -> Request<Vec<KvEntry>> {
+        self.client.kv().list(&format!("{}/", self.prefix)).consistent()
+    }
+}
+
+fn find<'k>(keys: &'k [KvEntry], key: &str) -> Option<&'k KvEntry> {
+    keys.iter().find(|entry| entry.key == key)
+}
+
+#[cfg(test)]
+mod tests {
+    use agent_runtime::env::BoxFuture;
+
+    use super::*;
+    use crate::{Call, RawResponse, Transport};
+
+    struct Offline;
+
+    impl Transport for Offline {
+        fn send(&self, _: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
+            Box::pin(async { Err(Error::Connect("offline".to_owned())) })
+        }
+    }
+
+    fn lock(limit: usize) -> Lock {
+        Lock { client: Client::new(Offline), prefix: "jobs".to_owned(), limit, session: "ours".to_owned() }
+    }
+
+    fn entry(key: &str, flags: u64) -> KvEntry {
+        KvEntry { key: key.to_owned(), flags, ..KvEntry::default() }
+    }
+
+    #[test]
+    fn a_key_of_another_use_is_refused() {
+        let cases = [
+            (1, LOCK_FLAGS, Ok(true)),
+            (1, SEMAPHORE_FLAGS, Err("Existing key does not match lock use".to_owned())),
+            (1, 0, Err("Existing key does not match lock use".to_owned())),
+            (2, SEMAPHORE_FLAGS, Ok(true)),
+            (2, LOCK_FLAGS, Err("Existing key does not match semaphore use".to_owned())),
+            (2, 0, Err("Existing key does not match semaphore use".to_owned())),
+        ];
+        for (limit, flags, expected) in cases {
+            let found = lock(limit).lock_entry(&[entry("jobs/.lock", flags)]).map(|entry| entry.is_some());
+            assert_eq!(found.map_err(|error| error.to_string()), expected, "limit {limit}, flags {flags:#x}");
+        }
+        assert_eq!(lock(1).lock_entry(&[]).unwrap(), None);
+    }
+
+    #[test]
+    fn a_holder_without_a_session_does_not_count() {
+        let value = br#"{"Limit":2,"Holders":{"dead":true,"ours":true}}"#.to_vec();
+        let found = [
+            KvEntry { value, ..entry("jobs/.lock", SEMAPHORE_FLAGS) },
+            KvEntry { session: Some("ours".to_owned()), ..entry("jobs/ours", SEMAPHORE_FLAGS) },
+        ];
+        let holders = lock(2).live_holders(&found).unwrap();
+        let live: Vec<String> = holders.holders.into_keys().collect();
+        assert_eq!((holders.limit, live), (2, vec!["ours".to_owned()]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_lock_is_lost_when_the_retries_are_exhausted() {
+        let started = tokio::time::Instant::now();
+        lock(1).lost(3).await;
+        assert_eq!(started.elapsed(), Duration::from_secs(3));
+    }
+}
