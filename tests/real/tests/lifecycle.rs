@@ -240,3 +240,23 @@ fn an_idle_server_writes_nothing() {
     get(&agent, "/v1/kv/nothing?index=1000000&wait=2s&stale");
     assert_eq!(written() - before, 0);
 }
+
+#[test]
+fn maintenance_mode_survives_the_move_from_consul() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data_dir = format!("-data-dir={}", directory.path().display());
+    let mut consul = Agent::start(Binary::Consul, &[&data_dir]);
+    consul.wait_for_line("agent running!");
+    assert_eq!(put(&consul, "/v1/agent/service/register", r#"{"Name": "web"}"#), 200);
+    for path in ["maintenance", "service/maintenance/web"] {
+        assert_eq!(put(&consul, &format!("/v1/agent/{path}?enable=true&reason=disk"), ""), 200);
+    }
+    consul.kill();
+
+    let mut agent = Agent::start(Binary::Lictor, &[&data_dir]);
+    agent.wait_for_line("agent running!");
+    let checks: serde_json::Value = serde_json::from_str(&get(&agent, "/v1/agent/checks")).expect("JSON");
+    for (id, service) in [("_node_maintenance", ""), ("_service_maintenance:web", "web")] {
+        assert_eq!(["Status", "Notes", "ServiceID"].map(|field| &checks[id][field]), ["critical", "disk", service]);
+    }
+}

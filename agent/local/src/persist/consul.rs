@@ -1,6 +1,7 @@
 //! Imports the service and check files from a Consul agent's data directory.
 
 use agent_api::definition::{Defaults, decode_check, decode_service};
+use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::{Record, TtlState};
 use agent_core::state::tables::Status;
 use serde_json::{Map, Value};
@@ -26,7 +27,9 @@ pub(super) fn service(file: &[u8]) -> Option<Result<Record, String>> {
 /// A check.
 pub(super) fn check(file: &[u8]) -> Option<Result<Record, String>> {
     let (known, token) = parts(file, "Check")?;
-    let Value::Object(mut written) = serde_json::from_slice::<Value>(file).ok()?["ChkType"].take() else { return None };
+    let Value::Object(mut written) = serde_json::from_slice::<Value>(file).ok()?["ChkType"].take() else {
+        return fixed_check(&known, &token).map(Ok);
+    };
     // What is empty was not written.
     written.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)) && *value != 0 && *value != "");
     written.remove("CheckID");
@@ -36,6 +39,18 @@ pub(super) fn check(file: &[u8]) -> Option<Result<Record, String>> {
     written.insert("Token".to_owned(), token);
     let decoded = decode_check(&written.into(), &Defaults::http());
     Some(decoded.map(|spec| Record::Check(Box::new(spec))).map_err(|error| error.to_string()))
+}
+
+/// A check without a definition, which stays critical. Consul stores maintenance mode this way.
+fn fixed_check(check: &Map<String, Value>, token: &Value) -> Option<Record> {
+    let string = |name: &str| check.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    Some(Record::Check(Box::new(CheckSpec {
+        name: string("Name"),
+        notes: string("Notes"),
+        service_id: string("ServiceID"),
+        token: token.as_str().unwrap_or_default().to_owned(),
+        ..CheckSpec::new(check.get("CheckID")?.as_str()?, CheckKind::Fixed)
+    })))
 }
 
 /// The state of a TTL check. Its time is that at which it ends, in milliseconds.
