@@ -225,7 +225,7 @@ mod tests {
         let below = Rule { destination: Some("copy/more/".to_owned()), ..rule() };
         assert_eq!(check(&[rule()], "dc2"), Ok(()));
         for (rules, datacenter, why) in [
-            (vec![rule()], "DC1", "replicate[0].datacenter: name the other"),
+            (vec![rule()], "DC1", "replicate[0].datacenter: must name the source"),
             (vec![rule(), below], "dc2", "replicate[1]: "),
         ] {
             assert!(check(&rules, datacenter).is_err_and(|said| said.starts_with(why)));

@@ -118,8 +118,8 @@ async fn bad_files_are_named_and_change_nothing() {
     for (settings, reason) in [
         (with("", ""), "there is no certificate: set cert_file and key_file".to_owned()),
         (with(&missing, &key), format!("open {missing}: no such file or directory")),
-        (with(&empty, &key), format!("{empty} holds no certificate")),
-        (with(&key, &key), format!("{key} holds no certificate")),
+        (with(&empty, &key), format!("{empty} contains no certificate")),
+        (with(&key, &key), format!("{key} contains no certificate")),
         (with(&cert, &other), format!("the key in {other} does not belong to the certificate in {cert}")),
         (
             PortTlsSettings { verify_incoming: true, ca_file: String::new(), ..settings.clone() },

@@ -51,7 +51,7 @@ async fn a_damaged_or_foreign_entry_is_made_again() {
         let fixture = with_cache(cache);
         fixture.unharmed().await;
         let log = fixture.log.messages();
-        assert!(log[0].contains("cannot be used, compiling again: it is damaged"), "{what}: {log:?}");
+        assert!(log[0].contains("cannot be used, compiling again: the file is damaged"), "{what}: {log:?}");
         assert_eq!(fs::read(&entry).unwrap().len(), good.len(), "{what}");
     }
 }

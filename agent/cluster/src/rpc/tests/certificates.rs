@@ -141,7 +141,10 @@ async fn files_that_do_not_work_change_nothing() {
         (AgentTlsSettings { cert_file: String::new(), ..good.clone() }, "key_file is set, but cert_file is not"),
         (AgentTlsSettings { key_file: files.path("ca.pem"), ..good.clone() }, "could not read the key in"),
         (AgentTlsSettings { ca_file: String::new(), ..good.clone() }, "set ca_file or ca_path"),
-        (AgentTlsSettings { ca_file: files.path("leaf.pem"), ..good.clone() }, "leaf.pem holds no authority"),
+        (
+            AgentTlsSettings { ca_file: files.path("leaf.pem"), ..good.clone() },
+            "leaf.pem contains only host certificates",
+        ),
         (settings(&files, "old"), "old.pem has expired"),
         (
             AgentTlsSettings { ca_file: String::new(), verify_incoming: true, verify_outgoing: false, ..good.clone() },

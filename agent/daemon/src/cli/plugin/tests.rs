@@ -82,7 +82,7 @@ fn mistakes_are_named_before_anything_is_sent() {
         (&["push", &empty, "-name", "p"], &format!("{empty} is empty")),
         (&["push", &large, "-name", "p"], &format!("{large} is larger than the limit of 16777216 bytes")),
         (&["push", "nowhere.wasm", "-name", "p"], "open nowhere.wasm: no such file or directory"),
-        (&["push", &plugin, "-name", "p", "-sig", &key], &format!("{key}: it is not a plugin signature")),
+        (&["push", &plugin, "-name", "p", "-sig", &key], &format!("{key}: the file is not a plugin signature")),
         (&["sign", &plugin], "-key is missing"),
         (&["sign", &plugin, "-key", &plugin], &format!("{plugin}: not a PEM private key")),
         (&["verify", &plugin], "-key is missing"),
