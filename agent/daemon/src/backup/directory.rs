@@ -2,9 +2,11 @@
 //!
 //! Only files of this node and cluster are touched, so an empty replacement server cannot rotate out the backups that
 //! it is waiting for. They are ordered by Raft index, because the clock may be wrong.
+//!
+//! Archives that would distort this order are renamed, which excludes them from rotation.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
 use agent_api::snapshot::archive;
@@ -21,6 +23,42 @@ pub struct Backup {
     pub saved_ms: UnixMs,
     /// Whether the command has yet to succeed for it.
     pub is_pending: bool,
+    /// Whether it predates this process. A salvage in between may have reused its Raft indexes for other data.
+    pub is_inherited: bool,
+}
+
+impl Backup {
+    /// Whether a new archive of `state` would add nothing.
+    pub fn is_current(&self, state: &State) -> bool {
+        self.index >= state.last_change() && self.path.exists() && (!self.is_inherited || self.contains(state))
+    }
+
+    fn contains(&self, state: &State) -> bool {
+        let Ok(file) = File::open(&self.path) else { return false };
+        let mut state = state.clone();
+        // Rejected writes advance the index without changing any record.
+        state.index = self.index;
+        let compared = archive::scan(file, |stored, _| {
+            let mut comparison = BufWriter::new(Comparison(stored));
+            snapshot::write(&state, &mut comparison).and_then(|()| comparison.flush())
+        });
+        compared.is_ok_and(|archive| archive.state.is_ok())
+    }
+}
+
+/// A writer that fails when its input differs from the reader's bytes.
+struct Comparison<R>(R);
+
+impl<R: Read> Write for Comparison<R> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut stored = vec![0; bytes.len()];
+        self.0.read_exact(&mut stored)?;
+        if stored == bytes { Ok(bytes.len()) } else { Err(io::ErrorKind::InvalidData.into()) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The backups of one server.
@@ -41,9 +79,20 @@ impl Directory {
         let Some(newest) = self.list()?.pop() else { return Ok(None) };
         if let Err(error) = archive::verify(File::open(&newest.path)?) {
             tracing::warn!(error, file = %newest.path.display(), "the newest backup is damaged; saving another");
+            fs::rename(&newest.path, newest.path.with_added_extension("damaged"))?;
             return Ok(None);
         }
         Ok(Some(Backup { is_pending: self.pending_marker().exists(), ..newest }))
+    }
+
+    /// Renames the archives that are newer than the state, as after a salvage. They may be the only copy of lost data.
+    pub fn set_aside_after(&self, index: Index) -> io::Result<()> {
+        for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
+            let renamed = backup.path.with_added_extension("before-rollback");
+            fs::rename(&backup.path, &renamed)?;
+            tracing::warn!(file = %renamed.display(), index, "a backup is newer than the server's state and may contain lost data; excluded it from rotation");
+        }
+        Ok(())
     }
 
     /// Writes and verifies a backup. It gets its name only if that succeeds.
@@ -63,7 +112,7 @@ impl Directory {
         }
         draft.commit()?;
         tracing::info!(file = %path.display(), index = state.index, "saved a backup");
-        Ok(Backup { path, index: state.index, saved_ms, is_pending })
+        Ok(Backup { path, index: state.index, saved_ms, is_pending, is_inherited: false })
     }
 
     /// Records that the command has succeeded.
@@ -90,7 +139,7 @@ impl Directory {
         let parse = |(path, name): (PathBuf, String)| {
             let (index, time) = name.split_once('-')?;
             let saved_ms = time.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()?;
-            Some(Backup { path, index: index.parse().ok()?, saved_ms, is_pending: false })
+            Some(Backup { path, index: index.parse().ok()?, saved_ms, is_pending: false, is_inherited: true })
         };
         let mut backups: Vec<Backup> = self.files(".snap")?.into_iter().filter_map(parse).collect();
         backups.sort_by_key(|backup| (backup.index, backup.saved_ms));
@@ -103,6 +152,29 @@ impl Directory {
             let name = entry.file_name().to_str()?.strip_prefix(&self.prefix)?.strip_suffix(suffix)?.to_owned();
             Some((entry.path(), name))
         };
-        fs::read_dir(&self.path)?.filter_map(|entry| entry.map(ours).transpose()).collect()
+        match fs::read_dir(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            entries => entries?.filter_map(|entry| entry.map(ours).transpose()).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_inherited_archive_is_current_only_if_its_records_match() {
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = Directory::new(temporary.path(), "node", 1);
+        let mut state = State::default();
+        state.tombstones.insert("a".to_owned(), 3);
+        state.index = 5;
+        directory.save(&state, 1, 0, false).unwrap();
+        let inherited = directory.newest_intact().unwrap().unwrap();
+        state.index = 9;
+        assert!(inherited.is_current(&state));
+        state.tombstones.insert("a".to_owned(), 4);
+        assert!(!inherited.is_current(&state));
     }
 }

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::state::tables::Index;
+use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
 use agent_endpoints::read::{Consistency, barrier};
 use agent_endpoints::snapshot::status::BackupStatus;
 use agent_template::run_line;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use directory::{Backup, Directory};
 
@@ -79,6 +80,17 @@ async fn cluster(api: &ServerApi) -> u128 {
     }
 }
 
+/// Waits until the leader of a new cluster has registered itself, so that the first archive is not empty.
+async fn first_node(api: &ServerApi) -> io::Result<()> {
+    loop {
+        let changed = api.store.watch(&[Topic::Nodes]);
+        if api.store.read(|state| !state.nodes.is_empty()) {
+            return Ok(());
+        }
+        timeout(RETRY, changed).await.map_err(|_| io::Error::other("the catalog has no nodes yet"))?;
+    }
+}
+
 /// One run. Returns the index of the current backup.
 async fn back_up(
     api: &ServerApi,
@@ -88,11 +100,13 @@ async fn back_up(
 ) -> io::Result<Index> {
     // A server that is cut off would mistake its old state for an unchanged one.
     barrier(api, Consistency::Default).await.map_err(io::Error::other)?;
+    first_node(api).await?;
     let (state, term, now_ms) = (api.store.snapshot(), api.consensus.stats().term, api.env.clock.wall_ms());
     let (last, retain, has_command) = (newest.clone(), settings.retain, settings.command.is_some());
     let current = on_disk(directory, move |directory| {
-        let backup = match last.filter(|last| last.index >= state.last_change() && last.path.exists()) {
-            Some(unchanged) => unchanged,
+        directory.set_aside_after(state.index)?;
+        let backup = match last.filter(|last| last.is_current(&state)) {
+            Some(unchanged) => Backup { is_inherited: false, ..unchanged },
             None => directory.save(&state, term, now_ms, has_command)?,
         };
         directory.prune(retain, &backup).map(|()| backup)

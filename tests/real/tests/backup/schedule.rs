@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use real::pool::throughout;
@@ -47,10 +48,36 @@ fn a_failed_command_is_retried_and_a_damaged_backup_is_replaced_after_a_restart(
     lab.run(&server, &format!("snapshot inspect {}", archives(&lab, "remote")[0].display()));
 
     lab.kill("server");
-    let newest = |lab: &Lab| archives(lab, "server/backups").pop().unwrap();
-    fs::write(newest(&lab), "damaged").unwrap();
+    let damaged = archives(&lab, "server/backups").pop().unwrap();
+    fs::write(&damaged, "damaged").unwrap();
     lab.bootstrap("server", &[&block]);
-    eventually("replacement", || lab.try_run(&server, &format!("snapshot inspect {}", newest(&lab).display())).is_ok());
+    eventually("replacement", || gauge(&server, "backup.index") > 0.0);
+    assert!(damaged.with_added_extension("damaged").exists());
+    for archive in archives(&lab, "server/backups") {
+        lab.run(&server, &format!("snapshot inspect {}", archive.display()));
+        assert!(!archive.to_string_lossy().contains("-000000000000-"), "{archive:?} is empty");
+    }
+}
+
+#[test]
+fn backups_continue_after_the_raft_index_goes_back() {
+    let mut lab = Lab::new();
+    let block = format!(r#"-hcl=backup {{ interval = "1s" retain = 1 directory = {:?} }}"#, lab.path("backups"));
+    lab.bootstrap("server", &[]);
+    lab.kill("server");
+    assert!(Command::new("cp").args(["-a", &lab.path("server"), &lab.path("old")]).status().unwrap().success());
+    let server = lab.bootstrap("server", &[&block]);
+    (0..50).for_each(|value| _ = server.ok(&format!("PUT kv/k {value}")));
+    write_and_await_backup(&server, "lost");
+    lab.destroy("server");
+    let lost = archives(&lab, "backups").pop().unwrap().with_added_extension("before-rollback");
+
+    fs::rename(lab.path("old"), lab.path("server")).unwrap();
+    lab.bootstrap("server", &[&block]);
+    eventually("backup of the older state", || (1.0..50.0).contains(&gauge(&server, "backup.index")));
+    write_and_await_backup(&server, "new");
+    lab.run(&server, &format!("snapshot restore {}", lost.display()));
+    assert_eq!(server.call("GET kv/k?raw").text(), "lost");
 }
 
 #[test]
