@@ -1,5 +1,6 @@
 //! The catalog as anti-entropy uses it, on servers and on client agents.
 
+use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::Remote;
 use agent_core::state::tables::Index;
 use agent_core::state::{Command, Reply};
@@ -9,7 +10,7 @@ use agent_runtime::env::BoxFuture;
 /// Where the catalog is read and written: Raft on a server, whichever server answers on a client.
 pub trait Catalog: Send + Sync {
     /// Writes `command` and waits until it is applied.
-    fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>>;
+    fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult>;
 
     /// The tokens to try for `command`, in order. `given` is the token of its service or check, or empty.
     fn tokens(&self, _command: &Command, given: &str) -> Vec<String> {
@@ -29,4 +30,13 @@ pub trait Catalog: Send + Sync {
     /// Resolves when there is somebody to write to to whom nothing may have been written yet; at once when there is
     /// already. `seen` is this call's own memory, zero at first.
     fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()>;
+}
+
+/// Converts the outcome of a write that ACLs did not deny.
+pub fn sync_result(outcome: Result<Reply, WriteError>) -> SyncResult {
+    match outcome {
+        Ok(Reply::Refused(refusal)) => SyncResult::Failed(refusal.to_string()),
+        Ok(Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_)) => SyncResult::Done,
+        Err(error) => SyncResult::Failed(error.to_string()),
+    }
 }

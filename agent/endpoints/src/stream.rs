@@ -12,7 +12,8 @@ pub mod shared;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_compat::go::{encode_query, escape_path, parse_query};
+use agent_api::Call;
+use agent_compat::go::{escape_path, parse_query};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::json::push_number;
 use agent_http::message::response::{Pieces, names};
@@ -35,7 +36,7 @@ use shared::Told;
 const QUESTIONS_MAX: usize = 64;
 
 /// How long a question waits; after that a line is sent, by which everybody between sees that the connection is alive.
-const WAIT: &str = "25s";
+const WAIT: Duration = Duration::from_secs(25);
 
 /// The pause after an answer that came at once and has no news: nobody is asked without end.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -60,7 +61,7 @@ struct Question {
     /// What events are called; empty where there is one question alone.
     name: String,
     /// Its path and query, without what says how to wait.
-    target: String,
+    call: Call,
     /// Whether it is about keys below a prefix, of which only changes are told.
     is_prefix: bool,
     /// From where on an answer is news.
@@ -74,16 +75,17 @@ impl Question {
         };
         let kept: Vec<(String, String)> = query.iter().filter(is_kept).cloned().collect();
         let is_prefix = path.starts_with("/v1/kv/") && kept.iter().any(|(name, _)| name == "recurse");
-        let target = format!("{}?{}", escape_path(path), encode_query(&kept));
-        Question { name: name.to_owned(), target, is_prefix, index }
+        let call = Call { query: kept, ..Call::get(escape_path(path)) };
+        Question { name: name.to_owned(), call, is_prefix, index }
     }
 
     /// The answer that comes next: at once where the place is not known.
     fn request(&self, asker: &Asker) -> Result<Request, ApiError> {
-        let since = if self.is_prefix { format!("&since={}", self.index) } else { String::new() };
-        let wait = if self.index > 0 { format!("&index={}&wait={WAIT}", self.index) } else { String::new() };
-        let uri: Uri =
-            format!("{}{since}{wait}", self.target).parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
+        let mut call = self.call.clone().blocking(self.index, WAIT);
+        if self.is_prefix {
+            call = call.with("since", self.index.to_string());
+        }
+        let uri: Uri = call.target().parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), asker.peer)?;
         Ok(Request { authorizer: Authorizer::new(asker.token.clone()), ..request })
     }
@@ -198,7 +200,7 @@ async fn next(api: &Api, question: &mut Question, asker: &Asker) -> Result<Optio
 
 /// The events of a stream with one question, until it is refused. Others may wait for the same.
 fn events_of_one(api: Arc<Api>, question: Question, asker: Asker) -> impl Stream<Item = Bytes> + Send + Sync {
-    let asked = Arc::new((question.target.clone(), asker.token.clone()));
+    let asked = Arc::new((question.call.target(), asker.token.clone()));
     stream::unfold(Some(question.index), move |place| {
         let next = |place| {
             let question = Question { index: place, ..question.clone() };

@@ -12,17 +12,18 @@ use agent_cluster::leader::servers::ServerHealth;
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::wan::Wan;
 use agent_core::health::spec::{CheckSpec, Outcome};
+use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::Remote;
 use agent_core::local::{Definitions, Settings};
 use agent_core::state::command::Register;
 use agent_core::state::tables::{AutopilotConfig, Check, Index, Node, SessionId, Status};
-use agent_core::state::{Command, Reply, State};
+use agent_core::state::{Command, State};
 use agent_core::store::Store;
 use agent_local::checks::Prober;
 use agent_local::sync::{self, RaftCatalog};
 use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::network::Alone;
-use agent_raft::{Config, Consensus, ReadError, Server, Timing, WriteError};
+use agent_raft::{Config, Consensus, ReadError, Server, Timing};
 use agent_runtime::control;
 use agent_runtime::env::{BoxFuture, Env, ListenAddress};
 use agent_runtime::telemetry::{Metrics, Naming};
@@ -386,7 +387,7 @@ impl Prober for NoProber {
 struct NoCatalog;
 
 impl Catalog for NoCatalog {
-    fn write<'a>(&'a self, _: Command, _: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>> {
+    fn write<'a>(&'a self, _: Command, _: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(std::future::pending())
     }
 

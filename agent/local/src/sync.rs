@@ -10,7 +10,6 @@ mod runs;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::sync::Arc;
 
 use agent_cluster::catalog::Catalog;
@@ -52,28 +51,19 @@ pub struct Deps {
     pub config: Definitions,
 }
 
-/// Why an input was not carried out.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why a change of local state failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LocalError {
-    /// The machine refused it; nothing was changed. The text is Consul's.
+    /// The change was rejected and had no effect. The message matches Consul's.
+    #[error("{0}")]
     Refused(Refusal),
-    /// It was carried out, but could not be kept on disk: a restart forgets it.
+    /// The change was applied but not written to disk, so a restart loses it.
+    #[error("could not persist the definition: {0}")]
     NotPersisted(String),
-    /// The loop has ended: the agent is shutting down.
+    /// The event loop has stopped.
+    #[error("the agent is shutting down")]
     Stopped,
 }
-
-impl fmt::Display for LocalError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            LocalError::Refused(refusal) => refusal.fmt(f),
-            LocalError::NotPersisted(why) => write!(f, "could not persist the definition: {why}"),
-            LocalError::Stopped => f.write_str("the agent is shutting down"),
-        }
-    }
-}
-
-impl std::error::Error for LocalError {}
 
 impl From<LocalError> for ApiError {
     fn from(error: LocalError) -> Self {

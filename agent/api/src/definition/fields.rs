@@ -96,10 +96,10 @@ impl<'a> Fields<'a> {
         let mut all = as_object(value, self.source).into_iter().flatten();
         match all.find(|(name, value)| !known.contains(&fold(name)) && !is_void(name, value)) {
             None => Ok(self),
-            Some((name, _)) => Err(DecodeError::Shape(match self.source {
-                Source::Http => format!("json: unknown field {name:?}"),
-                Source::File => format!("invalid config key {name}"),
-            })),
+            Some((name, _)) => Err(match self.source {
+                Source::Http => DecodeError::UnknownField(name.clone()),
+                Source::File => DecodeError::UnknownKey(name.clone()),
+            }),
         }
     }
 

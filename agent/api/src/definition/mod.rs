@@ -12,8 +12,6 @@ mod service;
 mod sidecar;
 mod warnings;
 
-use std::fmt;
-
 use agent_http::message::ApiError;
 
 pub use check::decode_check;
@@ -58,12 +56,20 @@ impl Defaults {
     }
 }
 
-/// Why a definition was refused. Nothing was changed. `Display` gives the reason alone.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why a definition was rejected. Messages match Consul's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// It has the wrong shape: an unknown field, a value of another type.
+    /// A value has the wrong type or format.
+    #[error("{0}")]
     Shape(String),
-    /// It is well formed and makes no sense, in Consul's words.
+    /// A request body has an unknown field.
+    #[error("json: unknown field {0:?}")]
+    UnknownField(String),
+    /// A configuration file has an unknown key.
+    #[error("invalid config key {0}")]
+    UnknownKey(String),
+    /// The definition is well formed but fails validation.
+    #[error("{0}")]
     Invalid(String),
 }
 
@@ -71,21 +77,13 @@ impl DecodeError {
     /// The body of the `400` answer that Consul gives.
     pub fn http_text(&self) -> String {
         match self {
-            DecodeError::Shape(reason) => format!("Request decode failed: {reason}"),
+            DecodeError::Shape(_) | DecodeError::UnknownField(_) | DecodeError::UnknownKey(_) => {
+                format!("Request decode failed: {self}")
+            }
             DecodeError::Invalid(reason) => reason.clone(),
         }
     }
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            DecodeError::Shape(reason) | DecodeError::Invalid(reason) => f.write_str(reason),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 impl From<DecodeError> for ApiError {
     fn from(error: DecodeError) -> Self {

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::Remote;
 use agent_core::state::tables::Index;
-use agent_core::state::{Command, Reply};
+use agent_core::state::{Command, Refusal, Reply};
 use agent_raft::consensus::{ReadError, WriteError};
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
@@ -14,8 +15,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::{RetryPolicy, Servers, Unanswered};
-use crate::acl::TokenUse;
-use crate::catalog::Catalog;
+use crate::acl::{DENIED, TokenUse, UnknownToken};
+use crate::catalog::{Catalog, sync_result};
 use crate::rpc::{CatalogHead, Head, Lane};
 
 /// How long a server may take for a write or a read that does not wait: it holds both while there is no leader.
@@ -59,15 +60,15 @@ impl ServersCatalog {
 }
 
 impl Catalog for ServersCatalog {
-    fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>> {
+    fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(async move {
             let token = self.0.token(|_| token.to_owned());
             let payload = postcard::to_allocvec(&command).expect("commands have no type it refuses");
-            match self.ask(&token, CatalogHead::Write, payload.into(), Some(LIMIT)).await {
+            classify(match self.ask(&token, CatalogHead::Write, payload.into(), Some(LIMIT)).await {
                 Ok(answer) => answer,
                 Err(Unanswered::NoServers | Unanswered::Unreachable(_)) => Err(WriteError::NoLeader),
                 Err(Unanswered::Unknown(_)) => Err(WriteError::Unknown),
-            }
+            })
         })
     }
 
@@ -99,5 +100,18 @@ impl Catalog for ServersCatalog {
 
     fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
         Box::pin(async move { *seen = self.0.happened.appeared.after(*seen).await })
+    }
+}
+
+/// Decodes a server's reply. The wire format has only a message for ACL denials, because older agents could not decode a
+/// new variant.
+fn classify(reply: Result<Reply, WriteError>) -> SyncResult {
+    match reply {
+        Ok(Reply::Refused(Refusal::Other(message)))
+            if message.starts_with(DENIED) || message == UnknownToken.to_string() =>
+        {
+            SyncResult::Blocked(message)
+        }
+        other => sync_result(other),
     }
 }

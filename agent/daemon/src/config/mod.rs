@@ -188,11 +188,9 @@ fn known_keys<T>(
     decode: impl Fn(&Value, &Defaults) -> Result<T, DecodeError>,
 ) -> Result<(), ConfigError> {
     for (position, value) in document.definitions(many).iter().enumerate() {
-        if let Err(DecodeError::Shape(reason)) = decode(value, &Defaults::file())
-            && let Some(key) = reason.strip_prefix(UNKNOWN_KEY)
-        {
+        if let Err(DecodeError::UnknownKey(key)) = decode(value, &Defaults::file()) {
             let owner = if listed { format!("{many}[{position}]") } else { one.to_owned() };
-            let mistake = format!("{UNKNOWN_KEY}{owner}.{key}");
+            let mistake = DecodeError::UnknownKey(format!("{owner}.{key}")).to_string();
             return Err(ConfigError::new(format!("failed to parse {source}: {}", error_list(&[mistake]))));
         }
     }
@@ -251,9 +249,6 @@ fn definitions<T, E: fmt::Display>(
     });
     decoded.collect()
 }
-
-/// How a definition's decoder begins to speak of a key it does not know.
-const UNKNOWN_KEY: &str = "invalid config key ";
 
 #[cfg(test)]
 mod effect_tests;

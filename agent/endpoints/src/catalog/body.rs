@@ -24,17 +24,14 @@ pub enum BodyError {
 impl From<DecodeError> for BodyError {
     fn from(error: DecodeError) -> Self {
         match error {
-            DecodeError::Shape(_) => BodyError::Malformed(namespaced(error.http_text())),
+            DecodeError::UnknownField(ref name) if name == "Namespace" => {
+                BodyError::Malformed(format!("{} - Namespaces are a Consul Enterprise feature", error.http_text()))
+            }
+            DecodeError::Shape(_) | DecodeError::UnknownField(_) | DecodeError::UnknownKey(_) => {
+                BodyError::Malformed(error.http_text())
+            }
             DecodeError::Invalid(reason) => BodyError::Refused(reason),
         }
-    }
-}
-
-/// The catalog says more about one unknown field than about others.
-fn namespaced(text: String) -> String {
-    match text.ends_with("unknown field \"Namespace\"") {
-        true => format!("{text} - Namespaces are a Consul Enterprise feature"),
-        false => text,
     }
 }
 

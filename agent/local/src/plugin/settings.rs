@@ -147,12 +147,9 @@ fn open<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>
         Value::Array(items) if items.len() == 1 => &items[0],
         other => other,
     };
-    Fields::open(block, known, Source::File, "object").map_err(|error| {
-        let reason = error.to_string();
-        match reason.strip_prefix("invalid config key ") {
-            Some(key) => format!("unknown key {prefix}{key}; valid keys are {}", known.join(", ")),
-            None => reason,
-        }
+    Fields::open(block, known, Source::File, "object").map_err(|error| match error {
+        DecodeError::UnknownKey(key) => format!("unknown key {prefix}{key}; valid keys are {}", known.join(", ")),
+        other => other.to_string(),
     })
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_cluster::acl::{AccessControl, DENIED, UnknownToken};
-use agent_cluster::catalog::Catalog;
+use agent_cluster::catalog::{Catalog, sync_result};
 use agent_cluster::leader::levels::Levels;
 use agent_cluster::leader::propose::propose;
 use agent_core::acl::effect::Writer;
@@ -50,6 +50,10 @@ impl RaftCatalog {
         if let Some(why) = self.refusal(&command, token, own_node).await? {
             return Ok(Reply::Refused(Refusal::Other(why)));
         }
+        self.propose(command).await
+    }
+
+    async fn propose(&self, command: Command) -> Result<Reply, WriteError> {
         Ok(propose(&self.consensus, &self.levels, &self.metrics, command).await?.reply)
     }
 
@@ -107,8 +111,14 @@ impl RaftCatalog {
 }
 
 impl Catalog for RaftCatalog {
-    fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>> {
-        Box::pin(self.write_as(command, token, Some(&self.node)))
+    fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
+        Box::pin(async move {
+            match self.refusal(&command, token, Some(&self.node)).await {
+                Ok(Some(denial)) => SyncResult::Blocked(denial),
+                Ok(None) => sync_result(self.propose(command).await),
+                Err(error) => sync_result(Err(error)),
+            }
+        })
     }
 
     fn tokens(&self, command: &Command, given: &str) -> Vec<String> {
@@ -192,15 +202,7 @@ async fn write_one(catalog: &dyn Catalog, command: Command, given: &str) -> Sync
 
 async fn write_with(catalog: &dyn Catalog, command: Command, token: &str) -> SyncResult {
     let span = tracing::trace_span!("sync", trace_id = Empty, check = check_ids(&command));
-    match catalog.write(command, token).instrument(span).await {
-        // Servers say it in words, since older agents know no other refusal.
-        Ok(Reply::Refused(Refusal::Other(why))) if why.starts_with(DENIED) || why == UnknownToken.to_string() => {
-            SyncResult::Blocked(why)
-        }
-        Ok(Reply::Refused(refusal)) => SyncResult::Failed(refusal.to_string()),
-        Ok(Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_)) => SyncResult::Done,
-        Err(error) => SyncResult::Failed(error.to_string()),
-    }
+    catalog.write(command, token).instrument(span).await
 }
 
 /// The checks that a registration brings, for the log.

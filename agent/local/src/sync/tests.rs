@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use agent_core::health::spec::{CheckKind, CheckSpec, Outcome, ServiceSpec};
 use agent_core::local::Source;
+use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::Remote;
 use agent_core::state::tables::{Index, Node, Service, State, Status};
-use agent_core::state::{Command, Proposal, Reply, apply};
+use agent_core::state::{Command, Proposal, apply};
 use agent_raft::consensus::{ReadError, WriteError};
 use agent_runtime::env::BoxFuture;
 
@@ -32,13 +33,13 @@ impl MemoryCatalog {
 }
 
 impl Catalog for MemoryCatalog {
-    fn write<'a>(&'a self, command: Command, _: &'a str) -> BoxFuture<'a, Result<Reply, WriteError>> {
+    fn write<'a>(&'a self, command: Command, _: &'a str) -> BoxFuture<'a, SyncResult> {
         let mut reply = None;
         self.state.send_modify(|state| {
             let index = state.index + 1;
             reply = Some(apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply);
         });
-        Box::pin(async move { reply.ok_or(WriteError::NoLeader) })
+        Box::pin(async move { agent_cluster::catalog::sync_result(reply.ok_or(WriteError::NoLeader)) })
     }
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
