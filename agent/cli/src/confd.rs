@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_compat::goflag::{FlagSpec, Parsed, Takes};
 use agent_runtime::sockaddr::host_addresses;
 use agent_runtime::telemetry::{CommandLog, Level, LogOptions};
-use agent_template::Machine;
+use agent_template::SystemHost;
 use agent_template::confd::{Confd, Settings, load, run};
 use agent_template::settings::Consul;
 use serde_json::{Map, Value, json};
@@ -107,8 +107,8 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     let log = CommandLog::open(&options).map_err(|error| Failure::new(error.to_string()))?;
     let confd = Confd {
         settings,
-        ask: Arc::new(client.api().clone()),
-        machine: Machine { addresses: host_addresses },
+        data: Arc::new(client.api().clone()),
+        host: SystemHost { addresses: host_addresses },
         report: Arc::new(move |level, message: &str| log.write(level, "confd", message)),
     };
     client.wait_for(async {

@@ -11,7 +11,7 @@ use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::host_addresses;
 use agent_runtime::telemetry::CommandLog;
 use agent_template::settings::{Consul, load, template_flag};
-use agent_template::{Ended, Machine, Order, Session, Settings};
+use agent_template::{Control, Exit, Runner, Settings, SystemHost};
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 use tokio::signal::unix::{SignalKind, signal};
@@ -294,11 +294,11 @@ fn carry_out(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
     let client = Client::new(client, run.reachability).map_err(failed)?;
     let log = CommandLog::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
     let settings = Arc::new(settings);
-    let session = Session {
+    let runner = Runner {
         settings: settings.clone(),
         is_dry: run.flags.bool("dry"),
-        ask: Arc::new(client.api().clone()),
-        machine: Machine { addresses: host_addresses },
+        data: Arc::new(client.api().clone()),
+        host: SystemHost { addresses: host_addresses },
         variables,
         report: Arc::new(move |level, message: &str| log.write(level, "template", message)),
         renderers: None,
@@ -307,41 +307,41 @@ fn carry_out(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
     };
     let (ended, reloads) = client
         .wait_for(async {
-            let (orders, mut ordered) = mpsc::channel(16);
+            let (controls, mut ordered) = mpsc::channel(16);
             let (reload, mut reloads) = mpsc::channel(1);
             let mut tasks = tokio::task::JoinSet::new();
             let chosen = [settings.reload_signal, settings.kill_signal].into_iter().flatten();
             let others = chosen.filter(|signal| !HEEDED.contains(signal));
             for known in HEEDED.into_iter().chain(others) {
                 let mut heard = signal(SignalKind::from_raw(known.as_raw())).map_err(|error| error.to_string())?;
-                let (orders, reload, settings) = (orders.clone(), reload.clone(), settings.clone());
+                let (controls, reload, settings) = (controls.clone(), reload.clone(), settings.clone());
                 tasks.spawn(async move {
                     while heard.recv().await.is_some() {
                         let order = match Some(known) {
                             signal if signal == settings.reload_signal => {
                                 // One that is under way already will do.
                                 let _ = reload.try_send(());
-                                Order::Stop
+                                Control::Stop
                             }
-                            signal if signal == settings.kill_signal => Order::Stop,
-                            _ => Order::Signal(known),
+                            signal if signal == settings.kill_signal => Control::Stop,
+                            _ => Control::Signal(known),
                         };
-                        if orders.send(order).await.is_err() {
+                        if controls.send(order).await.is_err() {
                             return;
                         }
                     }
                 });
             }
-            let ended = session.run(&mut ordered).await;
+            let ended = runner.run(&mut ordered).await;
             Ok::<_, String>((ended, reloads.try_recv().is_ok()))
         })
         .map_err(failed)?;
     match ended {
-        Ended::Done | Ended::ProgramEnded(0) => Ok(Next::End),
-        Ended::Stopped if reloads => Ok(Next::Reload),
-        Ended::Stopped => Err(Failure { message: "Cleaning up...".to_owned(), code: INTERRUPTED }),
-        Ended::ProgramEnded(code) => Err(Failure { message: format!("child process exited with code {code}"), code }),
-        Ended::Failed(reason) => Err(failed(reason)),
+        Exit::Done | Exit::ChildExited(0) => Ok(Next::End),
+        Exit::Stopped if reloads => Ok(Next::Reload),
+        Exit::Stopped => Err(Failure { message: "Cleaning up...".to_owned(), code: INTERRUPTED }),
+        Exit::ChildExited(code) => Err(Failure { message: format!("child process exited with code {code}"), code }),
+        Exit::Failed(reason) => Err(failed(reason)),
     }
 }
 

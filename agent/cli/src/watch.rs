@@ -6,9 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_api::call::text;
-use agent_api::watch::handler::{Ran, feed};
-use agent_api::watch::plan::Kind;
-use agent_api::watch::{Fields, Plan, Progress, Script};
+use agent_api::watch::{Fields, Kind, Plan, Script, ScriptResult, WatchState, feed};
 use agent_api::{BlockingQuery, Event, Events};
 use agent_compat::duration;
 use agent_compat::go::{Fault, parse_bool, strconv_error};
@@ -93,7 +91,7 @@ fn plan(run: &Invocation) -> Result<Plan, Failure> {
         fields.set("passingonly", passing);
     }
     let plan = Plan::take(&mut fields).map_err(Failure::new)?;
-    fields.refuse_rest().map_err(Failure::new)?;
+    fields.reject_unknown().map_err(Failure::new)?;
     Ok(plan)
 }
 
@@ -108,7 +106,7 @@ async fn follow(
     let Ok(greeted) = signals.until_shutdown(greet(client)).await else { return Ok(()) };
     greeted?;
     let kind = run.flags.last("type").unwrap_or_default().to_owned();
-    let mut progress = Progress::default();
+    let mut progress = WatchState::default();
     // Who prints once and ends has no use for a stream.
     let mut source = Source::new(client, plan, !script.args.is_empty());
     loop {
@@ -118,7 +116,7 @@ async fn follow(
         }
         match answer {
             Ok((index, value)) => {
-                let Some(news) = progress.answered(index, value) else { continue };
+                let Some(news) = progress.record(index, value) else { continue };
                 if script.args.is_empty() {
                     run.line(&pretty(news));
                     return Ok(());
@@ -172,7 +170,7 @@ impl<'a> Source<'a> {
         }
         let Some(events) = &mut self.events else {
             let response = self.query.next().await?;
-            return Ok((response.index, self.plan.shown(seen, response.value)));
+            return Ok((response.index, self.plan.handler_input(seen, response.value)));
         };
         let Some(Event { index, data }) = events.next().await? else {
             self.events = None;
@@ -180,7 +178,7 @@ impl<'a> Source<'a> {
         };
         let answer = serde_json::from_str(&data).map_err(|error| format!("the response is not valid JSON: {error}"))?;
         let answer = if matches!(self.plan.kind, Kind::KeyPrefix(_)) { self.with_changes(answer) } else { answer };
-        Ok((index, self.plan.shown(seen, answer)))
+        Ok((index, self.plan.handler_input(seen, answer)))
     }
 
     /// All entries of a prefix once these changes are made; null where there is none, as for a missing key.
@@ -230,6 +228,6 @@ async fn hand_over(script: &Script, index: u64, news: &Value, signals: &mut Sign
     };
     let failed = |error: String| Failure::new(format!("Error executing handler: {error}"));
     let code = status.map_err(|error| failed(error.to_string()))?.code();
-    Ran { code, output: String::new() }.result().map_err(failed)?;
+    ScriptResult { code, output: String::new() }.result().map_err(failed)?;
     Ok(true)
 }

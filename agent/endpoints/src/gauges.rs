@@ -8,7 +8,7 @@ use agent_core::gossip::{Counters, Stats};
 use agent_core::leader::autopilot::Report;
 use agent_core::state::State;
 use agent_core::state::tables::UnixMs;
-use agent_local::plugin::{Measured, Plugins};
+use agent_local::plugin::{PluginMetric, Plugins};
 use agent_raft::consensus;
 use agent_runtime::telemetry::exposition::{Gauge, Labels};
 
@@ -159,7 +159,7 @@ pub fn of_process(status: &str) -> Vec<Gauge> {
 
 /// What plugins measured, and how they are.
 pub fn of_plugins(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gauge> {
-    let measured = plugins.measured(current).into_iter().map(|Measured { name, labels, value }| {
+    let measured = plugins.measured(current).into_iter().map(|PluginMetric { name, labels, value }| {
         let labels = labels.into_iter().map(|(label, value)| (label.into(), value)).collect();
         Gauge { name: name.into(), labels, value }
     });

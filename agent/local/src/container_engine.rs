@@ -36,7 +36,7 @@ pub struct Engine {
 
 /// What a command in a container printed, and how it ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ran {
+pub struct ExecResult {
     /// What it printed, both streams in their order.
     pub output: Vec<u8>,
     /// Its exit code.
@@ -107,7 +107,12 @@ impl Engine {
     ///
     /// # Errors
     /// The engine can't be reached or refuses.
-    pub async fn run(&self, container: &str, command: &[String], output_bytes_max: usize) -> Result<Ran, String> {
+    pub async fn run(
+        &self,
+        container: &str,
+        command: &[String],
+        output_bytes_max: usize,
+    ) -> Result<ExecResult, String> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Made {
@@ -127,7 +132,7 @@ impl Engine {
         }
         let output = printed(started.into_body(), output_bytes_max).await?;
         let Ended { exit_code } = self.answer(Method::GET, &format!("/exec/{id}/json"), None).await?;
-        Ok(Ran { output, code: exit_code.ok_or("the container engine reported no exit code for the command")? })
+        Ok(ExecResult { output, code: exit_code.ok_or("the container engine reported no exit code for the command")? })
     }
 
     async fn answer<T: for<'a> Deserialize<'a>>(

@@ -4,11 +4,11 @@
 //! [`LocalHandle`]. Probes, disk writes and catalog requests run in separate tasks and report back.
 
 mod catalog;
-mod keeper;
 mod mirrors;
 mod runs;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 use std::sync::Arc;
 
@@ -25,9 +25,9 @@ pub use catalog::RaftCatalog;
 use crate::checks::Prober;
 use crate::persist::Persist;
 use agent_runtime::env::Env;
-use keeper::{Keeper, Kept};
 use mirrors::Mirrors;
 use runs::Runs;
+use writer::{Change, StateWriter};
 
 /// How many requests may wait for the loop before their senders do.
 const REQUESTS_MAX: usize = 256;
@@ -35,7 +35,7 @@ const REQUESTS_MAX: usize = 256;
 /// How many results of work beside the loop may wait before that work does.
 const REPORTS_MAX: usize = 256;
 
-/// What the loop works with.
+/// The dependencies of the event loop.
 pub struct Deps {
     /// The outside world.
     pub env: Env,
@@ -45,7 +45,7 @@ pub struct Deps {
     pub prober: Arc<dyn Prober>,
     /// The data directory; `None` keeps nothing (`-dev`).
     pub persist: Option<Persist>,
-    /// What the machine is told.
+    /// The settings of the state machine.
     pub settings: Settings,
     /// Services and checks from configuration files.
     pub config: Definitions,
@@ -82,12 +82,12 @@ impl From<LocalError> for ApiError {
     }
 }
 
-type Answer = oneshot::Sender<Result<(), LocalError>>;
+type ReplySender = oneshot::Sender<Result<(), LocalError>>;
 
-/// The door to local state. Cheap to clone. The loop ends when the last handle is gone.
+/// A handle to local state. Cheap to clone. The loop stops when the last handle is dropped.
 #[derive(Clone)]
 pub struct LocalHandle {
-    requests: mpsc::Sender<(Input, Answer)>,
+    requests: mpsc::Sender<(Input, ReplySender)>,
     view: Arc<ArcSwap<LocalView>>,
     version: watch::Receiver<u64>,
 }
@@ -118,7 +118,7 @@ impl LocalHandle {
     }
 }
 
-/// Starts the loop. Returns when everything that was kept or configured is loaded.
+/// Starts the loop. Returns once all persisted and configured definitions are loaded.
 ///
 /// # Errors
 /// [`LocalError::Refused`] names the first definition of a configuration file that was refused; the loop ends.
@@ -149,7 +149,7 @@ fn log(line: &LogLine) {
 }
 
 enum Event {
-    Request(Input, Answer),
+    Request(Input, ReplySender),
     Report(Input),
     Tick,
     Closed,
@@ -161,7 +161,7 @@ struct Loop {
     catalog: Arc<dyn Catalog>,
     runs: Runs,
     mirrors: Mirrors,
-    keeper: Keeper,
+    writer: StateWriter,
     /// Where work beside the loop reports to.
     reports: mpsc::Sender<Input>,
     view: Arc<ArcSwap<LocalView>>,
@@ -171,14 +171,14 @@ struct Loop {
 impl Loop {
     async fn run(
         deps: Deps,
-        mut incoming: mpsc::Receiver<(Input, Answer)>,
+        mut incoming: mpsc::Receiver<(Input, ReplySender)>,
         view: Arc<ArcSwap<LocalView>>,
         published: watch::Sender<u64>,
-        loaded: Answer,
+        loaded: ReplySender,
     ) {
         let Deps { env, catalog, prober, persist, settings, config } = deps;
         let (reports, mut reported) = mpsc::channel(REPORTS_MAX);
-        let (keeper, persisted) = Keeper::start(persist, env.clone()).await;
+        let (writer, persisted) = StateWriter::start(persist, env.clone()).await;
         let runs = Runs::new(prober, reports.clone());
         let mirrors = Mirrors::new(catalog.clone(), reports.clone());
         let local = Local::new(settings);
@@ -186,7 +186,7 @@ impl Loop {
         followers.spawn(catalog::report_servers(catalog.clone(), reports.clone()));
         let (node, changed) = (local.node_name().to_owned(), |_, remote| Input::RemoteChanged(remote));
         followers.spawn(mirrors::follow(catalog.clone(), node, reports.clone(), changed));
-        let mut this = Loop { env, local, catalog, runs, mirrors, keeper, reports, view, published };
+        let mut this = Loop { env, local, catalog, runs, mirrors, writer, reports, view, published };
         this.step(Input::Load { config, persisted }, Some(loaded)).await;
         loop {
             match this.next(&mut incoming, &mut reported).await {
@@ -197,13 +197,13 @@ impl Loop {
             }
         }
         drop(followers);
-        this.keeper.stop().await;
+        this.writer.stop().await;
     }
 
     /// Work that ended comes first, then what is due, then what is new.
     async fn next(
         &self,
-        incoming: &mut mpsc::Receiver<(Input, Answer)>,
+        incoming: &mut mpsc::Receiver<(Input, ReplySender)>,
         reported: &mut mpsc::Receiver<Input>,
     ) -> Event {
         let due = async {
@@ -223,9 +223,9 @@ impl Loop {
         }
     }
 
-    async fn step(&mut self, input: Input, answer: Option<Answer>) {
+    async fn step(&mut self, input: Input, answer: Option<ReplySender>) {
         let outputs = self.local.step(self.env.now(), input);
-        let mut kept = Vec::new();
+        let mut changes = Vec::new();
         let mut result = Ok(());
         self.publish();
         for output in outputs {
@@ -238,15 +238,15 @@ impl Loop {
                     tokio::spawn(catalog::write_all(self.catalog.clone(), id, writes, self.reports.clone()));
                 }
                 Output::Introduce => self.catalog.introduce(),
-                Output::Persist(record) => kept.push(Kept::Store(record)),
-                Output::ForgetService(id) => kept.push(Kept::ForgetService(id)),
-                Output::ForgetCheck(id) => kept.push(Kept::ForgetCheck(id)),
+                Output::Persist(record) => changes.push(Change::Store(record)),
+                Output::ForgetService(id) => changes.push(Change::ForgetService(id)),
+                Output::ForgetCheck(id) => changes.push(Change::ForgetCheck(id)),
                 Output::WatchNodes(nodes) => self.mirrors.watch(nodes),
                 Output::Reply(replied) => result = replied.map_err(LocalError::Refused),
                 Output::Log(line) => log(&line),
             }
         }
-        self.keeper.keep(kept, answer, result).await;
+        self.writer.write(changes, answer, result).await;
     }
 
     fn publish(&self) {

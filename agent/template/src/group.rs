@@ -18,18 +18,18 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 use super::product::{Changes, Product, as_file_name, check_staged, folder_of_all, stage_all};
 use super::program::{Variables, run_line};
-use super::session::{Report, Session};
+use super::runner::{Report, Runner};
 use super::settings::{Group, TemplateSettings};
 use super::switch::{Replaced, Switch, recover};
 
 /// How often a health check is looked at after a reload.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait before asking for a turn again.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+const LOCK_RETRY: Duration = Duration::from_secs(5);
 
 /// Where the keys are by which agents take turns, each group's below its name.
-const TURNS: &str = "lictor/reload";
+const LOCK_PREFIX: &str = "lictor/reload";
 
 /// What the members of a group have made last.
 #[derive(Debug, Default)]
@@ -71,21 +71,18 @@ impl Groups {
     ///
     /// # Errors
     /// They can't be put back.
-    pub async fn new(session: &Session) -> Result<Groups, String> {
+    pub async fn new(runner: &Runner) -> Result<Groups, String> {
         let mut groups = BTreeMap::new();
-        for name in session.settings.groups.keys().filter(|_| !session.is_dry) {
-            let of_group = |place: &usize| session.settings.templates[*place].group == *name;
-            let places: Vec<usize> = (0..session.settings.templates.len()).filter(of_group).collect();
+        for name in runner.settings.groups.keys().filter(|_| !runner.is_dry) {
+            let of_group = |place: &usize| runner.settings.templates[*place].group == *name;
+            let places: Vec<usize> = (0..runner.settings.templates.len()).filter(of_group).collect();
             let Some(first) = places.first() else { continue };
-            let journal = journal(&session.settings.templates[*first], name);
+            let journal = journal(&runner.settings.templates[*first], name);
             let recovered = spawn_blocking(move || recover(&journal)).await;
             let owes_reload = recovered.map_err(|error| error.to_string())??;
             if owes_reload {
                 let called = called(name);
-                (session.report)(
-                    Level::Warn,
-                    &format!("{called}: update was interrupted; restored the previous files"),
-                );
+                (runner.report)(Level::Warn, &format!("{called}: update was interrupted; restored the previous files"));
             }
             groups.insert(name.clone(), Running { places, latest: Arc::default(), owes_reload, is_busy: false });
         }
@@ -93,17 +90,17 @@ impl Groups {
     }
 
     /// Takes in what a member has made. Once all have made something, their files are replaced.
-    pub fn take(&mut self, session: &Session, name: &str, place: usize, product: Product) {
+    pub fn take(&mut self, runner: &Runner, name: &str, place: usize, product: Product) {
         if let Some(running) = self.groups.get(name) {
             let mut latest = running.latest.lock().unwrap_or_else(PoisonError::into_inner);
             latest.products.insert(place, product);
             latest.is_new = true;
         }
-        self.go_on(session, name);
+        self.resume(runner, name);
     }
 
     /// Begins with the files of a group, if there is something new and it has nothing else to do.
-    pub fn go_on(&mut self, session: &Session, name: &str) {
+    pub fn resume(&mut self, runner: &Runner, name: &str) {
         let Some(running) = self.groups.get_mut(name).filter(|running| !running.is_busy) else { return };
         {
             let latest = running.latest.lock().unwrap_or_else(PoisonError::into_inner);
@@ -112,7 +109,7 @@ impl Groups {
             }
         }
         running.is_busy = true;
-        let settings = &session.settings;
+        let settings = &runner.settings;
         let member = |place: &usize| (*place, settings.templates[*place].clone());
         let members: Vec<(usize, TemplateSettings)> = running.places.iter().map(member).collect();
         let work = Work {
@@ -122,9 +119,9 @@ impl Groups {
             members,
             latest: Arc::clone(&running.latest),
             owes_reload: running.owes_reload,
-            client: session.ask.client(),
-            variables: session.variables.clone(),
-            report: Arc::clone(&session.report),
+            client: runner.data.client(),
+            variables: runner.variables.clone(),
+            report: Arc::clone(&runner.report),
             stopping: self.stopping.subscribe(),
         };
         self.tasks.spawn(async move {
@@ -133,7 +130,7 @@ impl Groups {
         });
     }
 
-    /// Waits until a group has replaced its files, or could not. [`Groups::go_on`] is to follow.
+    /// Waits until a group has replaced its files, or could not. [`Groups::resume`] is to follow.
     pub async fn next(&mut self) -> Replacement {
         // A task that has panicked says so itself.
         let Some(Ok((name, outcome))) = self.tasks.join_next().await else { return pending().await };
@@ -194,7 +191,7 @@ impl Work {
 
     /// Replaces the files while fewer than `limit` other agents do.
     async fn in_turn(&self, limit: usize) -> Result<bool, String> {
-        let prefix = format!("{TURNS}/{}", self.name);
+        let prefix = format!("{LOCK_PREFIX}/{}", self.name);
         let mut stopping = self.stopping.clone();
         let keys = loop {
             let taken = tokio::select! {
@@ -205,13 +202,13 @@ impl Work {
             match taken {
                 Ok(keys) => break keys,
                 Err(reason) => {
-                    self.warn(&format!("could not acquire the reload lock: {reason} (retrying in {ASK_AGAIN:?})"))
+                    self.warn(&format!("could not acquire the reload lock: {reason} (retrying in {LOCK_RETRY:?})"))
                 }
             }
             tokio::select! {
                 biased;
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => return Ok(false),
-                () = tokio::time::sleep(ASK_AGAIN) => {}
+                () = tokio::time::sleep(LOCK_RETRY) => {}
             }
         };
         let mut replacing = pin!(self.replace());
@@ -290,7 +287,7 @@ impl Work {
             on_disk(Switch::finish).await?;
             return Ok(true);
         };
-        on_disk(Switch::go_back).await?;
+        on_disk(Switch::roll_back).await?;
         let after = match &self.group.reload {
             Some(reload) => match run_line(reload, self.group.timeout, &self.variables).await {
                 Ok(()) => "restored the previous files".to_owned(),
@@ -311,7 +308,7 @@ impl Work {
         let mut status = self.status_of(check).await?;
         let mut left = self.group.health_timeout;
         while !left.is_zero() {
-            let pause = left.min(LOOK_EVERY);
+            let pause = left.min(HEALTH_POLL_INTERVAL);
             tokio::time::sleep(pause).await;
             left -= pause;
             status = self.status_of(check).await?;

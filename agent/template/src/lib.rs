@@ -1,45 +1,45 @@
-//! Files that are rendered from templates, as consul-template does it.
+//! Renders templates to files and runs their commands, compatibly with consul-template and [`confd`].
 //!
-//! ```text
-//!  confd/        the same for confd's templates
-//!  block.rs      the keys of a configuration block, taken out one by one
-//!  exec.rs       the programs that it names
-//!  consul.rs     how the agent is reached
-//!  folder.rs     all files below a folder
-//!  settings.rs   consul-template's configuration, from files and flags
-//!  machine.rs    what functions ask of this machine
-//!  follow.rs     asks for what templates read, again and again
-//!  own_agent.rs  the same of the agent that this is a part of
-//!  by_plugin.rs  files that a renderer plugin makes; catalog.rs is what it reads
-//!  product.rs    what a template has made, staged beside the files that are there
-//!  output.rs     what has been rendered becomes files, and commands run
-//!  group.rs      templates whose files are replaced together, and the turns of agents
-//!  switch.rs     replaces several files together
-//!  files.rs      writes files in one step
-//!  program.rs    commands after a change, and the program that is supervised
-//!  session.rs    the loop that ties these to the rules in `agent_render`
-//! ```
+//! The agent's `template` blocks and the `template` command both use a [`Runner`]. The template language and the rules
+//! for when a template renders are in `agent-render`; this crate does the I/O.
+//!
+//! # From a change to a file
+//!
+//! 1. `watcher` has one task per dependency, such as a key or a service, which reports each new value.
+//! 2. `runner` renders only the templates that read it. A dependency that is read for the first time is watched from
+//!    then on, and the template renders again until all its data is known.
+//! 3. `output` replaces each changed file atomically, and then runs the commands.
+//! 4. The files of a `group` are staged and checked first. `switch` replaces them together under a journal, and rolls
+//!    them back if the reload or its health check fails, or after a crash.
+//!
+//! # Design
+//!
+//! - **One task per dependency, not per template.** Templates share queries, and a change that no template reads costs
+//!   nothing. With 1,000 templates of 10 keys each, a server uses about 30 KiB per template, mostly for these tasks.
+//! - **[`DataSource`] hides where the runner is.** On a server the tasks wait on the state store. On a client agent and
+//!   in the command they use blocking queries.
+//! - **[`PluginRenderer`] hides the plugin host**, so this crate builds without Wasmtime.
 
 mod block;
-mod by_plugin;
 pub mod confd;
 mod consul;
+mod directory;
 mod exec;
 mod files;
-mod folder;
-mod follow;
 mod group;
-mod machine;
+mod host;
 mod output;
+mod plugin;
 mod product;
 mod program;
-mod session;
+mod runner;
 pub mod settings;
 mod switch;
+mod watcher;
 
-pub use by_plugin::{Made, PluginRenderer, PluginTemplate};
-pub use follow::Ask;
-pub use machine::Machine;
+pub use host::SystemHost;
+pub use plugin::{PluginRenderer, PluginResult, PluginTemplate};
 pub use program::run_line;
-pub use session::{Ended, Order, Renderers, Session};
+pub use runner::{Control, Exit, Renderers, Runner};
 pub use settings::Settings;
+pub use watcher::DataSource;

@@ -9,7 +9,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use super::group::{Groups, Replacement, called};
 use super::product::{Product, check_staged, shown, stage_own, write, write_others};
 use super::program;
-use super::session::Session;
+use super::runner::Runner;
 use super::settings::TemplateSettings;
 
 /// How many files are written at a time. Each waits for the disk.
@@ -17,7 +17,7 @@ const WRITES_MAX: usize = 16;
 
 /// What has become of a session's templates so far.
 pub struct Output<'a> {
-    session: &'a Session,
+    runner: &'a Runner,
     /// Whether each has been written or found as it should be.
     done: Vec<bool>,
     groups: Groups,
@@ -28,9 +28,9 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// They can't be put back.
-    pub async fn new(session: &'a Session) -> Result<Output<'a>, String> {
-        let done = vec![false; session.settings.templates.len()];
-        Ok(Output { session, done, groups: Groups::new(session).await? })
+    pub async fn new(runner: &'a Runner) -> Result<Output<'a>, String> {
+        let done = vec![false; runner.settings.templates.len()];
+        Ok(Output { runner, done, groups: Groups::new(runner).await? })
     }
 
     /// Whether every template has been rendered.
@@ -46,14 +46,14 @@ impl<'a> Output<'a> {
         // Of a template that was rendered twice meanwhile, the last file counts: they are written at the same time.
         let mut single = BTreeMap::new();
         for (place, product) in made {
-            let template = &self.session.settings.templates[place];
-            if self.session.settings.once && self.done[place] {
+            let template = &self.runner.settings.templates[place];
+            if self.runner.settings.once && self.done[place] {
                 continue;
             }
             self.note_rendered(place);
-            match template.group.is_empty() || self.session.is_dry {
+            match template.group.is_empty() || self.runner.is_dry {
                 true => _ = single.insert(place, product),
-                false => self.groups.take(self.session, &template.group, place, product),
+                false => self.groups.take(self.runner, &template.group, place, product),
             }
         }
         self.write(single).await
@@ -64,18 +64,18 @@ impl<'a> Output<'a> {
     /// # Errors
     /// The mistake.
     pub fn failed(&self, place: usize, reason: String) -> Result<(), String> {
-        if let Some(states) = &self.session.states {
+        if let Some(states) = &self.runner.states {
             states.note(place, |state| state.error.clone_from(&reason));
         }
-        if self.session.settings.templates[place].error_fatal {
+        if self.runner.settings.templates[place].error_fatal {
             return Err(reason);
         }
-        (self.session.report)(Level::Error, &reason);
+        (self.runner.report)(Level::Error, &reason);
         Ok(())
     }
 
     fn note_rendered(&self, place: usize) {
-        if let Some(states) = &self.session.states {
+        if let Some(states) = &self.runner.states {
             states.note(place, |state| {
                 state.rendered = now();
                 state.waits_for.clear();
@@ -85,9 +85,9 @@ impl<'a> Output<'a> {
     }
 
     fn note_changed(&self, place: usize) {
-        let template = &self.session.settings.templates[place];
-        (self.session.report)(Level::Info, &format!("rendered {}", shown(template)));
-        if let Some(states) = &self.session.states {
+        let template = &self.runner.settings.templates[place];
+        (self.runner.report)(Level::Info, &format!("rendered {}", shown(template)));
+        if let Some(states) = &self.runner.states {
             states.note(place, |state| state.changed = now());
         }
     }
@@ -100,8 +100,8 @@ impl<'a> Output<'a> {
             while writing.len() < WRITES_MAX
                 && let Some((place, product)) = waiting.next()
             {
-                let template = self.session.settings.templates[place].clone();
-                match self.session.is_dry {
+                let template = self.runner.settings.templates[place].clone();
+                match self.runner.is_dry {
                     true => product.print(),
                     false if template.check.is_some() => {
                         writing.spawn(async move { (place, checked(template, product).await) });
@@ -121,7 +121,7 @@ impl<'a> Output<'a> {
                     }
                 }
                 Err(reason) => {
-                    let template = &self.session.settings.templates[place];
+                    let template = &self.runner.settings.templates[place];
                     self.failed(place, format!("error rendering {}: {reason}", shown(template)))?;
                 }
             }
@@ -137,13 +137,13 @@ impl<'a> Output<'a> {
         let mut ran: Vec<&[String]> = Vec::new();
         for place in changed {
             self.note_changed(*place);
-            let template = &self.session.settings.templates[*place];
+            let template = &self.runner.settings.templates[*place];
             // Templates with the same command need it once.
             let Some(exec) = template.exec.as_ref().filter(|exec| !ran.contains(&&exec.command[..])) else { continue };
             ran.push(&exec.command);
             let command = format!("{:?} from {}", exec.command, shown(template));
-            (self.session.report)(Level::Info, &format!("executing command {command}"));
-            if let Err(reason) = program::run(exec, &self.session.variables).await {
+            (self.runner.report)(Level::Info, &format!("executing command {command}"));
+            if let Err(reason) = program::run(exec, &self.runner.variables).await {
                 self.failed(*place, format!("failed to execute command {command}: {reason}"))?;
             }
         }
@@ -173,7 +173,7 @@ impl<'a> Output<'a> {
             }
         };
         // Not before: a command reads the files that it runs for.
-        self.groups.go_on(self.session, &name);
+        self.groups.resume(self.runner, &name);
         Ok(is_changed)
     }
 

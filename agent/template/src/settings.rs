@@ -13,9 +13,9 @@ use serde_json::{Map, Value, json};
 use super::block::{Block, merge};
 pub use super::consul::Consul;
 use super::consul::consul;
+use super::directory::files_below;
 pub use super::exec::Exec;
 use super::exec::{exec, signal};
-use super::folder::files_below;
 use super::product::folder_of_all;
 use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
 
@@ -37,43 +37,43 @@ pub struct Settings {
     pub once: bool,
     /// Whether to read the templates and end.
     pub parse_only: bool,
-    /// How old an answer may be for any server to give it; nothing for none.
+    /// The acceptable lag of a stale response; zero disables stale reads.
     pub max_stale: Duration,
-    /// How long a question waits for a change.
+    /// The wait time of blocking queries.
     pub block_query_wait: Duration,
-    /// What makes it read its configuration again.
+    /// The signal that reloads the configuration.
     pub reload_signal: Option<Signal>,
-    /// What ends it.
+    /// The signal that stops the command.
     pub kill_signal: Option<Signal>,
     /// Where its process id is written.
     pub pid_file: Option<String>,
-    /// Where messages go beside standard error, and which.
+    /// The log level and destinations.
     pub log: LogOptions,
-    /// What an operator should know.
+    /// Warnings about ignored settings.
     pub warnings: Vec<String>,
 }
 
 /// Templates whose files are replaced together.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Group {
-    /// What runs after that.
+    /// The command that runs after the files are replaced.
     pub reload: Option<String>,
     /// How long that may take.
     pub timeout: Duration,
     /// The id of a check of the agent that must not fail then.
     pub health_check: Option<String>,
-    /// How long after the reload that is looked at.
+    /// How long after the reload the health check is evaluated.
     pub health_timeout: Duration,
     /// How many agents replace the files of this group at a time; any number unless it is set.
     pub reload_limit: Option<usize>,
 }
 
-/// A template and what becomes of it.
+/// A `template` block.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TemplateSettings {
     /// The plugin that renders; empty for the template itself.
     pub renderer: String,
-    /// What that plugin is told: a JSON object.
+    /// The plugin's configuration, as a JSON object.
     pub config: String,
     /// An expression that gives a list or a map: there is a file for each element. Empty for one file.
     pub for_each: String,
@@ -85,9 +85,9 @@ pub struct TemplateSettings {
     pub source: String,
     /// The template itself, otherwise.
     pub contents: String,
-    /// Where it goes.
+    /// The output path.
     pub destination: String,
-    /// Whether folders are made on the way there.
+    /// Whether missing parent directories are created.
     pub create_dest_dirs: bool,
     /// The mode of the file.
     pub perms: Option<u32>,
@@ -95,11 +95,11 @@ pub struct TemplateSettings {
     pub user: String,
     /// Its owning group.
     pub owning_group: String,
-    /// Whether the file before is kept.
+    /// Whether the previous file is kept as `.bak`.
     pub backup: bool,
     /// What runs after a change.
     pub exec: Option<Exec>,
-    /// Whether a mistake ends everything.
+    /// Whether an error stops the runner.
     pub error_fatal: bool,
     /// What begins and ends an action.
     pub delimiters: Delimiters,
@@ -120,7 +120,7 @@ impl TemplateSettings {
     }
 }
 
-/// Reads configuration files, and folders with all that is in them. What `flags` say comes last and wins.
+/// Reads configuration files and directories. `flags` take precedence.
 ///
 /// # Errors
 /// The file, and the line where one can be named.
@@ -160,7 +160,7 @@ fn located(file: &str, text: &str, reason: &str) -> String {
     }
 }
 
-/// What templates in the configuration of an agent mean. A mistake in one ends nothing there.
+/// Decodes the templates of an agent's configuration. Their errors are never fatal, and retries are unlimited.
 ///
 /// # Errors
 /// The key that can't be used, and why.

@@ -66,7 +66,7 @@ impl Switch {
     /// # Errors
     /// What could not be done. All files are as before then.
     pub fn carry_out(&self) -> Result<(), String> {
-        self.run(self.forward()).map_err(|reason| match self.go_back() {
+        self.run(self.forward()).map_err(|reason| match self.roll_back() {
             Ok(()) => reason,
             Err(also) => format!("{reason}; the rollback also failed: {also}"),
         })
@@ -76,7 +76,7 @@ impl Switch {
     ///
     /// # Errors
     /// What could not be done. The journal stays, and the next start tries again.
-    pub fn go_back(&self) -> Result<(), String> {
+    pub fn roll_back(&self) -> Result<(), String> {
         self.run(self.back())
     }
 
@@ -177,7 +177,7 @@ pub fn recover(journal: &Path) -> Result<bool, String> {
         Err(error) => return Err(said(io_error(&error))),
     };
     let files = serde_json::from_slice(&text).map_err(|error| said(error.to_string()))?;
-    Switch::new(journal.to_owned(), files).go_back()?;
+    Switch::new(journal.to_owned(), files).roll_back()?;
     Ok(true)
 }
 

@@ -22,7 +22,7 @@ const OUTPUT_BYTES_MAX: usize = 4 * 1024;
 /// How long an HTTP handler may take, unless configured.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is done with news.
+/// The action that runs on each change.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Handler {
     /// Runs a script.
@@ -133,16 +133,16 @@ impl HttpTarget {
     }
 }
 
-/// What became of a script.
+/// The exit status and output of a script.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Ran {
+pub struct ScriptResult {
     /// Its exit code; `None` when a signal ended it.
     pub code: Option<i32>,
     /// The beginning of what it printed, when that was caught.
     pub output: String,
 }
 
-impl Ran {
+impl ScriptResult {
     /// Whether it went well.
     ///
     /// # Errors
@@ -161,7 +161,7 @@ impl Script {
     ///
     /// # Errors
     /// It can't be started, in Go's words.
-    pub async fn run(&self, index: Option<u64>, input: &[u8]) -> Result<Ran, String> {
+    pub async fn run(&self, index: Option<u64>, input: &[u8]) -> Result<ScriptResult, String> {
         let mut command = self.command();
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0).kill_on_drop(true);
         let mut child = self.start(command, index)?;
@@ -177,7 +177,7 @@ impl Script {
         output.extend(errors);
         output.truncate(OUTPUT_BYTES_MAX);
         let code = status.map_err(|error| error.to_string())?.code();
-        Ok(Ran { code, output: String::from_utf8_lossy(&output).into_owned() })
+        Ok(ScriptResult { code, output: String::from_utf8_lossy(&output).into_owned() })
     }
 
     /// Starts its process with `CONSUL_INDEX` in its environment, to be fed.
@@ -217,7 +217,7 @@ impl Script {
     }
 }
 
-/// Hands a script its input, and waits for its end.
+/// Writes the input of a script and waits until it exits.
 ///
 /// # Errors
 /// The system can't tell how it ended.

@@ -3,15 +3,15 @@
 //! A [`Plan`] describes the query and a [`Handler`] the script or HTTP request. Both the agent's `watches` blocks and
 //! the `watch` command use them.
 
-pub mod handler;
-pub mod plan;
-pub mod progress;
+mod handler;
+mod plan;
+mod progress;
 
 use serde_json::{Map, Value};
 
-pub use handler::{Handler, HttpTarget, Script};
-pub use plan::Plan;
-pub use progress::Progress;
+pub use handler::{Handler, HttpTarget, Script, ScriptResult, feed};
+pub use plan::{Kind, Plan};
+pub use progress::WatchState;
 
 /// A watch of the agent.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +31,7 @@ impl Watch {
         let mut fields = Fields::of(written)?;
         let handler = Handler::take(&mut fields)?;
         let plan = Plan::take(&mut fields)?;
-        fields.refuse_rest()?;
+        fields.reject_unknown()?;
         Ok(Watch { plan, handler })
     }
 }
@@ -97,11 +97,11 @@ impl Fields {
         }
     }
 
-    /// Refuses what nobody took.
+    /// Rejects the fields that were not read.
     ///
     /// # Errors
     /// The names, in Consul's words.
-    pub fn refuse_rest(&self) -> Result<(), String> {
+    pub fn reject_unknown(&self) -> Result<(), String> {
         let names: Vec<&str> = self.0.keys().map(String::as_str).collect();
         if names.is_empty() { Ok(()) } else { Err(format!("Invalid parameters: [{}]", names.join(" "))) }
     }

@@ -13,7 +13,7 @@ use crate::{BlockingQuery, Call, Client, Error, RawResponse};
 pub enum Kind {
     /// A key.
     Key(String),
-    /// All keys that begin with a text.
+    /// All keys with a prefix.
     KeyPrefix(String),
     /// The names of services.
     Services,
@@ -36,12 +36,12 @@ pub enum Kind {
     Event(String),
 }
 
-/// A read, and how it is asked.
+/// The query of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// What is watched.
     pub kind: Kind,
-    /// The data centre; empty for the agent's own.
+    /// The datacenter; empty for the agent's own.
     pub datacenter: String,
     /// The token; empty for the anonymous one.
     pub token: String,
@@ -134,7 +134,7 @@ impl Plan {
     }
 
     /// Converts a result to the input of handlers. `seen` is the index of the previous result, or 0.
-    pub fn shown(&self, seen: u64, answer: Value) -> Value {
+    pub fn handler_input(&self, seen: u64, answer: Value) -> Value {
         match (&self.kind, answer) {
             (Kind::Key(_), Value::Array(mut entries)) if entries.len() == 1 => with_session(entries.remove(0)),
             (Kind::KeyPrefix(_), Value::Array(entries)) => entries.into_iter().map(with_session).collect(),
@@ -176,12 +176,12 @@ mod tests {
     fn plan(written: Value) -> Result<Plan, String> {
         let mut fields = Fields::of(&written)?;
         let plan = Plan::take(&mut fields)?;
-        fields.refuse_rest().map(|()| plan)
+        fields.reject_unknown().map(|()| plan)
     }
 
     fn read(plan: &Plan, seen: u64, status: u16, body: &[u8]) -> Result<Value, String> {
         let raw = RawResponse { status, body: body.to_vec().into(), ..RawResponse::default() };
-        Ok(plan.shown(seen, plan.decode(&raw)?))
+        Ok(plan.handler_input(seen, plan.decode(&raw)?))
     }
 
     #[test]

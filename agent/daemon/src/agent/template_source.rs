@@ -9,17 +9,17 @@ use agent_core::plugin::render::Read;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
 use agent_endpoints::own_api::OwnApi;
+use agent_local::plugin::AgentCatalog;
 use agent_local::plugin::Plugins;
-use agent_local::plugin::catalog::AgentCatalog;
 use agent_render::Dependency;
 use agent_runtime::env::BoxFuture;
-use agent_template::{Ask, Made, PluginRenderer, PluginTemplate};
+use agent_template::{DataSource, PluginRenderer, PluginResult, PluginTemplate};
 use tokio::sync::watch;
 
 /// The agent's own API as a data source for templates.
 pub struct AgentSource(pub OwnApi);
 
-impl Ask for AgentSource {
+impl DataSource for AgentSource {
     fn client(&self) -> Client {
         self.0.client()
     }
@@ -59,7 +59,7 @@ impl PluginRenderer for AgentRenderer {
         self.plugins.slots().get(plugin).map(|slot| slot.swaps())
     }
 
-    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (Made, Vec<Read>)> {
+    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<Read>)> {
         Box::pin(async move {
             let catalog = Arc::new(AgentCatalog::new(self.api.client()));
             match self.plugins.serving(&template.plugin) {

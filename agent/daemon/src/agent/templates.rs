@@ -7,7 +7,7 @@ use agent_core::plugin::digest::Digest;
 use agent_endpoints::own_api::OwnApi;
 use agent_runtime::sockaddr::host_addresses;
 use agent_runtime::telemetry::Level;
-use agent_template::{Ended, Machine, Order, Renderers, Session, Settings};
+use agent_template::{Control, Exit, Renderers, Runner, Settings, SystemHost};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -24,7 +24,7 @@ pub(super) struct Templates {
     settings: Arc<Settings>,
     /// What was in the files of the templates.
     sources: Vec<Option<Digest>>,
-    orders: mpsc::Sender<Order>,
+    controls: mpsc::Sender<Control>,
     task: JoinHandle<()>,
 }
 
@@ -33,9 +33,9 @@ impl Templates {
     pub(super) async fn start(settings: Settings, api: OwnApi) -> Templates {
         let sources = sources(&settings).await;
         let settings = Arc::new(settings);
-        let (orders, ordered) = mpsc::channel(1);
+        let (controls, ordered) = mpsc::channel(1);
         let task = tokio::spawn(render(Arc::clone(&settings), api, ordered));
-        Templates { settings, sources, orders, task }
+        Templates { settings, sources, controls, task }
     }
 
     /// Whether they are configured so, and their files are as they were.
@@ -46,7 +46,7 @@ impl Templates {
     /// Ends them, with the program that they may have.
     pub(super) async fn stop(mut self) {
         // One that has ended by itself hears nothing.
-        let _ = self.orders.send(Order::Stop).await;
+        let _ = self.controls.send(Control::Stop).await;
         let program = self.settings.exec.as_ref().map(|exec| exec.kill_timeout).unwrap_or_default();
         if tokio::time::timeout(STOP_TIMEOUT + program, &mut self.task).await.is_err() {
             self.task.abort();
@@ -62,7 +62,7 @@ async fn sources(settings: &Settings) -> Vec<Option<Digest>> {
     spawn_blocking(move || paths.into_iter().map(digested).collect()).await.unwrap_or_default()
 }
 
-async fn render(settings: Arc<Settings>, api: OwnApi, mut orders: mpsc::Receiver<Order>) {
+async fn render(settings: Arc<Settings>, api: OwnApi, mut controls: mpsc::Receiver<Control>) {
     loop {
         let (datacenter, node) = api.identity();
         let renderers = api.plugins().map(|plugins| Renderers {
@@ -70,11 +70,11 @@ async fn render(settings: Arc<Settings>, api: OwnApi, mut orders: mpsc::Receiver
             node: node.to_owned(),
             datacenter: datacenter.to_owned(),
         });
-        let session = Session {
+        let runner = Runner {
             settings: Arc::clone(&settings),
             is_dry: false,
-            ask: Arc::new(AgentSource(api.clone())),
-            machine: Machine { addresses: host_addresses },
+            data: Arc::new(AgentSource(api.clone())),
+            host: SystemHost { addresses: host_addresses },
             variables: Vec::new(),
             report: Arc::new(|level, message: &str| match level {
                 Level::Error => tracing::error!("{message}"),
@@ -86,16 +86,16 @@ async fn render(settings: Arc<Settings>, api: OwnApi, mut orders: mpsc::Receiver
             states: Some(Arc::clone(api.templates())),
             manager: None,
         };
-        match session.run(&mut orders).await {
-            Ended::Done | Ended::Stopped => return,
-            Ended::ProgramEnded(code) => {
+        match runner.run(&mut controls).await {
+            Exit::Done | Exit::Stopped => return,
+            Exit::ChildExited(code) => {
                 tracing::error!(code, "the templates' exec process exited; restarting it")
             }
-            Ended::Failed(reason) => tracing::error!(%reason, "could not render templates; retrying"),
+            Exit::Failed(reason) => tracing::error!(%reason, "could not render templates; retrying"),
         }
         tokio::select! {
             biased;
-            _ = orders.recv() => return,
+            _ = controls.recv() => return,
             () = tokio::time::sleep(PAUSE) => {}
         }
     }

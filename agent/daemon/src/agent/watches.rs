@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_api::Response;
-use agent_api::watch::{Handler, Progress, Watch};
+use agent_api::watch::{Handler, Watch, WatchState};
 use agent_core::state::tables::Status;
 use agent_endpoints::own_api::OwnApi;
 use agent_local::checks::Prober;
@@ -14,14 +14,14 @@ pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
     let Watch { plan, handler } = watch;
     let client = api.with_token(&plan.token).client();
     let mut query = plan.query(&client);
-    let mut progress = Progress::default();
+    let mut progress = WatchState::default();
     let mut token_changed = api.default_token_changed();
     loop {
         let answered = tokio::select! {
             biased;
             // Another token may read other records at the same index.
             () = &mut token_changed, if plan.token.is_empty() => {
-                (progress, token_changed) = (Progress::default(), api.default_token_changed());
+                (progress, token_changed) = (WatchState::default(), api.default_token_changed());
                 query = plan.query(&client);
                 continue;
             }
@@ -29,8 +29,8 @@ pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
         };
         match answered {
             Ok(Response { index, value }) => {
-                let value = plan.shown(progress.index(), value);
-                if let Some(news) = progress.answered(index, value) {
+                let value = plan.handler_input(progress.index(), value);
+                if let Some(news) = progress.record(index, value) {
                     handle(&*prober, &handler, index, news).await;
                 }
             }

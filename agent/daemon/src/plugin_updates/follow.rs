@@ -9,7 +9,7 @@ use agent_core::plugin::digest::Digest;
 use agent_core::plugin::rollout::{Input, Output, Rollout};
 use agent_endpoints::plugin::fetch::Fetcher;
 use agent_local::plugin::settings::Origin;
-use agent_local::plugin::{Plugins, Serving, Slot, VersionFile};
+use agent_local::plugin::{LoadedVersion, Plugins, Slot, VersionFile};
 use agent_local::sync::LocalHandle;
 use tokio::task::JoinSet;
 
@@ -46,7 +46,7 @@ impl Source {
 
 /// What work beside the loop came to.
 enum Done {
-    Loaded(Digest, Result<Arc<Serving>, String>),
+    Loaded(Digest, Result<Arc<LoadedVersion>, String>),
     Tried(Digest, Option<String>),
 }
 
@@ -57,7 +57,7 @@ struct Loop {
     /// What the source offered last, until it is loaded.
     offered: Option<VersionFile>,
     /// The version on its way, once it is loaded.
-    candidate: Option<Arc<Serving>>,
+    candidate: Option<Arc<LoadedVersion>>,
     work: JoinSet<Done>,
 }
 
@@ -149,7 +149,7 @@ impl Loop {
         let found = self.offered.take().expect("a version is wanted when it was found");
         let plugins = Arc::clone(&self.deps.plugins);
         self.work.spawn(async move {
-            let loaded = plugins.load(found).await.map(|plugin| Serving::new(plugin, version));
+            let loaded = plugins.load(found).await.map(|plugin| LoadedVersion::new(plugin, version));
             Done::Loaded(version, loaded)
         });
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::LocalView;
 use agent_core::plugin::rollout;
-use agent_local::plugin::{Run, Serving, Slot};
+use agent_local::plugin::{LoadedVersion, Run, Slot};
 
 /// Checks that take part in a trial. An agent with more of one plugin tries those whose ids come first.
 const CHECKS_MAX: usize = 32;
@@ -19,8 +19,8 @@ pub(super) fn checks(view: &LocalView, plugin: &str) -> Vec<Arc<CheckSpec>> {
 /// Runs every check once with both versions, one right after the other; returns what speaks against the candidate.
 pub(super) async fn run(
     slot: &Slot,
-    serving: &Serving,
-    candidate: &Serving,
+    serving: &LoadedVersion,
+    candidate: &LoadedVersion,
     checks: &[Arc<CheckSpec>],
 ) -> Option<String> {
     for spec in checks {

@@ -3,7 +3,7 @@
 //! Each request uses a new HTTP/1.1 connection, and up to 10 redirects are followed. Requests look like those of Go's
 //! client. Header names keep their configured case, because some devices accept no other.
 
-mod answer;
+mod response;
 #[cfg(test)]
 mod tests;
 mod url;
@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use super::critical;
 use super::dial::dial;
 use super::tail::Tail;
-use answer::{Head, read_body, read_head};
+use response::{Head, read_body, read_head};
 use url::Url;
 
 /// The most redirects that are followed.

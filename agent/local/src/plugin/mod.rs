@@ -2,8 +2,8 @@
 //!
 //! The daemon's `plugin_updates` module supplies new versions, and `agent-wasm` runs the components.
 
-pub mod catalog;
-mod measured;
+mod catalog;
+mod metrics;
 pub mod settings;
 mod slot;
 mod tracing_log;
@@ -22,12 +22,13 @@ use agent_wasm::{Host, HostSettings, Plugin, SystemLookup};
 use arc_swap::ArcSwap;
 use tokio::sync::OnceCell;
 
-pub use measured::Measured;
+pub use catalog::AgentCatalog;
+pub use metrics::PluginMetric;
 pub use settings::Declared;
-pub use slot::{Serving, Slot, State};
+pub use slot::{LoadedVersion, Slot, State};
 
 use agent_tls::TlsConnector;
-use measured::Measurements;
+use metrics::Measurements;
 use tracing_log::Tracing;
 
 /// What the host of this agent's plugins needs.
@@ -44,8 +45,7 @@ pub struct VersionFile {
     pub digest: Digest,
     /// Its bytes.
     pub component: Vec<u8>,
-    /// Whether it may be run as the native code it is when it was compiled ahead: the operator chose the file, or somebody
-    /// trusted has signed it.
+    /// Whether precompiled native code is allowed: the file is local or has a trusted signature.
     pub may_be_native: bool,
 }
 
@@ -94,7 +94,7 @@ impl Plugins {
         Arc::new(Plugins { options, host: OnceCell::new(), slots, measured: Measurements::default() })
     }
 
-    /// Takes another declaration over. A plugin whose name stays keeps the version that serves; the loops must be started anew.
+    /// Replaces the declarations. A plugin with the same name keeps its active version. Restart the update loops afterwards.
     pub fn declare(&self, declared: Declared) {
         let old = self.slots.load();
         let slot = |(name, settings): (String, _)| {
@@ -112,7 +112,7 @@ impl Plugins {
         self.slots.load_full()
     }
 
-    /// What the rules of registration need to know: who is declared, and what configs the serving versions take.
+    /// The declared plugins and their config schemas, for validating registrations.
     pub fn known(&self) -> local::Plugins {
         let slots = self.slots.load();
         slots.iter().map(|(name, slot)| (name.clone(), slot.schema())).collect()
@@ -133,11 +133,11 @@ impl Plugins {
         }
     }
 
-    /// A plugin with the version of it that serves.
+    /// A plugin with its active version.
     ///
     /// # Errors
     /// It is not declared or not loaded, and why.
-    pub fn serving(&self, name: &str) -> Result<(Arc<Slot>, Arc<Serving>), String> {
+    pub fn serving(&self, name: &str) -> Result<(Arc<Slot>, Arc<LoadedVersion>), String> {
         let Some(slot) = self.slots.load().get(name).cloned() else {
             return Err(format!(
                 "plugin {name:?} is not declared on this agent: add a plugin block to its configuration"
@@ -150,7 +150,7 @@ impl Plugins {
     }
 
     /// What the checks in `current` measured last. Values of checks that are gone are forgotten.
-    pub fn measured(&self, current: impl Fn(&str) -> bool) -> Vec<Measured> {
+    pub fn measured(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
         self.measured.shown(current)
     }
 

@@ -19,16 +19,16 @@ use super::settings::PluginSettings;
 /// Configs whose verdict is remembered for one version. More than an agent has checks with different ones, or they are judged again.
 const VERDICTS_MAX: usize = 256;
 
-/// What is shown of a plugin beside the version that serves.
+/// The rollout status of a plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
-    /// The version on its way, and how many trials it has passed.
+    /// The candidate version, and how many trials it has passed.
     pub candidate: Option<(String, u32)>,
     /// The version that was refused last, and why.
     pub refused: Option<(String, String)>,
     /// Why the source can't be read right now.
     pub source_error: Option<String>,
-    /// How often another version came to serve.
+    /// How often the active version was replaced.
     pub swapped: u64,
     /// How often a version was refused.
     pub refusals: u64,
@@ -40,7 +40,7 @@ pub struct Slot {
     pub name: String,
     /// As it is declared.
     pub settings: PluginSettings,
-    serving: Arc<ArcSwapOption<Serving>>,
+    serving: Arc<ArcSwapOption<LoadedVersion>>,
     /// Tells when another version serves.
     swaps: Arc<watch::Sender<()>>,
     state: Mutex<State>,
@@ -57,18 +57,18 @@ impl Slot {
         Arc::new(Slot { name, settings, serving, swaps, state: Mutex::new(self.state()) })
     }
 
-    /// The version that serves.
-    pub fn serving(&self) -> Option<Arc<Serving>> {
+    /// The active version.
+    pub fn serving(&self) -> Option<Arc<LoadedVersion>> {
         self.serving.load_full()
     }
 
-    /// What is shown of its replacement.
+    /// The rollout status.
     pub fn state(&self) -> State {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Switches to `version`.
-    pub fn serve(&self, version: Arc<Serving>) {
+    pub fn serve(&self, version: Arc<LoadedVersion>) {
         self.serving.store(Some(version));
         self.swaps.send_replace(());
     }
@@ -97,8 +97,8 @@ impl Slot {
     }
 }
 
-/// A loaded version with what it said of configs.
-pub struct Serving {
+/// A loaded version, with cached results of config validation.
+pub struct LoadedVersion {
     /// The component.
     pub plugin: Plugin,
     digest: Digest,
@@ -109,11 +109,11 @@ pub struct Serving {
 /// What a run of a check gave: an outcome, or the reason why there is none; and what it measured.
 pub type Ran = (Result<Outcome, String>, Vec<Metric>);
 
-impl Serving {
+impl LoadedVersion {
     /// A version of which nothing was asked yet.
-    pub fn new(plugin: Plugin, digest: Digest) -> Arc<Serving> {
+    pub fn new(plugin: Plugin, digest: Digest) -> Arc<LoadedVersion> {
         let schema = Arc::new(plugin.description().schema.clone());
-        Arc::new(Serving { plugin, digest, schema, verdicts: Mutex::default() })
+        Arc::new(LoadedVersion { plugin, digest, schema, verdicts: Mutex::default() })
     }
 
     /// The SHA-256 of its file.

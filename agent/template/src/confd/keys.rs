@@ -9,7 +9,7 @@ use agent_render::language::{Text, shown};
 use agent_render::notation::yaml;
 use agent_render::{Keys, Value};
 
-use crate::folder::files_below;
+use crate::directory::files_below;
 
 /// The variables of the environment below some keys: `NGINX_DOMAIN` is `/nginx/domain`.
 pub fn from_environment(keys: &[String]) -> Keys {

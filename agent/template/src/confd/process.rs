@@ -21,10 +21,10 @@ use super::resource::{Resource, read};
 use super::settings::{Backend, Settings};
 use crate::consul::Retry;
 use crate::files::{Target, stage};
-use crate::follow::{Ask, News, Terms, follow, request};
-use crate::machine::Machine;
+use crate::host::SystemHost;
 use crate::program::{filled, run_line};
-use crate::session::Report;
+use crate::runner::Report;
+use crate::watcher::{DataSource, QueryOptions, Update, follow, request};
 
 /// How long a question waits for a change.
 const WAIT: Duration = Duration::from_secs(60);
@@ -34,9 +34,9 @@ pub struct Confd {
     /// What is configured.
     pub settings: Settings,
     /// Whoever asks for keys.
-    pub ask: Arc<dyn Ask>,
+    pub data: Arc<dyn DataSource>,
     /// What functions ask.
-    pub machine: Machine,
+    pub host: SystemHost,
     /// Where messages go.
     pub report: Report,
 }
@@ -90,32 +90,32 @@ impl Confd {
     }
 
     async fn follow_store(&self, resources: &[Resource]) {
-        let (tell, mut news) = mpsc::channel(1_024);
+        let (tx, mut updates) = mpsc::channel(1_024);
         let mut tasks = tokio::task::JoinSet::new();
         let mut all: Vec<Arc<Dependency>> =
             resources.iter().flat_map(|resource| asked(&resource.full_keys())).collect();
         all.sort();
         all.dedup();
         let retry = Retry { attempts: 0, ..Retry::default() };
-        let terms = Terms::new(WAIT, Duration::ZERO, retry);
+        let options = QueryOptions::new(WAIT, Duration::ZERO, retry);
         for dependency in all {
-            tasks.spawn(follow(self.ask.clone(), dependency, Arc::clone(&terms), tell.clone()));
+            tasks.spawn(follow(self.data.clone(), dependency, Arc::clone(&options), tx.clone()));
         }
         let mut known = Known::new();
-        while let Some(first) = news.recv().await {
+        while let Some(first) = updates.recv().await {
             let mut changed = Vec::new();
             let mut next = Some(first);
             while let Some(told) = next {
                 match told {
-                    News::Known(dependency, value) => {
+                    Update::Known(dependency, value) => {
                         known.insert(dependency.clone(), value);
                         changed.push(dependency);
                     }
-                    News::Failed(dependency, reason, _) | News::GivenUp(dependency, reason) => {
+                    Update::Failed(dependency, reason, _) | Update::RetriesExhausted(dependency, reason) => {
                         (self.report)(Level::Error, &format!("{dependency}: {reason}"));
                     }
                 }
-                next = news.try_recv().ok();
+                next = updates.try_recv().ok();
             }
             for resource in resources {
                 let needed = asked(&resource.full_keys());
@@ -149,9 +149,9 @@ impl Confd {
 
     async fn render(&self, resource: &Resource, known: Option<&Known>) -> Result<(), String> {
         let keys = self.keys(resource, known).await?;
-        let (machine, given) = (self.machine.clone(), resource.clone());
+        let (host, given) = (self.host.clone(), resource.clone());
         let staged = tokio::task::spawn_blocking(move || {
-            let text = printed(&given, &keys, &machine)?;
+            let text = printed(&given, &keys, &host)?;
             let target = Target {
                 path: given.dest,
                 mode: given.mode,
@@ -226,7 +226,7 @@ impl Confd {
 
     async fn fetch(&self, dependency: &Arc<Dependency>) -> Result<Value, String> {
         let failed = |error| format!("{dependency}: {error}");
-        request(&self.ask.client(), dependency).await.map_err(failed)?.await.map_err(failed)
+        request(&self.data.client(), dependency).await.map_err(failed)?.await.map_err(failed)
     }
 }
 
@@ -264,12 +264,12 @@ fn pairs(value: &Value) -> Vec<(String, Text)> {
 }
 
 /// What a resource's template makes of its keys.
-fn printed(resource: &Resource, keys: &Keys, machine: &Machine) -> Result<Vec<u8>, String> {
+fn printed(resource: &Resource, keys: &Keys, host: &SystemHost) -> Result<Vec<u8>, String> {
     let src = resource.src.display();
     let bytes = fs::read(&resource.src).map_err(|error| format!("Missing template: {src}: {}", io_error(&error)))?;
     let text = text::decode(&bytes).map_err(|error| format!("{src}: {error}"))?;
     let name = resource.src.file_name().unwrap_or_default().to_string_lossy();
     let template = Template::parse(&name, text.into_owned(), &Delimiters::default(), &Dialect::Confd);
     let template = template.map_err(|error| format!("Unable to process template {src}, {error}"))?;
-    render_keys(&template, keys, machine).map_err(|error| error.to_string())
+    render_keys(&template, keys, host).map_err(|error| error.to_string())
 }

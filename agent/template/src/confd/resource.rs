@@ -9,7 +9,7 @@ use agent_compat::text;
 use serde_json::{Map, Value};
 
 use crate::block::Block;
-use crate::folder::files_below;
+use crate::directory::files_below;
 
 /// The largest such file, in bytes.
 const FILE_BYTES_MAX: usize = 8 << 20;

@@ -11,7 +11,7 @@ use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_core::state::tables::Status;
-use agent_local::plugin::catalog::AgentCatalog;
+use agent_local::plugin::AgentCatalog;
 use agent_local::plugin::settings::{self, PluginSettings};
 use agent_wasm::{COMPILED_BYTES_MAX, MetricKind, Plugin, Ran, RenderRequest, Usage, World};
 use serde_json::{Map, Value};

@@ -7,7 +7,7 @@ use agent_wasm::{Metric, MetricKind};
 
 /// A value as it is shown.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Measured {
+pub struct PluginMetric {
     /// `plugin.check.` and the name the plugin gave.
     pub name: String,
     /// `plugin`, `check`, and those the plugin gave.
@@ -69,12 +69,12 @@ impl Measurements {
     }
 
     /// All series of checks that are `current`; the others are forgotten.
-    pub(super) fn shown(&self, current: impl Fn(&str) -> bool) -> Vec<Measured> {
+    pub(super) fn shown(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.checks.retain(|check, _| current(check));
         let series = kept.checks.values().flat_map(|check| &check.series);
         series
-            .map(|((name, labels), value)| Measured { name: name.clone(), labels: labels.clone(), value: *value })
+            .map(|((name, labels), value)| PluginMetric { name: name.clone(), labels: labels.clone(), value: *value })
             .collect()
     }
 }

@@ -28,14 +28,14 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most that a plugin may print, in bytes.
 const PRINTED_MAX: u64 = 16 << 20;
 
-/// This machine. Asked where blocking is allowed.
+/// The real host. Its methods block.
 #[derive(Clone)]
-pub struct Machine {
+pub struct SystemHost {
     /// Chooses addresses by an expression of go-sockaddr.
     pub addresses: fn(&str) -> Result<String, String>,
 }
 
-impl Host for Machine {
+impl Host for SystemHost {
     fn variable(&self, name: &str) -> Option<String> {
         std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
     }
@@ -146,11 +146,11 @@ mod tests {
 
     #[test]
     fn a_plugin_gives_what_it_prints_or_says_why_not() {
-        let machine = Machine { addresses: |_| Err("none".to_owned()) };
-        let run = |line: &str| machine.plugin("sh", &["-c".to_owned(), line.to_owned()]);
+        let host = SystemHost { addresses: |_| Err("none".to_owned()) };
+        let run = |line: &str| host.plugin("sh", &["-c".to_owned(), line.to_owned()]);
         assert_eq!(run("echo a; yes | head -c 300000 >&2"), Ok(b"a\n".to_vec()));
         assert_eq!(run("echo no >&2; exit 3"), Err("exec \"sh\": exit status 3: no".to_owned()));
-        let missing = machine.plugin("/nope", &[]);
+        let missing = host.plugin("/nope", &[]);
         assert_eq!(missing, Err("exec \"/nope\": no such file or directory".to_owned()));
     }
 }

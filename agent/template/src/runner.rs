@@ -17,71 +17,71 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant as TokioInstant;
 
-use super::by_plugin::{Made, PluginRenderer, PluginTemplate, render};
-use super::follow::{Ask, News, Task, Terms, follow};
-use super::machine::Machine;
+use super::host::SystemHost;
 use super::output::Output;
+use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
 use super::product::Product;
 use super::program::{Supervised, Variables};
 use super::settings::{Settings, TemplateSettings};
+use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
 
 /// How much may be learned before it is taken in.
-const NEWS_MAX: usize = 1_024;
+const UPDATES_MAX: usize = 1_024;
 
-/// Why a session is over.
+/// Why a runner stopped.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// Everything that was to be done is done.
+pub enum Exit {
+    /// All templates were rendered once, or only parsed.
     Done,
-    /// It was told to stop.
+    /// A stop was requested.
     Stopped,
-    /// The supervised program ended, with this code.
-    ProgramEnded(u8),
-    /// Something went wrong that ends everything.
+    /// The supervised process exited with this code.
+    ChildExited(u8),
+    /// A fatal error occurred.
     Failed(String),
 }
 
-/// What a session is told from outside.
+/// A request to a running [`Runner`].
 #[derive(Debug)]
-pub enum Order {
-    /// Ends it, with the program that it supervises.
+pub enum Control {
+    /// Stops the runner and its supervised process.
     Stop,
-    /// Goes on to the program.
+    /// Forwards a signal to the supervised process, or stops the runner if there is none.
     Signal(Signal),
 }
 
-/// Takes messages.
+/// Receives log messages.
 pub type Report = Arc<dyn Fn(Level, &str) + Send + Sync>;
 
-/// The plugins that may render, and who they are told renders.
+/// Renderer plugins, and the agent identity that they receive.
 pub struct Renderers {
     /// The plugins.
     pub plugins: Arc<dyn PluginRenderer>,
     /// The agent's node.
     pub node: String,
-    /// Its data centre.
+    /// The agent's datacenter.
     pub datacenter: String,
 }
 
-/// Templates that are rendered together.
-pub struct Session {
-    /// What is configured.
+/// Renders a set of templates.
+pub struct Runner {
+    /// The configuration.
     pub settings: Arc<Settings>,
     /// Prints what would be written, and runs nothing.
     pub is_dry: bool,
-    /// Whoever asks for what templates read.
-    pub ask: Arc<dyn Ask>,
-    /// What functions ask.
-    pub machine: Machine,
-    /// Variables for programs.
+    /// The source of catalog and KV data.
+    pub data: Arc<dyn DataSource>,
+    /// The host that template functions access.
+    pub host: SystemHost,
+    /// Additional environment variables for commands.
     pub variables: Variables,
     /// Where messages go.
     pub report: Report,
     /// Plugins, within an agent.
     pub renderers: Option<Renderers>,
-    /// Where it is told how each template does, within an agent.
+    /// The status of each template, within an agent.
     pub states: Option<Arc<TemplateStates>>,
-    /// Who is told when all files are there, outside an agent.
+    /// Notified once all files are written, outside an agent.
     pub manager: Option<ServiceManager>,
 }
 
@@ -101,23 +101,23 @@ struct Followed {
     /// As in [`Prepared`].
     places: Vec<usize>,
     tasks: BTreeMap<Arc<Dependency>, Task>,
-    terms: Arc<Terms>,
-    tell: mpsc::Sender<News>,
+    options: Arc<QueryOptions>,
+    tx: mpsc::Sender<Update>,
     begun: TokioInstant,
 }
 
-impl Session {
-    /// Renders until everything is done, or it is told to stop.
-    pub async fn run(&self, orders: &mut mpsc::Receiver<Order>) -> Ended {
+impl Runner {
+    /// Renders until it is finished or stopped.
+    pub async fn run(&self, controls: &mut mpsc::Receiver<Control>) -> Exit {
         let settings = Arc::clone(&self.settings);
         let identity = self.renderers.as_ref().map(|renderers| (renderers.node.clone(), renderers.datacenter.clone()));
         let prepared = spawn_blocking(move || prepare(&settings, identity)).await;
         let prepared = match prepared.map_err(|error| error.to_string()).and_then(|prepared| prepared) {
             Ok(prepared) => prepared,
-            Err(reason) => return Ended::Failed(reason),
+            Err(reason) => return Exit::Failed(reason),
         };
         if self.settings.parse_only {
-            return Ended::Done;
+            return Exit::Done;
         }
         if let Some(states) = &self.states {
             let state = |template: &TemplateSettings| TemplateState {
@@ -128,9 +128,9 @@ impl Session {
             states.replace(self.settings.templates.iter().map(state).collect());
         }
         let mut program = None;
-        let ended = self.follow_all(prepared, &mut program, orders).await.unwrap_or_else(Ended::Failed);
+        let ended = self.follow_all(prepared, &mut program, controls).await.unwrap_or_else(Exit::Failed);
         if let Some(program) = &mut program
-            && !matches!(ended, Ended::ProgramEnded(_))
+            && !matches!(ended, Exit::ChildExited(_))
         {
             program.end().await;
         }
@@ -141,13 +141,13 @@ impl Session {
         &self,
         prepared: Prepared,
         program: &mut Option<Supervised>,
-        orders: &mut mpsc::Receiver<Order>,
-    ) -> Result<Ended, String> {
+        controls: &mut mpsc::Receiver<Control>,
+    ) -> Result<Exit, String> {
         let mut output = Output::new(self).await?;
         for (place, reason) in &prepared.unusable {
             output.failed(*place, reason.clone())?;
         }
-        let ended = self.render_all(prepared, &mut output, program, orders).await;
+        let ended = self.render_all(prepared, &mut output, program, controls).await;
         output.stop().await;
         ended
     }
@@ -157,16 +157,16 @@ impl Session {
         prepared: Prepared,
         output: &mut Output<'_>,
         program: &mut Option<Supervised>,
-        orders: &mut mpsc::Receiver<Order>,
-    ) -> Result<Ended, String> {
-        let (tell, mut news) = mpsc::channel(NEWS_MAX);
-        let (tell_made, mut made) = mpsc::channel(NEWS_MAX);
+        controls: &mut mpsc::Receiver<Control>,
+    ) -> Result<Exit, String> {
+        let (tx, mut updates) = mpsc::channel(UPDATES_MAX);
+        let (results_tx, mut made) = mpsc::channel(UPDATES_MAX);
         let settings = &self.settings;
-        let terms = Terms::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
-        let _plugin_tasks = self.start_plugins(prepared.by_plugin, &terms, &tell_made);
+        let options = QueryOptions::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
+        let _plugin_tasks = self.start_plugins(prepared.by_plugin, &options, &results_tx);
         let (renderer, places) = (prepared.renderer, prepared.places);
         let mut followed =
-            Followed { renderer, places, tasks: BTreeMap::new(), terms, tell, begun: TokioInstant::now() };
+            Followed { renderer, places, tasks: BTreeMap::new(), options, tx, begun: TokioInstant::now() };
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
         loop {
             let mut products = self.step(&mut followed, output).await?;
@@ -185,15 +185,15 @@ impl Session {
             let due = followed.renderer.next_step().map(|at| followed.begun + at.since_start());
             let mut next = tokio::select! {
                 biased;
-                order = orders.recv() => match order {
-                    Some(Order::Signal(signal)) if program.is_some() => {
+                order = controls.recv() => match order {
+                    Some(Control::Signal(signal)) if program.is_some() => {
                         program.iter().for_each(|program| program.signal(signal));
                         continue;
                     }
-                    Some(Order::Signal(_) | Order::Stop) | None => return Ok(Ended::Stopped),
+                    Some(Control::Signal(_) | Control::Stop) | None => return Ok(Exit::Stopped),
                 },
-                code = ended(program) => return Ok(Ended::ProgramEnded(code)),
-                first = news.recv() => first,
+                code = ended(program) => return Ok(Exit::ChildExited(code)),
+                first = updates.recv() => first,
                 Some((place, made)) = made.recv() => {
                     let mut products = Vec::new();
                     self.add_made(place, made, &mut products, output)?;
@@ -208,7 +208,7 @@ impl Session {
             };
             while let Some(told) = next {
                 self.take_in(&mut followed.renderer, told)?;
-                next = news.try_recv().ok();
+                next = updates.try_recv().ok();
             }
         }
     }
@@ -216,10 +216,10 @@ impl Session {
     /// Runs the templates that have to be, and follows what they read now. Returns what they have made.
     async fn step(&self, followed: &mut Followed, output: &Output<'_>) -> Result<Vec<(usize, Product)>, String> {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
-        let (machine, now) = (self.machine.clone(), Instant::from_start(followed.begun.elapsed()));
+        let (host, now) = (self.host.clone(), Instant::from_start(followed.begun.elapsed()));
         // Templates may run programs and take a while.
         let stepped = spawn_blocking(move || {
-            let step = renderer.step(now, &machine);
+            let step = renderer.step(now, &host);
             (renderer, step)
         });
         let step;
@@ -228,8 +228,8 @@ impl Session {
             followed.tasks.remove(gone);
         }
         for new in step.watch {
-            let (ask, terms) = (Arc::clone(&self.ask), Arc::clone(&followed.terms));
-            let task = tokio::spawn(follow(ask, Arc::clone(&new), terms, followed.tell.clone()));
+            let (data, options) = (Arc::clone(&self.data), Arc::clone(&followed.options));
+            let task = tokio::spawn(follow(data, Arc::clone(&new), options, followed.tx.clone()));
             followed.tasks.insert(new, Task(task.abort_handle()));
         }
         let places = &followed.places;
@@ -247,7 +247,7 @@ impl Session {
     }
 
     /// Starts the program once all files are there, and tells it when they have changed. Returns why the session is over, if it is.
-    async fn tell_program(&self, program: &mut Option<Supervised>, is_changed: bool) -> Result<Option<Ended>, String> {
+    async fn tell_program(&self, program: &mut Option<Supervised>, is_changed: bool) -> Result<Option<Exit>, String> {
         if let Some(exec) = self.settings.exec.as_ref().filter(|_| program.is_none() && !self.is_dry) {
             *program = Some(Supervised::start(exec, &self.variables)?);
         } else if let Some(program) = program.as_mut().filter(|_| is_changed) {
@@ -255,8 +255,8 @@ impl Session {
         }
         Ok(match program {
             _ if !self.settings.once => None,
-            Some(program) => Some(Ended::ProgramEnded(program.ended().await)),
-            None => Some(Ended::Done),
+            Some(program) => Some(Exit::ChildExited(program.ended().await)),
+            None => Some(Exit::Done),
         })
     }
 
@@ -264,13 +264,13 @@ impl Session {
     fn start_plugins(
         &self,
         templates: Vec<PluginTemplate>,
-        terms: &Arc<Terms>,
-        tell: &mpsc::Sender<(usize, Made)>,
+        options: &Arc<QueryOptions>,
+        tx: &mpsc::Sender<(usize, PluginResult)>,
     ) -> Vec<Task> {
         let Some(renderers) = &self.renderers else { return Vec::new() };
         let start = |template| {
-            let (plugins, ask) = (Arc::clone(&renderers.plugins), Arc::clone(&self.ask));
-            Task(tokio::spawn(render(template, plugins, ask, Arc::clone(terms), tell.clone())).abort_handle())
+            let (plugins, data) = (Arc::clone(&renderers.plugins), Arc::clone(&self.data));
+            Task(tokio::spawn(render(template, plugins, data, Arc::clone(options), tx.clone())).abort_handle())
         };
         templates.into_iter().map(start).collect()
     }
@@ -282,7 +282,7 @@ impl Session {
     fn add_made(
         &self,
         place: usize,
-        made: Made,
+        made: PluginResult,
         products: &mut Vec<(usize, Product)>,
         output: &Output<'_>,
     ) -> Result<(), String> {
@@ -294,18 +294,18 @@ impl Session {
         Ok(())
     }
 
-    fn take_in(&self, renderer: &mut Renderer, news: News) -> Result<(), String> {
-        match news {
-            News::Known(dependency, value) => renderer.learn(&dependency, value),
-            News::Failed(dependency, reason, _)
+    fn take_in(&self, renderer: &mut Renderer, updates: Update) -> Result<(), String> {
+        match updates {
+            Update::Known(dependency, value) => renderer.learn(&dependency, value),
+            Update::Failed(dependency, reason, _)
                 if self.settings.once && matches!(*dependency, Dependency::File { .. }) =>
             {
                 return Err(format!("{dependency}: {reason}"));
             }
-            News::Failed(dependency, reason, wait) => {
+            Update::Failed(dependency, reason, wait) => {
                 (self.report)(Level::Warn, &format!("{dependency}: {reason} (retrying in {wait:?})"));
             }
-            News::GivenUp(dependency, reason) => return Err(format!("{dependency}: {reason}")),
+            Update::RetriesExhausted(dependency, reason) => return Err(format!("{dependency}: {reason}")),
         }
         Ok(())
     }

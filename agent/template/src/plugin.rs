@@ -11,7 +11,7 @@ use agent_render::dependency::Instances;
 use agent_runtime::env::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
-use super::follow::{Ask, News, Task, Terms, follow};
+use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
 
 /// A template that a plugin renders.
 pub struct PluginTemplate {
@@ -19,14 +19,14 @@ pub struct PluginTemplate {
     pub place: usize,
     /// The plugin.
     pub plugin: String,
-    /// What log lines call it.
+    /// Its name in the log.
     pub subject: String,
-    /// What the plugin is told.
+    /// The input of the plugin.
     pub request: RenderRequest,
 }
 
-/// What became of a run.
-pub type Made = Result<Vec<File>, String>;
+/// The files that a plugin rendered, or its error.
+pub type PluginResult = Result<Vec<File>, String>;
 
 /// Runs renderer plugins.
 pub trait PluginRenderer: Send + Sync {
@@ -34,18 +34,18 @@ pub trait PluginRenderer: Send + Sync {
     fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>>;
 
     /// Runs the plugin once. Returns its result and the data that it read.
-    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (Made, Vec<Read>)>;
+    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<Read>)>;
 }
 
 /// Renders, and tells what came of it, until nobody listens.
 pub async fn render(
     template: PluginTemplate,
     plugins: Arc<dyn PluginRenderer>,
-    ask: Arc<dyn Ask>,
-    terms: Arc<Terms>,
-    tell: mpsc::Sender<(usize, Made)>,
+    data: Arc<dyn DataSource>,
+    options: Arc<QueryOptions>,
+    tx: mpsc::Sender<(usize, PluginResult)>,
 ) {
-    let (tell_news, mut news) = mpsc::channel(64);
+    let (updates_tx, mut updates) = mpsc::channel(64);
     let mut tasks: BTreeMap<Arc<Dependency>, Task> = BTreeMap::new();
     // What is followed already: a change of it is heard of.
     let mut known: BTreeSet<Arc<Dependency>> = BTreeSet::new();
@@ -56,11 +56,12 @@ pub async fn render(
         tasks.retain(|followed, _| reads.contains(followed));
         known.retain(|followed| reads.contains(followed));
         for new in reads.iter().filter(|read| !tasks.contains_key(*read)).cloned().collect::<Vec<_>>() {
-            let task = tokio::spawn(follow(Arc::clone(&ask), Arc::clone(&new), Arc::clone(&terms), tell_news.clone()));
+            let task =
+                tokio::spawn(follow(Arc::clone(&data), Arc::clone(&new), Arc::clone(&options), updates_tx.clone()));
             tasks.insert(new, Task(task.abort_handle()));
         }
         // What changed between the run and now is only seen by another run: the result counts once all is followed.
-        if reads.is_subset(&known) && tell.send((template.place, made)).await.is_err() {
+        if reads.is_subset(&known) && tx.send((template.place, made)).await.is_err() {
             return;
         }
         let swapped = async {
@@ -76,11 +77,11 @@ pub async fn render(
         };
         let changed = async {
             loop {
-                if let Some(News::Known(dependency, _)) = news.recv().await {
+                if let Some(Update::Known(dependency, _)) = updates.recv().await {
                     known.insert(dependency);
                 }
-                while let Ok(told) = news.try_recv() {
-                    if let News::Known(dependency, _) = told {
+                while let Ok(told) = updates.try_recv() {
+                    if let Update::Known(dependency, _) = told {
                         known.insert(dependency);
                     }
                 }

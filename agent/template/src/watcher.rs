@@ -21,21 +21,21 @@ use tokio::task::AbortHandle;
 use super::consul::Retry;
 use super::files::within;
 
-/// How often to ask where a question can't wait for a change.
-const ASK_AGAIN: Duration = Duration::from_secs(15);
+/// The polling interval for endpoints that do not support blocking.
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// How often to look at a file where the kernel tells nothing.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// The polling interval for files that inotify cannot watch.
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The largest file that a template reads, in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Whoever can ask what templates read.
-pub trait Ask: Send + Sync {
+/// The source of the data that templates read.
+pub trait DataSource: Send + Sync {
     /// The client for queries.
     fn client(&self) -> Client;
 
-    /// Waits for changes of a dependency, where that takes no question. Tells one too often rather than one too few.
+    /// Change notifications that replace a blocking query, if available. Spurious notifications are allowed.
     fn changes(&self, _: &Dependency) -> Option<Watch> {
         None
     }
@@ -46,7 +46,7 @@ pub trait Ask: Send + Sync {
     }
 }
 
-impl Ask for Client {
+impl DataSource for Client {
     fn client(&self) -> Client {
         self.clone()
     }
@@ -61,72 +61,78 @@ impl Drop for Task {
     }
 }
 
-/// How many ask at a time where answers come at once: thousands begin together when an agent starts.
-const ASKING_MAX: usize = 64;
+/// The limit on concurrent non-blocking queries. Thousands of watchers start together with the agent.
+const QUERIES_MAX: usize = 64;
 
-/// How questions are asked.
+/// The options that all watchers of a runner share.
 #[derive(Debug)]
-pub struct Terms {
-    /// How long one waits for a change.
+pub struct QueryOptions {
+    /// The wait time of blocking queries.
     pub wait: Duration,
-    /// How old an answer may be for any server to give it.
+    /// The acceptable lag of a stale response; zero disables stale reads.
     pub max_stale: Duration,
-    /// How often one that failed is asked again.
+    /// The retry policy.
     pub retry: Retry,
     turns: Semaphore,
 }
 
-impl Terms {
-    /// These terms, for any number of followers.
-    pub fn new(wait: Duration, max_stale: Duration, retry: Retry) -> Arc<Terms> {
-        Arc::new(Terms { wait, max_stale, retry, turns: Semaphore::new(ASKING_MAX) })
+impl QueryOptions {
+    /// Creates shared options.
+    pub fn new(wait: Duration, max_stale: Duration, retry: Retry) -> Arc<QueryOptions> {
+        Arc::new(QueryOptions { wait, max_stale, retry, turns: Semaphore::new(QUERIES_MAX) })
     }
 }
 
-/// What a task tells.
+/// A report from a watcher.
 #[derive(Debug)]
-pub enum News {
+pub enum Update {
     /// A value, new or changed.
     Known(Arc<Dependency>, Value),
-    /// It could not be had. It is tried again after a while.
+    /// The query failed and is retried after this delay.
     Failed(Arc<Dependency>, String, Duration),
-    /// It could not be had, and is not tried again.
-    GivenUp(Arc<Dependency>, String),
+    /// The query failed and is not retried.
+    RetriesExhausted(Arc<Dependency>, String),
 }
 
-/// Tells what a dependency is, and each change. Ends when nobody listens or it is given up.
+/// Reports the value of a dependency and each change, until the receiver closes or the retries are exhausted.
 ///
 /// Thousands of these wait at a time: what is only needed while asking is in a box, and gone while waiting.
-pub async fn follow(ask: Arc<dyn Ask>, dependency: Arc<Dependency>, terms: Arc<Terms>, news: mpsc::Sender<News>) {
+pub async fn follow(
+    data: Arc<dyn DataSource>,
+    dependency: Arc<Dependency>,
+    options: Arc<QueryOptions>,
+    updates: mpsc::Sender<Update>,
+) {
     loop {
         tokio::select! {
             biased;
-            () = ask.token_changed() => {}
-            () = follow_with_token(Arc::clone(&ask), Arc::clone(&dependency), Arc::clone(&terms), &news) => return,
+            () = data.token_changed() => {}
+            () = follow_with_token(Arc::clone(&data), Arc::clone(&dependency), Arc::clone(&options), &updates) => return,
         }
     }
 }
 
 async fn follow_with_token(
-    ask: Arc<dyn Ask>,
+    data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
-    terms: Arc<Terms>,
-    news: &mpsc::Sender<News>,
+    options: Arc<QueryOptions>,
+    updates: &mpsc::Sender<Update>,
 ) {
     // Before the first answer, so that no change falls in between.
-    let changes = ask.changes(&dependency);
-    let turns = Arc::clone(&terms);
-    let mut follower = Follower { ask, dependency, terms, failures: 0, index: None, changes, query: None, watch: None };
+    let changes = data.changes(&dependency);
+    let turns = Arc::clone(&options);
+    let mut watcher =
+        Watcher { data, dependency, options, failures: 0, index: None, changes, query: None, watch: None };
     loop {
-        if let (Some(changes), Some(_)) = (&mut follower.changes, follower.index) {
+        if let (Some(changes), Some(_)) = (&mut watcher.changes, watcher.index) {
             changes.await;
         }
         // What waits for the answer to change must not keep others from asking.
-        let turn = match follower.changes {
+        let turn = match watcher.changes {
             Some(_) => turns.turns.acquire().await.ok(),
             None => None,
         };
-        let goes_on = Box::pin(follower.turn(news)).await;
+        let goes_on = Box::pin(watcher.turn(updates)).await;
         drop(turn);
         if !goes_on {
             return;
@@ -134,10 +140,10 @@ async fn follow_with_token(
     }
 }
 
-struct Follower {
-    ask: Arc<dyn Ask>,
+struct Watcher {
+    data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
-    terms: Arc<Terms>,
+    options: Arc<QueryOptions>,
     /// How often it could not be had, in a row.
     failures: u64,
     /// That of the last answer; nothing before the first.
@@ -150,30 +156,30 @@ struct Follower {
     watch: Option<Box<FileWatch>>,
 }
 
-impl Follower {
+impl Watcher {
     /// Asks once, and tells what came of it. Returns whether to go on.
-    async fn turn(&mut self, news: &mpsc::Sender<News>) -> bool {
+    async fn turn(&mut self, updates: &mpsc::Sender<Update>) -> bool {
         let reason = match self.next().await {
             Ok(value) => {
                 self.failures = 0;
                 let Some(value) = value else { return true };
-                return news.send(News::Known(Arc::clone(&self.dependency), value)).await.is_ok();
+                return updates.send(Update::Known(Arc::clone(&self.dependency), value)).await.is_ok();
             }
             Err(reason) => reason,
         };
         self.failures += 1;
         // A file may appear at any time; looking costs nothing.
         let wait = match *self.dependency {
-            Dependency::File { .. } => Some(LOOK_AGAIN),
-            _ => self.terms.retry.wait(self.failures),
+            Dependency::File { .. } => Some(FILE_POLL_INTERVAL),
+            _ => self.options.retry.wait(self.failures),
         };
         let dependency = Arc::clone(&self.dependency);
         let Some(wait) = wait else {
             // Whoever listens no more needs not know.
-            let _ = news.send(News::GivenUp(dependency, reason)).await;
+            let _ = updates.send(Update::RetriesExhausted(dependency, reason)).await;
             return false;
         };
-        let is_heard = news.send(News::Failed(dependency, reason, wait)).await.is_ok();
+        let is_heard = updates.send(Update::Failed(dependency, reason, wait)).await.is_ok();
         if is_heard {
             tokio::time::sleep(wait).await;
             // Asked from the beginning: whoever tells of changes is not waited for after a failure.
@@ -202,9 +208,10 @@ impl Follower {
         if let Some(query) = &mut self.query {
             return Ok(Some(query.next().await?.value));
         }
-        let request = request(&self.ask.client(), &self.dependency).await?.max_stale(self.terms.max_stale);
+        let request = request(&self.data.client(), &self.dependency).await?.max_stale(self.options.max_stale);
         if self.changes.is_none() {
-            let query = self.query.insert(Box::new(request.watch().wait(self.terms.wait).poll_interval(ASK_AGAIN)));
+            let query =
+                self.query.insert(Box::new(request.watch().wait(self.options.wait).poll_interval(POLL_INTERVAL)));
             return Ok(Some(query.next().await?.value));
         }
         let response = request.send().await?;
@@ -215,7 +222,7 @@ impl Follower {
     /// Removes the datacenters that do not respond.
     async fn reachable(&self, all: Value) -> Value {
         let Value::List(names) = &all else { return all };
-        let (client, mut found) = (self.ask.client(), Vec::new());
+        let (client, mut found) = (self.data.client(), Vec::new());
         for name in names.iter() {
             let Value::Text(text) = name else { continue };
             if client.catalog().services().datacenter(&text.chars()).consistent().await.is_ok() {
@@ -229,10 +236,10 @@ impl Follower {
     async fn next_file(&mut self, path: String, sandbox: String) -> Result<Value, String> {
         if let Some(watch) = self.watch.take() {
             if watch.changed().await.is_err() {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(FILE_POLL_INTERVAL).await;
             }
         } else if self.index.is_some() {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(FILE_POLL_INTERVAL).await;
         }
         // Watched before it is read, so that no change falls in between.
         self.watch = FileWatch::new(Path::new(&path)).ok().map(Box::new);

@@ -7,14 +7,14 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::error;
 
-use super::{Answer, LocalError};
+use super::{LocalError, ReplySender};
 use crate::persist::Persist;
 
 /// How many steps may wait for the disk before the loop does.
 const JOBS_MAX: usize = 256;
 
 /// One change of what is kept.
-pub(super) enum Kept {
+pub(super) enum Change {
     Store(Record),
     ForgetService(ServiceId),
     ForgetCheck(CheckId),
@@ -22,21 +22,21 @@ pub(super) enum Kept {
 
 /// The changes of one step and who waits for them.
 struct Job {
-    changes: Vec<Kept>,
-    answer: Option<Answer>,
+    changes: Vec<Change>,
+    answer: Option<ReplySender>,
     result: Result<(), LocalError>,
 }
 
 /// The one writer of the agent's records.
-pub(super) struct Keeper {
+pub(super) struct StateWriter {
     /// `None` when nothing is kept.
     worker: Option<(mpsc::Sender<Job>, JoinHandle<()>)>,
 }
 
-impl Keeper {
+impl StateWriter {
     /// Loads what was kept and starts the writer.
     pub(super) async fn start(persist: Option<Persist>, env: Env) -> (Self, Persisted) {
-        let Some(persist) = persist else { return (Keeper { worker: None }, Persisted::default()) };
+        let Some(persist) = persist else { return (StateWriter { worker: None }, Persisted::default()) };
         let now_ms = env.clock.wall_ms();
         let loading = persist.clone();
         let persisted = spawn_blocking(move || loading.load(now_ms)).await.unwrap_or_else(|panic| {
@@ -45,11 +45,16 @@ impl Keeper {
         });
         let (jobs, incoming) = mpsc::channel(JOBS_MAX);
         let worker = tokio::spawn(work(persist, env, incoming));
-        (Keeper { worker: Some((jobs, worker)) }, persisted)
+        (StateWriter { worker: Some((jobs, worker)) }, persisted)
     }
 
     /// Makes the changes of one step, then answers.
-    pub(super) async fn keep(&mut self, changes: Vec<Kept>, answer: Option<Answer>, result: Result<(), LocalError>) {
+    pub(super) async fn write(
+        &mut self,
+        changes: Vec<Change>,
+        answer: Option<ReplySender>,
+        result: Result<(), LocalError>,
+    ) {
         let job = Job { changes, answer, result };
         match &self.worker {
             Some((jobs, _)) if !job.changes.is_empty() => {
@@ -71,13 +76,13 @@ impl Keeper {
 }
 
 impl Job {
-    fn finish(self, kept: Result<(), String>) {
-        if let Err(why) = &kept {
+    fn finish(self, written: Result<(), String>) {
+        if let Err(why) = &written {
             error!("could not persist a service or check: {why}");
         }
         if let Some(answer) = self.answer {
             // Whoever asked may have gone.
-            let _ = answer.send(self.result.and(kept.map_err(LocalError::NotPersisted)));
+            let _ = answer.send(self.result.and(written.map_err(LocalError::NotPersisted)));
         }
     }
 }
@@ -86,20 +91,20 @@ async fn work(persist: Persist, env: Env, mut incoming: mpsc::Receiver<Job>) {
     while let Some(mut job) = incoming.recv().await {
         let changes = std::mem::take(&mut job.changes);
         let (persist, now_ms) = (persist.clone(), env.clock.wall_ms());
-        let kept = spawn_blocking(move || {
+        let written = spawn_blocking(move || {
             // One that fails must not keep the others from being tried.
             let results: Vec<_> = changes.iter().map(|change| apply(&persist, change, now_ms)).collect();
             results.into_iter().collect::<Result<(), String>>()
         });
-        job.finish(kept.await.unwrap_or_else(|panic| Err(panic.to_string())));
+        job.finish(written.await.unwrap_or_else(|panic| Err(panic.to_string())));
     }
 }
 
-fn apply(persist: &Persist, change: &Kept, now_ms: u64) -> Result<(), String> {
+fn apply(persist: &Persist, change: &Change, now_ms: u64) -> Result<(), String> {
     let applied = match change {
-        Kept::Store(record) => persist.store(record, now_ms),
-        Kept::ForgetService(id) => persist.forget_service(id),
-        Kept::ForgetCheck(id) => persist.forget_check(id),
+        Change::Store(record) => persist.store(record, now_ms),
+        Change::ForgetService(id) => persist.forget_service(id),
+        Change::ForgetCheck(id) => persist.forget_check(id),
     };
     applied.map_err(|error| error.to_string())
 }
