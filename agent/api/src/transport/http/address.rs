@@ -88,6 +88,6 @@ mod tests {
         ] {
             assert_eq!(Address::parse(text, false).unwrap().url_root(), root);
         }
-        assert_eq!(Address::parse("ftp://h", false).unwrap_err(), "Unknown protocol scheme: ftp");
+        assert_eq!(Address::parse("ftp://h", false).unwrap_err().to_string(), "Unknown protocol scheme: ftp");
     }
 }
