@@ -40,10 +40,7 @@ fn event(run: &mut Invocation) -> Result<(), Failure> {
     }
     for what in ["node", "service", "tag"] {
         let pattern = flag(what);
-        regex::Regex::new(&go::pattern(&pattern)).map_err(|error| {
-            let text = error.to_string();
-            let last = text.lines().last().unwrap_or_default();
-            let reason = last.strip_prefix("error: ").unwrap_or(last);
+        go::regex(&pattern).map_err(|reason| {
             Failure::new(format!("Failed to compile {what} filter regexp: error parsing regexp: {reason}: `{pattern}`"))
         })?;
     }

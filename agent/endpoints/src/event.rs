@@ -12,7 +12,6 @@ use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use regex::Regex;
 use serde::Serialize;
 
 use super::read::parse_wait;
@@ -88,10 +87,7 @@ fn check_filters(fired: &Fired) -> Result<(), ApiError> {
     }
     let filters = [("node", &fired.node_filter), ("service", &fired.service_filter), ("tag", &fired.tag_filter)];
     for (what, filter) in filters {
-        Regex::new(&go::pattern(filter)).map_err(|error| {
-            let text = error.to_string();
-            let last = text.lines().last().unwrap_or_default();
-            let reason = last.strip_prefix("error: ").unwrap_or(last);
+        go::regex(filter).map_err(|reason| {
             ApiError::internal(format!("Invalid {what} filter: error parsing regexp: {reason}: `{filter}`"))
         })?;
     }

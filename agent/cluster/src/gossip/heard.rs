@@ -10,7 +10,6 @@ use agent_compat::go;
 use agent_core::gossip::user_event::RECENT_MAX;
 use agent_core::gossip::{Fired, UserEvent};
 use agent_core::local::LocalView;
-use regex::Regex;
 
 /// The latest events that concern this agent.
 #[derive(Clone, Debug, Default)]
@@ -60,7 +59,7 @@ impl Interest {
         if service_filter.is_empty() {
             return true;
         }
-        let (Ok(service), Ok(tag)) = (compile(service_filter), compile(tag_filter)) else { return false };
+        let (Ok(service), Ok(tag)) = (go::regex(service_filter), go::regex(tag_filter)) else { return false };
         let view = (self.local)();
         view.services.values().any(|local| {
             let is_tagged = tag_filter.is_empty() || local.service.tags.iter().any(|text| tag.is_match(text));
@@ -70,11 +69,7 @@ impl Interest {
 }
 
 fn matches(pattern: &str, text: &str) -> bool {
-    compile(pattern).is_ok_and(|pattern| pattern.is_match(text))
-}
-
-fn compile(written: &str) -> Result<Regex, regex::Error> {
-    Regex::new(&go::pattern(written))
+    go::regex(pattern).is_ok_and(|pattern| pattern.is_match(text))
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ pub use io_error::io_error;
 pub use json_error::{json_error, json_field_error, json_kind, json_type_error};
 pub use number::{Fault, atoi, int_literal, parse_uint, strconv_error, uint_literal};
 pub use path::{clean_path, join_path};
-pub use pattern::pattern;
+pub use pattern::{RegexCompiler, RegexError, regex};
 pub use quote::{quote, unquote, unquote_bytes};
 pub use time_layout::{format_time, parse_time};
 pub use time_parse::parse_time_by;

@@ -1,180 +1,195 @@
-//! Regular expressions as Go reads them, written for Rust's `regex`.
+//! Compiles regular expressions with Go's semantics.
 //!
-//! In Go `\d`, `\w`, `\s` and `\b` know ASCII alone, as here. Case is ignored by the cases of each letter that stand in the pattern,
-//! which spares the library 100 kB of Unicode tables. Patterns that can't be read stay as they are: the library says what is wrong.
+//! In Go, `\d`, `\w`, `\s` and `\b` are ASCII-only, so they are rewritten before `regex` compiles the pattern.
+//!
+//! `regex` expands and case-folds character classes before it applies its size limit. Folding visits every code point,
+//! so a short untrusted pattern could take seconds. The rewrite therefore also estimates and bounds that work.
 
-use regex_syntax::ast::parse::Parser;
+use std::convert::Infallible;
+
+use regex::{Regex, RegexBuilder};
+use regex_syntax::ast::parse::ParserBuilder;
 use regex_syntax::ast::{
-    AssertionKind, Ast, ClassAsciiKind, ClassPerl, ClassPerlKind, ClassSet, ClassSetItem, Flag, Flags, FlagsItemKind,
-    GroupKind, Span,
+    self, AssertionKind, Ast, ClassPerl, ClassPerlKind, ClassSetBinaryOp, ClassSetItem, ClassUnicode, ClassUnicodeKind,
+    Flag, Flags, Span, Visitor,
 };
 
-/// The longest pattern that is rewritten: one that ignores case can grow many times over.
-const BYTES_MAX: usize = 16 << 10;
+/// The cost of case-folding all of Unicode, in code points.
+const FULL_FOLD_COST: u64 = char::MAX as u64;
 
-/// Longest range of letters beyond ASCII whose other cases are looked up.
-const RANGE_MAX: usize = 2_000;
+/// The total cost that one [`RegexCompiler`] accepts.
+const COST_MAX: u64 = 32 * FULL_FOLD_COST;
 
-/// The pattern that matches here what `written` matches in Go.
-pub fn pattern(written: &str) -> String {
-    if written.len() > BYTES_MAX {
-        return written.to_owned();
-    }
-    let Ok(ast) = Parser::new().parse(written) else { return written.to_owned() };
-    let mut rewriter = Rewriter { written, copied: 0, text: String::new(), any_case: false };
-    rewriter.rewrite(&ast);
-    rewriter.text + &written[rewriter.copied..]
+/// The cost of expanding a Unicode class, which takes several kilobytes.
+const UNICODE_CLASS_COST: u64 = COST_MAX / 1024;
+
+/// The default limits of the `regex` crate.
+const DEFAULT_BYTES_MAX: usize = 10 << 20;
+const DEFAULT_DEPTH_MAX: u32 = 250;
+
+/// The reason why a pattern was rejected, in one line.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct RegexError(String);
+
+/// Compiles one pattern with the default limits.
+///
+/// # Errors
+/// The pattern is invalid or exceeds a limit.
+pub fn regex(pattern: &str) -> Result<Regex, RegexError> {
+    RegexCompiler::new(DEFAULT_BYTES_MAX).compile(pattern)
 }
 
-/// Copies a pattern and replaces parts of it on the way.
+/// Compiles the patterns of one input, such as a filter. They share one budget for character classes.
+#[derive(Debug)]
+pub struct RegexCompiler {
+    bytes_max: usize,
+    depth_max: u32,
+    cost: u64,
+}
+
+impl RegexCompiler {
+    /// Limits each compiled pattern to `bytes_max`.
+    pub fn new(bytes_max: usize) -> Self {
+        RegexCompiler { bytes_max, depth_max: DEFAULT_DEPTH_MAX, cost: 0 }
+    }
+
+    /// Limits the nesting depth of each pattern.
+    #[must_use]
+    pub fn with_depth_max(self, depth_max: u32) -> Self {
+        RegexCompiler { depth_max, ..self }
+    }
+
+    /// Compiles a pattern.
+    ///
+    /// # Errors
+    /// The pattern is invalid or exceeds a limit.
+    pub fn compile(&mut self, pattern: &str) -> Result<Regex, RegexError> {
+        let parsed = ParserBuilder::new().nest_limit(self.depth_max).build().parse(pattern);
+        let parsed = parsed.map_err(|error| RegexError(error.kind().to_string()))?;
+        let Ok((rewritten, cost)) = ast::visit(&parsed, Rewriter { pattern, ..Rewriter::default() });
+        self.cost = self.cost.saturating_add(cost);
+        if self.cost > COST_MAX {
+            return Err(RegexError("too many large character classes".to_owned()));
+        }
+        RegexBuilder::new(&rewritten).size_limit(self.bytes_max).nest_limit(self.depth_max).build().map_err(|error| {
+            // The preceding lines quote the rewritten pattern.
+            RegexError(error.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned())
+        })
+    }
+}
+
+/// Translates a pattern and estimates its cost.
+#[derive(Default)]
 struct Rewriter<'a> {
-    written: &'a str,
-    /// What is copied or replaced: all before this place.
+    pattern: &'a str,
+    /// The length of the prefix of `pattern` that `output` covers.
     copied: usize,
-    text: String,
-    /// Whether `(?i)` holds here.
-    any_case: bool,
+    output: String,
+    /// Whether `(?i)` has occurred. Its scope is ignored, which only overestimates the cost.
+    folds_case: bool,
+    /// The number of enclosing nested classes and set operations. Each folds its contents again.
+    class_depth: u64,
+    cost: u64,
 }
 
 impl Rewriter<'_> {
-    fn replace(&mut self, span: Span, by: &str) {
-        self.text.push_str(&self.written[self.copied..span.start.offset]);
-        self.text.push_str(by);
+    fn replace(&mut self, span: Span, replacement: &str) {
+        self.output.push_str(&self.pattern[self.copied..span.start.offset]);
+        self.output.push_str(replacement);
         self.copied = span.end.offset;
     }
 
-    fn text_of(&self, span: Span) -> &str {
-        &self.written[span.start.offset..span.end.offset]
+    fn flags(&mut self, flags: Option<&Flags>) {
+        self.folds_case |= flags.and_then(|flags| flags.flag_state(Flag::CaseInsensitive)) == Some(true);
     }
 
-    fn rewrite(&mut self, ast: &Ast) {
+    fn charge_folding(&mut self, code_points: u64) {
+        if self.folds_case {
+            self.cost = self.cost.saturating_add(code_points * (self.class_depth + 1));
+        }
+    }
+
+    fn perl_class(&mut self, class: &ClassPerl) {
+        let members = match class.kind {
+            ClassPerlKind::Digit => "0-9",
+            ClassPerlKind::Space => r"\t\n\f\r\x20",
+            ClassPerlKind::Word => "0-9A-Za-z_",
+        };
+        self.replace(class.span, &format!("[{}{members}]", if class.negated { "^" } else { "" }));
+    }
+
+    fn unicode_class(&mut self, class: &ClassUnicode) {
+        self.cost = self.cost.saturating_add(UNICODE_CLASS_COST);
+        self.charge_folding(FULL_FOLD_COST);
+        // Go also negates a class with `\p{^Greek}`.
+        if let ClassUnicodeKind::Named(name) = &class.kind
+            && let Some(name) = name.strip_prefix('^')
+        {
+            self.replace(class.span, &format!(r"\{}{{{name}}}", if class.negated { 'p' } else { 'P' }));
+        }
+    }
+}
+
+impl Visitor for Rewriter<'_> {
+    type Output = (String, u64);
+    type Err = Infallible;
+
+    fn finish(self) -> Result<(String, u64), Infallible> {
+        Ok((self.output + &self.pattern[self.copied..], self.cost))
+    }
+
+    fn visit_pre(&mut self, ast: &Ast) -> Result<(), Infallible> {
+        use AssertionKind::{EndLine, EndText, StartLine, StartText};
         match ast {
-            Ast::Flags(set) => {
-                let rest = self.flags(&set.flags);
-                self.replace(set.span, &if rest.is_empty() { rest } else { format!("(?{rest})") });
+            Ast::Flags(set) => self.flags(Some(&set.flags)),
+            Ast::Group(group) => self.flags(group.flags()),
+            Ast::Assertion(boundary) if !matches!(boundary.kind, StartLine | EndLine | StartText | EndText) => {
+                let span = boundary.span;
+                self.replace(span, &format!("(?-u:{})", &self.pattern[span.start.offset..span.end.offset]));
             }
-            Ast::Literal(literal) => {
-                let others = self.others(literal.c);
-                if !others.is_empty() {
-                    self.replace(literal.span, &format!("[{}{others}]", literal.c));
-                }
-            }
-            Ast::Assertion(assertion) => match assertion.kind {
-                AssertionKind::StartLine
-                | AssertionKind::EndLine
-                | AssertionKind::StartText
-                | AssertionKind::EndText => {}
-                _ => self.replace(assertion.span, &format!("(?-u:{})", self.text_of(assertion.span))),
-            },
-            Ast::ClassPerl(class) => self.replace(class.span, &perl(class)),
-            Ast::ClassBracketed(class) => self.class(&class.kind),
-            Ast::Repetition(repetition) => self.rewrite(&repetition.ast),
-            Ast::Group(group) => {
-                let outside = self.any_case;
-                if let GroupKind::NonCapturing(flags) = &group.kind {
-                    let rest = self.flags(flags);
-                    self.replace(flags.span, &rest);
-                }
-                self.rewrite(&group.ast);
-                self.any_case = outside;
-            }
-            Ast::Alternation(alternation) => alternation.asts.iter().for_each(|ast| self.rewrite(ast)),
-            Ast::Concat(concat) => concat.asts.iter().for_each(|ast| self.rewrite(ast)),
-            Ast::Empty(_) | Ast::Dot(_) | Ast::ClassUnicode(_) => {}
-        }
-    }
-
-    /// Notes whether case counts from here on, and returns the other flags.
-    fn flags(&mut self, flags: &Flags) -> String {
-        self.any_case = flags.flag_state(Flag::CaseInsensitive).unwrap_or(self.any_case);
-        let mut rest = String::new();
-        for item in &flags.items {
-            if item.kind != FlagsItemKind::Flag(Flag::CaseInsensitive) {
-                rest.push_str(self.text_of(item.span));
-            }
-        }
-        rest.strip_suffix('-').map(str::to_owned).unwrap_or(rest)
-    }
-
-    fn class(&mut self, set: &ClassSet) {
-        match set {
-            ClassSet::Item(item) => self.item(item),
-            ClassSet::BinaryOp(operation) => {
-                self.class(&operation.lhs);
-                self.class(&operation.rhs);
-            }
-        }
-    }
-
-    fn item(&mut self, item: &ClassSetItem) {
-        match item {
-            ClassSetItem::Literal(literal) => {
-                let others = self.others(literal.c);
-                self.add(literal.span, &others);
-            }
-            ClassSetItem::Range(range) if self.any_case => {
-                let letters = (range.start.c..=range.end.c).take(RANGE_MAX);
-                let mut others: Vec<char> =
-                    letters.flat_map(|letter| self.others(letter).chars().collect::<Vec<_>>()).collect();
-                others.retain(|other| !(range.start.c..=range.end.c).contains(other));
-                self.add(range.span, &others.into_iter().collect::<String>());
-            }
-            ClassSetItem::Ascii(class) if self.any_case && is_cased(&class.kind) => {
-                self.replace(class.span, if class.negated { "[:^alpha:]" } else { "[:alpha:]" });
-            }
-            ClassSetItem::Perl(class) => self.replace(class.span, &perl(class)),
-            ClassSetItem::Bracketed(class) => self.class(&class.kind),
-            ClassSetItem::Union(union) => union.items.iter().for_each(|item| self.item(item)),
+            Ast::ClassPerl(class) => self.perl_class(class),
+            Ast::ClassUnicode(class) => self.unicode_class(class),
             _ => {}
         }
+        Ok(())
     }
 
-    /// More members for a class, before one that it has: behind it they could begin a range.
-    fn add(&mut self, before: Span, more: &str) {
-        if !more.is_empty() {
-            self.replace(Span::splat(before.start), more);
+    fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
+        self.charge_folding(match item {
+            ClassSetItem::Range(range) => u64::from(range.end.c).abs_diff(range.start.c.into()),
+            ClassSetItem::Ascii(class) if class.negated => FULL_FOLD_COST,
+            ClassSetItem::Perl(class) if class.negated => FULL_FOLD_COST,
+            ClassSetItem::Bracketed(class) if class.negated => FULL_FOLD_COST,
+            _ => 0,
+        });
+        match item {
+            ClassSetItem::Perl(class) => self.perl_class(class),
+            ClassSetItem::Unicode(class) => self.unicode_class(class),
+            ClassSetItem::Bracketed(_) => self.class_depth += 1,
+            _ => {}
         }
+        Ok(())
     }
 
-    /// The other cases of a letter, where case is ignored.
-    fn others(&self, letter: char) -> String {
-        if !self.any_case {
-            return String::new();
-        }
-        let single = |mut cases: Box<dyn Iterator<Item = char>>| cases.next().filter(|_| cases.next().is_none());
-        let lower = single(Box::new(letter.to_lowercase()));
-        let upper = single(Box::new(letter.to_uppercase()));
-        // Letters of which one case is that of two.
-        let third = match letter {
-            'k' | 'K' => Some('\u{212a}'),
-            's' | 'S' => Some('\u{17f}'),
-            'å' | 'Å' => Some('\u{212b}'),
-            '\u{212a}' => Some('K'),
-            '\u{17f}' => Some('s'),
-            '\u{212b}' => Some('Å'),
-            _ => None,
-        };
-        [lower, upper, third].into_iter().flatten().filter(|other| *other != letter).collect()
+    fn visit_class_set_item_post(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
+        self.class_depth -= u64::from(matches!(item, ClassSetItem::Bracketed(_)));
+        Ok(())
     }
-}
 
-fn is_cased(kind: &ClassAsciiKind) -> bool {
-    matches!(kind, ClassAsciiKind::Lower | ClassAsciiKind::Upper)
-}
+    fn visit_class_set_binary_op_pre(&mut self, _: &ClassSetBinaryOp) -> Result<(), Infallible> {
+        self.class_depth += 1;
+        Ok(())
+    }
 
-fn perl(class: &ClassPerl) -> String {
-    let members = match class.kind {
-        ClassPerlKind::Digit => "0-9",
-        ClassPerlKind::Space => r"\t\n\f\r\x20",
-        ClassPerlKind::Word => "0-9A-Za-z_",
-    };
-    format!("[{}{members}]", if class.negated { "^" } else { "" })
+    fn visit_class_set_binary_op_post(&mut self, _: &ClassSetBinaryOp) -> Result<(), Infallible> {
+        self.class_depth -= 1;
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use regex::Regex;
-
     use super::*;
 
     #[test]
@@ -206,26 +221,46 @@ mod tests {
             ("(?i)^(?P<name>web)-[0-9]+$", "WEB-1", "WEB"),
             ("(?i)^[а-я]+$", "ПрИвет", "hi"),
             ("(?i)^[a-c-x]+$", "C-X", "d"),
+            (r"^\pL+$", "éЖ", "é1"),
+            (r"^[\p{Greek}\d]+$", "α1", "a1"),
+            (r"^\p{^Greek}\P{^Greek}$", "aα", "αa"),
+            (r"(?i)^\p{Lu}$", "é", "1"),
+            ("(?i)^σ$", "ς", "s"),
         ];
-        for (written, matching, other) in cases {
-            let rewritten = pattern(written);
-            let regex = Regex::new(&rewritten).unwrap_or_else(|error| panic!("{written} as {rewritten}: {error}"));
-            assert!(regex.is_match(matching), "{written} as {rewritten}: {matching}");
-            assert!(!regex.is_match(other), "{written} as {rewritten}: {other}");
+        for (pattern, matching, other) in cases {
+            let regex = regex(pattern).unwrap_or_else(|error| panic!("{pattern}: {error}"));
+            assert!(regex.is_match(matching) && !regex.is_match(other), "{pattern} as {regex}");
         }
     }
 
     #[test]
-    fn a_pattern_grows_within_bounds() {
-        let ranges = format!("(?i)[{}]", "ɐ-ʯ".repeat(BYTES_MAX / 5));
-        assert!(pattern(&ranges).len() < 1 << 20);
-        assert_eq!(pattern(&ranges.repeat(2)), ranges.repeat(2));
+    fn expensive_classes_are_rejected_before_they_are_expanded() {
+        let repeated = [r"(?i)[\x00-\x{10FFFF}]", r"(?i:\p{Any})", r"(?i)[a\W]", "(?i)[a[^b]]", "(?i)[a[:^digit:]]"];
+        let nested = format!(r"(?i){}\W{}", "[a".repeat(40), "]".repeat(40));
+        for pattern in repeated.map(|class| class.repeat(40)).into_iter().chain([nested, r"\pL".repeat(2_000)]) {
+            assert_eq!(regex(&pattern).unwrap_err().to_string(), "too many large character classes", "{pattern}");
+        }
+        assert!(regex(&r"(?i)[^a-z]\W".repeat(200)).is_ok());
     }
 
     #[test]
-    fn what_needs_no_change_stays() {
-        for written in ["", "a.*b", "^web-[0-9]+$", "(?:a|b)+?", "[", "(?P<n>x){2,3}", "é[^a]", "a(?s).(?-s)."] {
-            assert_eq!(pattern(written), written);
+    fn the_patterns_of_one_compiler_share_its_budget() {
+        let (mut compiler, pattern) = (RegexCompiler::new(1 << 20), r"\p{Zl}".repeat(600));
+        assert!(compiler.compile(&pattern).is_ok());
+        assert!(compiler.compile(&pattern).is_err());
+    }
+
+    #[test]
+    fn size_and_depth_are_limited() {
+        assert!(RegexCompiler::new(1 << 10).compile("a{1000}").is_err());
+        assert!(RegexCompiler::new(1 << 20).with_depth_max(2).compile("(((a)))").is_err());
+    }
+
+    #[test]
+    fn other_syntax_is_not_rewritten() {
+        for pattern in ["", "a.*b", "^web-[0-9]+$", "(?:a|b)+?", "(?P<n>x){2,3}", "(?i)é[^a]", "a(?s).(?-s)."] {
+            assert_eq!(regex(pattern).unwrap().as_str(), pattern);
         }
+        assert_eq!(regex("[").unwrap_err().to_string(), "unclosed character class");
     }
 }

@@ -14,8 +14,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use agent_compat::go::{self, Fault, int_literal, parse_bool, quote, strconv_error};
-use regex::{Regex, RegexBuilder};
+use agent_compat::go::{Fault, RegexCompiler, int_literal, parse_bool, quote, strconv_error};
+use regex::Regex;
 
 use crate::state::tables::ServiceAddress;
 
@@ -127,7 +127,10 @@ impl Filter {
             return Err(FilterError::Malformed(format!("the expression is longer than {TEXT_BYTES_MAX} bytes")));
         }
         let expression = parser::parse(text).map_err(FilterError::Malformed)?;
-        check(expression, family.shape()).map(|root| Filter { root: Some(root) }).map_err(FilterError::Unfit)
+        let mut regexes = RegexCompiler::new(REGEX_BYTES_MAX).with_depth_max(DEPTH_MAX as u32);
+        check(expression, family.shape(), &mut regexes)
+            .map(|root| Filter { root: Some(root) })
+            .map_err(FilterError::Unfit)
     }
 
     /// Whether there is nothing to check.
@@ -141,17 +144,18 @@ impl Filter {
     }
 }
 
-fn check(expression: Expression, shape: &Shape) -> Result<Test, String> {
-    let all = |list: Vec<Expression>| list.into_iter().map(|one| check(one, shape)).collect::<Result<Vec<_>, _>>();
+fn check(expression: Expression, shape: &Shape, regexes: &mut RegexCompiler) -> Result<Test, String> {
+    let mut all =
+        |list: Vec<Expression>| list.into_iter().map(|one| check(one, shape, regexes)).collect::<Result<Vec<_>, _>>();
     Ok(match expression {
-        Expression::Not(inner) => Test::Not(Box::new(check(*inner, shape)?)),
+        Expression::Not(inner) => Test::Not(Box::new(check(*inner, shape, regexes)?)),
         Expression::All(list) => Test::All(all(list)?),
         Expression::Any(list) => Test::Any(all(list)?),
-        Expression::Match(found) => check_match(found, shape)?,
+        Expression::Match(found) => check_match(found, shape, regexes)?,
     })
 }
 
-fn check_match(found: Match, shape: &Shape) -> Result<Test, String> {
+fn check_match(found: Match, shape: &Shape, regexes: &mut RegexCompiler) -> Result<Test, String> {
     let Match { path, operator, value } = found;
     let selector = path.join(".");
     let leaf =
@@ -161,7 +165,7 @@ fn check_match(found: Match, shape: &Shape) -> Result<Test, String> {
     }
     let operand = match operator {
         Operator::IsEmpty | Operator::IsNotEmpty => Operand::None,
-        Operator::Matches | Operator::NotMatches => Operand::Pattern(compile_regex(&value)?),
+        Operator::Matches | Operator::NotMatches => Operand::Pattern(compile_regex(&value, regexes)?),
         Operator::Equal | Operator::NotEqual | Operator::In | Operator::NotIn => coerce(leaf, value, &selector)?,
     };
     Ok(Test::Field { path, operator, operand })
@@ -179,15 +183,10 @@ fn coerce(leaf: &Shape, value: String, selector: &str) -> Result<Operand, String
     }
 }
 
-fn compile_regex(pattern: &str) -> Result<Regex, String> {
-    RegexBuilder::new(&go::pattern(pattern)).size_limit(REGEX_BYTES_MAX).nest_limit(DEPTH_MAX as u32).build().map_err(
-        |error| {
-            // The crate draws a picture over several lines; the last one says what is wrong.
-            let picture = error.to_string();
-            let why = picture.lines().last().unwrap_or_default().trim_start_matches("error: ");
-            format!("Failed to compile regular expression {}: error parsing regexp: {why}: `{pattern}`", quote(pattern))
-        },
-    )
+fn compile_regex(pattern: &str, regexes: &mut RegexCompiler) -> Result<Regex, String> {
+    regexes.compile(pattern).map_err(|why| {
+        format!("Failed to compile regular expression {}: error parsing regexp: {why}: `{pattern}`", quote(pattern))
+    })
 }
 
 impl Test {

@@ -1,7 +1,7 @@
 //! Prepared query templates, which match a name prefix and derive the lookup from the requested name.
 
 use agent_compat::go;
-use regex::{Captures, Regex, RegexBuilder};
+use regex::{Captures, Regex};
 
 use super::{Query, Wanted};
 use crate::interpolation::{Fault, fill};
@@ -10,7 +10,7 @@ use crate::interpolation::{Fault, fill};
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 
 fn pattern(text: &str) -> Result<Regex, String> {
-    RegexBuilder::new(&go::pattern(text)).size_limit(PATTERN_BYTES_MAX).build().map_err(|error| error.to_string())
+    go::RegexCompiler::new(PATTERN_BYTES_MAX).compile(text).map_err(|error| error.to_string())
 }
 
 /// The texts that may have variables, each with its place.

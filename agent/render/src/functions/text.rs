@@ -113,11 +113,7 @@ pub fn split(text: &str, separator: &str) -> Vec<String> {
 /// # Errors
 /// In the words of Go, with it.
 pub fn expression(written: &str) -> Result<Regex, Refusal> {
-    Regex::new(&go::pattern(written)).map_err(|error| {
-        let reason = error.to_string();
-        let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        format!("error parsing regexp: {reason}: `{written}`").into()
-    })
+    go::regex(written).map_err(|reason| format!("error parsing regexp: {reason}: `{written}`").into())
 }
 
 /// The first letter of each word in upper case. An apostrophe within a word begins no other.

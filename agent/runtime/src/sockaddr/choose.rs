@@ -172,5 +172,5 @@ pub(super) const NOT_FORWARDABLE: &[&str] = &[
 
 /// A pattern as Go reads it.
 pub(super) fn regex(pattern: &str) -> Result<Regex, String> {
-    Regex::new(&go::pattern(pattern)).map_err(|error| format!("{pattern:?} is not a regular expression: {error}"))
+    go::regex(pattern).map_err(|error| format!("{pattern:?} is not a regular expression: {error}"))
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_compat::go;
-use regex::{Regex, RegexBuilder};
+use regex::Regex;
 use serde_json::{Map, Value};
 
 use super::{Bound, DEPTH_MAX, Rule, SchemaError, TEXT_BYTES_MAX, Type, WEIGHT_MAX, below};
@@ -128,8 +128,7 @@ impl Parser {
     fn pattern(&mut self, at: &str, value: &Value) -> Result<Regex, SchemaError> {
         let text = value.as_str().ok_or_else(|| error(at, "must be a string".to_owned()))?;
         self.add(at, PATTERN_WEIGHT)?;
-        let text = go::pattern(text);
-        let built = RegexBuilder::new(&text).size_limit(PATTERN_BYTES_MAX).dfa_size_limit(PATTERN_BYTES_MAX).build();
+        let built = go::RegexCompiler::new(PATTERN_BYTES_MAX).compile(text);
         built.map_err(|why| error(at, format!("is not a valid pattern: {why}")))
     }
 }
