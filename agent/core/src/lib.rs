@@ -13,7 +13,6 @@ pub mod client;
 pub mod consul_snapshot;
 pub mod container;
 pub mod coordinate;
-pub mod der;
 pub mod dns;
 pub mod filter;
 pub mod gossip;

@@ -1,11 +1,11 @@
 //! Creates CAs and signs certificates. Callers are responsible for authorization.
 
+pub(crate) mod der;
 pub mod mesh;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use agent_core::der::{BITS, INTEGER, SEQUENCE, element, field, split};
 use agent_core::state::tables::UnixMs;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -21,6 +21,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{CertificateError, Error, RootCertStore};
 use time::OffsetDateTime;
 
+use self::der::Tag;
 use super::certificate::Certificate;
 use super::keys::{PublicKey, key_pair};
 
@@ -241,18 +242,16 @@ fn words(error: rcgen::Error) -> String {
 /// Signs a certificate again with other names. rcgen cannot encode repeated or multi-valued name parts, and an issuer
 /// name must match the CA's subject byte for byte.
 fn with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair) -> Option<Vec<u8>> {
-    const VERSION: u8 = 0xa0;
-    let (fields, _) = element(element(draft, SEQUENCE)?.0, SEQUENCE)?;
-    let (version, rest) = split(fields, VERSION)?;
-    let (serial, rest) = split(rest, INTEGER)?;
-    let (algorithm, rest) = split(rest, SEQUENCE)?;
-    let (_draft_issuer, rest) = split(rest, SEQUENCE)?;
-    let (validity, rest) = split(rest, SEQUENCE)?;
-    let (draft_subject, rest) = split(rest, SEQUENCE)?;
-    let fields = [version, serial, algorithm, issuer, validity, subject.unwrap_or(draft_subject), rest];
-    let signed = field(SEQUENCE, &fields.concat());
-    let signature = field(BITS, &[&[0], &key.sign(&signed).ok()?[..]].concat());
-    Some(field(SEQUENCE, &[&signed, algorithm, &signature].concat()))
+    let mut fields = der::elements(der::elements(draft)?.first()?)?;
+    let [_version, _serial, algorithm, draft_issuer, _validity, draft_subject, ..] = &mut fields[..] else {
+        return None;
+    };
+    let algorithm = *algorithm;
+    *draft_issuer = issuer;
+    *draft_subject = subject.unwrap_or(*draft_subject);
+    let signed = der::encode(Tag::Sequence, &fields.concat());
+    let signature = der::encode(Tag::BitString, &[&[0], &key.sign(&signed).ok()?[..]].concat());
+    Some(der::encode(Tag::Sequence, &[&signed, algorithm, &signature].concat()))
 }
 
 /// Encodes a certificate as PEM.

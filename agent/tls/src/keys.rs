@@ -1,6 +1,5 @@
 //! Keys for issuing certificates: a CA's private key in any common encoding, and an applicant's public key.
 
-use agent_core::der::{BYTES, INTEGER, SEQUENCE, field};
 use rcgen::{
     KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256, PublicKeyData,
     SignatureAlgorithm,
@@ -9,12 +8,17 @@ use rustls::pki_types::{AlgorithmIdentifier, PrivateKeyDer, PrivatePkcs8KeyDer, 
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 
 use super::files::UNSUPPORTED_KEY;
+use crate::issue::der::{self, Tag};
 
 /// Reads a key in PKCS#8, PKCS#1 or SEC1 form. rcgen takes only PKCS#8, so the others are wrapped (RFC 5208).
 pub(super) fn key_pair(key: &PrivateKeyDer<'_>) -> Result<KeyPair, String> {
     let wrapped = |algorithm: AlgorithmIdentifier| {
-        let fields = [field(INTEGER, &[0]), field(SEQUENCE, algorithm.as_ref()), field(BYTES, key.secret_der())];
-        KeyPair::try_from(&PrivatePkcs8KeyDer::from(field(SEQUENCE, &fields.concat())))
+        let fields = [
+            der::encode(Tag::Integer, &[0]),
+            der::encode(Tag::Sequence, algorithm.as_ref()),
+            der::encode(Tag::OctetString, key.secret_der()),
+        ];
+        KeyPair::try_from(&PrivatePkcs8KeyDer::from(der::encode(Tag::Sequence, &fields.concat())))
     };
     let pair = match key {
         PrivateKeyDer::Pkcs1(_) => wrapped(alg_id::RSA_ENCRYPTION),

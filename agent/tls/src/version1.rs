@@ -3,7 +3,6 @@
 //! Such a certificate has no alternative names, so it never passes a hostname check. No path is built for it: its issuer
 //! must be a trusted CA itself.
 
-use agent_core::der::{BITS, SEQUENCE, element, field, split};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime};
@@ -11,6 +10,7 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore};
 use webpki::RawPublicKeyEntity;
 
 use super::certificate::Certificate;
+use crate::issue::der::{self, Tag};
 
 /// Verifies that a version 1 certificate is current, and signed by one of the CAs.
 pub(super) fn verify(der: &[u8], authorities: &RootCertStore, now: UnixTime) -> Result<(), Error> {
@@ -22,8 +22,13 @@ pub(super) fn verify(der: &[u8], authorities: &RootCertStore, now: UnixTime) -> 
     let is_signed = authorities.roots.iter().any(|authority| {
         // Name constraints cannot be checked without names.
         authority.name_constraints.is_none()
-            && field(SEQUENCE, &authority.subject) == certificate.issuer
-            && is_signed_by(&field(SEQUENCE, &authority.subject_public_key_info).into(), &algorithms, signed, signature)
+            && der::encode(Tag::Sequence, &authority.subject) == certificate.issuer
+            && is_signed_by(
+                &der::encode(Tag::Sequence, &authority.subject_public_key_info).into(),
+                &algorithms,
+                signed,
+                signature,
+            )
     });
     if is_signed { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
 }
@@ -52,10 +57,10 @@ fn read(der: &[u8]) -> Option<Certificate> {
 }
 
 /// The signed bytes, the algorithm identifier and the signature, in the encodings that webpki compares.
-fn signed_parts(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
-    let (signed, rest) = split(element(der, SEQUENCE)?.0, SEQUENCE)?;
-    let (algorithm, rest) = element(rest, SEQUENCE)?;
-    Some((signed, algorithm, element(rest, BITS)?.0.strip_prefix(&[0])?))
+fn signed_parts(certificate: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+    let [signed, algorithm, signature] = der::elements(certificate)?[..] else { return None };
+    let signature = der::contents(signature, Tag::BitString)?.strip_prefix(&[0])?;
+    Some((signed, der::contents(algorithm, Tag::Sequence)?, signature))
 }
 
 fn is_signed_by(

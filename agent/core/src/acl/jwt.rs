@@ -7,9 +7,13 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use serde_json::{Map, Value};
+use x509_parser::asn1_rs::Oid;
+use x509_parser::oid_registry::{
+    OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_PKCS1_RSAENCRYPTION, OID_SIG_ED25519,
+};
+use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 
 use super::login::Identity;
-use crate::der::{BITS, NAME, SEQUENCE, element};
 use crate::state::tables::UnixMs;
 
 /// The longest that is read, in bytes.
@@ -40,13 +44,13 @@ pub const SETTINGS: [&str; 13] = [
 
 type Algorithm = &'static dyn VerificationAlgorithm;
 
-/// The kinds of keys that are known: the algorithm's name in a token, its identifier in a key, and how it is verified.
-fn algorithms() -> [(&'static str, &'static [u8], Algorithm); 4] {
+/// The supported algorithms: the name in a token, the OID of the key type or curve, and the verifier.
+fn algorithms() -> [(&'static str, Oid<'static>, Algorithm); 4] {
     [
-        ("RS256", &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1], &signature::RSA_PKCS1_2048_8192_SHA256),
-        ("ES256", &[0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7], &signature::ECDSA_P256_SHA256_FIXED),
-        ("ES384", &[0x2b, 0x81, 4, 0, 0x22], &signature::ECDSA_P384_SHA384_FIXED),
-        ("EdDSA", &[0x2b, 0x65, 0x70], &signature::ED25519),
+        ("RS256", OID_PKCS1_RSAENCRYPTION, &signature::RSA_PKCS1_2048_8192_SHA256),
+        ("ES256", OID_EC_P256, &signature::ECDSA_P256_SHA256_FIXED),
+        ("ES384", OID_NIST_EC_P384, &signature::ECDSA_P384_SHA384_FIXED),
+        ("EdDSA", OID_SIG_ED25519, &signature::ED25519),
     ]
 }
 
@@ -62,18 +66,14 @@ impl Key {
         let (body, _) = rest.split_once("-----END PUBLIC KEY-----")?;
         let body: String = body.split_whitespace().collect();
         let der = STANDARD.decode(body).ok()?;
-        // A sequence of the algorithm, which is a sequence of identifiers, and the key in a string of bits.
-        let (outer, _) = element(&der, SEQUENCE)?;
-        let (mut names, rest) = element(outer, SEQUENCE)?;
-        let (bits, _) = element(rest, BITS)?;
-        let mut found = None;
-        while let Some((name, rest)) = element(names, NAME) {
-            found = algorithms().into_iter().find(|(_, known, _)| *known == name).or(found);
-            names = rest;
-        }
-        let (algorithm, _, verified_by) = found?;
-        let (0, key) = bits.split_first()? else { return None };
-        Some(Key { algorithm, key: UnparsedPublicKey::new(verified_by, key.to_vec()) })
+        let (_, info) = SubjectPublicKeyInfo::from_der(&der).ok()?;
+        let key_type = match info.algorithm.algorithm {
+            oid if oid == OID_KEY_TYPE_EC_PUBLIC_KEY => info.algorithm.parameters?.oid().ok()?,
+            oid => oid,
+        };
+        let (algorithm, _, verifier) = algorithms().into_iter().find(|(_, oid, _)| *oid == key_type)?;
+        let bits = info.subject_public_key;
+        (bits.unused_bits == 0).then(|| Key { algorithm, key: UnparsedPublicKey::new(verifier, bits.data.to_vec()) })
     }
 }
 

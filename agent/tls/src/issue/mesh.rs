@@ -1,6 +1,5 @@
 //! Service mesh certificates: root CAs, cross-signing, and private keys in Consul's encoding.
 
-use agent_core::der::{BITS, BYTES, INTEGER, SEQUENCE, element, skip};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, KeyUsagePurpose, SanType, SerialNumber};
@@ -8,8 +7,9 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{Authority, Issued, Names, NewKey, Validity, field, key_pair, params, words};
+use super::{Authority, Issued, Names, NewKey, Validity, key_pair, params, words};
 use crate::certificate::Certificate;
+use crate::issue::der::{self, Tag};
 
 /// What a certificate says of itself, as the API shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,10 +104,9 @@ fn hex(bytes: &[u8]) -> String {
 pub fn marks(pem: &str) -> Result<CertificateIds, String> {
     let certificate = certificate(pem)?;
     let serial = || {
-        let (signed, _) = element(&certificate, SEQUENCE)?;
-        let (rest, _) = element(signed, SEQUENCE)?;
-        // The version comes first, where there is one.
-        element(skip(rest, 0xa0), INTEGER).map(|(number, _)| hex(number.strip_prefix(&[0]).unwrap_or(number)))
+        let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).ok()?;
+        let number = parsed.raw_serial();
+        Some(hex(number.strip_prefix(&[0]).unwrap_or(number)))
     };
     let key_id = Certificate::read(&certificate).and_then(|known| known.key_id).map(|id| hex(&id));
     Ok(CertificateIds {
@@ -131,17 +130,19 @@ impl NewKey {
         const CURVE: &[u8] = &[0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
         let wrapped = self.0.serialize_der();
         let inner = || {
-            let (all, _) = element(&wrapped, SEQUENCE)?;
-            let (_, rest) = element(all, INTEGER)?;
-            let (_, rest) = element(rest, SEQUENCE)?;
-            let (key, _) = element(element(rest, BYTES)?.0, SEQUENCE)?;
-            let (_, rest) = element(key, INTEGER)?;
-            element(rest, BYTES).map(|(secret, _)| secret.to_vec())
+            let [_version, _algorithm, key, ..] = der::elements(&wrapped)?[..] else { return None };
+            let [_version, secret, ..] = der::elements(der::contents(key, Tag::OctetString)?)?[..] else { return None };
+            Some(secret.to_vec())
         };
         let Some(secret) = inner() else { return self.pem() };
         let point = [&[0][..], self.0.public_key_raw()].concat();
-        let content = [field(INTEGER, &[1]), field(BYTES, &secret), CURVE.to_vec(), field(0xa1, &field(BITS, &point))];
-        let text = STANDARD.encode(field(SEQUENCE, &content.concat()));
+        let content = [
+            der::encode(Tag::Integer, &[1]),
+            secret,
+            CURVE.to_vec(),
+            der::explicit(1, &der::encode(Tag::BitString, &point)),
+        ];
+        let text = STANDARD.encode(der::encode(Tag::Sequence, &content.concat()));
         let lines: Vec<&str> = text.as_bytes().chunks(64).filter_map(|line| std::str::from_utf8(line).ok()).collect();
         format!("-----BEGIN EC PRIVATE KEY-----\n{}\n-----END EC PRIVATE KEY-----\n", lines.join("\n"))
     }
