@@ -6,23 +6,23 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 
-/// How deep values may lie within each other.
+/// The maximum nesting depth.
 const DEPTH_MAX: usize = 64;
 
 /// A value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Item {
-    /// Nothing.
+    /// Null.
     Nil,
-    /// Yes or no.
+    /// A boolean.
     Bool(bool),
-    /// A whole number.
+    /// An integer.
     Int(i64),
-    /// A whole number above `i64::MAX`.
+    /// An integer above `i64::MAX`.
     Large(u64),
     /// Any other number.
     Float(f64),
-    /// A text, or bytes.
+    /// A string or a byte array.
     Bytes(Vec<u8>),
     /// A list.
     List(Vec<Item>),
@@ -31,6 +31,28 @@ pub enum Item {
 }
 
 impl Item {
+    fn convert(value: rmpv::Value, depth: usize) -> Option<Item> {
+        let depth = depth.checked_sub(1)?;
+        let convert = |value| Item::convert(value, depth);
+        let field = |(name, value)| match convert(name)? {
+            Item::Bytes(name) => Some((String::from_utf8_lossy(&name).into_owned(), convert(value)?)),
+            // JSON cannot represent these keys, and quoting nested ones would take exponential space.
+            Item::List(_) | Item::Map(_) => Some((String::new(), Item::Nil)),
+            scalar => Some((scalar.json().to_string(), convert(value)?)),
+        };
+        Some(match value {
+            rmpv::Value::Nil => Item::Nil,
+            rmpv::Value::Boolean(value) => Item::Bool(value),
+            rmpv::Value::Integer(number) => number.as_i64().map(Item::Int).or(number.as_u64().map(Item::Large))?,
+            rmpv::Value::F32(number) => Item::Float(number.into()),
+            rmpv::Value::F64(number) => Item::Float(number),
+            rmpv::Value::String(string) => Item::Bytes(string.into_bytes()),
+            rmpv::Value::Binary(bytes) | rmpv::Value::Ext(_, bytes) => Item::Bytes(bytes),
+            rmpv::Value::Array(values) => Item::List(values.into_iter().map(convert).collect::<Option<_>>()?),
+            rmpv::Value::Map(fields) => Item::Map(fields.into_iter().map(field).collect::<Option<_>>()?),
+        })
+    }
+
     /// A field of a map.
     pub fn get(&self, name: &str) -> Option<&Item> {
         match self {
@@ -47,7 +69,7 @@ impl Item {
         }
     }
 
-    /// The same in JSON. Bytes that are no text are in base 64 there.
+    /// Converts to JSON. Bytes that are not UTF-8 become Base64.
     pub fn json(&self) -> Value {
         match self {
             Item::Nil => Value::Null,
@@ -85,84 +107,10 @@ impl<'a> Reader<'a> {
         Some(*first)
     }
 
-    /// The next value, or `None` when it is cut off or none.
+    /// The next value, or `None` if it is truncated or nested too deeply.
     pub fn item(&mut self) -> Option<Item> {
-        self.item_within(DEPTH_MAX)
-    }
-
-    fn take(&mut self, length: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.bytes.split_at_checked(length)?;
-        self.bytes = rest;
-        Some(taken)
-    }
-
-    /// A number of so many bytes, the greatest first.
-    fn number(&mut self, length: usize) -> Option<u64> {
-        Some(self.take(length)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
-    }
-
-    fn length(&mut self, bytes: usize) -> Option<usize> {
-        usize::try_from(self.number(bytes)?).ok()
-    }
-
-    fn item_within(&mut self, depth: usize) -> Option<Item> {
-        let depth = depth.checked_sub(1)?;
-        let kind = self.byte()?;
-        let low = usize::from(kind & 0x0f);
-        Some(match kind {
-            0x00..=0x7f => Item::Int(kind.into()),
-            0x80..=0x8f => self.map(low, depth)?,
-            0x90..=0x9f => self.list(low, depth)?,
-            0xa0..=0xbf => Item::Bytes(self.take(usize::from(kind & 0x1f))?.to_vec()),
-            0xc0 => Item::Nil,
-            0xc2 | 0xc3 => Item::Bool(kind == 0xc3),
-            0xc4 | 0xd9 => {
-                self.length(1).and_then(|length| self.take(length)).map(|bytes| Item::Bytes(bytes.to_vec()))?
-            }
-            0xc5 | 0xda => {
-                self.length(2).and_then(|length| self.take(length)).map(|bytes| Item::Bytes(bytes.to_vec()))?
-            }
-            0xc6 | 0xdb => {
-                self.length(4).and_then(|length| self.take(length)).map(|bytes| Item::Bytes(bytes.to_vec()))?
-            }
-            // Values of other programs: their kind, then what they are.
-            0xc7..=0xc9 => {
-                let length = self.length(1 << (kind - 0xc7))?;
-                Item::Bytes(self.take(length.checked_add(1)?)?[1..].to_vec())
-            }
-            0xd4..=0xd8 => Item::Bytes(self.take((1 << (kind - 0xd4)) + 1)?[1..].to_vec()),
-            0xca => Item::Float(f32::from_bits(u32::try_from(self.number(4)?).ok()?).into()),
-            0xcb => Item::Float(f64::from_bits(self.number(8)?)),
-            0xcc..=0xcf => {
-                let number = self.number(1 << (kind - 0xcc))?;
-                i64::try_from(number).map_or(Item::Large(number), Item::Int)
-            }
-            0xd0..=0xd3 => {
-                let bits = 8 << (kind - 0xd0);
-                // The sign is the first bit.
-                Item::Int(self.number(bits / 8)?.cast_signed() << (64 - bits) >> (64 - bits))
-            }
-            0xdc | 0xdd => self.length(2 << (kind - 0xdc)).and_then(|length| self.list(length, depth))?,
-            0xde | 0xdf => self.length(2 << (kind - 0xde)).and_then(|length| self.map(length, depth))?,
-            0xe0..=0xff => Item::Int(i64::from(kind.cast_signed())),
-            0xc1 => return None,
-        })
-    }
-
-    fn list(&mut self, length: usize, depth: usize) -> Option<Item> {
-        (0..length).map(|_| self.item_within(depth)).collect::<Option<Vec<_>>>().map(Item::List)
-    }
-
-    fn map(&mut self, length: usize, depth: usize) -> Option<Item> {
-        let mut fields = BTreeMap::new();
-        for _ in 0..length {
-            let name = match self.item_within(depth)? {
-                Item::Bytes(name) => String::from_utf8_lossy(&name).into_owned(),
-                other => other.json().to_string(),
-            };
-            fields.insert(name, self.item_within(depth)?);
-        }
-        Some(Item::Map(fields))
+        // rmpv counts two levels for each list or map, and three for a string.
+        Item::convert(rmpv::decode::read_value_with_max_depth(&mut self.bytes, 2 * DEPTH_MAX + 1).ok()?, DEPTH_MAX)
     }
 }
 
@@ -174,7 +122,8 @@ mod tests {
 
     #[test]
     fn every_kind_is_read() {
-        let cases: [(&[u8], Value); 15] = [
+        let cases: [(&[u8], Value); 16] = [
+            (b"\xa1\xff", json!("/w==")),
             (b"\xcf\xff\xff\xff\xff\xff\xff\xff\xff", json!(u64::MAX)),
             (b"\x07", json!(7)),
             (b"\xff", json!(-1)),
@@ -199,5 +148,15 @@ mod tests {
         }
         assert_eq!(Reader::new(&[0x91; 100]).item(), None, "it is too deep");
         assert_eq!(Reader::new(b"\xdd\xff\xff\xff\xff\x01").item(), None, "there are not that many");
+    }
+
+    #[test]
+    fn nesting_is_bounded() {
+        for leaf in [&b"\x01"[..], b"\xa1a"] {
+            let nested = |lists| Reader::new(&[&vec![0x91; lists], leaf].concat()).item();
+            assert!(nested(DEPTH_MAX - 1).is_some() && nested(DEPTH_MAX).is_none());
+        }
+        let maps_as_keys = [vec![0x81; 20], vec![1; 21]].concat();
+        assert!(Reader::new(&maps_as_keys).item().unwrap().json().to_string().len() < 100);
     }
 }
