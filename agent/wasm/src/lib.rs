@@ -11,7 +11,6 @@ mod description;
 mod engine;
 mod error;
 mod failure;
-mod files;
 mod grants;
 mod host;
 mod http;

@@ -3,7 +3,6 @@
 use crate::bindings::{catalog, logging};
 use crate::catalog::{Catalog, Read};
 use crate::failure::Denials;
-use crate::files;
 use crate::http::Http;
 use crate::limits::Meter;
 use crate::lines::Lines;
@@ -16,10 +15,11 @@ use std::sync::Arc;
 use wasmtime::Engine;
 use wasmtime::component::{HasSelf, Linker, ResourceTable};
 use wasmtime_wasi::cli::{WasiCli, WasiCliView};
+use wasmtime_wasi::filesystem::{WasiFilesystem, WasiFilesystemView};
 use wasmtime_wasi::p2::bindings::sockets::{
     instance_network, ip_name_lookup, network, tcp, tcp_create_socket, udp, udp_create_socket,
 };
-use wasmtime_wasi::p2::bindings::{cli, random};
+use wasmtime_wasi::p2::bindings::{cli, filesystem, random};
 use wasmtime_wasi::random::{WasiRandom, WasiRandomCtx};
 use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsCtxView, WasiSocketsView};
 use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
@@ -64,7 +64,9 @@ pub(crate) fn linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>> {
     tcp_create_socket::add_to_linker::<RunState, HasSockets>(all, RunState::counted_sockets)?;
     udp_create_socket::add_to_linker::<RunState, HasSockets>(all, RunState::counted_sockets)?;
     ip_name_lookup::add_to_linker::<RunState, HasSockets>(all, RunState::counted_sockets)?;
-    files::add_to_linker(all)?;
+    // Granted directories are preopened read-only, so wasmtime-wasi rejects every modification.
+    filesystem::preopens::add_to_linker::<RunState, WasiFilesystem>(all, WasiFilesystemView::filesystem)?;
+    filesystem::types::add_to_linker::<RunState, WasiFilesystem>(all, WasiFilesystemView::filesystem)?;
     logging::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
     catalog::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
     Ok(linker)

@@ -129,6 +129,9 @@ async fn a_granted_directory_is_read_and_nothing_else() {
     }
     let outcome = fixture.attack("write", "/data/file", &grants, &limits).await.result.unwrap();
     assert_eq!(outcome.status, Status::Critical);
+    std::fs::create_dir(inside.join("empty")).unwrap();
+    let outcome = fixture.attack("modify", "/data", &grants, &limits).await.result.unwrap();
+    assert_eq!((outcome.status, outcome.output.as_str()), (Status::Passing, ""));
     assert_eq!(std::fs::read_to_string(inside.join("file")).unwrap(), "contents");
 }
 

@@ -41,6 +41,7 @@ pub fn attack(what: &str, with: &str) -> Result<String, String> {
         "listen" => TcpListener::bind(with).map(|_| String::new()).map_err(text),
         "send" => send(with),
         "read" => std::fs::read_to_string(with).map_err(text),
+        "modify" => modify(with).map_err(text),
         "write" => std::fs::write(with, "here").map(|()| String::new()).map_err(text),
         "variable" => std::env::var(with).map_err(|error| error.to_string()),
         "variables" => Ok(std::env::vars().map(|(name, value)| format!("{name}={value} ")).collect()),
@@ -153,4 +154,23 @@ fn get(url: &str) -> Result<String, String> {
         }
     }
     Ok(format!("{status} {read} {}", String::from_utf8_lossy(&start)))
+}
+
+/// Tries to modify a directory that contains `file` and the directory `empty`. Lists the operations that succeeded.
+fn modify(directory: &str) -> std::io::Result<String> {
+    use std::fs::{self, File};
+    let [file, empty, new] = ["file", "empty", "new"].map(|name| format!("{directory}/{name}"));
+    let opened = File::open(&file)?;
+    let attempts = [
+        ("create", fs::write(&new, "")),
+        ("append", File::options().append(true).open(&file).map(drop)),
+        ("truncate", opened.set_len(0)),
+        ("touch", opened.set_modified(std::time::UNIX_EPOCH)),
+        ("mkdir", fs::create_dir(&new)),
+        ("link", fs::hard_link(&file, &new)),
+        ("rename", fs::rename(&file, &new)),
+        ("unlink", fs::remove_file(&file)),
+        ("rmdir", fs::remove_dir(&empty)),
+    ];
+    Ok(attempts.iter().filter(|(_, result)| result.is_ok()).map(|(name, _)| *name).collect::<Vec<_>>().join(" "))
 }
