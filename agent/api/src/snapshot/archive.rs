@@ -2,7 +2,7 @@
 //!
 //! It is a gzipped tar with `meta.json`, `state.bin` (the state in lictor's own format) and `SHA256SUMS` of both.
 
-use std::io::{self, BufReader, Read, Take, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Take, Write};
 
 use agent_core::plugin::digest::Digest;
 use agent_core::state::restore::SIZE_BYTES_MAX;
@@ -10,17 +10,15 @@ use agent_core::state::{State, snapshot};
 use flate2::bufread::MultiGzDecoder;
 use ring::digest::{Context, SHA256};
 use serde_json::{Value, json};
+use tar::{Entry, EntryType, Header};
 
 use super::compress;
 
-/// What tar reads and writes at a time, in bytes.
+/// The size of a tar block, in bytes.
 const BLOCK_BYTES: usize = 512;
 
-/// The longest name that fits in front of a file, in bytes.
-const NAME_BYTES_MAX: usize = 100;
-
-/// The largest of the small files in it, in bytes.
-const NOTE_BYTES_MAX: u64 = 1 << 20;
+/// The size limit of every file except the state, in bytes.
+const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The most files in an archive.
 const FILES_MAX: usize = 64;
@@ -87,18 +85,14 @@ pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::R
     });
     let meta = format!("{meta}\n");
     compress::on_all_cores(out, |out| {
-        head(out, "meta.json", meta.len() as u64)?;
-        out.write_all(meta.as_bytes())?;
-        fill(out, meta.len() as u64)?;
-        head(out, STATE_FILE, size)?;
+        write_file(out, "meta.json", meta.as_bytes())?;
+        write_header(out, STATE_FILE, size)?;
         let mut digested = Digested { stream: &mut *out, digest: Context::new(&SHA256) };
         snapshot::write(state, &mut digested)?;
         let of_state = Digest::finish(digested.digest);
-        fill(out, size)?;
+        write_padding(out, size)?;
         let sums = format!("{}  state.bin\n{}  meta.json\n", of_state.hex(), Digest::of(meta.as_bytes()).hex());
-        head(out, "SHA256SUMS", sums.len() as u64)?;
-        out.write_all(sums.as_bytes())?;
-        fill(out, sums.len() as u64)?;
+        write_file(out, "SHA256SUMS", sums.as_bytes())?;
         out.write_all(&[0; 2 * BLOCK_BYTES])
     })
 }
@@ -111,63 +105,52 @@ pub fn pack_files(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
     let mut packed = Vec::new();
     compress::on_all_cores(&mut packed, |out| {
         for (name, bytes) in files {
-            if name.len() > NAME_BYTES_MAX {
-                return Err(io::Error::other(format!("the file name {name} is too long for a snapshot archive")));
-            }
-            head(out, name, bytes.len() as u64)?;
-            out.write_all(bytes)?;
-            fill(out, bytes.len() as u64)?;
+            write_file(out, name, bytes)?;
         }
         out.write_all(&[0; 2 * BLOCK_BYTES])
     })?;
     Ok(packed)
 }
 
-/// Writes what stands before a file.
-fn head(out: &mut impl Write, name: &str, size: u64) -> io::Result<()> {
-    let mut block = [0; BLOCK_BYTES];
-    let fields = [
-        (0, name),
-        (100, "0000600"),
-        (108, "0000000"),
-        (116, "0000000"),
-        (136, "00000000000"),
-        (156, "0"),
-        (257, "ustar"),
-    ];
-    for (at, text) in fields.into_iter().chain([(124, format!("{size:011o}").as_str()), (148, "        "), (263, "00")])
-    {
-        block[at..at + text.len()].copy_from_slice(text.as_bytes());
-    }
-    let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
-    block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-    out.write_all(&block)
+fn write_file(out: &mut impl Write, name: &str, bytes: &[u8]) -> io::Result<()> {
+    write_header(out, name, bytes.len() as u64)?;
+    out.write_all(bytes)?;
+    write_padding(out, bytes.len() as u64)
 }
 
-/// Fills the last block of a file.
-fn fill(out: &mut impl Write, size: u64) -> io::Result<()> {
-    out.write_all(&[0; BLOCK_BYTES][..padding(size)])
+/// `tar::Builder` is not used: it needs a reader or a seekable output, and the state is written to a stream.
+fn write_header(out: &mut impl Write, name: &str, size: u64) -> io::Result<()> {
+    let mut header = Header::new_ustar();
+    header.set_path(name)?;
+    header.set_entry_type(EntryType::Regular);
+    header.set_mode(0o600);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_size(size);
+    header.set_cksum();
+    out.write_all(header.as_bytes())
 }
 
-fn padding(size: u64) -> usize {
-    (BLOCK_BYTES - (size % BLOCK_BYTES as u64) as usize) % BLOCK_BYTES
+fn write_padding(out: &mut impl Write, size: u64) -> io::Result<()> {
+    io::copy(&mut io::repeat(0).take(size.next_multiple_of(BLOCK_BYTES as u64) - size), out).map(drop)
 }
 
 /// Reads a whole archive and verifies its checksums. `read_state` gets the state and its size, and may stop early.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// The archive is unreadable, malformed or damaged.
 pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T) -> Result<Archive<T>, String> {
-    let (mut tar, mut read_state) = (Tar::new(from), Some(read_state));
+    let (mut tar, mut read_state) = (tar::Archive::new(Decompressor::new(from)), Some(read_state));
     let (mut meta, mut state, mut sums) = (None, None, None);
-    while let Some(name) = tar.next_file()? {
+    for file in files(&mut tar)? {
+        let (name, file) = file?;
         match name.as_str() {
-            "meta.json" => meta = Some(tar.read_up_to(NOTE_BYTES_MAX)?),
-            "SHA256SUMS" => sums = Some(tar.read_up_to(NOTE_BYTES_MAX)?),
+            "meta.json" => meta = Some(read_all(file)?),
+            "SHA256SUMS" => sums = Some(read_all(file)?),
             STATE_FILE => {
                 let read_state = read_state.take().ok_or("the snapshot is damaged: it contains state.bin twice")?;
-                let size = tar.remaining();
-                let digested = Digested { stream: &mut tar.file, digest: Context::new(&SHA256) };
+                let size = file.size();
+                let digested = Digested { stream: file, digest: Context::new(&SHA256) };
                 let mut reader = BufReader::with_capacity(BUFFER_BYTES, digested);
                 let found = read_state(&mut reader, size);
                 discard(&mut reader)?;
@@ -176,6 +159,7 @@ pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T
             _ => {}
         }
     }
+    tar.into_inner().finish(SMALL_FILE_BYTES_MAX)?;
     let missing = |name: &str| format!("not a snapshot: {name} is missing from the archive");
     let meta = meta.ok_or_else(|| missing("meta.json"))?;
     let (state, state_digest) = state.ok_or_else(|| missing(STATE_FILE))?;
@@ -192,7 +176,7 @@ pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T
 /// Verifies the checksums of an archive of any version of lictor or Consul. Returns its `meta.json`.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// The archive is unreadable, malformed or damaged.
 pub fn verify_checksums(from: impl Read) -> Result<Value, String> {
     scan(from, |_, _| ()).map(|archive| archive.meta)
 }
@@ -200,7 +184,7 @@ pub fn verify_checksums(from: impl Read) -> Result<Value, String> {
 /// Verifies that this version can restore an archive. Returns the number of records.
 ///
 /// # Errors
-/// Why it cannot.
+/// The archive is damaged, or was saved by Consul or a newer version.
 pub fn verify(from: impl Read) -> Result<u64, String> {
     let archive = scan(from, |mut state, _| {
         let records = snapshot::check(&mut state).map_err(|error| error.to_string())?;
@@ -217,32 +201,25 @@ pub fn verify(from: impl Read) -> Result<u64, String> {
     }
 }
 
-/// Reads the files of a gzipped tar in order.
-pub struct Tar<R> {
-    /// The rest of the current file.
-    file: Take<MultiGzDecoder<BufReader<R>>>,
-    padding: u64,
-    files: usize,
-}
+/// Reads the state of a verified archive in parts.
+pub struct StateReader<R>(Take<Decompressor<R>>);
 
-impl<R: Read> Tar<R> {
-    fn new(from: R) -> Self {
-        Tar { file: MultiGzDecoder::new(BufReader::with_capacity(BUFFER_BYTES, from)).take(0), padding: 0, files: 0 }
-    }
-
-    /// Opens the state of a verified archive.
+impl<R: Read> StateReader<R> {
+    /// Skips to the state.
     ///
     /// # Errors
     /// The archive cannot be read.
-    pub fn at_state(from: R) -> Result<Self, String> {
-        let mut tar = Tar::new(from);
-        while tar.next_file()?.ok_or("state.bin is missing from the archive")? != STATE_FILE {}
-        Ok(tar)
+    pub fn open(from: R) -> Result<Self, String> {
+        let mut tar = tar::Archive::new(Decompressor::new(from));
+        let state = files(&mut tar)?.find(|file| !matches!(file, Ok((name, _)) if name != STATE_FILE));
+        let size = state.ok_or("state.bin is missing from the archive")??.1.size();
+        // `tar` does not read ahead, so the stream is at the start of the file.
+        Ok(StateReader(tar.into_inner().take(size)))
     }
 
-    /// The unread bytes of the current file.
+    /// The unread bytes of the state.
     pub fn remaining(&self) -> u64 {
-        self.file.limit()
+        self.0.limit()
     }
 
     /// The next part of the state. The last part is returned only after all gzip checksums have matched.
@@ -250,60 +227,86 @@ impl<R: Read> Tar<R> {
     /// # Errors
     /// The archive cannot be read.
     pub fn next_part(&mut self, bytes_max: u64) -> Result<Vec<u8>, String> {
-        let part = self.read_up_to(bytes_max)?;
+        let mut part = vec![0; usize::try_from(self.remaining().min(bytes_max)).map_err(|error| error.to_string())?];
+        self.0.read_exact(&mut part).map_err(read_error)?;
         if self.remaining() == 0 {
-            while self.next_file()?.is_some() {}
+            self.0.get_mut().finish((FILES_MAX as u64 + 1) * SMALL_FILE_BYTES_MAX)?;
         }
         Ok(part)
     }
 
     /// The underlying reader.
     pub fn into_inner(self) -> R {
-        self.file.into_inner().into_inner().into_inner()
+        self.0.into_inner().gzip.into_inner().into_inner()
+    }
+}
+
+/// The files of an archive with their names, bounded in number and size.
+fn files<R: Read>(
+    tar: &mut tar::Archive<R>,
+) -> Result<impl Iterator<Item = Result<(String, Entry<'_, R>), String>>, String> {
+    // Without `raw`, long names and PAX headers of any size would be read into memory.
+    Ok(tar.entries().map_err(read_error)?.raw(true).enumerate().map(|(position, file)| {
+        let file = file.map_err(read_error)?;
+        let name = String::from_utf8_lossy(&file.path_bytes()).trim_start_matches("./").to_owned();
+        let size_max = if name == STATE_FILE { SIZE_BYTES_MAX } else { SMALL_FILE_BYTES_MAX };
+        if position >= FILES_MAX || file.size() > size_max {
+            return Err(format!("not a snapshot: unexpected file {name:?} of {} bytes in the archive", file.size()));
+        }
+        Ok((name, file))
+    }))
+}
+
+/// A gzip stream whose end is an error: `tar` would accept an archive that is truncated between two files.
+struct Decompressor<R> {
+    gzip: MultiGzDecoder<BufReader<R>>,
+    has_header: bool,
+}
+
+impl<R: Read> Decompressor<R> {
+    fn new(from: R) -> Self {
+        let gzip = MultiGzDecoder::new(BufReader::with_capacity(BUFFER_BYTES, from));
+        Decompressor { has_header: gzip.header().is_some(), gzip }
     }
 
-    fn read_up_to(&mut self, bytes_max: u64) -> Result<Vec<u8>, String> {
-        let mut bytes = vec![0; usize::try_from(self.remaining().min(bytes_max)).map_err(|error| error.to_string())?];
-        self.file.read_exact(&mut bytes).map_err(|error| undecompressed(&error))?;
-        Ok(bytes)
+    /// Reads to the end of the stream, where gzip verifies its last checksum.
+    fn finish(&mut self, bytes_max: u64) -> Result<(), String> {
+        match discard(&mut (&mut self.gzip).take(bytes_max + 1))? > bytes_max {
+            true => Err("not a snapshot: unexpected data after the end of the archive".to_owned()),
+            false => Ok(()),
+        }
     }
+}
 
-    /// Skips the rest of the current file. Returns the name of the next one.
-    fn next_file(&mut self) -> Result<Option<String>, String> {
-        self.file.set_limit(self.remaining() + self.padding);
-        discard(&mut self.file)?;
-        let mut header = [0; BLOCK_BYTES];
-        self.file.get_mut().read_exact(&mut header).map_err(|error| undecompressed(&error))?;
-        if header == [0; BLOCK_BYTES] {
-            // gzip verifies its checksum at the end of the stream.
-            return discard(&mut self.file.get_mut().take(NOTE_BYTES_MAX)).map(|_| None);
+impl<R: Read> Read for Decompressor<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.gzip.read(buffer) {
+            Ok(0) if !buffer.is_empty() => Err(ErrorKind::UnexpectedEof.into()),
+            Err(error) if !self.has_header && error.kind() == ErrorKind::InvalidInput => {
+                Err(io::Error::new(ErrorKind::InvalidInput, "gzip: invalid header"))
+            }
+            result => result,
         }
-        let text = |field: &[u8]| String::from_utf8_lossy(field).split('\0').next().unwrap_or_default().to_owned();
-        let size = u64::from_str_radix(text(&header[124..136]).trim(), 8);
-        let size = size.map_err(|_| "not a snapshot: the gzip stream does not contain a tar archive")?;
-        let name = text(&header[..NAME_BYTES_MAX]).trim_start_matches("./").to_owned();
-        self.files += 1;
-        if self.files > FILES_MAX || name != STATE_FILE && size > NOTE_BYTES_MAX {
-            return Err(format!("not a snapshot: unexpected file {name:?} of {size} bytes in the archive"));
-        }
-        self.file.set_limit(size);
-        self.padding = padding(size) as u64;
-        Ok(Some(name))
     }
+}
+
+fn read_all(mut from: impl Read) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    from.read_to_end(&mut bytes).map(|_| bytes).map_err(read_error)
 }
 
 fn discard(from: &mut impl Read) -> Result<u64, String> {
-    io::copy(from, &mut io::sink()).map_err(|error| undecompressed(&error))
+    io::copy(from, &mut io::sink()).map_err(read_error)
 }
 
-/// In Go's words, which clients know.
-fn undecompressed(error: &io::Error) -> String {
-    let reason = match error.kind() {
-        io::ErrorKind::UnexpectedEof => "unexpected EOF".to_owned(),
-        io::ErrorKind::InvalidInput if error.to_string().contains("header") => "gzip: invalid header".to_owned(),
-        _ => error.to_string(),
-    };
-    format!("failed to decompress snapshot: {reason}")
+/// Decompression errors match Consul's.
+fn read_error(error: io::Error) -> String {
+    match error.kind() {
+        // The messages of `tar` quote raw bytes of the input.
+        ErrorKind::Other => "not a snapshot: the gzip stream does not contain a valid tar archive".to_owned(),
+        ErrorKind::UnexpectedEof => "failed to decompress snapshot: unexpected EOF".to_owned(),
+        _ => format!("failed to decompress snapshot: {error}"),
+    }
 }
 
 #[cfg(test)]
@@ -341,8 +344,44 @@ mod tests {
         }
     }
 
+    #[test]
+    fn oversized_entries_are_rejected_by_their_header() {
+        for (name, kind) in [("x", EntryType::GNULongName), ("x", EntryType::XHeader), (STATE_FILE, EntryType::Regular)]
+        {
+            let mut header = Header::new_gnu();
+            header.set_path(name).unwrap();
+            header.set_entry_type(kind);
+            header.set_size(SIZE_BYTES_MAX + 1);
+            header.set_cksum();
+            assert!(unpack(&gzip(header.as_bytes())).unwrap_err().contains("unexpected file"));
+        }
+    }
+
+    #[test]
+    fn the_largest_state_has_a_valid_header() {
+        let mut header = Vec::new();
+        write_header(&mut header, STATE_FILE, SIZE_BYTES_MAX).unwrap();
+        assert_eq!(StateReader::open(&gzip(&header)[..]).unwrap().remaining(), SIZE_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_valid_gzip_stream_must_contain_exactly_one_whole_archive() {
+        let mut packed = Vec::new();
+        pack(&State::default(), 1, 1, &mut packed).unwrap();
+        let tar = read_all(MultiGzDecoder::new(&packed[..])).unwrap();
+        for end in (0..tar.len() - BLOCK_BYTES).step_by(BLOCK_BYTES / 2) {
+            assert!(unpack(&gzip(&tar[..end])).unwrap_err().ends_with("unexpected EOF"), "truncated at {end}");
+        }
+        assert!(unpack(&gzip(&[tar, vec![0; 2 << 20]].concat())).unwrap_err().contains("after the end"));
+        assert!(unpack(&gzip(&[b'x'; BLOCK_BYTES])).unwrap_err().contains("valid tar archive"));
+    }
+
+    fn gzip(bytes: &[u8]) -> Vec<u8> {
+        compress::compress(bytes, Vec::new()).unwrap()
+    }
+
     fn unpack(packed: &[u8]) -> Result<State, String> {
         verify(packed)?;
-        Ok(snapshot::decode(&Tar::at_state(packed)?.next_part(1 << 20)?).unwrap())
+        Ok(snapshot::decode(&StateReader::open(packed)?.next_part(1 << 20)?).unwrap())
     }
 }

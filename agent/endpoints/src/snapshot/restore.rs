@@ -6,7 +6,7 @@ use std::io::{Cursor, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::snapshot::archive::{self, Tar};
+use agent_api::snapshot::archive::{self, StateReader};
 use agent_api::snapshot::compress::compress;
 use agent_core::state::restore::SIZE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
@@ -34,12 +34,12 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Restores an archive that is in memory: a small one, or one that a 0.6 agent forwarded.
 pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = request.body.clone();
-    let opened = blocking(move || Ok((archive::verify(&body[..])?, Tar::at_state(Cursor::new(body))?)));
-    let (records, mut tar) = opened.await?;
-    let mut position = first_position(api, &tar, records);
+    let opened = blocking(move || Ok((archive::verify(&body[..])?, StateReader::open(Cursor::new(body))?)));
+    let (records, mut state) = opened.await?;
+    let mut position = first_position(api, &state, records);
     while position.offset < position.size {
         let part;
-        (part, tar) = blocking(move || Ok((tar.next_part(PART_BYTES)?, tar))).await?;
+        (part, state) = blocking(move || Ok((state.next_part(PART_BYTES)?, state))).await?;
         stage::propose(api, position, &part).await?;
         position.offset += PART_BYTES;
     }
@@ -51,23 +51,23 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     let spool = receive(api, body).await?;
     let opened = blocking(move || {
         let mut spool = spool.rewound()?;
-        Ok((archive::verify(&mut spool)?, Tar::at_state(spool.rewound()?)?))
+        Ok((archive::verify(&mut spool)?, StateReader::open(spool.rewound()?)?))
     });
-    let (records, mut tar) = opened.await?;
-    let mut position = first_position(api, &tar, records);
+    let (records, mut state) = opened.await?;
+    let mut position = first_position(api, &state, records);
     let query = request.raw_query.as_deref().unwrap_or_default();
     let cancellation = derived(request, Method::DELETE, &position.target(query), Vec::new())?;
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };
     while position.offset < position.size {
         let mut part = stage::part_buffer();
-        (part, tar) = blocking(move || {
-            Ok((compress(&tar.next_part(PART_BYTES)?, part).map_err(|error| error.to_string())?, tar))
+        (part, state) = blocking(move || {
+            Ok((compress(&state.next_part(PART_BYTES)?, part).map_err(|error| error.to_string())?, state))
         })
         .await?;
         let response = send(api, derived(request, Method::PUT, &position.target(query), part)?).await?;
         match response.status {
             StatusCode::OK => position.offset += PART_BYTES,
-            StatusCode::NOT_FOUND => return send_whole(api, request, query, tar.into_inner()).await,
+            StatusCode::NOT_FOUND => return send_whole(api, request, query, state.into_inner()).await,
             _ => return Ok(response),
         }
     }
@@ -75,8 +75,8 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     Ok(Response::empty(StatusCode::OK))
 }
 
-fn first_position(api: &AgentApi, tar: &Tar<impl Read>, records: u64) -> Position {
-    Position { id: api.env.random.u64(), size: tar.remaining(), records, offset: 0 }
+fn first_position(api: &AgentApi, state: &StateReader<impl Read>, records: u64) -> Position {
+    Position { id: api.env.random.u64(), size: state.remaining(), records, offset: 0 }
 }
 
 async fn receive(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiError> {
