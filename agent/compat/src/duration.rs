@@ -18,30 +18,21 @@ pub const MINUTE: i64 = 60 * SECOND;
 pub const HOUR: i64 = 60 * MINUTE;
 
 /// Why a text is not a duration. Displays as Go's error does.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
     /// Not of the form, or outside the range of 64-bit nanoseconds.
+    #[error("time: invalid duration {0:?}")]
     Invalid(String),
     /// A number without a unit behind it.
+    #[error("time: missing unit in duration {0:?}")]
     MissingUnit(String),
     /// A unit that is none of `ns us µs ms s m h`: the unit, then the whole text.
+    #[error("time: unknown unit {0:?} in duration {1:?}")]
     UnknownUnit(String, String),
     /// Less than zero where only a length makes sense.
+    #[error("duration {0:?} must not be negative")]
     Negative(String),
 }
-
-impl std::fmt::Display for DurationError {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            DurationError::Invalid(text) => write!(out, "time: invalid duration {text:?}"),
-            DurationError::MissingUnit(text) => write!(out, "time: missing unit in duration {text:?}"),
-            DurationError::UnknownUnit(unit, text) => write!(out, "time: unknown unit {unit:?} in duration {text:?}"),
-            DurationError::Negative(text) => write!(out, "duration {text:?} must not be negative"),
-        }
-    }
-}
-
-impl std::error::Error for DurationError {}
 
 /// Parses a duration into nanoseconds.
 ///

@@ -4,12 +4,12 @@
 //! error. Use this for HCL, JSON and expressions, never for KV values, which are opaque bytes.
 
 use std::borrow::Cow;
-use std::fmt;
 
 /// Why bytes are not text that can be read. Displays with the way out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// A byte that UTF-8 has not in this place.
+    #[error("line {line}, column {column}: byte 0x{byte:02X} is not UTF-8; save the text as UTF-8")]
     NotUtf8 {
         /// The line, from 1.
         line: usize,
@@ -19,6 +19,7 @@ pub enum DecodeError {
         byte: u8,
     },
     /// Half a character of UTF-16.
+    #[error("line {line}, column {column}: incomplete UTF-16 character; save the text as UTF-8")]
     NotUtf16 {
         /// The line, from 1.
         line: usize,
@@ -26,24 +27,9 @@ pub enum DecodeError {
         column: usize,
     },
     /// UTF-32, which no program for configuration files writes.
+    #[error("the text is UTF-32; save it as UTF-8")]
     Utf32,
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            DecodeError::NotUtf8 { line, column, byte } => {
-                write!(out, "line {line}, column {column}: byte 0x{byte:02X} is not UTF-8; save the text as UTF-8")
-            }
-            DecodeError::NotUtf16 { line, column } => {
-                write!(out, "line {line}, column {column}: incomplete UTF-16 character; save the text as UTF-8")
-            }
-            DecodeError::Utf32 => out.write_str("the text is UTF-32; save it as UTF-8"),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 /// The text that `bytes` hold, without its byte order mark.
 ///

@@ -1,31 +1,22 @@
 //! `${...}` interpolation for binding rules and prepared query templates.
 
-use std::fmt;
-
 /// Why a text could not be filled in. Places are counted from 1, as Consul does.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// A variable has no end.
+    #[error("1:{at}: expected \"}}\"")]
     Open {
         /// Where it begins.
         at: usize,
     },
     /// There is no variable of this name.
+    #[error("1:{at}: unknown variable accessed: {variable}")]
     Unknown {
         /// Where it begins.
         at: usize,
         /// Its name.
         variable: String,
     },
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Fault::Open { at } => write!(f, "1:{at}: expected \"}}\""),
-            Fault::Unknown { at, variable } => write!(f, "1:{at}: unknown variable accessed: {variable}"),
-        }
-    }
 }
 
 /// A text with values in place of its variables.

@@ -3,12 +3,12 @@
 //! [`Denials`] collects the operations denied during a run. A plugin may ignore such an error and trap later, so a
 //! failure reports both.
 
-use std::fmt;
 use std::sync::Mutex;
 use std::time::Duration;
 
 /// Why a run gave no result. Its text is a sentence or more that names the limit or grant to change.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{kind}{}", denials_suffix(.denied))]
 pub struct Failure {
     /// What ended the run.
     pub kind: FailureKind,
@@ -17,73 +17,43 @@ pub struct Failure {
 }
 
 /// The cause of a failed run.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FailureKind {
     /// The guest trapped: a panic, an access out of bounds, an exhausted stack. The text says which.
+    #[error("the plugin crashed: {0}")]
     Trapped(String),
     /// It used its CPU time, which is this.
+    #[error("the plugin used its {} of CPU time; raise limits.cpu or make the plugin do less work", time(*.0))]
     OutOfCpu(Duration),
     /// It took longer than the wall time allows, which is this.
+    #[error("the plugin did not finish within {}; raise limits.wall or make the plugin wait less", time(*.0))]
     TimedOut(Duration),
     /// It asked for more memory than its limit, which is this in bytes, and did not get over it.
+    #[error("the plugin requested more than its {} of memory; raise limits.memory", bytes(*.0))]
     OutOfMemory(u64),
     /// The memory of all running plugins together is used up; this is the budget in bytes.
+    #[error("the running plugins exceed their shared memory limit of {}; raise plugin_memory_max or run fewer at once", bytes(*.0))]
     HostOutOfMemory(u64),
     /// What came back breaks the interface: a path with `..`, too many or too large files.
+    #[error("the plugin returned an invalid result: {0}")]
     InvalidResult(String),
     /// It could not be started with what it is granted: a directory that is not there.
+    #[error("the plugin could not be started: {0}")]
     NotStarted(String),
     /// The renderer answered an error of its own; this is its text, cut to 4 KiB.
+    #[error("the renderer reported an error: {0}")]
     Renderer(String),
     /// The plugin is one for the other world: a check asked to render, or a renderer to check.
+    #[error("{0}")]
     WrongWorld(String),
 }
 
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.kind)?;
-        match self.denied.as_slice() {
-            [] => Ok(()),
-            denied => write!(f, "; earlier in this run, the plugin {}", denied.join(", and ")),
-        }
+fn denials_suffix(denied: &[String]) -> String {
+    match denied {
+        [] => String::new(),
+        _ => format!("; earlier in this run, the plugin {}", denied.join(", and ")),
     }
 }
-
-impl fmt::Display for FailureKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FailureKind::Trapped(why) => write!(f, "the plugin crashed: {why}"),
-            FailureKind::OutOfCpu(limit) => {
-                write!(
-                    f,
-                    "the plugin used its {} of CPU time; raise limits.cpu or make the plugin do less work",
-                    time(*limit)
-                )
-            }
-            FailureKind::TimedOut(limit) => {
-                write!(
-                    f,
-                    "the plugin did not finish within {}; raise limits.wall or make the plugin wait less",
-                    time(*limit)
-                )
-            }
-            FailureKind::OutOfMemory(limit) => {
-                write!(f, "the plugin requested more than its {} of memory; raise limits.memory", bytes(*limit))
-            }
-            FailureKind::HostOutOfMemory(max) => write!(
-                f,
-                "the running plugins exceed their shared memory limit of {}; raise plugin_memory_max or run fewer at once",
-                bytes(*max)
-            ),
-            FailureKind::InvalidResult(why) => write!(f, "the plugin returned an invalid result: {why}"),
-            FailureKind::NotStarted(why) => write!(f, "the plugin could not be started: {why}"),
-            FailureKind::Renderer(why) => write!(f, "the renderer reported an error: {why}"),
-            FailureKind::WrongWorld(why) => write!(f, "{why}"),
-        }
-    }
-}
-
-impl std::error::Error for Failure {}
 
 impl From<FailureKind> for Failure {
     fn from(kind: FailureKind) -> Failure {

@@ -270,16 +270,9 @@ pub fn environment(name: &str) -> Result<String, GrantError> {
 }
 
 /// An invalid grant. The message includes a valid example.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct GrantError(pub(crate) String);
-
-impl fmt::Display for GrantError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for GrantError {}
 
 #[cfg(test)]
 mod tests;

@@ -110,7 +110,7 @@ fn is_offered(name: &str, renders: bool) -> bool {
     }
 }
 
-/// The linker names what it did not find between backticks.
+/// Recognizes a missing import. wasmtime has no error type for it; its message has the name between backticks.
 fn missing_or(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Error) -> LoadError) -> LoadError {
     let text = format!("{error:#}");
     let named = text.split('`').nth(1).filter(|_| text.contains("was not found in the linker"));

@@ -200,6 +200,7 @@ fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Line
         (false, false) => {}
     }
     let text = error.root_cause().to_string();
+    // wasmtime does not export the type of this error. A host test detects a change of its message.
     if text.contains("fuel allocated for hostcalls") {
         let max = crate::failure::bytes(HANDED_BYTES_MAX + limits.files_bytes);
         return FailureKind::InvalidResult(format!("more than {max} was passed to the agent in one call"));

@@ -1,26 +1,18 @@
 //! Parses integers like Go's `strconv`, with the same error messages.
 
-use std::fmt;
 use std::num::IntErrorKind;
 
 use super::quote;
 
 /// Why a text is not the value it should be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// It is written differently.
+    #[error("invalid syntax")]
     Syntax,
     /// The type has no room for it.
+    #[error("value out of range")]
     Range,
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Fault::Syntax => "invalid syntax",
-            Fault::Range => "value out of range",
-        })
-    }
 }
 
 /// What `strconv` says when `function` cannot read `text`: `strconv.Atoi: parsing "x": invalid syntax`.

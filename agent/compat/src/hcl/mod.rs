@@ -11,8 +11,6 @@ mod lexer;
 mod parser;
 mod repeats;
 
-use std::fmt;
-
 use serde_json::Value;
 
 /// The longest document in bytes.
@@ -22,7 +20,8 @@ pub const SIZE_BYTES_MAX: usize = 8 << 20;
 pub const DEPTH_MAX: usize = 64;
 
 /// Where and why a document cannot be read.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}{message}", position_prefix(*.line, *.column))]
 pub struct ParseError {
     /// The line, from 1; 0 when no place can be named.
     pub line: usize,
@@ -32,16 +31,9 @@ pub struct ParseError {
     pub message: String,
 }
 
-impl fmt::Display for ParseError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.line {
-            0 => out.write_str(&self.message),
-            line => write!(out, "At {line}:{}: {}", self.column, self.message),
-        }
-    }
+fn position_prefix(line: usize, column: usize) -> String {
+    if line == 0 { String::new() } else { format!("At {line}:{column}: ") }
 }
-
-impl std::error::Error for ParseError {}
 
 /// Reads a document that is HCL, or JSON when its first character is `{`. An empty document is an empty object.
 ///

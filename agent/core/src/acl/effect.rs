@@ -7,8 +7,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
-
 use super::rules::Kind;
 use super::{Access, Resource, Rights};
 use crate::health::spec::{CheckKind, CheckSpec};
@@ -20,22 +18,17 @@ use crate::state::tables::{Check, Node, Service, fold};
 use crate::state::{Command, Proposal, State, apply};
 
 /// The permission that a request lacks.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "Permission denied: Missing {}:{} on {name}",
+    .kind.word(),
+    if *.access == Access::Write { "write" } else { "read" }
+)]
 pub struct MissingPermission {
     access: Access,
     kind: Kind,
     name: String,
 }
-
-impl fmt::Display for MissingPermission {
-    /// Consul's message, which agents and clients match.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let access = if self.access == Access::Write { "write" } else { "read" };
-        write!(f, "Permission denied: Missing {}:{access} on {}", self.kind.word(), self.name)
-    }
-}
-
-impl std::error::Error for MissingPermission {}
 
 type Decision = Result<(), MissingPermission>;
 

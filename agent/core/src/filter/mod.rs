@@ -12,7 +12,6 @@ mod schema;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fmt;
 
 use agent_compat::go::{Fault, RegexCompiler, int_literal, parse_bool, quote, strconv_error};
 use regex::Regex;
@@ -35,7 +34,8 @@ pub const DEPTH_MAX: usize = 64;
 pub const REGEX_BYTES_MAX: usize = 1 << 20;
 
 /// Why a filter was refused. `Display` gives Consul's text.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("Failed to create boolean expression evaluator: {0}")]
 pub enum FilterError {
     /// The text is no expression.
     Malformed(String),
@@ -43,15 +43,6 @@ pub enum FilterError {
     /// `/v1/agent/checks` when it looks at the first.
     Unfit(String),
 }
-
-impl fmt::Display for FilterError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (FilterError::Malformed(reason) | FilterError::Unfit(reason)) = self;
-        write!(f, "Failed to create boolean expression evaluator: {reason}")
-    }
-}
-
-impl std::error::Error for FilterError {}
 
 /// A record that can be filtered.
 pub trait Selectable {

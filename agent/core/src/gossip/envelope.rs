@@ -8,7 +8,6 @@
 //! same key. On a stream, each frame has a 4-byte length prefix.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use rand::{Rng, RngExt};
 
@@ -41,35 +40,26 @@ pub fn frame_length(header: [u8; FRAME_HEADER_BYTES], bytes_max: usize) -> Resul
 }
 
 /// Why a packet was not opened.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     /// It is none, or truncated.
+    #[error("could not decode the peer's response")]
     Malformed,
     /// It is of another version.
+    #[error("the peer uses unsupported gossip protocol version {0}")]
     OtherVersion(u8),
     /// It is of another pool.
+    #[error("the peer belongs to another gossip pool: {0}")]
     OtherPool(String),
     /// It is plain and must not be.
+    #[error("Encryption is configured but remote state is not encrypted")]
     NotEncrypted,
     /// No key opens it.
+    #[error("No installed keys could decrypt the message")]
     NotAuthentic,
     /// It is sealed, and we have no keys.
+    #[error("Remote state is encrypted and encryption is not configured")]
     NoKeys,
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Refusal::Malformed => write!(formatter, "could not decode the peer's response"),
-            Refusal::OtherVersion(version) => {
-                write!(formatter, "the peer uses unsupported gossip protocol version {version}")
-            }
-            Refusal::OtherPool(label) => write!(formatter, "the peer belongs to another gossip pool: {label}"),
-            Refusal::NotEncrypted => write!(formatter, "Encryption is configured but remote state is not encrypted"),
-            Refusal::NotAuthentic => write!(formatter, "No installed keys could decrypt the message"),
-            Refusal::NoKeys => write!(formatter, "Remote state is encrypted and encryption is not configured"),
-        }
-    }
 }
 
 /// Seals and opens packets of one pool.

@@ -79,20 +79,12 @@ impl Tags {
 }
 
 /// Tags that would not fit a datagram.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("Encoded length of tags exceeds limit of {TAGS_BYTES_MAX} bytes: {bytes}")]
 pub struct TagsTooLarge {
     /// What they take.
     pub bytes: usize,
 }
-
-impl fmt::Display for TagsTooLarge {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TagsTooLarge { bytes } = self;
-        write!(formatter, "Encoded length of tags exceeds limit of {TAGS_BYTES_MAX} bytes: {bytes}")
-    }
-}
-
-impl std::error::Error for TagsTooLarge {}
 
 /// A member's status. The numbers are those of `/v1/agent/members`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,7 +4,6 @@
 //! [`machine`](super::machine) broadcasts them.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -62,19 +61,12 @@ impl Fired {
 }
 
 /// An event too large to be passed on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("user event exceeds configured limit of {bytes_max} bytes before encoding")]
 pub struct EventTooLarge {
     /// The limit in bytes.
     pub bytes_max: usize,
 }
-
-impl fmt::Display for EventTooLarge {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "user event exceeds configured limit of {} bytes before encoding", self.bytes_max)
-    }
-}
-
-impl std::error::Error for EventTooLarge {}
 
 /// An event that was fired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -297,21 +297,28 @@ impl LogLine {
 }
 
 /// Why an input was refused; nothing was changed. `Display` gives Consul's text.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The token lacks a permission.
+    #[error(transparent)]
     Denied(MissingPermission),
     /// No check of this id, or not a TTL check.
+    #[error("CheckID {0:?} does not have associated TTL")]
     NoTtl(CheckId),
     /// Maintenance of a service that is not registered here.
+    #[error("No service registered with ID {0:?}")]
     UnknownService(ServiceId),
     /// A check names a service that is not registered here.
+    #[error("ServiceID {0:?} does not exist")]
     MissingService(ServiceId),
     /// A script check, and scripts are not enabled for who defined it.
+    #[error("Scripts are disabled on this agent{}", scripts_remedy(*.0))]
     ScriptsDisabled(Source),
     /// A check of a plugin that is not declared here.
+    #[error("Plugin {0:?} is not declared on this agent; declare it with a plugin block in the agent's configuration")]
     UnknownPlugin(String),
     /// A check whose plugin does not take its config.
+    #[error("Invalid check: Config does not match the schema of plugin {plugin:?}: {}", .mistakes.join("; "))]
     PluginConfig {
         /// The plugin.
         plugin: String,
@@ -319,8 +326,10 @@ pub enum Refusal {
         mistakes: Vec<String>,
     },
     /// As many services or checks as one agent may have.
+    #[error("too many services or checks on this agent")]
     TooMany,
     /// All ports for proxies are taken.
+    #[error("no free sidecar proxy port from {first} to {last}; raise 'ports.sidecar_max_port'")]
     NoSidecarPort {
         /// The first of them.
         first: u16,
@@ -328,6 +337,7 @@ pub enum Refusal {
         last: u16,
     },
     /// A service of a configuration file.
+    #[error("Failed to register service {name:?}: {why}")]
     DefinedService {
         /// Its name.
         name: String,
@@ -335,6 +345,7 @@ pub enum Refusal {
         why: Box<Refusal>,
     },
     /// A check of a configuration file.
+    #[error("Failed to register check '{name}': {why}")]
     DefinedCheck {
         /// Its name.
         name: String,
@@ -343,35 +354,9 @@ pub enum Refusal {
     },
 }
 
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Refusal::Denied(missing) => missing.fmt(f),
-            Refusal::NoTtl(id) => write!(f, "CheckID {id:?} does not have associated TTL"),
-            Refusal::UnknownService(id) => write!(f, "No service registered with ID {id:?}"),
-            Refusal::MissingService(id) => write!(f, "ServiceID {id:?} does not exist"),
-            Refusal::ScriptsDisabled(Source::Api) => f.write_str(
-                "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true",
-            ),
-            Refusal::ScriptsDisabled(Source::Config) => f.write_str(
-                "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or 'enable_local_script_checks' to true",
-            ),
-            Refusal::UnknownPlugin(name) => write!(
-                f,
-                "Plugin {name:?} is not declared on this agent; declare it with a plugin block in the agent's configuration"
-            ),
-            Refusal::PluginConfig { plugin, mistakes } => {
-                write!(f, "Invalid check: Config does not match the schema of plugin {plugin:?}: {}", mistakes.join("; "))
-            }
-            Refusal::TooMany => f.write_str("too many services or checks on this agent"),
-            Refusal::NoSidecarPort { first, last } => write!(
-                f,
-                "no free sidecar proxy port from {first} to {last}; raise 'ports.sidecar_max_port'"
-            ),
-            Refusal::DefinedService { name, why } => write!(f, "Failed to register service {name:?}: {why}"),
-            Refusal::DefinedCheck { name, why } => write!(f, "Failed to register check '{name}': {why}"),
-        }
+fn scripts_remedy(source: Source) -> &'static str {
+    match source {
+        Source::Api => " from remote calls; to enable, configure 'enable_script_checks' to true",
+        Source::Config => "; to enable, configure 'enable_script_checks' or 'enable_local_script_checks' to true",
     }
 }
-
-impl std::error::Error for Refusal {}

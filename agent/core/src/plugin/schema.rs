@@ -10,7 +10,6 @@ mod parse;
 use regex::Regex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 /// Bytes of a schema's text.
 pub const TEXT_BYTES_MAX: usize = 64 << 10;
@@ -41,24 +40,14 @@ impl Schema {
 }
 
 /// Why a schema is refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the schema{}{pointer} {reason}", if .pointer.is_empty() { "" } else { " at " })]
 pub struct SchemaError {
     /// Where in the schema, as a JSON pointer; empty for the whole.
     pub pointer: String,
     /// What is wrong there.
     pub reason: String,
 }
-
-impl fmt::Display for SchemaError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.pointer.as_str() {
-            "" => write!(f, "the schema {}", self.reason),
-            pointer => write!(f, "the schema at {pointer} {}", self.reason),
-        }
-    }
-}
-
-impl std::error::Error for SchemaError {}
 
 /// One schema: what is absent allows everything.
 #[derive(Clone, Debug, Default)]

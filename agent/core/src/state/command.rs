@@ -4,7 +4,6 @@
 //! ID. It is stored as `[version][postcard]`. Variants and fields are only appended, and `tests/golden.rs` pins the
 //! bytes.
 
-use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -204,46 +203,41 @@ impl From<Result<(), Refusal>> for Reply {
 }
 
 /// Why a command was refused. `Display` gives Consul's text.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// A service, check or session names a node that is not registered.
+    #[error("Missing node registration")]
     MissingNode,
     /// A check names a service that is not registered on its node.
+    #[error("Missing service registration")]
     MissingService,
     /// A session names a check that is not registered on its node.
+    #[error("Missing check '{0}' registration")]
     MissingCheck(CheckId),
     /// A session names a check that is critical.
+    #[error("Check '{0}' is in critical state")]
     CriticalCheck(CheckId),
     /// A lock or unlock names no session.
+    #[error("missing session")]
     MissingSession,
     /// A lock names a session that does not exist.
+    #[error("{}", invalid_session(.0))]
     InvalidSession(SessionId),
     /// Anything else, in Consul's words.
+    #[error("{0}")]
     Other(String),
     /// A plugin's file is not there up to where it should be.
+    #[error("the file is not complete: send the chunk at offset {have} next")]
     PluginIncomplete {
         /// How many bytes of it there are.
         have: u64,
     },
 }
 
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Refusal::MissingNode => f.write_str("Missing node registration"),
-            Refusal::MissingService => f.write_str("Missing service registration"),
-            Refusal::MissingCheck(id) => write!(f, "Missing check '{id}' registration"),
-            Refusal::CriticalCheck(id) => write!(f, "Check '{id}' is in critical state"),
-            Refusal::MissingSession => f.write_str("missing session"),
-            Refusal::InvalidSession(id) if id.len() != UUID_TEXT_BYTES => {
-                f.write_str("failed session lookup: index error: UUID must be 36 characters")
-            }
-            Refusal::InvalidSession(id) => write!(f, "invalid session {id:?}"),
-            Refusal::Other(text) => f.write_str(text),
-            Refusal::PluginIncomplete { have } => {
-                write!(f, "the file is not complete: send the chunk at offset {have} next")
-            }
-        }
+fn invalid_session(id: &str) -> String {
+    match id.len() {
+        UUID_TEXT_BYTES => format!("invalid session {id:?}"),
+        _ => "failed session lookup: index error: UUID must be 36 characters".to_owned(),
     }
 }
 

@@ -2,22 +2,24 @@
 //!
 //! Defines the versioned encoding of [`Proposal`] and the decoding errors. Unknown versions are rejected.
 
-use std::fmt;
-
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::command::{COMMAND_VERSION, Proposal};
 
 /// Why stored bytes could not be read. Nothing was changed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Not even a version byte.
+    #[error("could not read the {what}: the data is empty")]
     Empty {
         /// What was to be read.
         what: &'static str,
     },
     /// Written by a newer version of the program.
+    #[error(
+        "could not read the {what}: format version {found} is not supported (the newest supported is {known}); upgrade lictor"
+    )]
     UnknownVersion {
         /// What was to be read.
         what: &'static str,
@@ -27,6 +29,7 @@ pub enum DecodeError {
         known: u8,
     },
     /// Cut off or damaged.
+    #[error("could not read the {what}: {why}")]
     Malformed {
         /// What was to be read.
         what: &'static str,
@@ -34,21 +37,6 @@ pub enum DecodeError {
         why: String,
     },
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            DecodeError::Empty { what } => write!(f, "could not read the {what}: the data is empty"),
-            DecodeError::UnknownVersion { what, found, known } => write!(
-                f,
-                "could not read the {what}: format version {found} is not supported (the newest supported is {known}); upgrade lictor"
-            ),
-            DecodeError::Malformed { what, why } => write!(f, "could not read the {what}: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 impl Proposal {
     /// The stored form: `[COMMAND_VERSION][postcard]`.

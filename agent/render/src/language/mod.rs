@@ -14,8 +14,6 @@ mod run;
 mod tree;
 mod value;
 
-use std::fmt;
-
 pub use print::{print, print_all, shown};
 pub use printf::printf;
 pub use value::{Key, Map, Record, Shape, Text, Value, record_matches};
@@ -53,16 +51,9 @@ pub enum MissingKey {
 }
 
 /// Why a template can't be read or run, with its name and line as Go writes them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct TemplateError(pub(crate) String);
-
-impl fmt::Display for TemplateError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for TemplateError {}
 
 /// Why a function gave nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
