@@ -10,7 +10,7 @@ use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
 
 use super::ServerApi;
-use super::catalog::listing::Listing;
+use super::catalog::listing;
 use super::catalog::{answer, mark_cached, named};
 use super::read::{Found, ReadOptions, read, read_shared};
 use super::routes::{Reach, Route, route};
@@ -39,7 +39,7 @@ fn list_instances(api: &ServerApi, request: &Request, found: &Found<Vec<HealthIn
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "node name")?;
-    let listing = Listing::parse(api, request, &options, Family::Checks).await?;
+    let listing = listing::parse(api, request, &options, Family::Checks).await?;
     let found = read(api, &options, || vec![Topic::Node(fold(name))], |state| listing.node_checks(state, name)).await?;
     Ok(list_checks(api, request, &found))
 }
@@ -48,7 +48,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 async fn checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "service name")?;
-    let listing = Listing::parse(api, request, &options, Family::Checks).await?;
+    let listing = listing::parse(api, request, &options, Family::Checks).await?;
     let found =
         read(api, &options, || vec![Topic::Service(fold(name))], |state| listing.service_checks(state, name)).await?;
     Ok(list_checks(api, request, &found))
@@ -58,7 +58,7 @@ async fn checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let word = named(request, "check state")?;
-    let listing = Listing::parse(api, request, &options, Family::Checks).await?;
+    let listing = listing::parse(api, request, &options, Family::Checks).await?;
     let topics = match listing.node_meta.is_empty() {
         true => vec![Topic::Checks],
         false => vec![Topic::Checks, Topic::Nodes],
@@ -71,7 +71,7 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "service name")?;
-    let listing = Listing::parse(api, request, &options, Family::Health).await?;
+    let listing = listing::parse(api, request, &options, Family::Health).await?;
     let encode = |state: &State| {
         let found = listing.health(state, name).value;
         let views: Vec<_> = found.iter().map(|one| HealthView::new(one, &api.identity.datacenter)).collect();
@@ -87,7 +87,7 @@ async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "service name")?;
-    let listing = Listing::parse(api, request, &options, Family::Health).await?;
+    let listing = listing::parse(api, request, &options, Family::Health).await?;
     let topics = api.store.read(|state| state.mesh_topics(name));
     let found = read(api, &options, || topics, |state| listing.mesh_health(state, name)).await?;
     Ok(list_instances(api, request, &found))
@@ -97,7 +97,7 @@ async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     named(request, "service name")?;
-    Listing::parse(api, request, &options, Family::Health).await?;
+    listing::parse(api, request, &options, Family::Health).await?;
     let found = read(api, &options, Vec::new, |_| Answer { index: 1, value: Vec::new() }).await?;
     Ok(list_instances(api, request, &found))
 }

@@ -14,11 +14,18 @@ pub mod rights;
 mod rule_table;
 pub mod rules;
 pub mod templated;
+pub mod token;
 pub mod token_cache;
 
 pub use resolve::Resolved;
 pub use rights::{Default, Rights};
 use rules::Kind;
+
+/// The permissions of a request, for rules that filter results.
+pub trait Authorize: Sync {
+    /// Whether the request is authorized. The implementation may record denials.
+    fn allows(&self, access: Access, resource: Resource<'_>) -> bool;
+}
 
 /// The requested access level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

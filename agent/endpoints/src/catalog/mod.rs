@@ -17,7 +17,6 @@ use super::ServerApi;
 use super::read::{Found, ReadOptions, check_namespace, read, read_shared};
 use super::routes::{Reach, Route, route};
 use super::view::{ById, CatalogServiceView, NodeView, ServiceView};
-use listing::Listing;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/catalog/datacenters" => datacenters).reaching(Reach::Here).open(),
@@ -68,7 +67,7 @@ async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, Api
 
 async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let listing = Listing::parse(api, request, &options, Family::Nodes).await?;
+    let listing = listing::parse(api, request, &options, Family::Nodes).await?;
     let encode = |state: &State| {
         let found = listing.nodes(state).value;
         let views: Vec<_> = found.iter().map(|node| NodeView::new(node, &listing.datacenter)).collect();
@@ -102,7 +101,7 @@ async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "service name")?;
-    let listing = Listing::parse(api, request, &options, Family::Instances).await?;
+    let listing = listing::parse(api, request, &options, Family::Instances).await?;
     let encode = |state: &State| {
         let found = listing.instances(state, name).value;
         let views: Vec<_> = found.iter().map(|one| CatalogServiceView::new(one, &listing.datacenter)).collect();
@@ -118,7 +117,7 @@ async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "service name")?;
-    let listing = Listing::parse(api, request, &options, Family::Instances).await?;
+    let listing = listing::parse(api, request, &options, Family::Instances).await?;
     let topics = api.store.read(|state| state.mesh_topics(name));
     let found = read(api, &options, || topics, |state| listing.mesh_instances(state, name)).await?;
     let views: Vec<_> = found.value.iter().map(|one| CatalogServiceView::new(one, &listing.datacenter)).collect();
@@ -136,7 +135,7 @@ struct NodeWithServices<'a, S> {
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "node name")?;
-    let listing = Listing::parse(api, request, &options, Family::Services).await?;
+    let listing = listing::parse(api, request, &options, Family::Services).await?;
     let topics = || vec![Topic::node_services(name)];
     let found = read(api, &options, topics, |state| listing.node_services(state, name)).await?;
     let view = found.value.as_ref().map(|(node, services)| NodeWithServices {
@@ -152,7 +151,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 async fn node_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "node name")?;
-    let listing = Listing::parse(api, request, &options, Family::Services).await?;
+    let listing = listing::parse(api, request, &options, Family::Services).await?;
     let topics = || vec![Topic::node_services(name)];
     let found = read(api, &options, topics, |state| listing.node_services(state, name)).await?;
     let view = match &found.value {

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::ServerApi;
-use super::catalog::listing::Near;
+use super::catalog::listing;
 use super::import_id::new_id;
 use super::read::{ReadOptions, read};
 use super::routes::{Route, route};
@@ -252,7 +252,7 @@ async fn here(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u
             && authorizer.allows(Access::Read, Resource::Service(&one.service.name))
     });
     shuffle(&mut instances, api.env.random.u64());
-    let near = Near::asked(api, request, &query.service.near).await?;
+    let near = listing::near(api, request, &query.service.near).await?;
     near.nearest_first(&mut instances, |one| &one.node.name);
     let views: Vec<_> = instances.iter().map(|one| HealthView::new(one, &api.identity.datacenter)).collect();
     Ok(Response::json_body(request, false, &views))

@@ -42,6 +42,12 @@ struct Limits {
     refused: AtomicBool,
 }
 
+impl agent_core::acl::Authorize for Authorizer {
+    fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
+        Authorizer::allows(self, access, resource)
+    }
+}
+
 impl Authorizer {
     /// The authorizer of a token that may do everything; empty is the anonymous one.
     pub fn new(token: String) -> Self {

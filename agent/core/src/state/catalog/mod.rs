@@ -7,6 +7,7 @@
 
 mod deregister;
 pub(super) mod invariants;
+mod listing;
 mod mesh;
 mod queries;
 mod records;
@@ -16,6 +17,7 @@ mod wan_address;
 use std::ops::Bound;
 use std::sync::Arc;
 
+pub use listing::{Listing, Near};
 pub use queries::{CheckState, HealthInstance, Instance, tagged};
 pub use records::{
     Check, CheckDefinition, CheckId, Node, NodeName, Register, Service, ServiceAddress, ServiceId, ServiceName, Status,

@@ -1,0 +1,110 @@
+//! Tests of the rules for token writes.
+
+use agent_compat::duration::{HOUR, MILLISECOND, MINUTE};
+
+use super::TokenError::*;
+use super::*;
+use crate::acl::record::MANAGEMENT_ID;
+use crate::state::Command;
+use crate::state::trial::{Trial, id};
+
+const NOW_MS: UnixMs = 1_000_000;
+const EXPIRES_MS: UnixMs = NOW_MS + 3_600_000;
+
+fn request(edit: impl FnOnce(&mut TokenRequest)) -> TokenRequest {
+    let mut request = TokenRequest::default();
+    edit(&mut request);
+    request
+}
+
+fn ids_from(first: char) -> impl FnMut() -> String {
+    let mut letters = first..;
+    move || id(letters.next().unwrap())
+}
+
+/// A state with one token: accessor `a`, secret `b`, valid until [`EXPIRES_MS`].
+fn state_with(fields: &[(&str, &str)]) -> State {
+    let mut trial = Trial::new();
+    let mut token = create(&trial.state, &request(|new| new.ttl_ns = HOUR), NOW_MS, ids_from('a')).unwrap();
+    fields.iter().for_each(|(name, value)| token.set(name, (*value).into()));
+    trial.apply(Command::Documents(vec![token.put()]));
+    trial.state
+}
+
+#[test]
+fn a_new_token_needs_valid_unused_ids() {
+    let state = state_with(&[]);
+    let cases = [
+        (request(|new| new.accessor = "short".into()), AccessorLength),
+        (request(|new| new.secret = "short".into()), InvalidId("SecretID")),
+        (request(|new| new.accessor = MANAGEMENT_ID.into()), ReservedId),
+        (request(|new| new.accessor = id('b')), IdInUse("AccessorID")),
+        (request(|new| new.secret = id('a')), IdInUse("SecretID")),
+        (request(|new| new.auth_method = "jwt".into()), AuthMethodSet),
+        (request(|new| new.rules = "acl = \"write\"".into()), RulesSet),
+    ];
+    for (request, expected) in cases {
+        assert_eq!(create(&state, &request, NOW_MS, ids_from('c')).err(), Some(expected));
+    }
+    let token = create(&state, &request(|new| new.secret = id('f')), NOW_MS, ids_from('c')).unwrap();
+    assert_eq!((token.id, token.name, token.expires_ms), (id('c'), id('f'), 0));
+}
+
+#[test]
+fn a_lifetime_is_between_a_minute_and_a_day() {
+    let cases = [
+        (MINUTE, None, Ok(Some(NOW_MS + TTL_MIN_MS))),
+        (24 * HOUR, None, Ok(Some(NOW_MS + TTL_MAX_MS))),
+        (MINUTE - 1, None, Err(LifetimeTooShort(TTL_MIN_MS - 1))),
+        (24 * HOUR + MILLISECOND, None, Err(LifetimeTooLong(TTL_MAX_MS + 1))),
+        (1, None, Err(LifetimeTooShort(0))),
+        (-1, None, Err(NegativeTtl(-1))),
+        (0, Some(2_000_000), Ok(Some(2_000_000))),
+        (0, Some(0), Err(AlreadyExpired)),
+        (0, Some(-1), Err(AlreadyExpired)),
+        (HOUR, Some(2_000_000), Err(AmbiguousExpiration)),
+    ];
+    for (ttl_ns, expires_ms, expected) in cases {
+        assert_eq!(expiration(&TokenRequest { ttl_ns, expires_ms, ..TokenRequest::default() }, NOW_MS), expected);
+    }
+}
+
+#[test]
+fn an_update_can_repeat_immutable_fields_but_not_change_them() {
+    let state = state_with(&[]);
+    let cases = [
+        (request(|new| new.secret = id('b')), None),
+        (request(|new| new.expires_ms = Some(EXPIRES_MS.cast_signed())), None),
+        (request(|new| new.secret = id('c')), Some(SecretChanged)),
+        (request(|new| new.local = true), Some(LocalChanged(id('a')))),
+        (request(|new| new.auth_method = "jwt".into()), Some(AuthMethodChanged(id('a')))),
+        (request(|new| new.ttl_ns = HOUR), Some(ExpirationChanged(id('a')))),
+        (request(|new| new.expires_ms = Some(2_000_000)), Some(ExpirationChanged(id('a')))),
+    ];
+    for (request, expected) in cases {
+        assert_eq!(update(&state, &id('a'), &request, NOW_MS).err(), expected);
+    }
+    assert_eq!(update(&state, &id('a'), &TokenRequest::default(), EXPIRES_MS).err(), Some(NotFound(id('a'))));
+}
+
+#[test]
+fn a_clone_expires_with_its_original() {
+    let original = find(&state_with(&[("Description", "first")]), &id('a'), NOW_MS).unwrap();
+    let token = clone(original, "", NOW_MS + 1, ids_from('c')).unwrap();
+    assert_eq!(token.text("Description"), "first");
+    assert_eq!((token.id, token.name, token.expires_ms, token.modify_index), (id('c'), id('d'), EXPIRES_MS, 0));
+}
+
+#[test]
+fn a_legacy_token_can_be_upgraded_but_not_cloned() {
+    let state = state_with(&[("Type", "management"), ("Rules", "x"), ("Future", "preserved")]);
+    assert_eq!(clone(find(&state, &id('a'), NOW_MS).unwrap(), "", NOW_MS, ids_from('c')).err(), Some(LegacyClone));
+    let token = update(&state, &id('a'), &TokenRequest::default(), NOW_MS).unwrap();
+    assert_eq!(["Type", "Rules", "Future"].map(|field| token.text(field)), ["", "", "preserved"]);
+}
+
+#[test]
+fn a_token_cannot_delete_itself() {
+    let results = ['b', 'c'].map(|caller| check_deletion(&state_with(&[]), &id('a'), &id(caller), NOW_MS));
+    assert_eq!(results, [Err(SelfDeletion), Ok(())]);
+}

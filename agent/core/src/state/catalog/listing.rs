@@ -1,0 +1,203 @@
+//! Selects and orders the results of catalog and health queries: `tag`, `node-meta`, `passing`, `filter` and `near`.
+//!
+//! Each returned index covers every change that could affect the list.
+//!
+//! ACLs are applied first. Otherwise the header that reports filtered results would reveal whether a hidden record
+//! matches.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{CheckState, HealthInstance, Instance, tagged};
+use crate::acl::{Access, Authorize, Resource};
+use crate::coordinate::Coordinate;
+use crate::filter::{Filter, HealthRow, InstanceRow, NodeRow};
+use crate::state::Answer;
+use crate::state::tables::{Check, Node, Service, State, Status};
+
+/// The selection criteria and permissions of one request.
+pub struct Listing<'a> {
+    /// The local datacenter, for filters that select on it.
+    pub datacenter: String,
+    /// The filter, compiled for the family of the listed records.
+    pub filter: Filter,
+    /// The sort order.
+    pub near: Near,
+    /// The metadata that a record's node must have.
+    pub node_meta: BTreeMap<String, String>,
+    /// The tags that an instance must have.
+    pub tags: Vec<String>,
+    /// Whether all checks of an instance must pass. Applies only to health queries.
+    pub passing: bool,
+    /// The caller's permissions.
+    pub authorizer: &'a dyn Authorize,
+}
+
+impl Listing<'_> {
+    fn can_read_node(&self, node: &str) -> bool {
+        self.authorizer.allows(Access::Read, Resource::Node(node))
+    }
+
+    fn can_read_service(&self, service: &str) -> bool {
+        self.authorizer.allows(Access::Read, Resource::Service(service))
+    }
+
+    fn can_read_check(&self, check: &Check) -> bool {
+        self.can_read_node(&check.node) && (check.service_id.is_empty() || self.can_read_service(&check.service_name))
+    }
+
+    /// All nodes. Topic: `Nodes`.
+    pub fn nodes(&self, state: &State) -> Answer<Vec<Arc<Node>>> {
+        let Answer { index, mut value } = state.node_list(&BTreeMap::new());
+        value.retain(|node| {
+            self.selects_node(node) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
+        });
+        self.near.nearest_first(&mut value, |node| &node.name);
+        Answer { index, value }
+    }
+
+    /// The instances of a service. Topic: `ServiceInstances`.
+    pub fn instances(&self, state: &State, service: &str) -> Answer<Vec<Instance>> {
+        let Answer { index, value } = state.service_instances(service, &[]);
+        Answer { index, value: self.select_instances(value, &self.tags) }
+    }
+
+    /// The mesh-capable instances of a service: native ones and proxies, regardless of their tags.
+    /// Topics: [`State::mesh_topics`].
+    pub fn mesh_instances(&self, state: &State, service: &str) -> Answer<Vec<Instance>> {
+        let found = self.mesh_capable(state, service).into_iter();
+        let value = found.map(|HealthInstance { node, service, .. }| Instance { node, service }).collect();
+        Answer { index: state.mesh_index(service), value: self.select_instances(value, &[]) }
+    }
+
+    fn select_instances(&self, mut found: Vec<Instance>, tags: &[String]) -> Vec<Instance> {
+        found.retain(|Instance { node, service }| {
+            let selected = self.can_read_service(&service.name) && self.selects_node(node) && tagged(service, tags);
+            selected && self.filter.matches(&InstanceRow { node, service, datacenter: &self.datacenter })
+        });
+        self.near.nearest_first(&mut found, |instance| &instance.node.name);
+        found
+    }
+
+    /// The instances of a service with their health. Topic: `Service`.
+    pub fn health(&self, state: &State, service: &str) -> Answer<Vec<HealthInstance>> {
+        let Answer { index, value } = state.health_instances(service, &[]);
+        Answer { index, value: self.select_health(value, &self.tags) }
+    }
+
+    /// The mesh-capable instances of a service, regardless of their tags, with their health.
+    /// Topics: [`State::mesh_topics`].
+    pub fn mesh_health(&self, state: &State, service: &str) -> Answer<Vec<HealthInstance>> {
+        let value = self.select_health(self.mesh_capable(state, service), &[]);
+        Answer { index: state.mesh_index(service), value }
+    }
+
+    /// Proxies are listed only to a token that may read their destination.
+    fn mesh_capable(&self, state: &State, service: &str) -> Vec<HealthInstance> {
+        if self.can_read_service(service) { state.mesh_instances(service) } else { Vec::new() }
+    }
+
+    fn select_health(&self, mut found: Vec<HealthInstance>, tags: &[String]) -> Vec<HealthInstance> {
+        found.retain(|HealthInstance { node, service, checks }| {
+            let passes = !self.passing || checks.iter().all(|check| check.status == Status::Passing);
+            let row = HealthRow { node, service, checks, datacenter: &self.datacenter };
+            let selected = self.can_read_service(&service.name) && self.selects_node(node) && tagged(service, tags);
+            passes && selected && self.filter.matches(&row)
+        });
+        self.near.nearest_first(&mut found, |instance| &instance.node.name);
+        found
+    }
+
+    /// The checks on a node, regardless of its metadata. Topic: `Node`.
+    pub fn node_checks(&self, state: &State, node: &str) -> Answer<Vec<Arc<Check>>> {
+        let Answer { index, value } = state.node_checks(node);
+        // Consul does not accept a node ID here.
+        let value = value.into_iter().filter(|check| check.node.eq_ignore_ascii_case(node)).collect();
+        Answer { index, value: self.visible_checks(value) }
+    }
+
+    /// The checks of a service's instances. Topic: `Service`.
+    pub fn service_checks(&self, state: &State, service: &str) -> Answer<Vec<Arc<Check>>> {
+        let Answer { index, value } = state.service_checks(service);
+        Answer { index, value: self.select_checks(state, value) }
+    }
+
+    /// The checks in a state; none if the state is unknown. Topics: `Checks`, and `Nodes` with `node-meta`.
+    pub fn checks_in_state(&self, state: &State, word: &str) -> Answer<Vec<Arc<Check>>> {
+        let wanted = match word {
+            "any" => Some(CheckState::Any),
+            _ => Status::parse(word).map(CheckState::Only),
+        };
+        let Answer { index, mut value } = state.checks_in_state(wanted.unwrap_or(CheckState::Any));
+        if wanted.is_none() {
+            value.clear();
+        }
+        let nodes = if self.node_meta.is_empty() { 0 } else { state.indexes.nodes };
+        Answer { index: index.max(nodes), value: self.select_checks(state, value) }
+    }
+
+    fn select_checks(&self, state: &State, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
+        if !self.node_meta.is_empty() {
+            found.retain(|check| {
+                self.can_read_check(check) && state.node(&check.node).value.is_some_and(|node| self.selects_node(&node))
+            });
+        }
+        self.visible_checks(found)
+    }
+
+    fn visible_checks(&self, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
+        found.retain(|check| self.can_read_check(check) && self.filter.matches(&**check));
+        self.near.nearest_first(&mut found, |check| &check.node);
+        found
+    }
+
+    /// A node with its instances: `None` instead of them when the token may read none.
+    /// Topic: `NodeServices`.
+    pub fn node_services(&self, state: &State, node: &str) -> Answer<Option<(Arc<Node>, Option<Vec<Arc<Service>>>)>> {
+        let Answer { index, value } = state.node_services(node);
+        let value = value.filter(|(node, _)| self.can_read_node(&node.name)).map(|(node, mut services)| {
+            services.retain(|service| self.can_read_service(&service.name));
+            let has_any = !services.is_empty();
+            services.retain(|service| self.filter.matches(&**service));
+            (node, has_any.then_some(services))
+        });
+        Answer { index, value }
+    }
+
+    fn selects_node(&self, node: &Node) -> bool {
+        self.can_read_node(&node.name) && self.node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value))
+    }
+}
+
+/// Sorts records by their estimated round-trip time from a node. The default preserves their order.
+#[derive(Clone, Debug, Default)]
+pub struct Near {
+    node: String,
+    /// Keyed by lowercase node name.
+    coordinates: BTreeMap<String, Coordinate>,
+}
+
+impl Near {
+    /// Sorts by the distance from `node`, given the coordinates of all nodes.
+    pub fn new(node: &str, coordinates: impl IntoIterator<Item = (impl AsRef<str>, Coordinate)>) -> Near {
+        let coordinates = coordinates.into_iter().map(|(name, at)| (name.as_ref().to_ascii_lowercase(), at)).collect();
+        Near { node: node.to_owned(), coordinates }
+    }
+
+    /// Sorts the node's own records first, and those of nodes without a coordinate last.
+    pub fn nearest_first<T>(&self, records: &mut [T], node: impl Fn(&T) -> &str) {
+        if !self.node.is_empty() {
+            records.sort_by_cached_key(|record| self.rank(node(record)));
+        }
+    }
+
+    fn rank(&self, node: &str) -> (bool, Duration) {
+        let coordinate = |name: &str| self.coordinates.get(&name.to_ascii_lowercase());
+        let distance = coordinate(&self.node).zip(coordinate(node)).map(|(from, to)| from.distance(to));
+        (!node.eq_ignore_ascii_case(&self.node), distance.unwrap_or(Duration::MAX))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+//! Tests of result selection, ACL filtering and ordering.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::*;
+use crate::filter::Family;
+use crate::state::trial::{Trial, check, node, registration, service};
+
+/// Hides one resource and records denials, like the authorizer of a request.
+struct Hiding {
+    resource: Resource<'static>,
+    has_denied: AtomicBool,
+}
+
+impl Authorize for Hiding {
+    fn allows(&self, _: Access, resource: Resource<'_>) -> bool {
+        self.has_denied.fetch_or(resource == self.resource, Ordering::Relaxed);
+        resource != self.resource
+    }
+}
+
+fn hiding(resource: Resource<'static>) -> Hiding {
+    Hiding { resource, has_denied: AtomicBool::new(false) }
+}
+
+fn listing(authorizer: &Hiding) -> Listing<'_> {
+    let (filter, near) = (Filter::compile(Family::Health, "").unwrap(), Near::default());
+    Listing { datacenter: "dc1".into(), filter, near, node_meta: [].into(), tags: vec![], passing: false, authorizer }
+}
+
+fn rack(name: &str) -> BTreeMap<String, String> {
+    [("rack".to_owned(), name.to_owned())].into()
+}
+
+/// `web` passes on node `a` and warns on node `b`. Each node's name is also its rack and its instance's tag.
+fn catalog() -> Trial {
+    let mut trial = Trial::new();
+    for (name, status) in [("a", Status::Passing), ("b", Status::Warning)] {
+        let web = Service { tags: vec![name.to_owned()], ..service("web", "web") };
+        let checks = vec![check("disk", "", Status::Passing), check("http", "web", status)];
+        trial.add(registration(Node { meta: rack(name), ..node(name) }, Some(web), checks));
+    }
+    trial
+}
+
+/// One listing per criterion. Each selects only the instance on node `a`.
+fn selecting_a(authorizer: &Hiding) -> [Listing<'_>; 4] {
+    [
+        Listing { passing: true, ..listing(authorizer) },
+        Listing { tags: vec!["a".into()], ..listing(authorizer) },
+        Listing { node_meta: rack("a"), ..listing(authorizer) },
+        Listing { filter: Filter::compile(Family::Health, "Node.Node == a").unwrap(), ..listing(authorizer) },
+    ]
+}
+
+#[test]
+fn each_criterion_selects_instances() {
+    let state = catalog().state;
+    for listing in selecting_a(&hiding(Resource::Acl)) {
+        let found = listing.health(&state, "web").value;
+        assert_eq!(found.iter().map(|instance| &*instance.node.name).collect::<Vec<_>>(), ["a"]);
+    }
+}
+
+#[test]
+fn a_denial_does_not_reveal_whether_the_hidden_record_matches() {
+    let state = catalog().state;
+    for authorizer in ["a", "b"].map(|name| hiding(Resource::Node(name))) {
+        for listing in selecting_a(&authorizer) {
+            listing.health(&state, "web");
+            assert!(authorizer.has_denied.swap(false, Ordering::Relaxed));
+        }
+    }
+}
+
+#[test]
+fn a_record_requires_access_to_its_node_and_its_service() {
+    let state = catalog().state;
+    let cases = [
+        (Resource::Acl, [2, 2, 2, 2, 2, 4], Some(Some(1))),
+        (Resource::Node("a"), [1, 1, 1, 1, 0, 2], None),
+        (Resource::Service("web"), [2, 0, 0, 0, 1, 2], Some(None)),
+    ];
+    for (hidden, counts, services_on_a) in cases {
+        let authorizer = hiding(hidden);
+        let listing = listing(&authorizer);
+        let found = [
+            listing.nodes(&state).value.len(),
+            listing.instances(&state, "web").value.len(),
+            listing.health(&state, "web").value.len(),
+            listing.service_checks(&state, "web").value.len(),
+            listing.node_checks(&state, "a").value.len(),
+            listing.checks_in_state(&state, "any").value.len(),
+        ];
+        let services = listing.node_services(&state, "a").value.map(|(_, services)| services.map(|list| list.len()));
+        assert_eq!((found, services), (counts, services_on_a), "{hidden:?}");
+    }
+}
+
+#[test]
+fn a_node_metadata_change_advances_the_index_of_the_checks_that_it_selects() {
+    let (mut trial, authorizer) = (catalog(), hiding(Resource::Acl));
+    let listing = Listing { node_meta: rack("a"), ..listing(&authorizer) };
+    let before = listing.checks_in_state(&trial.state, "warning");
+    trial.add(registration(Node { meta: rack("a"), ..node("b") }, None, vec![]));
+    let after = listing.checks_in_state(&trial.state, "warning");
+    assert_eq!((before.value.len(), after.value.len()), (0, 1));
+    assert!(after.index > before.index);
+    assert!(listing.checks_in_state(&trial.state, "no-such-state").value.is_empty());
+}
+
+#[test]
+fn the_named_node_is_first_and_nodes_without_a_coordinate_are_last() {
+    let at = |x: f64| Coordinate { vector: [x, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], ..Coordinate::default() };
+    let mut nodes = ["unknown", "a", "b", "C"];
+    Near::new("B", [("A", at(0.0)), ("b", at(0.3)), ("c", at(0.1))]).nearest_first(&mut nodes, |node| node);
+    assert_eq!(nodes, ["b", "C", "a", "unknown"]);
+}
