@@ -26,7 +26,7 @@ pub use number::{Fault, atoi, int_literal, parse_uint, strconv_error, uint_liter
 pub use path::{clean_path, join_path};
 pub use pattern::{RegexCompiler, RegexError, regex};
 pub use quote::{quote, unquote, unquote_bytes};
-pub use time_layout::{format_time, parse_time};
+pub use time_layout::{format_time, parse_time, try_parse_time};
 pub use time_parse::parse_time_by;
 pub use url::{encode_query, escape_path, escape_query, parse_query, unescape_path};
 pub use uuid::uuid_error;

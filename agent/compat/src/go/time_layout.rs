@@ -69,7 +69,13 @@ pub(super) fn fraction_of(example: &str) -> Option<&str> {
 /// Milliseconds since 1970 of a time as JSON has it; 0 for any other text.
 #[must_use]
 pub fn parse_time(text: &str) -> i64 {
-    text.parse().map_or(0, Timestamp::as_millisecond)
+    try_parse_time(text).unwrap_or(0)
+}
+
+/// Parses an RFC 3339 time to Unix milliseconds; `None` if it is invalid.
+#[must_use]
+pub fn try_parse_time(text: &str) -> Option<i64> {
+    text.parse().ok().map(Timestamp::as_millisecond)
 }
 
 /// The moment `unix_ms` after 1970, written as the example is.

@@ -324,3 +324,13 @@ async fn templated_policies_allow_what_they_show() {
         assert_eq!(world.ask(None, Method::PUT, "/v1/acl/token", &token).await, (500, why.to_owned()));
     }
 }
+
+#[tokio::test]
+async fn an_invalid_expiration_time_does_not_create_a_permanent_token() {
+    let world = World::new().await;
+    for (time, expected) in [("tomorrow", 400), ("2030-01-02T15:04:05", 400), ("1970-01-01T00:00:00Z", 500)] {
+        let body = json!({"ExpirationTime": time}).to_string();
+        let (status, message) = world.ask(None, Method::PUT, "/v1/acl/token", &body).await;
+        assert!(status == expected && message.contains("ExpirationTime"), "{time}: {status} {message}");
+    }
+}

@@ -3,7 +3,7 @@
 use agent_api::definition::Fields;
 use agent_cluster::acl::UnknownToken;
 use agent_compat::duration;
-use agent_compat::go::parse_time;
+use agent_compat::go::try_parse_time;
 use agent_core::acl::record::Record;
 use agent_core::acl::token::{self, TokenError, TokenRequest};
 use agent_core::state::State;
@@ -87,7 +87,11 @@ fn decode(fields: &Fields<'_>) -> Result<TokenRequest, ApiError> {
         Some(_) => fields.integer("ExpirationTTL").map_err(|error| TOKEN.undecoded(error))?,
         None => 0,
     };
-    let expires_ms = Some(parse_time(&TOKEN.text(fields, "ExpirationTime")?)).filter(|at_ms| *at_ms != 0);
+    let invalid_time = || TOKEN.undecoded("ExpirationTime must be an RFC 3339 time such as \"2030-01-02T15:04:05Z\"");
+    let expires_ms = match TOKEN.text(fields, "ExpirationTime")?.as_str() {
+        "" => None,
+        text => Some(try_parse_time(text).ok_or_else(invalid_time)?),
+    };
     Ok(TokenRequest {
         accessor: TOKEN.text(fields, "AccessorID")?,
         secret: TOKEN.text(fields, "SecretID")?,
