@@ -5,7 +5,7 @@
 
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::{available_parallelism, scope};
+use std::thread::{Builder, available_parallelism, scope};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -25,11 +25,17 @@ pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>)
     scope(|scope| {
         let core = |_| {
             let ((pieces, taken), (done, members)) = (sync_channel::<Job>(1), sync_channel(1));
-            scope.spawn(move || taken.into_iter().try_for_each(|job| done.send(job.run())));
-            Core { pieces, members }
+            // `scope.spawn` would panic if the process has reached its thread limit.
+            Builder::new().spawn_scoped(scope, move || taken.into_iter().try_for_each(|job| done.send(job.run())))?;
+            Ok(Core { pieces, members })
         };
-        let mut compressor =
-            Compressor { cores: (0..cores).map(core).collect(), job: Job::default(), begun: 0, ended: 0, out };
+        let mut compressor = Compressor {
+            cores: (0..cores).map(core).collect::<io::Result<_>>()?,
+            job: Job::default(),
+            begun: 0,
+            ended: 0,
+            out,
+        };
         write(&mut compressor)?;
         compressor.begin()?;
         while compressor.ended < compressor.begun {

@@ -3,7 +3,7 @@
 //! A stream between agents cannot report that it broke off. So the caller's agent spools and verifies the archive, and
 //! then sends it with its length: a caller cannot mistake part of an archive for a backup.
 
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::time::Duration;
 
 use agent_api::snapshot::archive;
@@ -15,7 +15,7 @@ use futures_util::stream::unfold;
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Method, StatusCode};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::blocking;
@@ -27,6 +27,9 @@ use crate::{AgentApi, ServerApi};
 /// How long either end of a stream waits for the other.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Limits the archives that this process streams at once. Further ones wait.
+static WRITER_THREADS: Semaphore = Semaphore::const_new(4);
+
 pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions { index: 0, ..ReadOptions::parse(api, request)? };
     let found = read(api, &options, Vec::new, |state| Answer { index: state.index, value: state.clone() }).await?;
@@ -36,12 +39,16 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     response.set_header("content-type", "application/x-gzip");
     // Another agent would time out while this one spools.
     if request.agent.is_none() {
-        let (mut spool, pack) = (Spool::new(api), pack.clone());
-        match blocking(move || pack(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
+        let (mut spool, write) = (Spool::new(api), pack.clone());
+        match blocking(move || write(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
             Ok(spool) => return with_body(response, spool).await,
             // A server with a full or failing disk needs its backup most.
             Err(error) => tracing::warn!(%error, "could not buffer the snapshot on disk; streaming it directly"),
         }
+        // Packing is deterministic, so a dry run yields the length by which the caller detects a broken transfer.
+        let write = pack.clone();
+        let length = blocking(move || measure(write).map_err(|error| error.to_string())).await?;
+        response.headers.insert(CONTENT_LENGTH, length.into());
     }
     Ok(Response { body: piped(pack), ..response })
 }
@@ -83,14 +90,43 @@ async fn with_body(mut response: Response, spool: Spool) -> Result<Response, Api
     Ok(Response { body: Content::Stream(Pieces::new(batches)), ..response })
 }
 
-/// A body that a blocking thread writes as fast as it is read.
+/// The number of bytes that `write` produces.
+fn measure(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<u64> {
+    struct Counter(u64);
+
+    impl Write for Counter {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0 += bytes.len() as u64;
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    let mut counter = Counter(0);
+    write(&mut counter).map(|()| counter.0)
+}
+
+/// A body that is written as fast as it is read.
+///
+/// The writer has its own thread. The blocking pool can have as few as 2 threads, which slow receivers must not hold.
 fn piped(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
     let (tx, rx) = mpsc::channel(16);
-    let pipe = Pipe { tx, runtime: Handle::current() };
-    tokio::task::spawn_blocking(move || {
-        if let Err(error) = write(&mut BufWriter::with_capacity(BATCH_BYTES, pipe)) {
-            tracing::warn!(%error, "could not send the snapshot");
-        }
+    let mut pipe = Pipe { tx, runtime: Handle::current() };
+    let warn = |error: io::Error| tracing::warn!(%error, "could not send the snapshot");
+    tokio::spawn(async move {
+        let permit = tokio::select! {
+            biased;
+            () = pipe.tx.closed() => return,
+            permit = WRITER_THREADS.acquire() => permit,
+        };
+        let thread = std::thread::Builder::new().name("snapshot-send".to_owned()).spawn(move || {
+            write(&mut pipe).unwrap_or_else(warn);
+            drop(permit);
+        });
+        thread.map(drop).unwrap_or_else(warn);
     });
     Content::Stream(rx.into())
 }
@@ -117,5 +153,21 @@ impl Write for Pipe {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stalled_receiver_does_not_occupy_the_blocking_pool() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
+        runtime.unwrap().block_on(async {
+            let endless = piped(|out| io::copy(&mut io::repeat(0), out).map(drop));
+            let Content::Stream(mut body) = endless else { panic!("expected a stream") };
+            assert!(body.recv().await.is_some());
+            assert!(timeout(STALL_TIMEOUT / 2, blocking(|| Ok(()))).await.is_ok());
+        });
     }
 }

@@ -82,6 +82,20 @@ fn an_interrupted_or_damaged_restore_changes_nothing() {
 }
 
 #[test]
+fn a_server_that_cannot_spool_still_announces_the_length() {
+    let mut lab = Lab::new();
+    let server = lab.bootstrap("server", &[]);
+    fill(&server, 4);
+    // Open files keep working, but the spool cannot be created.
+    fs::rename(lab.path("server"), lab.path("moved")).unwrap();
+    let saved = server.call("GET snapshot");
+    fs::rename(lab.path("moved"), lab.path("server")).unwrap();
+
+    assert_eq!(saved.header("content-length"), Some(saved.body.len().to_string().as_str()));
+    assert_eq!(request(server.address, "PUT", "/v1/snapshot", &saved.body).status, 200);
+}
+
+#[test]
 fn a_blocked_endpoint_also_blocks_large_uploads() {
     let mut lab = Lab::new();
     let server = lab.bootstrap("server", &[r#"-hcl=http_config { block_endpoints = ["/v1/snapshot"] }"#]);
