@@ -1,8 +1,8 @@
 //! Writes a large file under a temporary name, and checks for free disk space.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Seek};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use tempfile::TempPath;
@@ -27,8 +27,9 @@ pub fn check_space(directory: &Path, bytes: u64) -> io::Result<()> {
 
 /// A private file that replaces its target when committed, and is removed otherwise. All methods block.
 pub struct Draft {
-    file: File,
+    /// Dropped before `file`, so that the draft is removed while it is still locked.
     path: TempPath,
+    file: File,
     target: PathBuf,
 }
 
@@ -36,15 +37,20 @@ impl Draft {
     /// Creates `TARGET.tmp`, and its directory if necessary. A draft that a crash left behind is replaced.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Those of the file system, or another writer has a draft of the same target.
     pub fn create(target: &Path) -> io::Result<Draft> {
         let target = std::path::absolute(target)?;
         target.parent().map_or(Ok(()), fs::create_dir_all)?;
         let mut path = target.clone().into_os_string();
         path.push(".tmp");
-        // Usually there is none. If one cannot be removed, `create_new` fails.
-        let _ = fs::remove_file(&path);
+        let path = PathBuf::from(path);
+        if let Ok(existing) = fs::symlink_metadata(&path) {
+            let stale = existing.is_file().then(|| OpenOptions::new().write(true).open(&path).ok()).flatten();
+            stale.as_ref().map_or(Ok(()), |stale| lock(stale, &path))?;
+            fs::remove_file(&path)?;
+        }
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+        lock(&file, &path)?;
         Ok(Draft { file, path: TempPath::try_from_path(path)?, target })
     }
 
@@ -73,5 +79,38 @@ impl Draft {
     pub fn commit(self) -> io::Result<()> {
         self.path.persist(&self.target)?;
         self.target.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    }
+}
+
+/// Takes ownership of the draft at `path`. Only its owner removes or renames it; otherwise one writer could commit
+/// another's incomplete file. A file system without locks is not an error.
+fn lock(file: &File, path: &Path) -> io::Result<()> {
+    let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    if is_locked || file.metadata()?.ino() != fs::symlink_metadata(path)?.ino() {
+        return Err(io::Error::other("another process is writing this file"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn an_abandoned_draft_is_replaced_but_an_active_one_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("backup");
+        fs::write(directory.path().join("backup.tmp"), "abandoned").unwrap();
+        let first = Draft::create(&target).unwrap();
+        first.file().write_all(b"first").unwrap();
+
+        assert!(Draft::create(&target).is_err());
+
+        first.commit().unwrap();
+        drop(Draft::create(&target).unwrap());
+        assert_eq!(fs::read(&target).unwrap(), b"first");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 }
