@@ -182,14 +182,8 @@ impl Writer<'_> {
     }
 
     fn mesh(&mut self, saved: &ConsulState) -> Result<(), String> {
-        self.progress.start("Importing the mesh", (saved.entries.len() + saved.intentions.len()) as u64);
-        // Entries are validated against those that they depend on.
-        let kinds = ["proxy-defaults", "service-defaults", "service-resolver"];
-        let mut entries: Vec<&Value> = saved.entries.iter().collect();
-        entries.sort_by_cached_key(|entry| kinds.iter().position(|kind| entry["Kind"] == *kind).unwrap_or(kinds.len()));
-        for entry in entries {
-            self.write(put("/v1/config", entry), &format!("{} entry {}", text(entry, "Kind"), entry["Name"]))?;
-        }
+        self.config_entries(&saved.entries)?;
+        self.progress.start("Importing intentions", saved.intentions.len() as u64);
         for intention in &saved.intentions {
             let parameters = [("source", "SourceName"), ("destination", "DestinationName"), ("import-id", "ID")];
             let call = put("/v1/connect/intentions/exact", intention);
@@ -201,6 +195,28 @@ impl Writer<'_> {
             self.write(call.with("import-id", cluster_id), "mesh CA")?;
         }
         Ok(())
+    }
+
+    /// Entries are validated against those that they refer to, so rejected ones are retried while others succeed.
+    fn config_entries(&mut self, entries: &[Value]) -> Result<(), String> {
+        let kinds = ["proxy-defaults", "service-defaults", "service-resolver"];
+        let mut pending: Vec<&Value> = entries.iter().collect();
+        pending.sort_by_cached_key(|entry| kinds.iter().position(|kind| entry["Kind"] == *kind).unwrap_or(kinds.len()));
+        loop {
+            let (attempted, reported) = (pending.len(), self.report.rejected.len());
+            self.progress.start("Importing config entries", attempted as u64);
+            for entry in std::mem::take(&mut pending) {
+                let rejected = self.report.rejected.len();
+                self.write(put("/v1/config", entry), &format!("{} entry {}", text(entry, "Kind"), entry["Name"]))?;
+                if self.report.rejected.len() > rejected {
+                    pending.push(entry);
+                }
+            }
+            if pending.is_empty() || pending.len() == attempted {
+                return Ok(());
+            }
+            self.report.rejected.truncate(reported);
+        }
     }
 
     fn keys(&mut self, mut keys: &[Key]) -> Result<(), String> {

@@ -7,6 +7,7 @@ pub mod msgpack;
 
 use std::collections::BTreeMap;
 
+use agent_compat::go::uuid_error;
 use serde_json::{Map, Value, json};
 
 use crate::acl::record::MANAGEMENT_ID;
@@ -144,7 +145,7 @@ impl ConsulState {
             kind::INTENTION => self.intentions.push(without(record, &["Hash", "Precedence", "CreatedAt", "UpdatedAt"])),
             kind::CONFIG_ENTRY => match entry(record) {
                 Some(entry) => self.entries.push(entry),
-                None => self.skip("unreadable config entries", String::new()),
+                None => self.skip("unreadable config entries", entry_kind(record).unwrap_or_default()),
             },
             _ => self.skip(&format!("records of unknown type {kind}"), String::new()),
         }
@@ -198,6 +199,11 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
         kind::TOKEN if has("AuthMethod") => ("tokens created by login", "AccessorID"),
         kind::TOKEN if has("ExpirationTime") => ("tokens that expire", "AccessorID"),
         kind::TOKEN if has("Rules") => ("legacy tokens", "AccessorID"),
+        kind::TOKEN
+            if !record.text("AccessorID").starts_with(BUILT_IN) && uuid_error(&record.text("SecretID")).is_some() =>
+        {
+            ("tokens whose secret is not a UUID", "AccessorID")
+        }
         kind::LEGACY_TOKEN => ("legacy tokens", "Name"),
         kind::AUTH_METHOD if record.text("Type") != "jwt" => ("auth methods of unsupported types", "Name"),
         kind::AUTOPILOT => ("autopilot settings", ""),
@@ -229,7 +235,12 @@ fn entry(record: &Item) -> Option<Value> {
         Item::Bytes(kind) => String::from_utf8(kind).ok()?,
         _ => return None,
     };
-    let mut entry = without(reader.item()?.get("Entry")?, &["Hash"]);
+    let mut entry = match reader.item()?.get("Entry")? {
+        // `proxy-defaults` has a third layer of encoding.
+        Item::Bytes(packed) => without(&Reader::new(packed).item()?, &["Hash"]),
+        entry => without(entry, &["Hash"]),
+    };
+    entry.as_object_mut()?.iter_mut().filter(|(name, _)| *name != "Config").for_each(|(_, value)| remove_nulls(value));
     entry.as_object_mut()?.insert("Kind".to_owned(), kind.into());
     let sources = entry.get_mut("Sources").and_then(Value::as_array_mut).into_iter().flatten();
     for source in sources.filter_map(Value::as_object_mut) {
@@ -237,6 +248,24 @@ fn entry(record: &Item) -> Option<Value> {
         source.retain(|name, _| !["LegacyCreateTime", "LegacyUpdateTime", "EnterpriseMeta"].contains(&name.as_str()));
     }
     Some(entry)
+}
+
+/// The kind of a config entry, which is readable even if the entry is not.
+fn entry_kind(record: &Item) -> Option<String> {
+    let Item::Bytes(packed) = record else { return None };
+    Reader::new(packed).item()?.json().as_str().map(str::to_owned)
+}
+
+/// Removes unset fields. Consul stores some that its API omits.
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        _ => {}
+    }
 }
 
 /// Whether a token has no rights of its own.
@@ -327,7 +356,7 @@ mod tests {
         let saved = read(&records.concat()).unwrap();
         assert_eq!(saved.skipped["records of unknown type 99"].len(), 1);
         assert_eq!(saved.skipped["catalog records of peers"], ["n"]);
-        assert_eq!(saved.skipped["unreadable config entries"].len(), 1);
+        assert_eq!(saved.skipped["unreadable config entries"], ["k"]);
         assert_eq!(saved.keys.last().unwrap().key, "z");
     }
 
@@ -337,6 +366,6 @@ mod tests {
         let fields = [("SecretID", text("s")), ("Rules", text("key \"\" { policy = \"read\" }"))];
         let mut saved = ConsulState::default();
         saved.take(17, &Item::Map(fields.map(|(name, item)| (name.to_owned(), item)).into()));
-        assert_eq!((saved.tokens.len(), saved.skipped.len()), (0, 1));
+        assert_eq!((saved.tokens.len(), saved.skipped["legacy tokens"].len()), (0, 1));
     }
 }

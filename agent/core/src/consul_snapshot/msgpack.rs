@@ -76,6 +76,8 @@ impl Item {
             Item::Bool(value) => (*value).into(),
             Item::Int(value) => (*value).into(),
             Item::Large(value) => (*value).into(),
+            // Consul stores every number of a free-form `Config` as a float, including ports.
+            Item::Float(value) if value.fract() == 0.0 && value.abs() < i64::MAX as f64 => (*value as i64).into(),
             Item::Float(value) => (*value).into(),
             Item::Bytes(bytes) => match std::str::from_utf8(bytes) {
                 Ok(text) => text.into(),

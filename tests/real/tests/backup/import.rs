@@ -76,3 +76,44 @@ fn a_rejected_record_is_reported_and_the_others_are_imported() {
     assert!(error.contains(r#"Rejected key "large""#) && error.contains("all but 1 "), "{error}");
     assert_eq!(new.list("kv/?keys"), ["small"]);
 }
+
+#[test]
+fn every_kind_of_config_entry_is_imported_and_an_unusable_secret_is_skipped() {
+    let entries = json!([
+        {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http", "n": 5, "deep": {"a": ["b"]}},
+            "MeshGateway": {"Mode": "local"}, "Expose": {"Checks": true}},
+        {"Kind": "service-defaults", "Name": "db", "Protocol": "http", "ExternalSNI": ""},
+        {"Kind": "service-resolver", "Name": "db", "DefaultSubset": "v1", "Subsets": {"v1": {"Filter":
+            "Service.Meta.v==1", "OnlyPassing": true}}, "ConnectTimeout": "15s", "Failover": {"*": {"Datacenters":
+            ["dc2"]}}},
+        {"Kind": "service-resolver", "Name": "alias", "Redirect": {"Service": "db", "ServiceSubset": "v1"}},
+        {"Kind": "service-splitter", "Name": "db", "Splits": [{"Weight": 33.33, "ServiceSubset": "v1"}, {"Weight":
+            66.67, "Service": "other"}]},
+        {"Kind": "service-router", "Name": "web", "Routes": [{"Match": {"HTTP": {"PathPrefix": "/a", "Header":
+            [{"Name": "x", "Exact": "1"}], "Methods": ["GET"]}}, "Destination": {"Service": "db", "RequestTimeout":
+            "3s", "NumRetries": 2, "RetryOnStatusCodes": [503]}}]},
+        {"Kind": "ingress-gateway", "Name": "in", "TLS": {"Enabled": true}, "Listeners": [{"Port": 8080, "Protocol":
+            "http", "Services": [{"Name": "web", "Hosts": ["web.example"]}]}]},
+        {"Kind": "terminating-gateway", "Name": "out", "Services": [{"Name": "legacy", "CAFile": "/ca.pem", "SNI":
+            "legacy.example"}]},
+    ]);
+    let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
+    for entry in entries.as_array().unwrap() {
+        old.ok(&format!("PUT config {entry}"));
+    }
+    old.ok(r#"PUT acl/create {"Name": "legacy", "Type": "management", "ID": "not-a-uuid"}"#);
+    lab.run(&old, "snapshot save consul.snap");
+    let (lictor, new) = server(Binary::Lictor, &[]);
+
+    let (succeeded, output) = lictor.command(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
+
+    assert!(succeeded && output.contains("secret is not a UUID") && !output.contains("not-a-uuid"), "{output}");
+    for entry in entries.as_array().unwrap() {
+        let [imported, original] = [&new, &old].map(|api| {
+            let mut stored = api.ok(&format!("GET config/{}/{}", text(&entry["Kind"]), text(&entry["Name"])));
+            stored.as_object_mut().unwrap().retain(|field, _| !field.ends_with("Index"));
+            stored
+        });
+        assert_eq!(imported, original);
+    }
+}
