@@ -1,4 +1,15 @@
-//! Go's formats as Consul uses them: durations, flags, HCL, numbers and times. No I/O.
+//! Go's formats as Consul uses them. This crate performs no I/O and depends on no other crate of the agent.
+//!
+//! Consul's configuration files, clients and scripts depend on how Go parses and prints values, including its error
+//! messages. Do not reword those messages: the recorded cases in `tests/cases` pin them.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`go`] | Numbers, quoting, URLs, times, regular expressions and JSON errors |
+//! | [`duration`], [`cidr`] | Durations such as `1h30m`, and address ranges |
+//! | [`hcl`], [`goflag`] | HCL 1 and Go's flags; `hcl-rs` and `clap` reject syntax that Consul accepts |
+//! | [`text`] | The only decoder of user-written text (UTF-8 and UTF-16); KV values stay bytes |
+//! | [`time`] | The monotonic time type that state machines take as input |
 
 pub mod cidr;
 pub mod duration;

@@ -1,11 +1,43 @@
-//! The rules of the agent.
+//! The agent's replicated state machine and rules.
 //!
-//! Everything here is pure: no runtime, no sockets, no files, no clock, no
-//! randomness. Stateful rules are machines that are handed the time and return
-//! what should be done; the loops in `agent-daemon` do it.
+//! This crate has no async runtime, sockets, files, clock or source of randomness. A stateful rule is a state machine: it
+//! takes an input and the current time, and returns actions and usually its next deadline. Other crates drive it. The
+//! same inputs always give the same result, which the simulator depends on.
 //!
-//! Start with [`state`] (what is replicated), then [`store`] (how readers see
-//! it) and [`watch`] (how they wait for it to change).
+//! Start with [`state`] (the replicated data), then [`store`] (reads) and [`watch`] (blocking queries).
+//!
+//! | Area | Modules |
+//! |---|---|
+//! | Queries | [`filter`], [`query`], [`dns`], [`overview`], [`history`] |
+//! | Local agent | [`local`], [`health`], [`container`], [`plugin`], [`pressure`] |
+//! | Cluster | [`gossip`], [`coordinate`], [`leader`], [`client`], [`level`] |
+//! | Security | [`acl`], [`ca`] |
+//! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`] |
+//! | Migration | [`consul_snapshot`] |
+//!
+//! # Invariants
+//!
+//! - Applying a proposal reads only the state, the log index and the proposal. Wall time, IDs and random choices are part
+//!   of the proposal. Lock delays are replicated this way, so a new leader honors them.
+//! - The writer publishes a state before it wakes readers, and a reader subscribes before it reads. No change is missed.
+//! - A query's index advances when its result may have changed. It is never zero and never decreases, even across
+//!   restarts and tombstone reaping.
+//! - Stored data starts with a version, and unknown versions are rejected. Fields and variants are only appended;
+//!   `tests/golden` pins the bytes. Updates preserve unknown JSON fields of documents.
+//! - A command enters the log only if every server can decode it ([`level`]).
+//! - A write is authorized against the old and the new owner of each record that it changes ([`acl::effect`]). A token
+//!   whose rules cannot be parsed grants nothing.
+//!
+//! # Design decisions
+//!
+//! - A missing key reports a stable index, where Consul reports the newest index of the whole table. Writes to other keys
+//!   therefore do not wake a blocking query for it.
+//! - The topics that a write touches go directly to the watches when its batch is published, not back to the proposer.
+//! - Checks with an interval of at least 1 s are aligned to 100 ms ticks, and so run at most 50 ms off schedule. On an idle
+//!   host, waking the process costs several times as much as a short check.
+//! - Servers compute the web UI's summaries ([`overview`]), because they have the check history. For 300 nodes, each update
+//!   is 49 KB instead of 0.8 MB.
+//! - LAN gossip has its own SWIM implementation; [`gossip`] gives the reasons.
 
 pub mod acl;
 pub mod ca;

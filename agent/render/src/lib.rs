@@ -1,14 +1,29 @@
-//! Files made from templates: the language, its functions, and what a template reads.
+//! The template engine: Go's `text/template` with the functions of consul-template, confd and Sprig.
 //!
-//! Owns what consul-template's templates mean. A template is run again and again with what is known so far, until it reads
-//! nothing that is unknown; then what it printed counts. Nothing here opens a socket or a file.
+//! This crate performs no I/O. `agent-template` fetches data, writes files and runs commands.
+//!
+//! # Rendering
+//!
+//! 1. [`Template`] parses the source.
+//! 2. [`render`] evaluates it with the data fetched so far, and records each [`Dependency`] that it reads.
+//! 3. The caller fetches the missing dependencies; [`answer`] maps them to API requests and template values.
+//! 4. The template is rendered again until nothing is missing. Only then is its output valid.
+//!
+//! [`Renderer`] runs this cycle for many templates, and rerenders only those that depend on a change.
+//!
+//! # Design decisions
+//!
+//! - [`language`] does not use the `gotmpl` crate, which detects an unknown function only when it is called and reports
+//!   runtime errors without a line number. Our messages are Go's, as recorded in `tests/cases/template`.
+//! - [`notation`] writes JSON, YAML and TOML itself, because rendered files must not change after a migration.
+//! - Evaluation steps, nesting depth and output size are bounded.
 
 pub mod answer;
 pub mod dependency;
-pub mod functions;
+mod functions;
 pub mod language;
 pub mod notation;
-pub mod renderer;
+mod renderer;
 
 pub use dependency::Dependency;
 pub use functions::{

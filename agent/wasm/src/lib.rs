@@ -1,8 +1,21 @@
-//! The host of plugins: WASI 0.2 components of the worlds in `wit/`, health checks and template renderers.
+//! The plugin host. Runs health checks and template renderers that are WASI 0.2 components of the worlds in `wit/`.
 //!
-//! [`Host`] owns the engine, [`Plugin`] is a loaded component, each run of it gets a fresh store, what [`Grants`] names and what [`Limits`]
-//! allows, and ends in a value: nothing a plugin does ends the process or holds a thread for longer than a tick. The crate knows no
-//! configuration, no schedule and no catalog; those come as arguments. Start with `host.rs`, then `run.rs`.
+//! [`Host`] owns the engine and loads a component as a [`Plugin`]. The caller supplies the configuration, the schedule and
+//! the catalog. Start with `host.rs`, then `run.rs`.
+//!
+//! # Sandbox
+//!
+//! - Each run has a fresh store, so no state survives between runs.
+//! - A plugin can access only the addresses, URLs, directories and environment variables in its [`Grants`]. Directories
+//!   are read-only.
+//! - [`Limits`] bounds each run's CPU time, wall time, memory, sockets and output. All runs also share a memory budget.
+//! - A trap or an exceeded limit ends the run with a [`Failure`]. Guest code cannot stop the agent or hold a thread for
+//!   longer than one epoch tick.
+//!
+//! # Compiled code
+//!
+//! Without the `compiler` feature, the host loads only precompiled plugins. Native code cannot be validated, so it must
+//! come from a trusted source. `compiled.rs` contains the workspace's only `unsafe` code and explains why it is sound.
 
 mod bindings;
 pub mod catalog;

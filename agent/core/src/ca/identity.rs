@@ -65,12 +65,12 @@ pub enum Asks<'a> {
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (role, datacenter, node) = match self {
-            Principal::Nobody => return f.write_str("no agent's"),
-            Principal::Client { datacenter, node } => ("a client's", datacenter, node),
-            Principal::Server { datacenter, node } => ("a server's", datacenter, node),
+            Principal::Nobody => return f.write_str("no agent"),
+            Principal::Client { datacenter, node } => ("a client agent", datacenter, node),
+            Principal::Server { datacenter, node } => ("a server", datacenter, node),
         };
-        write!(f, "{role} of data centre {datacenter}")?;
-        node.as_ref().map_or(Ok(()), |node| write!(f, ", for node {node} alone"))
+        write!(f, "{role} in datacenter {datacenter}")?;
+        node.as_ref().map_or(Ok(()), |node| write!(f, " (node {node})"))
     }
 }
 
