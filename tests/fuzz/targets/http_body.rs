@@ -2,10 +2,10 @@
 #![no_main]
 
 use agent_api::definition::{Defaults, decode_check, decode_service};
-use agent_endpoints::ApiError;
-use agent_endpoints::catalog_body::{decode_deregister, decode_register};
-use agent_endpoints::decode::request_body;
-use agent_endpoints::txn_body::decode_ops;
+use agent_endpoints::catalog::body::{decode_deregister, decode_register};
+use agent_endpoints::txn::body::decode_ops;
+use agent_http::message::ApiError;
+use agent_http::message::decode::request_body;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|body: &[u8]| {

@@ -1,8 +1,8 @@
 //! Any path to the key/value store: a key or nothing, and a clean path that stays as it is.
 #![no_main]
 
-use agent_endpoints::path::cleaned;
 use agent_endpoints::server::kv_key;
+use agent_http::message::path::cleaned;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|path: &str| {

@@ -81,7 +81,7 @@ fuzz_target!(|bytes: &[u8]| {
         0 => match check(bytes) {
             // Where it goes on as a request, that may be refused, too.
             Some(Head::Http(head)) => drop(head.request(Bytes::new())),
-            Some(Head::Hello(_) | Head::Raft(_) | Head::Catalog(_) | Head::Dns(_)) | None => {}
+            Some(_) | None => {}
         },
         1 => drop(check::<ReplyHead<'_>>(bytes)),
         2 => connection(bytes),

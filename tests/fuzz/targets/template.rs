@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use agent_render::notation::yaml;
 use agent_render::{
-    Delimiters, Dependency, Dialect, Facts, Keys, Options, NullHost, Template, Value, render, render_keys,
+    Delimiters, Dependency, Dialect, Facts, Keys, NullHost, Options, Template, Value, render, render_keys,
 };
 use libfuzzer_sys::fuzz_target;
 
