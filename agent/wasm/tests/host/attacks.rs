@@ -57,7 +57,7 @@ async fn a_memory_bomb_ends_at_its_limit() {
 async fn the_memory_of_all_runs_together_is_bounded() {
     let fixture = Fixture::with(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
     let ran = fixture.attack("eat", "", &nothing(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
-    says(&ran, &["more than the 8 MiB they may use together", "plugin_memory_max"]);
+    says(&ran, &["shared memory limit of 8 MiB", "plugin_memory_max"]);
 }
 
 #[tokio::test]
