@@ -69,15 +69,15 @@ pub struct Network {
     #[serde(rename = "IPAddress")]
     pub address: String,
     /// Its ports, and where the host publishes them.
-    pub ports: Option<BTreeMap<String, Option<Vec<Published>>>>,
+    pub ports: Option<BTreeMap<String, Option<Vec<PortBinding>>>>,
     /// The networks that it is in. `host` is the host's own.
-    pub networks: Option<BTreeMap<String, Joined>>,
+    pub networks: Option<BTreeMap<String, NetworkAttachment>>,
 }
 
 /// Where the host publishes a port.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Published {
+pub struct PortBinding {
     /// The address; `0.0.0.0` for all.
     pub host_ip: String,
     /// The port.
@@ -87,7 +87,7 @@ pub struct Published {
 /// A network that a container is in.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Joined {
+pub struct NetworkAttachment {
     /// Its address there.
     #[serde(rename = "IPAddress")]
     pub address: String,
@@ -136,13 +136,13 @@ impl Container {
         let own = own.into_iter().find(|address| !address.is_empty()).cloned().unwrap_or_default();
         let exposed = self.config.exposed_ports.iter().flatten().map(|(port, _)| (port.as_str(), None));
         let published = ports.iter().flatten().map(|(port, published)| (port.as_str(), published.as_ref()));
-        let all: BTreeMap<&str, Option<&Vec<Published>>> = exposed.chain(published).collect();
+        let all: BTreeMap<&str, Option<&Vec<PortBinding>>> = exposed.chain(published).collect();
         let found = all.into_iter().filter_map(|(name, published)| {
             let (number, protocol) = name.split_once('/').unwrap_or((name, "tcp"));
             let host = published.and_then(|published| published.first());
             let (address, port) = match host {
                 _ if rules.internal => (own.as_str(), number),
-                Some(Published { host_ip, host_port }) if !host_port.is_empty() => {
+                Some(PortBinding { host_ip, host_port }) if !host_port.is_empty() => {
                     (host_ip.as_str(), host_port.as_str())
                 }
                 _ if shares_host => ("", number),
@@ -339,7 +339,8 @@ mod tests {
         assert_eq!(host.services(&rules()), Vec::<Value>::new(), "it is not published");
         let internal = Rules { internal: true, ..rules() };
         assert_eq!((&host.services(&internal)[0]["Address"]), &json!("172.17.0.2"));
-        host.network_settings.networks = Some([("host".to_owned(), Joined::default())].into_iter().collect());
+        host.network_settings.networks =
+            Some([("host".to_owned(), NetworkAttachment::default())].into_iter().collect());
         assert_eq!(host.services(&rules())[0]["Port"], 22);
         let elsewhere = Rules { address: "10.0.0.1".to_owned(), tags: vec!["edge".to_owned()], ..rules() };
         let found = &host.services(&elsewhere)[0];

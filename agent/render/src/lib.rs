@@ -27,7 +27,7 @@ mod renderer;
 
 pub use dependency::Dependency;
 pub use functions::{
-    Dialect, Facts, FileToWrite, ForEach, Host, Keys, NullHost, Options, Rendering, render, render_keys,
+    DependencyValues, Dialect, FileToWrite, ForEach, Host, Keys, NullHost, Options, Rendering, render, render_keys,
 };
 pub use language::{Delimiters, Template, TemplateError, Value};
 pub use renderer::{Renderer, Source, Step, Wait};

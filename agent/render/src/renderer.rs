@@ -9,7 +9,7 @@ use std::time::Duration;
 use agent_compat::time::Instant;
 
 use super::dependency::Dependency;
-use super::functions::{Facts, ForEach, Host, Options, Rendering, render};
+use super::functions::{DependencyValues, ForEach, Host, Options, Rendering, render};
 use super::language::{Template, TemplateError, Value};
 
 /// How long changes are collected before a template is rendered again.
@@ -63,7 +63,7 @@ struct Entry {
 /// The templates of a process and the current values of their dependencies.
 pub struct Renderer {
     entries: Vec<Entry>,
-    facts: Facts,
+    facts: DependencyValues,
     /// The templates that read something. There may be thousands of such things: each is kept once, and named by reference.
     readers: BTreeMap<Arc<Dependency>, Vec<usize>>,
 }
@@ -73,7 +73,11 @@ impl Renderer {
     #[must_use]
     pub fn new(sources: Vec<Source>) -> Renderer {
         let entry = |source| Entry { source, used: BTreeSet::new(), is_outdated: true, was_rendered: false, due: None };
-        Renderer { entries: sources.into_iter().map(entry).collect(), facts: Facts::new(), readers: BTreeMap::new() }
+        Renderer {
+            entries: sources.into_iter().map(entry).collect(),
+            facts: DependencyValues::new(),
+            readers: BTreeMap::new(),
+        }
     }
 
     /// Takes in what has been learned. What no template reads is forgotten at once.

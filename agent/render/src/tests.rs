@@ -117,7 +117,7 @@ impl Host for Machine {
 fn rendered(source: &str, answers: &Answers) -> Result<String, String> {
     let template = Template::parse("", source, &Delimiters::default(), &Dialect::ConsulTemplate)
         .map_err(|error| error.to_string())?;
-    let mut facts = Facts::new();
+    let mut facts = DependencyValues::new();
     for _ in 0..10 {
         let rendering = render(&template, None, &facts, &Machine, &Options::default());
         let rendering = rendering.map_err(|(error, _)| error.to_string())?;
@@ -155,19 +155,20 @@ fn a_missing_key_is_waited_for_and_mistakes_too_while_data_is_on_its_way() {
     );
     let template = template.expect("it can be read");
     let key = Arc::new(Dependency::key("a").expect("it is a key"));
-    let missing = |facts: &Facts| {
+    let missing = |facts: &DependencyValues| {
         let rendering = render(&template, None, facts, &Machine, &Options::default());
         rendering.map(|rendering| rendering.missing.len()).map_err(|(error, used)| (error.to_string(), used.len()))
     };
-    assert_eq!(missing(&Facts::new()), Ok(1), "nothing is known");
-    assert_eq!(missing(&Facts::from([(key.clone(), Value::Nil)])), Ok(1), "there is no such key");
-    let (error, used) = missing(&Facts::from([(key.clone(), Value::from("x"))])).expect_err("it has one part");
+    assert_eq!(missing(&DependencyValues::new()), Ok(1), "nothing is known");
+    assert_eq!(missing(&DependencyValues::from([(key.clone(), Value::Nil)])), Ok(1), "there is no such key");
+    let (error, used) =
+        missing(&DependencyValues::from([(key.clone(), Value::from("x"))])).expect_err("it has one part");
     assert_eq!(
         error,
         "template: :1:3: executing \"\" at <index (key \"a\" | split \",\") 1>: error calling index: index out of range: 1"
     );
     assert_eq!(used, 1, "a change of the key can mend it");
-    assert_eq!(missing(&Facts::from([(key, Value::from("x,y"))])), Ok(0));
+    assert_eq!(missing(&DependencyValues::from([(key, Value::from("x,y"))])), Ok(0));
 }
 
 #[test]
@@ -175,7 +176,7 @@ fn functions_can_be_denied() {
     let template = Template::parse("", "{{ env \"CASE\" }}", &Delimiters::default(), &Dialect::ConsulTemplate)
         .expect("it can be read");
     let options = Options { denied: vec!["e*v".to_owned()], ..Options::default() };
-    let denied = render(&template, None, &Facts::new(), &Machine, &options);
+    let denied = render(&template, None, &DependencyValues::new(), &Machine, &options);
     let error = denied.expect_err("env is denied").0.to_string();
     assert!(error.ends_with("error calling env: function is disabled"), "{error}");
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use agent_render::notation::yaml;
 use agent_render::{
-    Delimiters, Dependency, Dialect, Facts, Keys, NullHost, Options, Template, Value, render, render_keys,
+    Delimiters, Dependency, DependencyValues, Dialect, Keys, NullHost, Options, Template, Value, render, render_keys,
 };
 use libfuzzer_sys::fuzz_target;
 
@@ -15,7 +15,7 @@ fuzz_target!(|text: &str| {
     let _ = yaml::read(value);
     if let Ok(template) = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate) {
         let key = Dependency::key("a").expect("it is a key");
-        let facts = Facts::from([(Arc::new(key), Value::from(value))]);
+        let facts = DependencyValues::from([(Arc::new(key), Value::from(value))]);
         let _ = render(&template, None, &facts, &NullHost, &Options::default());
     }
     if let Ok(template) = Template::parse("t", source, &Delimiters::default(), &Dialect::Confd) {

@@ -7,7 +7,7 @@ use super::answer::{View, asked, chase, metadata, missing, node_name, soa, witho
 use super::record::{Answer, Code, Data, Kind, Owner, Record};
 use crate::acl::resolve::{Place, resolve};
 use crate::acl::{Resource, Rights};
-use crate::query::{Failover, Query, Wanted};
+use crate::query::{Failover, Query, ServiceQuery};
 use crate::split_mix::shuffle;
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::Status;
@@ -42,13 +42,13 @@ pub(super) fn of_query(view: &View<'_>, name: &str, kind: Kind, depth: usize) ->
 pub(super) fn of_peer(view: &View<'_>, peer: &str, (name, tag): (&str, Option<&str>), connect: bool) -> Answer {
     let mut answer = missing(view);
     if view.shows(Resource::Service(name)) {
-        let wanted = Wanted {
+        let wanted = ServiceQuery {
             service: name.to_owned(),
             failover: Failover { peer: peer.to_owned(), ..Failover::default() },
             only_passing: view.config.only_passing,
             tags: tag.map(|tag| vec![tag.to_owned()]),
             connect,
-            ..Wanted::default()
+            ..ServiceQuery::default()
         };
         answer.failover = Some(Box::new(Query { service: wanted, ..Query::default() }));
     }

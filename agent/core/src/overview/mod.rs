@@ -6,9 +6,9 @@
 mod cause;
 mod condition;
 mod service;
-mod story;
 #[cfg(test)]
 mod tests;
+mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ use crate::watch::Topic;
 pub use cause::Cause;
 pub use condition::{Condition, Counts};
 pub use service::{CheckDetail, InstanceDetail, ServiceDetail};
-pub use story::Story;
+pub use timeline::Timeline;
 
 use cause::Trouble;
 
@@ -61,7 +61,7 @@ pub struct ServiceRow {
     /// How it is.
     pub condition: Condition,
     /// How its instances were; the last is how they are.
-    pub story: Story<Counts>,
+    pub story: Timeline<Counts>,
 }
 
 /// A node at a glance.
@@ -75,7 +75,7 @@ pub struct NodeRow {
     /// How it is: as its worst service, or itself.
     pub condition: Condition,
     /// How it was.
-    pub story: Story<Counts>,
+    pub story: Timeline<Counts>,
     /// Its services, by their places in the list of all.
     pub services: BTreeSet<usize>,
 }
@@ -91,10 +91,10 @@ pub fn index(state: &State) -> Index {
 }
 
 /// An instance that lives among the checks of its node: how it was. Before the first of its own checks was there, nobody knows.
-fn instance(of_node: &[Story<Condition>], own: Vec<Story<Condition>>, since_ms: UnixMs) -> Story<Condition> {
+fn instance(of_node: &[Timeline<Condition>], own: Vec<Timeline<Condition>>, since_ms: UnixMs) -> Timeline<Condition> {
     let own_count = own.len();
     let all = [own, of_node.to_vec()].concat();
-    story::combined(&all, since_ms, |now| {
+    timeline::combined(&all, since_ms, |now| {
         let was_there = own_count == 0 || now[..own_count].iter().any(|condition| *condition != Condition::Unknown);
         if was_there { Condition::of_checks(now) } else { Condition::Unknown }
     })
@@ -105,7 +105,7 @@ fn instance(of_node: &[Story<Condition>], own: Vec<Story<Condition>>, since_ms: 
 struct Draft<'a> {
     name: &'a str,
     tags: BTreeSet<String>,
-    instances: Vec<Story<Condition>>,
+    instances: Vec<Timeline<Condition>>,
 }
 
 /// An overview that is being made.
@@ -152,7 +152,7 @@ impl<'a> Making<'a> {
         let checks: Vec<&Check> = self.state.checks_of(folded).map(|check| &**check).collect();
         let of = |id: &str| checks.iter().filter(|check| check.service_id == id).copied().collect::<Vec<&Check>>();
         let stories =
-            |checks: &[&Check]| checks.iter().map(|check| story::of_check(history, check)).collect::<Vec<_>>();
+            |checks: &[&Check]| checks.iter().map(|check| timeline::of_check(history, check)).collect::<Vec<_>>();
         let own = of("");
         let of_node = stories(&own);
         let mut parts = vec![instance(&[], of_node.clone(), history.since_ms())];
@@ -174,12 +174,12 @@ impl<'a> Making<'a> {
         if parts[0].last().is_none_or(|(_, condition)| *condition != Condition::Maintenance) {
             own.iter().for_each(|check| self.note(check, names.clone()));
         }
-        let story = story::combined(&parts, history.since_ms(), |now| Counts::of(&[Condition::worst(now)]));
+        let story = timeline::combined(&parts, history.since_ms(), |now| Counts::of(&[Condition::worst(now)]));
         NodeRow {
             name: node.name.clone(),
             address: node.address.clone(),
             condition: story.last().map_or(Condition::Unknown, |(_, counts)| counts.of_service()),
-            story: story::shown(story, history.latest_ms()),
+            story: timeline::shown(story, history.latest_ms()),
             services,
         }
     }
@@ -195,12 +195,12 @@ impl<'a> Making<'a> {
 
 impl Draft<'_> {
     fn row(self, history: &History) -> ServiceRow {
-        let story = story::combined(&self.instances, history.since_ms(), Counts::of);
+        let story = timeline::combined(&self.instances, history.since_ms(), Counts::of);
         ServiceRow {
             name: self.name.to_owned(),
             tags: self.tags,
             condition: story.last().map_or(Condition::Unchecked, |(_, counts)| counts.of_service()),
-            story: story::shown(story, history.latest_ms()),
+            story: timeline::shown(story, history.latest_ms()),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::condition::{Condition, Counts};
-use super::story::{self, Story};
+use super::timeline::{self, Timeline};
 use super::{Visibility, instance};
 use crate::acl::Resource;
 use crate::history::History;
@@ -50,7 +50,7 @@ pub struct InstanceDetail {
     /// Whether nobody reaches its node.
     pub is_away: bool,
     /// How it was.
-    pub story: Story<Counts>,
+    pub story: Timeline<Counts>,
     /// What decides that: its own checks and those of the node.
     pub checks: Vec<CheckDetail>,
 }
@@ -97,7 +97,7 @@ fn detail(history: &History, one: &HealthInstance) -> InstanceDetail {
     let HealthInstance { node, service, checks } = one;
     let (own, of_node): (Vec<_>, Vec<_>) = checks.iter().partition(|check| !check.service_id.is_empty());
     let stories =
-        |checks: &[&Arc<Check>]| checks.iter().map(|check| story::of_check(history, check)).collect::<Vec<_>>();
+        |checks: &[&Arc<Check>]| checks.iter().map(|check| timeline::of_check(history, check)).collect::<Vec<_>>();
     let lived = instance(&stories(&of_node), stories(&own), history.since_ms());
     let condition = lived.last().map_or(Condition::Unknown, |(_, condition)| *condition);
     let drawn = lived.iter().map(|(at, condition)| (*at, Counts::of(&[*condition]))).collect();
@@ -111,7 +111,7 @@ fn detail(history: &History, one: &HealthInstance) -> InstanceDetail {
         meta: service.meta.clone(),
         condition,
         is_away: checks.iter().any(|check| check.id == SERF_HEALTH && check.condition == Condition::Failing),
-        story: story::shown(drawn, history.latest_ms()),
+        story: timeline::shown(drawn, history.latest_ms()),
         checks,
     }
 }

@@ -29,7 +29,7 @@ pub struct Query {
     /// How it answers for other names.
     pub template: Template,
     /// What it looks for.
-    pub service: Wanted,
+    pub service: ServiceQuery,
     /// How DNS answers.
     #[serde(rename = "DNS")]
     pub dns: Dns,
@@ -55,7 +55,7 @@ pub struct Template {
 /// The service lookup of a prepared query.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Wanted {
+pub struct ServiceQuery {
     /// The service.
     pub service: String,
     /// Where to look when there is no instance here.
@@ -216,7 +216,7 @@ impl Query {
     /// The instances that fit and may be given out, by node and id.
     #[must_use]
     pub fn instances(&self, state: &State) -> Vec<HealthInstance> {
-        let Wanted { service, only_passing, ignore_check_ids, tags, node_meta, service_meta, connect, .. } =
+        let ServiceQuery { service, only_passing, ignore_check_ids, tags, node_meta, service_meta, connect, .. } =
             &self.service;
         let mut found =
             if *connect { state.mesh_instances(service) } else { state.health_instances(service, &[]).value };

@@ -3,7 +3,7 @@
 use agent_compat::go;
 use regex::{Captures, Regex};
 
-use super::{Query, Wanted};
+use super::{Query, ServiceQuery};
 use crate::interpolation::{Fault, fill};
 
 /// The largest compiled pattern, in bytes.
@@ -14,8 +14,8 @@ fn pattern(text: &str) -> Result<Regex, String> {
 }
 
 /// The texts that may have variables, each with its place.
-fn texts(wanted: &mut Wanted) -> Vec<(String, &mut String)> {
-    let Wanted { service, failover, ignore_check_ids, near, tags, node_meta, service_meta, .. } = wanted;
+fn texts(wanted: &mut ServiceQuery) -> Vec<(String, &mut String)> {
+    let ServiceQuery { service, failover, ignore_check_ids, near, tags, node_meta, service_meta, .. } = wanted;
     let mut texts = vec![("Service".to_owned(), service), ("Near".to_owned(), near)];
     for (place, list) in
         [("Failover.Datacenters", &mut failover.datacenters), ("IgnoreCheckIDs", ignore_check_ids), ("Tags", tags)]

@@ -1,7 +1,7 @@
 //! Decodes prepared query definitions. [`Query::check`] validates them.
 
 use agent_api::definition::{DecodeError, Fields, Source};
-use agent_core::query::{Dns, Failover, Query, Template, Wanted};
+use agent_core::query::{Dns, Failover, Query, ServiceQuery, Template};
 use serde_json::Value;
 
 /// A part of a query: its Go type, how errors name its members, and what these are.
@@ -95,10 +95,10 @@ pub(super) fn decode(body: &Value) -> Result<Query, DecodeError> {
     })
 }
 
-fn wanted(fields: &Fields<'_>) -> Result<Wanted, DecodeError> {
+fn wanted(fields: &Fields<'_>) -> Result<ServiceQuery, DecodeError> {
     let failover = FAILOVER.of(fields, "Failover")?;
     let map = |name: &str| fields.get(name).map(|_| fields.string_map(name)).transpose();
-    Ok(Wanted {
+    Ok(ServiceQuery {
         service: fields.string("Service")?,
         failover: Failover {
             nearest_n: failover.integer("NearestN")?,

@@ -116,7 +116,7 @@ fn elements(given: &Value) -> Result<Vec<Value>, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::functions::{Facts, Options, render};
+    use crate::functions::{DependencyValues, Options, render};
     use crate::tests::Machine;
 
     /// The files of a template, or why there are none.
@@ -124,7 +124,7 @@ mod tests {
         let for_each = ForEach::parse(expression, destination).map_err(|error| error.to_string())?;
         let template = Template::parse("t", text, &Delimiters::default(), &Dialect::ConsulTemplate)
             .map_err(|error| error.to_string())?;
-        let rendering = render(&template, Some(&for_each), &Facts::new(), &Machine, &Options::default());
+        let rendering = render(&template, Some(&for_each), &DependencyValues::new(), &Machine, &Options::default());
         let files = rendering.map_err(|(error, _)| error.to_string())?.each.expect("it has for_each");
         Ok(files.into_iter().map(|(path, text)| (path, String::from_utf8_lossy(&text).into_owned())).collect())
     }

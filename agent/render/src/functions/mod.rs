@@ -27,7 +27,7 @@ pub use confd::Keys;
 pub use each::ForEach;
 
 /// The dependency values fetched so far. A missing key has the value [`Value::Nil`].
-pub type Facts = BTreeMap<Arc<Dependency>, Value>;
+pub type DependencyValues = BTreeMap<Arc<Dependency>, Value>;
 
 /// The host facilities that template functions use.
 pub trait Host {
@@ -155,7 +155,7 @@ pub struct Options {
 pub fn render(
     template: &Template,
     for_each: Option<&ForEach>,
-    facts: &Facts,
+    facts: &DependencyValues,
     host: &dyn Host,
     options: &Options,
 ) -> Result<Rendering, (TemplateError, BTreeSet<Dependency>)> {
@@ -185,13 +185,13 @@ pub fn render_keys(template: &Template, keys: &Keys, host: &dyn Host) -> Result<
     template.run(&Value::Absent, MissingKey::Absent, &mut scope)
 }
 
-static NO_FACTS: Facts = Facts::new();
+static NO_FACTS: DependencyValues = DependencyValues::new();
 static NO_KEYS: Keys = Keys::new();
 
 /// The inputs and state of the functions during one render.
 pub struct Scope<'a> {
     dialect: Dialect,
-    facts: &'a Facts,
+    facts: &'a DependencyValues,
     /// Of confd.
     keys: &'a Keys,
     host: &'a dyn Host,
@@ -201,7 +201,13 @@ pub struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    fn new(dialect: Dialect, facts: &'a Facts, keys: &'a Keys, host: &'a dyn Host, options: &'a Options) -> Self {
+    fn new(
+        dialect: Dialect,
+        facts: &'a DependencyValues,
+        keys: &'a Keys,
+        host: &'a dyn Host,
+        options: &'a Options,
+    ) -> Self {
         Scope { dialect, facts, keys, host, options, rendering: Rendering::default(), scratch: BTreeMap::new() }
     }
 }
@@ -353,7 +359,7 @@ mod tests {
     /// A panic would end the agent.
     #[test]
     fn no_function_panics() {
-        let (values, facts, options) = (odd_values(), Facts::new(), Options::default());
+        let (values, facts, options) = (odd_values(), DependencyValues::new(), Options::default());
         let families = FAMILIES.iter().chain(sprig::FAMILIES).copied().chain([confd::FUNCTIONS]);
         for function in families.flatten() {
             for count in function.least..=function.most.min(function.least.max(3)) {

@@ -5,7 +5,7 @@ use crate::history::History;
 use crate::state::tables::{Check, UnixMs};
 
 /// A timeline of conditions, each with its start time. The last one is current.
-pub type Story<T> = Vec<(UnixMs, T)>;
+pub type Timeline<T> = Vec<(UnixMs, T)>;
 
 /// Pictures show this much, in milliseconds.
 const SHOWN_MS: u64 = 3_600_000;
@@ -14,23 +14,23 @@ const SHOWN_MS: u64 = 3_600_000;
 const STEPS_MAX: usize = 60;
 
 /// How a check was.
-pub(super) fn of_check(history: &History, check: &Check) -> Story<Condition> {
+pub(super) fn of_check(history: &History, check: &Check) -> Timeline<Condition> {
     history.of(check).into_iter().map(|(at, status)| (at, Condition::of_check(check, status))).collect()
 }
 
 /// How something was that consists of parts: each time one of them changed, `combine` says what they made together.
 pub(super) fn combined<T: PartialEq>(
-    parts: &[Story<Condition>],
+    parts: &[Timeline<Condition>],
     since_ms: UnixMs,
     combine: impl Fn(&[Condition]) -> T,
-) -> Story<T> {
+) -> Timeline<T> {
     let mut steps = Vec::new();
     for (place, part) in parts.iter().enumerate() {
         steps.extend(part.iter().map(|(at, condition)| (*at, place, *condition)));
     }
     steps.sort_by_key(|(at, ..)| *at);
     let mut now = vec![Condition::Unknown; parts.len()];
-    let mut story: Story<T> = Vec::new();
+    let mut story: Timeline<T> = Vec::new();
     for at_once in steps.chunk_by(|(one, ..), (other, ..)| one == other) {
         at_once.iter().for_each(|(_, place, condition)| now[*place] = *condition);
         let together = combine(&now);
@@ -45,7 +45,7 @@ pub(super) fn combined<T: PartialEq>(
 }
 
 /// As much of a story as a picture shows. Of a minute with too many steps it keeps the worst.
-pub(super) fn shown(mut story: Story<Counts>, latest_ms: UnixMs) -> Story<Counts> {
+pub(super) fn shown(mut story: Timeline<Counts>, latest_ms: UnixMs) -> Timeline<Counts> {
     let from = latest_ms.saturating_sub(SHOWN_MS);
     let begins = story.iter().rposition(|(at, _)| *at <= from).unwrap_or(0);
     story.drain(..begins);
