@@ -4,7 +4,6 @@
 //! Performs no I/O.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use crate::go::{Fault, int_literal, parse_bool, quote, uint_literal};
 
@@ -73,18 +72,23 @@ impl FlagSpec {
     }
 }
 
-/// Why a command line was refused. Nothing of it has taken effect.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An invalid command line. The messages match Go's `flag` package, because scripts depend on them.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FlagError {
     /// `-h` or `-help`, where the table has no such flag.
+    #[error("flag: help requested")]
     Help,
     /// A dash with nothing usable behind it, such as `---x` or `-=x`.
+    #[error("bad flag syntax: {0}")]
     BadSyntax(String),
     /// A name that is not in the table.
+    #[error("flag provided but not defined: -{0}")]
     Undefined(String),
     /// The last word is a flag that expects a value.
+    #[error("flag needs an argument: -{0}")]
     NeedsArgument(String),
     /// A boolean with a value that is not one.
+    #[error("invalid boolean value {} for -{name}: parse error", quote(.value))]
     InvalidBool {
         /// What was written.
         value: String,
@@ -92,6 +96,7 @@ pub enum FlagError {
         name: String,
     },
     /// A value that its flag does not accept.
+    #[error("invalid value {} for flag -{name}: {reason}", quote(.value))]
     InvalidValue {
         /// What was written.
         value: String,
@@ -101,26 +106,6 @@ pub enum FlagError {
         reason: String,
     },
 }
-
-impl fmt::Display for FlagError {
-    /// The texts of Go's package `flag`, which scripts match on.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FlagError::Help => f.write_str("flag: help requested"),
-            FlagError::BadSyntax(word) => write!(f, "bad flag syntax: {word}"),
-            FlagError::Undefined(name) => write!(f, "flag provided but not defined: -{name}"),
-            FlagError::NeedsArgument(name) => write!(f, "flag needs an argument: -{name}"),
-            FlagError::InvalidBool { value, name } => {
-                write!(f, "invalid boolean value {} for -{name}: parse error", quote(value))
-            }
-            FlagError::InvalidValue { value, name, reason } => {
-                write!(f, "invalid value {} for flag -{name}: {reason}", quote(value))
-            }
-        }
-    }
-}
-
-impl std::error::Error for FlagError {}
 
 /// What a command line said.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
