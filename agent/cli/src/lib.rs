@@ -7,6 +7,7 @@ pub mod client;
 pub mod command;
 pub mod confd;
 pub mod debug;
+pub mod doctor;
 pub mod event;
 pub mod force_leave;
 pub mod import_consul;

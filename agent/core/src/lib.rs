@@ -46,6 +46,7 @@ pub mod consul_snapshot;
 pub mod container;
 pub mod coordinate;
 pub mod dns;
+pub mod doctor;
 pub mod filter;
 pub mod gossip;
 pub mod health;

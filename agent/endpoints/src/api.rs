@@ -15,6 +15,7 @@ use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::replication::Replication;
 use agent_cluster::rpc::Pool;
 use agent_cluster::wan::Wan;
+use agent_core::doctor::ConfigSummary;
 use agent_core::state::tables::SessionId;
 use agent_core::state::{Applied, Command, Reply};
 use agent_core::store::Store;
@@ -66,11 +67,13 @@ pub struct ReloadableSettings {
     pub meta: BTreeMap<String, String>,
     /// The limit on concurrent connections from one client address.
     pub connections_per_client_max: usize,
+    /// The configuration as `lictor doctor` checks it.
+    pub summary: ConfigSummary,
 }
 
 impl Default for ReloadableSettings {
     fn default() -> Self {
-        ReloadableSettings { meta: BTreeMap::new(), connections_per_client_max: 200 }
+        ReloadableSettings { meta: BTreeMap::new(), connections_per_client_max: 200, summary: ConfigSummary::default() }
     }
 }
 

@@ -169,6 +169,7 @@ const FAMILIES: &[&[Route]] = &[
     acl::ROUTES,
     acl::MANAGED,
     agent::check::ROUTES,
+    agent::doctor::ROUTES,
     agent::health::ROUTES,
     agent::pool::ROUTES,
     agent::plugin::ROUTES,
@@ -253,7 +254,6 @@ pub fn names() -> &'static [&'static str] {
 }
 
 /// Every method of every endpoint.
-#[cfg(test)]
 pub fn all() -> impl Iterator<Item = &'static Route> {
     FAMILIES.iter().chain(MESH).copied().flatten()
 }

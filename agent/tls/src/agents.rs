@@ -157,6 +157,11 @@ impl AgentTls {
         self.current().sources.issued.as_ref().map(|issued| issued.authority.clone())
     }
 
+    /// The start and end of the validity of the certificate from the built-in CA, if this agent has one.
+    pub fn issued_validity(&self) -> Option<(u64, u64)> {
+        crate::validity_of(&self.current().sources.issued.as_ref()?.chain)
+    }
+
     /// When the certificates in use expire.
     pub fn expiry(&self) -> Expiry {
         self.current().expiry

@@ -12,6 +12,7 @@ mod client;
 mod clients;
 mod cluster;
 mod containers;
+mod doctor;
 mod encrypted_dns;
 mod faults;
 mod https;

@@ -98,8 +98,10 @@ impl LinkView {
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct FailureView {
-    address: String,
-    last_error: String,
+    /// The address that was dialed.
+    pub address: String,
+    /// Why the last attempt failed.
+    pub last_error: String,
 }
 
 /// All of them.

@@ -209,6 +209,12 @@ impl Gossip {
         }
     }
 
+    /// The names of the live members whose recent probes succeeded only over TCP.
+    pub fn udp_blocked(&self) -> Vec<String> {
+        let blocked = self.table.iter().filter(|entry| entry.is_living() && entry.by_stream >= BLOCKED_AFTER);
+        blocked.map(|entry| entry.profile.name.to_string()).collect()
+    }
+
     pub(super) fn take_seq(&mut self) -> u32 {
         self.next_seq = self.next_seq.wrapping_add(1);
         self.next_seq

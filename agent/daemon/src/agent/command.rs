@@ -123,7 +123,7 @@ async fn live(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -> End
 }
 
 async fn run_agent(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -> Result<End, String> {
-    let Loaded { config, warnings, definitions, watches, templates } = loaded;
+    let Loaded { config, warnings, ignored, definitions, watches, templates } = loaded;
     let manager = ServiceManager::from_environment()?;
     let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
     let on_damage = OnDamage::Repair { expects_other_voters };
@@ -138,6 +138,7 @@ async fn run_agent(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -
     let signals = Signals::listen().map_err(|error| format!("could not listen for signals: {error}"))?;
     let mut settings = Settings::of(&config, node_id, definitions, env.random.u64());
     settings.issued = certificate(&config, &settings, &env).await?;
+    settings.adjustable.summary = config.summary(&ignored, &[]);
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
     let plugins = Plugins::new(settings::plugin_host(&config), config.plugins.declared.clone());
     let prober = SystemProber::default().with_plugins(Arc::clone(&plugins));
@@ -321,15 +322,16 @@ impl Running {
     async fn read_again(&mut self, agent: &mut Agent) -> Result<(), String> {
         let given = self.given.clone();
         let loaded = tokio::task::spawn_blocking(move || config::load(&given)).await;
-        let Loaded { config, warnings, definitions, watches, templates } = loaded
+        let Loaded { config, warnings, ignored, definitions, watches, templates } = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
             .map_err(|error| error.to_string())?;
         let (old, new) = (Reloadable::of(&self.config), Reloadable::of(&config));
-        agent.reload(&old, new, definitions).await.map_err(|error| error.to_string())?;
+        let diff = config::reloadable_diff(&self.config, &config);
+        let summary = diff.config.summary(&ignored, &diff.ignored);
+        agent.reload(&old, new, definitions, summary).await.map_err(|error| error.to_string())?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let diff = config::reloadable_diff(&self.config, &config);
         for key in &diff.ignored {
             tracing::warn!("changes to {key} take effect only after a restart");
         }

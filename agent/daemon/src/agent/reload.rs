@@ -5,7 +5,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use agent_core::doctor::ConfigSummary;
 use agent_core::local::{Definitions, Input};
+use agent_endpoints::ReloadableSettings;
 use agent_local::sync::LocalError;
 
 use super::{Agent, give_token, settings};
@@ -47,6 +49,7 @@ impl Agent {
         old: &Reloadable,
         new: Reloadable,
         definitions: Definitions,
+        summary: ConfigSummary,
     ) -> Result<(), ReloadError> {
         let Reloadable {
             node_meta,
@@ -76,7 +79,7 @@ impl Agent {
         }
         let adjustable = settings::adjustable(&node_meta, http_conns_per_client_max);
         self.local().send(Input::Adjust { node_meta: adjustable.meta.clone(), discard_check_output }).await?;
-        self.api.adjustable.store(Arc::new(adjustable));
+        self.api.adjustable.store(Arc::new(ReloadableSettings { summary, ..adjustable }));
         if let Some(log) = &self.api.log {
             log.set_level(log_level);
         }

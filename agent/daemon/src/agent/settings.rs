@@ -379,7 +379,11 @@ pub(super) fn adjustable(
     conns_per_client_max: usize,
 ) -> ReloadableSettings {
     let connections_per_client_max = if conns_per_client_max == 0 { usize::MAX } else { conns_per_client_max };
-    ReloadableSettings { meta: node_meta(node_meta_written), connections_per_client_max }
+    ReloadableSettings {
+        meta: node_meta(node_meta_written),
+        connections_per_client_max,
+        ..ReloadableSettings::default()
+    }
 }
 
 fn limits(config: &Config) -> Limits {

@@ -53,7 +53,7 @@ async fn a_reload_applies_what_is_reloadable() {
     let node_meta = BTreeMap::from([("rack".to_owned(), "2".to_owned())]);
     let new = Reloadable { node_meta, http_conns_per_client_max: 3, ..old.clone() };
 
-    agent.reload(&old, new, Definitions::default()).await.expect("nothing is defined");
+    agent.reload(&old, new, Definitions::default(), Default::default()).await.expect("nothing is defined");
 
     let adjusted = agent.api.adjustable.load_full();
     assert_eq!((adjusted.meta["rack"].as_str(), adjusted.connections_per_client_max), ("2", 3));

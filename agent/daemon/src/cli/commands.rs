@@ -15,6 +15,7 @@ const FAMILIES: &[&[Command]] = &[
     certificate::COMMANDS,
     confd::COMMANDS,
     agent_cli::debug::COMMANDS,
+    agent_cli::doctor::COMMANDS,
     event::COMMANDS,
     force_leave::COMMANDS,
     agent_cli::import_consul::COMMANDS,

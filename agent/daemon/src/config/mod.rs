@@ -21,6 +21,7 @@ mod raw;
 mod reload;
 mod resources;
 mod schema;
+mod summary;
 mod tls;
 mod unsupported;
 mod wan;
@@ -71,6 +72,8 @@ pub struct Loaded {
     pub config: Config,
     /// Warnings for the operator, such as skipped files and ignored keys.
     pub warnings: Vec<String>,
+    /// The keys that are set but have no effect. Each also has a warning.
+    pub ignored: Vec<&'static str>,
     /// Services and checks, in the order of the files.
     pub definitions: Definitions,
     /// The watches, in file order.
@@ -210,10 +213,11 @@ fn finish(
     let checks = definitions(document, "checks", definition::decode_check)?;
     let watches = definitions(document, "watches", |written, _| Watch::parse(written))?;
     let templates = templates(document, &mut warnings)?;
-    warnings.extend(document.ignored());
+    let ignored = document.ignored();
+    warnings.extend(ignored.iter().map(|path| format!("key {path:?} is accepted but not implemented yet: ignored")));
     let written = (document.definitions("services"), document.definitions("checks"));
     warnings.extend(definition::warnings_of(&written.0, &written.1, Source::File));
-    Ok(Loaded { config, warnings, definitions: Definitions { services, checks }, watches, templates })
+    Ok(Loaded { config, warnings, ignored, definitions: Definitions { services, checks }, watches, templates })
 }
 
 /// The blocks of consul-template, which mean the same in the agent's own files.

@@ -122,11 +122,11 @@ impl Document {
         }
     }
 
-    /// One warning for every key that is set to something else than its default and has no effect.
-    pub(super) fn ignored(&self) -> Vec<String> {
+    /// The keys that have no effect and are set to a value other than their default.
+    pub(super) fn ignored(&self) -> Vec<&'static str> {
         let set = schema::all().filter(|(_, key)| key.tier == Tier::Ignored);
         set.filter(|(path, key)| lookup(&self.members, path).is_some_and(|value| !is_default(value, key)))
-            .map(|(path, _)| format!("key {path:?} is accepted but not implemented yet: ignored"))
+            .map(|(path, _)| path)
             .collect()
     }
 }

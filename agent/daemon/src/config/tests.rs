@@ -49,7 +49,7 @@ fn what_consul_refuses_is_refused_in_its_words() {
 
 #[test]
 fn a_server_file_becomes_values() {
-    let Loaded { config, warnings, definitions, watches: _, templates: _ } = loaded_file("accepted/server.hcl");
+    let Loaded { config, warnings, definitions, .. } = loaded_file("accepted/server.hcl");
     assert_eq!(warnings, vec!["bootstrap = true: do not enable unless necessary"]);
     assert_eq!((config.identity.node_name.as_str(), config.identity.datacenter.as_str()), ("attic", "office-1"));
     assert_eq!((config.server.enabled, config.server.bootstrap, config.server.raft_multiplier), (true, true, 5));
@@ -91,9 +91,7 @@ fn what_is_not_there_yet_is_named_when_it_is_asked_for() {
         ("dns_config { allow_stale = false }", "dns_config.allow_stale"),
         ("dns_config { max_stale = \"5s\" }", "dns_config.max_stale"),
     ] {
-        let (document, prefix) = (decode("case.hcl", hcl, Format::Hcl).expect("known keys"), format!("key {key:?} is"));
-        let warnings = document.ignored();
-        assert!(warnings.len() == 1 && warnings[0].starts_with(&prefix), "{hcl}: {warnings:?}");
+        assert_eq!(decode("case.hcl", hcl, Format::Hcl).expect("known keys").ignored(), [key], "{hcl}");
     }
     let harmless = r#"ports { grpc = -1 } dns_config { allow_stale = true max_stale = "87600h" }
         telemetry { prometheus_retention_time = "60s" }"#;

@@ -1,6 +1,7 @@
 //! `/v1/agent`: endpoints about the local agent, its services and checks, and its gossip pool.
 
 pub(super) mod check;
+pub(super) mod doctor;
 pub(super) mod health;
 pub(super) mod host;
 pub(super) mod identity;

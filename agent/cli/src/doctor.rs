@@ -1,0 +1,128 @@
+//! `doctor`: prints the problems that an agent finds with itself, its host and its servers.
+//!
+//! The agent runs the checks in [`agent_core::doctor`]. The exit codes follow the convention of monitoring plugins.
+
+use std::time::Duration;
+
+use agent_compat::goflag::FlagSpec;
+use agent_core::doctor::{Problem, Report, Severity, SkippedCheck, check_names};
+
+use super::client::Call;
+use super::command::{BASE, Command, Failure, Invocation};
+
+/// The exit code when the checks could not run.
+const UNKNOWN: u8 = 3;
+
+/// Covers the agent's probes and its wait for a server to resolve the token.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The rows of the command table.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "doctor",
+    synopsis: "Find problems with an agent and its host",
+    about: "Checks a running agent, its host and its connection to the servers, and prints each\n\
+        problem with its remedy. It changes nothing, and works without a leader.\n\n\
+        The checks are quorum, failure-tolerance, rpc, gossip, wan, replication, clock,\n\
+        certificates, acl, encryption, settings, disk, backups, templates and plugins.\n\n\
+        With ACLs enabled, this requires agent:read. The wan and replication checks also require\n\
+        operator:read, and member names require node:read.\n\n\
+        Exits with 0 if there are no problems, 1 if there are only warnings, 2 if a problem is\n\
+        critical, and 3 if the checks could not run.",
+    examples: &["doctor", "doctor -format=json", "doctor -skip=failure-tolerance"],
+    flags: &[
+        FlagSpec::value("format", "string", "Output format: pretty or json. The default is pretty."),
+        FlagSpec::value("skip", "check", "Omit a check from the report and the exit code. May be given several times.")
+            .repeated(),
+    ],
+    flag_error_code: UNKNOWN,
+    run: Some(run),
+    ..BASE
+}];
+
+fn run(run: &mut Invocation) -> Result<(), Failure> {
+    let report = print_report(run).map_err(|failure| Failure { code: UNKNOWN, ..failure })?;
+    let code = match report.problems.iter().map(|problem| problem.severity).max() {
+        None => return Ok(()),
+        Some(Severity::Warning) => 1,
+        Some(Severity::Critical) => 2,
+    };
+    Err(Failure { code, ..Failure::new("") })
+}
+
+fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
+    run.no_args()?;
+    let is_json = match run.flags.last("format").unwrap_or("pretty") {
+        "pretty" => false,
+        "json" => true,
+        other => return Err(Failure::new(format!("Invalid format {other:?}: expected pretty or json"))),
+    };
+    let (omitted, known) = (run.flags.all("skip"), check_names());
+    if let Some(name) = omitted.iter().find(|name| !known.contains(&name.as_str())) {
+        return Err(Failure::new(format!("-skip: unknown check {name:?}: expected one of {}", known.join(", "))));
+    }
+    let mut report = fetch(run)?;
+    report.problems.retain(|problem| !omitted.contains(&problem.check));
+    report.skipped.retain(|skipped| !omitted.contains(&skipped.check));
+    let output = match is_json {
+        true => serde_json::to_string_pretty(&report).map_err(|error| Failure::new(error.to_string()))?,
+        false => pretty(&report),
+    };
+    run.line(&output);
+    Ok(report)
+}
+
+fn fetch(run: &Invocation) -> Result<Report, Failure> {
+    let client = run.client()?;
+    let request = client.api().json::<Report>(Call::get("/v1/agent/doctor"));
+    let cause = match client.wait_for(async { tokio::time::timeout(TIMEOUT, request).await }) {
+        Ok(Ok(report)) => return Ok(report),
+        Ok(Err(error)) => match error.status() {
+            Some(404) => "the agent must run lictor 0.7 or later".to_owned(),
+            Some(403) => {
+                format!("{error}\nUse a token with agent:read, or acl.tokens.agent_recovery if no server is reachable.")
+            }
+            _ => error.to_string(),
+        },
+        Err(_) => format!("no response within {} seconds", TIMEOUT.as_secs()),
+    };
+    Err(Failure::new(format!("Error checking the agent: {cause}")))
+}
+
+fn pretty(Report { node, problems, skipped }: &Report) -> String {
+    let mut lines = Vec::new();
+    for Problem { check, severity, message, remedy } in problems {
+        let label = match severity {
+            Severity::Warning => "WARNING",
+            Severity::Critical => "CRITICAL",
+        };
+        lines.extend([format!("{label} {check}: {message}"), format!("  Remedy: {remedy}"), String::new()]);
+    }
+    lines.extend(skipped.iter().map(|SkippedCheck { check, reason }| format!("SKIPPED {check}: {reason}")));
+    lines.push(match problems.len() {
+        0 => format!("No problems found on {node}."),
+        1 => format!("Found 1 problem on {node}."),
+        count => format!("Found {count} problems on {node}."),
+    });
+    // Messages quote member names and plugin errors, which must not be able to control the terminal.
+    lines.iter().map(|line| line.replace(char::is_control, " ")).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_help_names_every_check() {
+        for name in check_names() {
+            assert!(COMMANDS[0].about.contains(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_problem_is_printed_with_its_remedy_and_without_control_characters() {
+        let [check, message, remedy, node] = ["disk", "a\n\x1b[2J", "Free space.", "n1"].map(str::to_owned);
+        let problems = vec![Problem { check, severity: Severity::Warning, message, remedy }];
+        let expected = "WARNING disk: a  [2J\n  Remedy: Free space.\n\nFound 1 problem on n1.";
+        assert_eq!(pretty(&Report { node, problems, skipped: Vec::new() }), expected);
+    }
+}

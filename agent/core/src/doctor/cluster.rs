@@ -1,0 +1,148 @@
+//! Checks that involve other agents: quorum, connectivity, federation and clock skew.
+
+use super::Severity::{Critical, Warning};
+use super::{Facts, Failure, Findings, ServerProbe, ServerStatus, approximately, list};
+
+/// Skew above this indicates that NTP is not working.
+const SKEW_WARNING_MS: u64 = 5000;
+
+/// Skew above this breaks short-lived tokens and logins.
+const SKEW_CRITICAL_MS: u64 = 5 * 60_000;
+
+/// 2026-01-01. An earlier time predates this software, so the clock was never set.
+const EARLIEST_MS: u64 = 1_767_225_600_000;
+
+const NO_OPERATOR_READ: &str = "The token lacks operator:read.";
+
+/// The status of a server that is reachable and has a leader.
+fn healthy(server: &ServerProbe) -> Option<&ServerStatus> {
+    server.status.as_ref().ok().filter(|status| status.has_leader)
+}
+
+pub(super) fn quorum(facts: &Facts, findings: &mut Findings<'_>) {
+    let reachable: Vec<_> = facts.servers.iter().filter_map(|server| server.status.as_ref().ok()).collect();
+    let (message, remedy) = if facts.servers.is_empty() {
+        (
+            "This agent knows no server.",
+            "Set retry_join or run `lictor join`. Check the datacenter name, the gossip key, and that the gossip port \
+             (8301 by default) is open for TCP and UDP.",
+        )
+    } else if reachable.is_empty() {
+        ("This agent cannot reach any server.", "Start the servers, or restore the network connection to them.")
+    } else if reachable.iter().all(|status| status.voters.is_empty()) {
+        (
+            "The cluster has no leader because the servers have not formed a quorum yet.",
+            "Set the same bootstrap_expect on all servers, start that many, and join them with retry_join.",
+        )
+    } else if !reachable.iter().any(|status| status.has_leader) {
+        (
+            "The cluster has no leader: writes fail until a quorum of the servers can reach each other.",
+            "Start or reconnect the missing servers. If they are permanently lost, see `lictor operator raft recover -h`.",
+        )
+    } else if facts.servers.iter().any(|server| server.is_self && healthy(server).is_none()) {
+        (
+            "The cluster has a leader, but this server is not in contact with it.",
+            "Allow inbound TCP on this server's RPC port (8300 by default), and check the leader's log.",
+        )
+    } else {
+        return;
+    };
+    findings.add(Critical, message, remedy);
+}
+
+pub(super) fn failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
+    // Without a leader, the quorum check has reported the larger problem.
+    let Some(ServerStatus { voters, .. }) = facts.servers.iter().find_map(healthy) else { return };
+    let healthy_voters =
+        facts.servers.iter().filter(|server| voters.contains(&server.address)).filter_map(healthy).count();
+    let quorum = voters.len() / 2 + 1;
+    if healthy_voters > quorum {
+        return;
+    }
+    let remedy = match voters.len() {
+        0..3 => "Run 3 or 5 servers. If fewer are intended, schedule backups and use -skip=failure-tolerance.",
+        _ => "Repair or replace the unhealthy servers before restarting any other server.",
+    };
+    let counts = format!("voters: {}, healthy: {healthy_voters}, quorum: {quorum}", voters.len());
+    findings.add(Warning, format!("The cluster has no failure tolerance ({counts})."), remedy);
+}
+
+pub(super) fn rpc(facts: &Facts, findings: &mut Findings<'_>) {
+    for ServerProbe { address, status, .. } in &facts.servers {
+        if let Err(cause) = status {
+            let remedy = format!(
+                "Check that the server is running, that TCP port {} is open, and that both agents have matching TLS \
+                 settings and correct clocks.",
+                address.port()
+            );
+            findings.add(Warning, format!("Server {address} does not respond to RPC: {cause}"), remedy);
+        }
+    }
+}
+
+pub(super) fn gossip(facts: &Facts, findings: &mut Findings<'_>) {
+    let gossip = &facts.gossip;
+    if !gossip.failed.is_empty() {
+        findings.add(
+            Warning,
+            format!("Gossip has marked these members as failed: {}.", list(&gossip.failed)),
+            "Start them, or open their gossip port for TCP and UDP. Remove a retired node with `lictor force-leave`.",
+        );
+    }
+    for (protocol, members) in [("UDP", &gossip.udp_blocked), ("TCP", &gossip.tcp_blocked)] {
+        if !members.is_empty() {
+            findings.add(
+                Warning,
+                format!("Gossip over {protocol} is blocked between this agent and {}.", list(members)),
+                format!("Allow {protocol} on the gossip port (8301 by default) in both directions."),
+            );
+        }
+    }
+}
+
+pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
+    let Some(federation) = &facts.federation else { return findings.skip(NO_OPERATOR_READ) };
+    for Failure { subject, cause } in &federation.unreachable {
+        findings.add(
+            Warning,
+            format!("There is no WAN connection to {subject}: {cause}"),
+            "Check that the server is running and that its WAN port (8302 by default) is open for UDP. If it rejects \
+             this datacenter, create a new invitation with `lictor invite -wan`.",
+        );
+    }
+}
+
+pub(super) fn replication(facts: &Facts, findings: &mut Findings<'_>) {
+    let Some(federation) = &facts.federation else { return findings.skip(NO_OPERATOR_READ) };
+    for Failure { subject, cause } in &federation.replication {
+        findings.add(
+            Warning,
+            format!("Replication of {subject} is failing: {cause}"),
+            "Check the WAN connection and the permissions of acl.tokens.replication.",
+        );
+    }
+}
+
+pub(super) fn clock(facts: &Facts, findings: &mut Findings<'_>) {
+    if facts.now_ms < EARLIEST_MS {
+        return findings.add(Critical, "This host's clock is not set.", "Set the clock, and enable NTP.");
+    }
+    for ServerProbe { address, status, .. } in &facts.servers {
+        let Ok(status) = status else { continue };
+        let Some(offset) = &status.clock_offset_ms else {
+            findings.skip(format!("Server {address} is older than 0.7 and does not report its time."));
+            continue;
+        };
+        // Use the smallest offset that fits the measurement, so that a slow response is not mistaken for skew.
+        let offset_ms = 0.max(*offset.start()).min(*offset.end());
+        let skew_ms = offset_ms.unsigned_abs();
+        if skew_ms > SKEW_WARNING_MS {
+            let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
+            findings.add(
+                if skew_ms > SKEW_CRITICAL_MS { Critical } else { Warning },
+                format!("Clock skew: this host is {} {direction} server {address}.", approximately(skew_ms)),
+                "Synchronize both hosts with NTP. Certificates, tokens and invitations expire by the clock.",
+            );
+        }
+    }
+}

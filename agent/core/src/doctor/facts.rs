@@ -1,0 +1,194 @@
+//! The input of the checks: what an agent has measured about itself, its host and its servers.
+
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::state::tables::UnixMs;
+
+/// The state of one agent at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    /// The node name.
+    pub node: String,
+    /// The agent's wall clock.
+    pub now_ms: UnixMs,
+    /// The relevant parts of the configuration.
+    pub config: ConfigSummary,
+    /// The servers of the datacenter, including this agent if it is one.
+    pub servers: Vec<ServerProbe>,
+    /// The LAN gossip pool.
+    pub gossip: Gossip,
+    /// `None` if the caller lacks `operator:read`.
+    pub federation: Option<Federation>,
+    /// The certificates in use.
+    pub certificates: Vec<Certificate>,
+    /// Whether HTTPS or encrypted DNS is enabled without a usable certificate.
+    pub lacks_https_certificate: bool,
+    /// How far ACLs protect the API.
+    pub acl: AclState,
+    /// Whether RPC peers are authenticated with TLS.
+    pub verifies_rpc: bool,
+    /// The file systems that the agent writes to.
+    pub disks: Vec<Result<Disk, Failure>>,
+    /// The state of scheduled backups, if they are configured.
+    pub backup: Option<Backup>,
+    /// The templates whose last rendering failed.
+    pub failed_templates: Vec<Failure>,
+    /// The templates that have never been rendered, each with the data that it waits for.
+    pub waiting_templates: Vec<Failure>,
+    /// The declared plugins.
+    pub plugins: Vec<Plugin>,
+}
+
+/// The parts of the configuration that the checks need. Updated on every reload.
+#[derive(Clone, Debug, Default)]
+pub struct ConfigSummary {
+    /// The keys that are set but have no effect.
+    pub ignored: Vec<String>,
+    /// The changed settings that the last reload could not apply.
+    pub restart_required: Vec<String>,
+    /// The API addresses that other hosts can use without a client certificate.
+    pub exposed_api: Vec<String>,
+    /// Whether other hosts can reach the gossip and RPC ports.
+    pub is_networked: bool,
+    /// Whether unencrypted gossip is accepted or sent even if there is a gossip key.
+    pub allows_plain_gossip: bool,
+    /// Whether API callers can register script checks.
+    pub has_remote_scripts: bool,
+    /// Whether HTTPS or encrypted DNS is enabled.
+    pub has_tls_port: bool,
+    /// Whether the certificate of those ports comes from a file.
+    pub has_https_file: bool,
+    /// The data directory and the backup directory.
+    pub directories: Vec<PathBuf>,
+    /// The time between scheduled backups.
+    pub backup_interval: Duration,
+}
+
+/// The result of contacting one server.
+#[derive(Clone, Debug)]
+pub struct ServerProbe {
+    /// The server's RPC address.
+    pub address: SocketAddr,
+    /// Whether the server is this agent.
+    pub is_self: bool,
+    /// The server's response, or why there was none.
+    pub status: Result<ServerStatus, String>,
+}
+
+/// A server's view of the cluster.
+#[derive(Clone, Debug)]
+pub struct ServerStatus {
+    /// Whether the server is the leader or is in contact with it.
+    pub has_leader: bool,
+    /// The RPC addresses of the voters.
+    pub voters: Vec<SocketAddr>,
+    /// How far the server's clock is ahead of the agent's, in milliseconds. The range is as wide as the round trip.
+    /// `None` for a server older than 0.7.
+    pub clock_offset_ms: Option<RangeInclusive<i64>>,
+}
+
+/// The state of the LAN gossip pool.
+#[derive(Clone, Debug, Default)]
+pub struct Gossip {
+    /// Whether a gossip key is installed.
+    pub is_encrypted: bool,
+    /// The members that are marked as failed.
+    pub failed: Vec<String>,
+    /// The live members that respond to probes only over TCP.
+    pub udp_blocked: Vec<String>,
+    /// The live servers whose gossip port accepts no TCP connection.
+    pub tcp_blocked: Vec<String>,
+}
+
+/// The state of WAN federation. Empty on a client agent.
+#[derive(Clone, Debug, Default)]
+pub struct Federation {
+    /// The remote servers to which there is neither a connection nor a relayed route.
+    pub unreachable: Vec<Failure>,
+    /// The replication tasks whose last attempt failed.
+    pub replication: Vec<Failure>,
+}
+
+/// Something that does not work.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// Its name or address.
+    pub subject: String,
+    /// The reported cause.
+    pub cause: String,
+}
+
+/// A certificate in use.
+#[derive(Clone, Debug)]
+pub struct Certificate {
+    /// Its role, such as `HTTPS certificate`.
+    pub name: &'static str,
+    /// The end of its validity.
+    pub until_ms: UnixMs,
+    /// Where its replacement comes from.
+    pub source: CertificateSource,
+}
+
+/// Where the replacement of a certificate comes from.
+#[derive(Clone, Copy, Debug)]
+pub enum CertificateSource {
+    /// The operator replaces a file.
+    File,
+    /// The agent renews it halfway through its lifetime.
+    BuiltInCa {
+        /// The length of its validity, including the backdating.
+        validity_ms: u64,
+    },
+    /// The operator rotates the root of the mesh CA.
+    MeshCa,
+}
+
+/// How far ACLs protect the API.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AclState {
+    /// `acl.enabled` is off.
+    #[default]
+    Disabled,
+    /// The first caller of the bootstrap endpoint gets a management token.
+    NotBootstrapped,
+    /// Requests are allowed unless a rule denies them.
+    DefaultAllow,
+    /// Requests are denied unless a rule allows them.
+    DefaultDeny,
+}
+
+/// The file system of a directory.
+#[derive(Clone, Debug)]
+pub struct Disk {
+    /// The directory.
+    pub path: String,
+    /// The space available to unprivileged users.
+    pub free_bytes: u64,
+    /// The size of the file system.
+    pub total_bytes: u64,
+    /// Whether it is mounted read-only, as happens after I/O errors.
+    pub is_read_only: bool,
+}
+
+/// The state of scheduled backups.
+#[derive(Clone, Copy, Debug)]
+pub struct Backup {
+    /// The time since a backup last matched the state.
+    pub age: Duration,
+    /// The number of consecutive failed runs.
+    pub failures: u32,
+}
+
+/// A declared plugin.
+#[derive(Clone, Debug)]
+pub struct Plugin {
+    /// Its name in the configuration.
+    pub name: String,
+    /// Whether any version is loaded.
+    pub is_running: bool,
+    /// Why the newest version could not be fetched or was rejected.
+    pub error: Option<String>,
+}

@@ -1,0 +1,87 @@
+//! Checks of the agent's own host: settings, disks, backups, templates and plugins.
+
+use std::time::Duration;
+
+use super::Severity::{Critical, Warning};
+use super::{Backup, Disk, Facts, Failure, Findings, Plugin, approximately, list};
+
+/// Time for a backup to complete, so that a short interval causes no false alarm.
+const BACKUP_GRACE: Duration = Duration::from_secs(60);
+
+pub(super) fn settings(facts: &Facts, findings: &mut Findings<'_>) {
+    for key in &facts.config.ignored {
+        findings.add(
+            Warning,
+            format!("The setting {key} is ignored because lictor does not implement it."),
+            "Remove it from the configuration files and flags.",
+        );
+    }
+    let pending = &facts.config.restart_required;
+    if !pending.is_empty() {
+        let message = format!("The last reload could not apply the changes to {}.", list(pending));
+        findings.add(Warning, message, "Restart the agent.");
+    }
+}
+
+pub(super) fn disk(facts: &Facts, findings: &mut Findings<'_>) {
+    for disk in &facts.disks {
+        match disk {
+            Err(Failure { subject, cause }) => findings.skip(format!("Could not examine {subject}: {cause}")),
+            Ok(Disk { path, is_read_only: true, .. }) => findings.add(
+                Critical,
+                format!("The file system of {path} is read-only."),
+                "Check the kernel log for disk errors, and remount the file system or move the directory.",
+            ),
+            // Space must be low in both relative and absolute terms, to suit small flash chips and large disks.
+            Ok(Disk { path, free_bytes, total_bytes, .. }) if *free_bytes < (total_bytes / 10).min(2 << 30) => {
+                findings.add(
+                    if *free_bytes < (total_bytes / 50).min(64 << 20) { Critical } else { Warning },
+                    format!("Low disk space for {path}: {} of {} MiB free.", free_bytes >> 20, total_bytes >> 20),
+                    "Free space or enlarge the file system. A server stops when it cannot write its Raft log.",
+                );
+            }
+            Ok(_) => {}
+        }
+    }
+}
+
+pub(super) fn backups(facts: &Facts, findings: &mut Findings<'_>) {
+    let Some(Backup { age, failures }) = facts.backup else { return };
+    let remedy = "Look for the cause in the agent's log. Check that backup.directory is writable, that \
+                  backup.command succeeds, and that the cluster has a leader.";
+    if age.saturating_sub(BACKUP_GRACE) / 2 > facts.config.backup_interval {
+        let age = approximately(age.as_secs().saturating_mul(1000));
+        findings.add(Critical, format!("No scheduled backup has succeeded for {age}."), remedy);
+    } else if failures > 0 {
+        findings.add(Warning, "The last scheduled backup failed.", remedy);
+    }
+}
+
+pub(super) fn templates(facts: &Facts, findings: &mut Findings<'_>) {
+    for Failure { subject, cause } in &facts.failed_templates {
+        findings.add(
+            Critical,
+            format!("The template for {subject} failed: {cause}"),
+            "Fix the template, its destination or its command, and run `lictor reload`.",
+        );
+    }
+    for Failure { subject, cause } in &facts.waiting_templates {
+        findings.add(
+            Warning,
+            format!("The template for {subject} has not been rendered. It is waiting for {cause}."),
+            "Create the missing data, or allow acl.tokens.default to read it.",
+        );
+    }
+}
+
+pub(super) fn plugins(facts: &Facts, findings: &mut Findings<'_>) {
+    let remedy = "Check the plugin's path or published version and its signature. Test it with `lictor plugin run`.";
+    for Plugin { name, is_running, error } in &facts.plugins {
+        if !is_running {
+            let cause = error.as_deref().unwrap_or("no version has been loaded yet");
+            findings.add(Critical, format!("Plugin {name} is not running: {cause}"), remedy);
+        } else if let Some(cause) = error {
+            findings.add(Warning, format!("Plugin {name} is running, but its update failed: {cause}"), remedy);
+        }
+    }
+}

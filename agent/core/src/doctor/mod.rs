@@ -1,0 +1,135 @@
+//! The rules of `lictor doctor`: from [`Facts`] about one agent to a [`Report`] of problems and their remedies.
+//!
+//! The agent collects the facts itself, because reachability, clocks and disks must be measured on its host, wherever
+//! the command runs. The rules use the current state and no cumulative counters, so a fixed problem disappears.
+
+mod cluster;
+mod facts;
+mod host;
+mod security;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+pub use facts::{
+    AclState, Backup, Certificate, CertificateSource, ConfigSummary, Disk, Facts, Failure, Federation, Gossip, Plugin,
+    ServerProbe, ServerStatus,
+};
+
+/// The most names that one message lists.
+const NAMES_MAX: usize = 10;
+
+type Rule = fn(&Facts, &mut Findings<'_>);
+
+/// Every check, by the name that reports and `-skip` use.
+const CHECKS: [(&str, Rule); 15] = [
+    ("quorum", cluster::quorum),
+    ("failure-tolerance", cluster::failure_tolerance),
+    ("rpc", cluster::rpc),
+    ("gossip", cluster::gossip),
+    ("wan", cluster::wan),
+    ("replication", cluster::replication),
+    ("clock", cluster::clock),
+    ("certificates", security::certificates),
+    ("acl", security::acl),
+    ("encryption", security::encryption),
+    ("settings", host::settings),
+    ("disk", host::disk),
+    ("backups", host::backups),
+    ("templates", host::templates),
+    ("plugins", host::plugins),
+];
+
+/// The result of all checks on one agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Report {
+    /// The agent's node name.
+    pub node: String,
+    /// The problems, critical ones first.
+    pub problems: Vec<Problem>,
+    /// The checks that did not run, or ran only in part.
+    pub skipped: Vec<SkippedCheck>,
+}
+
+/// A problem and its remedy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Problem {
+    /// The check that found it. A newer agent may have checks that are not in [`check_names`].
+    pub check: String,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// What is wrong.
+    pub message: String,
+    /// What the operator should do.
+    pub remedy: String,
+}
+
+/// How urgent a problem is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// The agent works, but is degraded or at risk.
+    Warning,
+    /// A function has failed, or the API is unprotected.
+    Critical,
+}
+
+/// A check that did not run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SkippedCheck {
+    /// The name of the check.
+    pub check: String,
+    /// Why it did not run.
+    pub reason: String,
+}
+
+/// The names of all checks.
+pub fn check_names() -> Vec<&'static str> {
+    CHECKS.iter().map(|(name, _)| *name).collect()
+}
+
+/// Runs every check.
+pub fn diagnose(facts: &Facts) -> Report {
+    let mut report = Report { node: facts.node.clone(), ..Report::default() };
+    for (check, rule) in CHECKS {
+        rule(facts, &mut Findings { check, report: &mut report });
+    }
+    report.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+    report
+}
+
+/// Adds the results of one check to a report.
+struct Findings<'a> {
+    check: &'static str,
+    report: &'a mut Report,
+}
+
+impl Findings<'_> {
+    fn add(&mut self, severity: Severity, message: impl Into<String>, remedy: impl Into<String>) {
+        let check = self.check.to_owned();
+        self.report.problems.push(Problem { check, severity, message: message.into(), remedy: remedy.into() });
+    }
+
+    fn skip(&mut self, reason: impl Into<String>) {
+        self.report.skipped.push(SkippedCheck { check: self.check.to_owned(), reason: reason.into() });
+    }
+}
+
+/// Joins the first few names, and counts the others.
+fn list(names: &[String]) -> String {
+    match names.len().saturating_sub(NAMES_MAX) {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names[..NAMES_MAX].join(", ")),
+    }
+}
+
+/// A duration in the largest unit that it contains at least twice.
+fn approximately(ms: u64) -> String {
+    let units = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes"), (1000, "seconds")];
+    let (unit, name) = units.into_iter().find(|(unit, _)| ms >= 2 * unit).unwrap_or((1, "ms"));
+    format!("{} {name}", ms.saturating_add(unit / 2) / unit)
+}

@@ -1,0 +1,87 @@
+//! Checks of certificates, ACLs and encryption.
+
+use super::Severity::{Critical, Warning};
+use super::{AclState, Certificate, CertificateSource, Facts, Findings, approximately, list};
+
+/// The notice that an operator gets before a manually replaced certificate expires.
+const NOTICE_MS: u64 = 30 * 24 * 3_600_000;
+
+/// How far the built-in CA backdates a certificate.
+const BACKDATE_MS: u64 = 3_600_000;
+
+pub(super) fn certificates(facts: &Facts, findings: &mut Findings<'_>) {
+    if facts.lacks_https_certificate {
+        findings.add(
+            Critical,
+            "HTTPS or encrypted DNS is enabled, but no certificate is loaded.",
+            "Set tls.https.cert_file and tls.https.key_file to readable files, and run `lictor reload`.",
+        );
+    }
+    for Certificate { name, until_ms, source } in &facts.certificates {
+        let (notice_ms, remedy) = match source {
+            CertificateSource::File => (NOTICE_MS, "Install a new certificate, and run `lictor reload`."),
+            CertificateSource::MeshCa => (NOTICE_MS, "Rotate the root with `lictor connect ca set-config`."),
+            CertificateSource::BuiltInCa { validity_ms } => (
+                validity_ms.saturating_sub(BACKDATE_MS) / 4,
+                "Automatic renewal is overdue: check the agent's log and its connection to the servers. A revoked \
+                 node needs a new invitation.",
+            ),
+        };
+        let distance_ms = until_ms.abs_diff(facts.now_ms);
+        if *until_ms <= facts.now_ms {
+            findings.add(Critical, format!("The {name} expired {} ago.", approximately(distance_ms)), remedy);
+        } else if distance_ms < notice_ms {
+            findings.add(Warning, format!("The {name} expires in {}.", approximately(distance_ms)), remedy);
+        }
+    }
+}
+
+pub(super) fn acl(facts: &Facts, findings: &mut Findings<'_>) {
+    let gap = match facts.acl {
+        AclState::DefaultDeny => return,
+        AclState::NotBootstrapped => {
+            let message = "ACLs are not bootstrapped, so any caller can obtain a management token.";
+            return findings.add(Critical, message, "Run `lictor acl bootstrap`, and store the token safely.");
+        }
+        AclState::Disabled => "without ACLs",
+        AclState::DefaultAllow => "with the default ACL policy \"allow\"",
+    };
+    let config = &facts.config;
+    if !config.exposed_api.is_empty() {
+        let scripts = match config.has_remote_scripts {
+            true => " Because enable_script_checks is set, callers can run commands on this host.",
+            false => "",
+        };
+        findings.add(
+            Critical,
+            format!("The HTTP API is exposed on {} {gap}.{scripts}", list(&config.exposed_api)),
+            "Set acl.enabled = true and acl.default_policy = \"deny\", or bind the API to 127.0.0.1 with client_addr.",
+        );
+    }
+}
+
+pub(super) fn encryption(facts: &Facts, findings: &mut Findings<'_>) {
+    if !facts.config.is_networked {
+        return;
+    }
+    if !facts.gossip.is_encrypted {
+        findings.add(
+            Warning,
+            "Gossip is not encrypted, so any host that reaches the gossip port can join.",
+            "Generate a gossip key with `lictor keygen`, and set it as `encrypt` on every agent.",
+        );
+    } else if facts.config.allows_plain_gossip {
+        findings.add(
+            Warning,
+            "Gossip encryption is not enforced.",
+            "Once every agent has the gossip key, enable encrypt_verify_outgoing and then encrypt_verify_incoming.",
+        );
+    }
+    if !facts.verifies_rpc {
+        findings.add(
+            Warning,
+            "RPC between agents does not require mutual TLS (mTLS).",
+            "Set verify_incoming, verify_outgoing and verify_server_hostname in tls.internal_rpc on every agent.",
+        );
+    }
+}

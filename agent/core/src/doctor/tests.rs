@@ -1,0 +1,143 @@
+//! Each rule on both sides of its threshold, starting from a healthy server.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::Severity::{Critical, Warning};
+use super::*;
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const HOUR_MS: u64 = 3_600_000;
+
+fn servers(count: u8) -> Vec<ServerProbe> {
+    let voters: Vec<_> = (1..=count).map(|host| SocketAddr::from(([10, 0, 0, host], 8300))).collect();
+    let status = ServerStatus { has_leader: true, voters: voters.clone(), clock_offset_ms: Some(0..=0) };
+    voters
+        .iter()
+        .map(|&address| ServerProbe { address, is_self: address == voters[0], status: Ok(status.clone()) })
+        .collect()
+}
+
+fn status(facts: &mut Facts, index: usize) -> &mut ServerStatus {
+    facts.servers[index].status.as_mut().unwrap()
+}
+
+#[track_caller]
+fn expect(expected: &[(&str, Severity)], change: impl FnOnce(&mut Facts)) -> Report {
+    let mut facts = Facts {
+        now_ms: NOW_MS,
+        config: ConfigSummary {
+            exposed_api: vec!["0.0.0.0:8500".to_owned()],
+            is_networked: true,
+            backup_interval: Duration::from_secs(3600),
+            ..ConfigSummary::default()
+        },
+        servers: servers(3),
+        gossip: Gossip { is_encrypted: true, ..Gossip::default() },
+        federation: Some(Federation::default()),
+        acl: AclState::DefaultDeny,
+        verifies_rpc: true,
+        ..Facts::default()
+    };
+    change(&mut facts);
+    let report = diagnose(&facts);
+    let found: Vec<_> = report.problems.iter().map(|problem| (problem.check.as_str(), problem.severity)).collect();
+    assert_eq!(found, expected, "{report:#?}");
+    report
+}
+
+#[test]
+fn quorum_and_failure_tolerance_count_only_healthy_voters() {
+    assert_eq!(expect(&[], |_| ()), Report::default());
+    let fragile = ("failure-tolerance", Warning);
+    expect(&[fragile], |facts| facts.servers = servers(1));
+    expect(&[fragile], |facts| status(facts, 0).voters.truncate(2));
+    expect(&[fragile, ("rpc", Warning)], |facts| facts.servers[2].status = Err("timed out".to_owned()));
+    expect(&[("rpc", Warning)], |facts| {
+        facts.servers = servers(5);
+        facts.servers[4].status = Err("timed out".to_owned());
+    });
+    expect(&[("quorum", Critical), fragile], |facts| status(facts, 0).has_leader = false);
+    expect(&[("quorum", Critical)], |facts| (0..3).for_each(|index| status(facts, index).has_leader = false));
+    expect(&[("quorum", Critical)], |facts| facts.servers.clear());
+}
+
+#[test]
+fn a_slow_response_is_not_clock_skew() {
+    expect(&[], |facts| status(facts, 1).clock_offset_ms = Some(-20..=60_000));
+    expect(&[], |facts| status(facts, 1).clock_offset_ms = Some(-60_000..=-5000));
+    let report = expect(&[("clock", Warning)], |facts| status(facts, 1).clock_offset_ms = Some(9990..=10_010));
+    assert_eq!(report.problems[0].message, "Clock skew: this host is 10 seconds behind server 10.0.0.2:8300.");
+    expect(&[("clock", Critical)], |facts| status(facts, 1).clock_offset_ms = Some(i64::MIN..=i64::MIN));
+    expect(&[("clock", Critical)], |facts| facts.now_ms = 0);
+}
+
+#[test]
+fn checks_without_data_are_listed_as_skipped() {
+    let report = expect(&[], |facts| {
+        facts.federation = None;
+        status(facts, 1).clock_offset_ms = None;
+    });
+    assert_eq!(
+        report.skipped.iter().map(|skipped| &skipped.check).collect::<Vec<_>>(),
+        ["wan", "replication", "clock"]
+    );
+}
+
+#[test]
+fn a_renewed_certificate_is_reported_only_when_renewal_is_overdue() {
+    let built_in = |lifetime_ms| CertificateSource::BuiltInCa { validity_ms: lifetime_ms + HOUR_MS };
+    for (source, remaining_ms, severity) in [
+        (CertificateSource::File, 30 * 24 * HOUR_MS, None),
+        (CertificateSource::File, 29 * 24 * HOUR_MS, Some(Warning)),
+        (CertificateSource::MeshCa, 0, Some(Critical)),
+        (built_in(72 * HOUR_MS), 32 * HOUR_MS, None),
+        (built_in(72 * HOUR_MS), 17 * HOUR_MS, Some(Warning)),
+        (built_in(60_000), 27_000, None),
+    ] {
+        let certificate = Certificate { name: "certificate", until_ms: NOW_MS + remaining_ms, source };
+        expect(severity.map(|severity| ("certificates", severity)).as_slice(), |facts| {
+            facts.certificates.push(certificate)
+        });
+    }
+}
+
+#[test]
+fn only_an_agent_on_loopback_may_be_unprotected() {
+    for acl in [AclState::Disabled, AclState::NotBootstrapped, AclState::DefaultAllow] {
+        expect(&[("acl", Critical)], |facts| facts.acl = acl);
+    }
+    expect(&[("encryption", Warning)], |facts| facts.config.allows_plain_gossip = true);
+    expect(&[("encryption", Warning)], |facts| facts.verifies_rpc = false);
+    expect(&[], |facts| *facts = Facts { now_ms: NOW_MS, servers: servers(3), ..Facts::default() });
+}
+
+#[test]
+fn disk_thresholds_suit_small_and_large_file_systems() {
+    for (free_mib, total_mib, is_read_only, severity) in [
+        (20, 64, false, None),
+        (5, 64, false, Some(Warning)),
+        (1, 64, false, Some(Critical)),
+        (20, 64, true, Some(Critical)),
+        (5000, 1_000_000, false, None),
+        (500, 1_000_000, false, Some(Warning)),
+    ] {
+        let disk =
+            Disk { path: "/".to_owned(), free_bytes: free_mib << 20, total_bytes: total_mib << 20, is_read_only };
+        expect(severity.map(|severity| ("disk", severity)).as_slice(), |facts| facts.disks.push(Ok(disk)));
+    }
+}
+
+#[test]
+fn a_backup_is_old_after_two_intervals() {
+    for (minutes, failures, severity) in [(120, 0, None), (61, 1, Some(Warning)), (122, 0, Some(Critical))] {
+        let backup = Backup { age: Duration::from_secs(minutes * 60), failures };
+        expect(severity.map(|severity| ("backups", severity)).as_slice(), |facts| facts.backup = Some(backup));
+    }
+}
+
+#[test]
+fn a_large_outage_is_one_short_problem() {
+    let report = expect(&[("gossip", Warning)], |facts| facts.gossip.failed = vec!["node".to_owned(); 5000]);
+    assert!(report.problems[0].message.ends_with("node and 4990 more."));
+}

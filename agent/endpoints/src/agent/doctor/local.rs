@@ -1,0 +1,122 @@
+//! The facts that need no network: certificates, ACL state, disks, backups, templates and plugins.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use agent_core::acl::Default as DefaultPolicy;
+use agent_core::acl::enforcement::is_bootstrapped;
+use agent_core::doctor::{
+    AclState, Backup, Certificate, CertificateSource, ConfigSummary, Disk, Facts, Failure, Plugin,
+};
+use agent_core::state::State;
+use agent_local::plugin::Slot;
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::Api;
+
+/// A backup directory may be on a network file system that hangs.
+const DISK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The facts that the agent has in memory.
+pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
+    let tls = api.agent_tls.settings();
+    let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
+    let mut facts = Facts {
+        node: api.identity.node_name.clone(),
+        now_ms: api.env.clock.wall_ms(),
+        certificates: certificates(api, &config),
+        lacks_https_certificate: config.has_tls_port && api.https_tls.expiry().certificate_ms.is_none(),
+        acl: acl(api),
+        verifies_rpc: match api {
+            Api::Server(_) => tls.verify_incoming,
+            Api::Client(_) => tls.verifies() || api.agent_tls.issued_validity().is_some(),
+        },
+        backup: api
+            .backup
+            .load_full()
+            .map(|last| Backup { age: last.age + last.measured_at.elapsed(), failures: last.failures }),
+        plugins: slots.values().map(|slot| plugin(slot)).collect(),
+        config,
+        ..Facts::default()
+    };
+    for template in api.templates.all().iter() {
+        let subject = template.destination.clone();
+        if !template.error.is_empty() {
+            facts.failed_templates.push(Failure { subject, cause: template.error.clone() });
+        } else if template.rendered.is_empty() && !template.waits_for.is_empty() {
+            facts.waiting_templates.push(Failure { subject, cause: template.waits_for.join(", ") });
+        }
+    }
+    facts
+}
+
+fn certificates(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
+    let source = |has_file: bool| match api.agent_tls.issued_validity().filter(|_| !has_file) {
+        Some((from_ms, until_ms)) => CertificateSource::BuiltInCa { validity_ms: until_ms.saturating_sub(from_ms) },
+        None => CertificateSource::File,
+    };
+    let mesh_root_ms = match api {
+        Api::Server(server) => {
+            server.store.read(State::mesh_authority).and_then(|stored| Some(stored.content.known.active()?.until_ms))
+        }
+        Api::Client(_) => None,
+    };
+    let (rpc, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
+    let all = [
+        ("agent's RPC certificate", rpc.certificate_ms, source(!api.agent_tls.settings().cert_file.is_empty())),
+        ("CA certificate for RPC", rpc.ca_ms, CertificateSource::File),
+        ("HTTPS certificate", https.certificate_ms, source(config.has_https_file)),
+        ("CA certificate for HTTPS", https.ca_ms, CertificateSource::File),
+        ("root certificate of the mesh CA", mesh_root_ms, CertificateSource::MeshCa),
+    ];
+    all.into_iter()
+        .filter_map(|(name, until_ms, source)| Some(Certificate { name, until_ms: until_ms?, source }))
+        .collect()
+}
+
+fn acl(api: &Api) -> AclState {
+    let settings = &api.access.settings;
+    if !settings.enabled {
+        return AclState::Disabled;
+    }
+    // Without a leader, this server may not have received the bootstrap record yet.
+    if let Api::Server(server) = api
+        && server.consensus.known_leader().is_some()
+        && (!api.access.holds(&server.store) || settings.primary.is_empty() && !server.store.read(is_bootstrapped))
+    {
+        return AclState::NotBootstrapped;
+    }
+    if settings.default == DefaultPolicy::Deny { AclState::DefaultDeny } else { AclState::DefaultAllow }
+}
+
+fn plugin(slot: &Slot) -> Plugin {
+    let state = slot.state();
+    let error = state.source_error.or(state.refused.map(|(_, reason)| reason));
+    Plugin { name: slot.name.clone(), is_running: slot.serving().is_some(), error }
+}
+
+/// Measures the file system of each directory.
+pub(super) async fn disks(directories: Vec<PathBuf>) -> Vec<Result<Disk, Failure>> {
+    let mut disks = Vec::new();
+    for directory in directories {
+        let subject = directory.display().to_string();
+        disks.push(match timeout(DISK_TIMEOUT, spawn_blocking(move || disk(&directory))).await {
+            Ok(Ok(measured)) => measured.map_err(|error| Failure { subject, cause: error.to_string() }),
+            _ => Err(Failure { subject, cause: "the file system did not respond".to_owned() }),
+        });
+    }
+    disks
+}
+
+fn disk(directory: &Path) -> rustix::io::Result<Disk> {
+    // The backup directory does not exist before the first backup.
+    let stats = statvfs(directory.ancestors().find(|path| path.exists()).unwrap_or(directory))?;
+    Ok(Disk {
+        path: directory.display().to_string(),
+        free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+        total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
+        is_read_only: stats.f_flag.contains(StatVfsMountFlags::RDONLY),
+    })
+}

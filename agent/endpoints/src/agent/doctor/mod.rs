@@ -1,0 +1,70 @@
+//! `/v1/agent/doctor`: collects the facts that [`agent_core::doctor`] checks.
+//!
+//! Nothing here waits for a leader, and every probe has a deadline, because the route is needed most during an outage.
+//! The report reveals WAN details only with `operator:read`, and member names only with `node:read`.
+
+mod local;
+mod servers;
+
+use agent_core::doctor::{Facts, Failure, Federation, Gossip, diagnose};
+use agent_core::{gossip, wan};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+
+use crate::Api;
+use crate::routes::{Route, route};
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!(here GET "/v1/agent/doctor" => report).needs_agent(Access::Read),
+    route!(GET "/v1/status/server" => servers::status).open(),
+];
+
+async fn report(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let config = api.adjustable.load().summary.clone();
+    let (servers, gossip, disks) =
+        tokio::join!(servers::probe_rpc(api), gossip(api, request), local::disks(config.directories.clone()));
+    let federation = request.authorizer.allows(Access::Read, Resource::Operator).then(|| federation(api));
+    let facts = Facts { servers, gossip: gossip?, disks, federation, ..local::facts(api, config) };
+    Ok(Response::json(request, api.limits.pretty, &diagnose(&facts)))
+}
+
+async fn gossip(api: &Api, request: &Request) -> Result<Gossip, ApiError> {
+    let (is_encrypted, udp_blocked) = api.gossip.look(|pool| (pool.stats().encrypted, pool.udp_blocked())).await?;
+    let tcp_blocked = servers::probe_gossip(api).await;
+    let visible = |name: &str| match request.authorizer.allows(Access::Read, Resource::Node(name)) {
+        true => name.to_owned(),
+        false => "(name hidden by ACLs)".to_owned(),
+    };
+    let roster = api.gossip.roster();
+    let failed = roster.members.iter().filter(|member| member.status == gossip::Status::Failed);
+    Ok(Gossip {
+        is_encrypted,
+        failed: failed.map(|member| visible(&member.profile.name)).collect(),
+        udp_blocked: udp_blocked.iter().map(|name| visible(name)).collect(),
+        tcp_blocked: tcp_blocked.iter().map(|name| visible(name)).collect(),
+    })
+}
+
+fn federation(api: &Api) -> Federation {
+    let Api::Server(server) = api else { return Federation::default() };
+    let mut failures = server.wan.failures();
+    let mut unreachable = Vec::new();
+    for (member, status) in server.wan.members() {
+        // A member behind NAT cannot be dialed even while it is reachable, so only its status counts.
+        let address = member.address.to_string();
+        let failure = failures.extract_if(.., |failure| failure.address == address).last();
+        if status == wan::pool::Status::Failed {
+            let cause =
+                failure.map_or_else(|| "the server is marked as failed".to_owned(), |failure| failure.last_error);
+            unreachable.push(Failure { subject: format!("{} at {address}", member.name), cause });
+        }
+    }
+    unreachable
+        .extend(failures.into_iter().map(|failure| Failure { subject: failure.address, cause: failure.last_error }));
+    // Only the leader replicates. A former leader may still hold its last errors.
+    let is_leader = server.consensus.leadership().is_self;
+    let failing = server.replication.progress().into_iter().filter(|task| is_leader && !task.error.is_empty());
+    let replication =
+        failing.map(|task| Failure { subject: format!("{} from {}", task.kind, task.datacenter), cause: task.error });
+    Federation { unreachable, replication: replication.collect() }
+}

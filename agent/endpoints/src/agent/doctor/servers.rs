@@ -1,0 +1,124 @@
+//! Probes the servers of this datacenter: their RPC port, view of Raft, clock and gossip port.
+//!
+//! The targets come from gossip and Raft, never from the request.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use agent_cluster::gossip::roster;
+use agent_cluster::rpc::{Head, HttpHead};
+use agent_core::doctor::{ServerProbe, ServerStatus};
+use agent_core::gossip::Status;
+use agent_core::leader::reconcile::Presence;
+use agent_http::message::{ApiError, Request, Response};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use hyper::StatusCode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::{Api, ServerApi};
+
+/// The deadline of each probe. All probes run concurrently.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The most servers that one request probes.
+const SERVERS_MAX: usize = 32;
+
+/// The response of `/v1/status/server`.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct StatusView {
+    has_leader: bool,
+    voters: Vec<SocketAddr>,
+    time_ms: u64,
+}
+
+impl StatusView {
+    fn of(server: &ServerApi) -> StatusView {
+        StatusView {
+            has_leader: server.consensus.known_leader().is_some(),
+            voters: server.consensus.servers().iter().filter(|peer| peer.voter).map(|peer| peer.address).collect(),
+            time_ms: server.env.clock.wall_ms(),
+        }
+    }
+}
+
+/// Needs no token, like the other status routes, so that an agent with an unusable token can be diagnosed.
+pub(super) async fn status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    Ok(Response::json(request, api.limits.pretty, &StatusView::of(api)))
+}
+
+/// Requests the status of every server that is alive, failed or a Raft peer.
+pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbe> {
+    let own_id = &api.identity.node_id;
+    let known = roster::servers(&api.gossip.roster(), &api.identity.datacenter).into_iter().map(|found| found.server);
+    let (mut probes, mut others) = (Vec::new(), BTreeSet::new());
+    for server in known {
+        if let (Api::Server(own), true) = (api, server.id == *own_id) {
+            let StatusView { has_leader, voters, .. } = StatusView::of(own);
+            let status = Ok(ServerStatus { has_leader, voters, clock_offset_ms: Some(0..=0) });
+            probes.push(ServerProbe { address: server.address, is_self: true, status });
+            others.extend(own.consensus.servers().iter().filter(|peer| peer.id != *own_id).map(|peer| peer.address));
+        } else if matches!(server.presence, Presence::Alive | Presence::Failed) {
+            others.insert(server.address);
+        }
+    }
+    probes.extend(join_all(others.into_iter().take(SERVERS_MAX).map(|address| probe(api, address))).await);
+    probes
+}
+
+async fn probe(api: &Api, address: SocketAddr) -> ServerProbe {
+    let status = timeout(TIMEOUT, request_status(api, address)).await;
+    ServerProbe { address, is_self: false, status: status.unwrap_or_else(|_| Err("timed out".to_owned())) }
+}
+
+async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, String> {
+    let sent_ms = api.env.clock.wall_ms();
+    if let Some(StatusView { has_leader, voters, time_ms }) = get(api, address, "/v1/status/server").await? {
+        let offset = |own_ms: u64| time_ms.wrapping_sub(own_ms).cast_signed();
+        let clock_offset_ms = Some(offset(api.env.clock.wall_ms())..=offset(sent_ms));
+        return Ok(ServerStatus { has_leader, voters, clock_offset_ms });
+    }
+    // A server older than 0.7. Its list of peers includes servers that are not yet voters.
+    let leader: String = get(api, address, "/v1/status/leader").await?.unwrap_or_default();
+    let voters = get(api, address, "/v1/status/peers").await?.unwrap_or_default();
+    Ok(ServerStatus { has_leader: !leader.is_empty(), voters, clock_offset_ms: None })
+}
+
+/// Sends a request to one server over RPC. `None` means that the server lacks the route.
+async fn get<T: DeserializeOwned>(api: &Api, address: SocketAddr, path: &str) -> Result<Option<T>, String> {
+    let pool = match api {
+        Api::Server(server) => &server.servers,
+        Api::Client(client) => &client.servers.pool,
+    };
+    let head = HttpHead { method: "GET", uri: path.into(), token: "", agent: &api.identity.node_name, peer: None };
+    let response =
+        pool.forward_http(address, &Head::Http(head), Bytes::new()).await.map_err(|error| error.to_string())?;
+    match response.status {
+        StatusCode::OK => {
+            serde_json::from_slice(response.whole()).map_err(|error| format!("invalid response: {error}"))
+        }
+        StatusCode::NOT_FOUND => Ok(None),
+        status => Err(format!("unexpected response code {status}")),
+    }
+}
+
+/// The names of the other live servers whose gossip port accepts no TCP connection.
+pub(super) async fn probe_gossip(api: &Api) -> Vec<String> {
+    let roster = api.gossip.roster();
+    let mut probes = Vec::new();
+    for member in &roster.members {
+        let (name, address) = (&*member.profile.name, member.profile.address);
+        let is_live_server = member.status == Status::Alive && member.profile.tags.get("role") == Some("consul");
+        if is_live_server && name != api.identity.node_name && probes.len() < SERVERS_MAX {
+            probes.push(async move {
+                let is_open = matches!(timeout(TIMEOUT, api.env.network.connect(address)).await, Ok(Ok(_)));
+                (!is_open).then(|| name.to_owned())
+            });
+        }
+    }
+    join_all(probes).await.into_iter().flatten().collect()
+}
