@@ -102,6 +102,9 @@ pub struct ReloadDiff {
 pub fn reloadable_diff(old: &Config, new: &Config) -> ReloadDiff {
     let mut config = old.clone();
     Reloadable::of(new).put_into(&mut config);
+    // The other TLS settings are reloadable, but the HTTPS listener and the enrollment task are created at startup.
+    config.https_tls.handshake_timeout = old.https_tls.handshake_timeout;
+    config.agent_tls.asks_for_certificate = old.agent_tls.asks_for_certificate;
     let ignored = differences(&config, new);
     ReloadDiff { config, ignored }
 }
@@ -157,7 +160,10 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         ("http_config.allow_write_http_from", *allow_write_http_from != new.http.allow_write_http_from),
         ("translate_wan_addrs", *translate_wan_addrs != new.http.translate_wan_addrs),
         ("ui_config", *web_ui != new.web_ui),
-        ("TLS settings", *https_tls != new.https_tls || *agent_tls != new.agent_tls),
+        (
+            "auto_encrypt.tls and limits.https_handshake_timeout",
+            *https_tls != new.https_tls || *agent_tls != new.agent_tls,
+        ),
         ("certificate_lifetime", *certificate_lifetime != new.certificate_lifetime),
         ("check settings", *checks != new.checks),
         ("plugins, plugin_trust and plugin_memory_max", *plugins != new.plugins),
