@@ -6,7 +6,7 @@ use agent_cli::{
     members, monitor, operator, reload, rtt, snapshot, template, version, watch,
 };
 
-use super::{agent, plugin, services};
+use super::{agent, docs, plugin, services};
 
 /// The families. Each has its rows beside its code.
 const FAMILIES: &[&[Command]] = &[
@@ -15,6 +15,7 @@ const FAMILIES: &[&[Command]] = &[
     certificate::COMMANDS,
     confd::COMMANDS,
     agent_cli::debug::COMMANDS,
+    docs::COMMANDS,
     agent_cli::doctor::COMMANDS,
     event::COMMANDS,
     force_leave::COMMANDS,

@@ -7,6 +7,7 @@
 mod agent;
 pub mod commands;
 mod container;
+mod docs;
 pub mod help;
 mod plugin;
 pub mod raft_recover;

@@ -9,9 +9,15 @@ use super::schema::{self, Kind, Tier};
 use super::*;
 
 /// What a configuration with this key leads to, warnings aside; `None` when the value is refused.
-fn with(key: Option<(&str, &Value)>) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
-    let base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
+pub(crate) fn with(
+    key: Option<(&str, &Value)>,
+) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
+    let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
         "enable_syslog": true, "connect": {"enabled": true}});
+    // The base must not hide the default of the key under test.
+    if let Some(preset) = key.and_then(|(path, _)| base.pointer_mut(&format!("/{}", path.replace('.', "/")))) {
+        *preset = Value::Null;
+    }
     let mut document = Document::decode("base", base).expect("the keys are known");
     if let Some((path, value)) = key {
         let nested = path.rsplit('.').fold(value.clone(), |inner, name| json!({ name: inner }));
@@ -30,7 +36,7 @@ fn with(key: Option<(&str, &Value)>) -> Option<(Config, Definitions, Vec<Watch>,
 }
 
 /// Values of which each used key of this kind takes one that is not its default.
-fn values(kind: Kind) -> Vec<Value> {
+pub(crate) fn values(kind: Kind) -> Vec<Value> {
     const KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
     const ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
     const SUITE: &str = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
@@ -89,7 +95,7 @@ fn other_sources(folder: &Path, text: &mut String) {
     for entry in fs::read_dir(folder).expect("the sources are there") {
         let path = entry.expect("the sources are there").path();
         match path.is_dir() {
-            true if path.ends_with("src/config") => {}
+            true if path.ends_with("src/config") || path.ends_with("cli/docs") => {}
             true => other_sources(&path, text),
             false => text.push_str(&fs::read_to_string(&path).unwrap_or_default()),
         }

@@ -141,6 +141,11 @@ pub fn flag_help(name: &str) -> Option<&'static str> {
     FLAGS.iter().find(|flag| flag.0 == name).map(|flag| flag.2)
 }
 
+/// The flag that sets the configuration key `path`.
+pub(crate) fn flag_for(path: &str) -> Option<&'static str> {
+    FLAGS.iter().find(|flag| flag.1 == path).map(|flag| flag.0)
+}
+
 fn spec(name: &'static str, key: &str, help: &'static str) -> FlagSpec {
     match (name, schema::key(key).map(|key| key.kind)) {
         ("dev", _) | (_, Some(Kind::Bool)) => FlagSpec::bool(name, help),
@@ -185,4 +190,23 @@ fn whole(name: &str, text: &str) -> Result<i64, ConfigError> {
 fn pairs(texts: &[String]) -> Value {
     let pairs = texts.iter().map(|text| text.split_once(':').unwrap_or((text, "")));
     Value::Object(pairs.map(|(name, value)| (name.to_owned(), Value::from(value))).collect::<Map<_, _>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::REJECTED_SETTINGS;
+
+    #[test]
+    fn the_help_marks_exactly_the_flags_without_effect() {
+        for AgentFlag(name, path, help) in FLAGS {
+            let is_rejected = REJECTED_SETTINGS.iter().any(|(rejected, _)| rejected == path);
+            let is_ignored = !is_rejected && schema::key(path).is_some_and(|key| key.tier != schema::Tier::Used);
+            assert_eq!(
+                (help.starts_with("Not supported:"), help.starts_with("Ignored:")),
+                (is_rejected, is_ignored),
+                "-{name}"
+            );
+        }
+    }
 }

@@ -20,7 +20,7 @@ mod rates;
 mod raw;
 mod reload;
 mod resources;
-mod schema;
+pub(crate) mod schema;
 mod summary;
 mod tls;
 mod unsupported;
@@ -37,9 +37,11 @@ use agent_runtime::interfaces;
 use serde_json::Value;
 
 pub use checked::{Config, UnixSockets};
+pub(crate) use flags::flag_for;
 pub use flags::{agent_flags, flag_help};
 pub use reload::{ReloadDiff, Reloadable, reloadable_diff};
 pub use resources::Resources;
+pub(crate) use unsupported::REJECTED_SETTINGS;
 
 use agent_api::definition::{self, DecodeError, Defaults, Source};
 use agent_api::watch::Watch;
@@ -255,6 +257,6 @@ fn definitions<T, E: fmt::Display>(
 }
 
 #[cfg(test)]
-mod effect_tests;
+pub(crate) mod effect_tests;
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 /// What a value must look like. Consul converts nothing but a list of one to its only item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Text,
     Bool,
     /// A whole number; fractions are cut off.
@@ -29,7 +29,7 @@ pub(super) enum Kind {
 
 /// What the agent does with a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Tier {
+pub(crate) enum Tier {
     /// It has an effect.
     Used,
     /// It has none; a value other than the default is worth a warning.
@@ -40,7 +40,7 @@ pub(super) enum Tier {
 
 /// A key as the table has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Key {
+pub(crate) struct Key {
     pub kind: Kind,
     pub tier: Tier,
     /// The value that needs no warning, as text.
@@ -298,24 +298,36 @@ static INDEX: LazyLock<Index> = LazyLock::new(|| {
 });
 
 /// Whether the text at `path` is a duration, which its name tells.
-pub(super) fn is_duration(path: &str) -> bool {
-    const ENDS: [&str; 9] =
-        ["_interval", "_timeout", "_time", "_duration", "_threshold", "_stale", "_ttl", "_ttl_min", "_max_age"];
+pub(crate) fn is_duration(path: &str) -> bool {
+    const ENDS: [&str; 12] = [
+        "_interval",
+        "_timeout",
+        "_time",
+        "_duration",
+        "_threshold",
+        "_stale",
+        "_ttl",
+        "_ttl_min",
+        "_max_age",
+        ".interval",
+        "_interval_wan",
+        "_lifetime",
+    ];
     key(path).is_some_and(|key| key.kind == Kind::Text) && ENDS.iter().any(|end| path.ends_with(end))
 }
 
 /// The key at `path`, such as `ports.http`.
-pub(super) fn key(path: &str) -> Option<Key> {
+pub(crate) fn key(path: &str) -> Option<Key> {
     INDEX.keys.get(path).copied()
 }
 
 /// Whether `path` is an object of keys, such as `ports`.
-pub(super) fn is_group(path: &str) -> bool {
+pub(crate) fn is_group(path: &str) -> bool {
     INDEX.groups.contains(path)
 }
 
 /// Every key with its path, in order of the paths.
-pub(super) fn all() -> impl Iterator<Item = (&'static str, Key)> {
+pub(crate) fn all() -> impl Iterator<Item = (&'static str, Key)> {
     INDEX.keys.iter().map(|(path, key)| (path.as_str(), *key))
 }
 

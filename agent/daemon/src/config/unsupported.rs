@@ -13,6 +13,20 @@ use super::{Config, ConfigError};
 /// The age of a server's data above which Consul refuses to rejoin by default.
 const REJOIN_AGE_DEFAULT: i64 = 168 * duration::HOUR;
 
+/// The settings that can be rejected, each with its condition as the reference states it.
+pub(crate) const REJECTED_SETTINGS: [(&str, &str); 10] = [
+    ("partition", "unless it is `default`"),
+    ("segment", "unless it is empty"),
+    ("segments", "if it names a segment"),
+    ("non_voting_server", "if true on a server"),
+    ("read_replica", "if true on a server"),
+    ("server_rejoin_age_max", "if below 168h on a server"),
+    ("audit", "if enabled"),
+    ("auto_config.enabled", "if true"),
+    ("consul", "if it sets `token` or `token_file` on an agent with ACLs and templates"),
+    ("connect.ca_provider", "unless it is `consul`, on a server with the mesh enabled"),
+];
+
 /// Fails if the configuration asks for a restriction that this agent would drop.
 pub(super) fn check(document: &Document, config: &Config) -> Result<(), ConfigError> {
     let text = |key: &str| document.text(key).unwrap_or_default();

@@ -107,3 +107,8 @@ fn load_server(hcl: &str) -> Result<Loaded, String> {
     let document = decode("case.hcl", &text, Format::Hcl).expect("known keys");
     finish(&document, false, &[], Vec::new()).map_err(|error| error.to_string())
 }
+
+#[test]
+fn the_reference_lists_every_rejected_setting() {
+    assert_eq!(super::REJECTED_SETTINGS.map(|(key, _)| key), REJECTED.map(|(key, _)| key));
+}

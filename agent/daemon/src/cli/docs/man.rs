@@ -2,7 +2,8 @@
 
 use agent_cli::command::Command;
 use agent_compat::goflag::{FlagSpec, Takes};
-use agent_daemon::cli::help;
+
+use crate::cli::help;
 
 /// The page of one command.
 pub fn page(command: &Command, date: &str) -> String {
@@ -70,9 +71,8 @@ fn escaped(words: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use agent_daemon::cli::commands;
-
     use super::*;
+    use crate::cli::commands;
 
     #[test]
     fn a_page_says_what_the_help_says() {

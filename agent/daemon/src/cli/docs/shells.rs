@@ -1,7 +1,8 @@
 //! Completions for bash, zsh and fish: the words of commands, and the flags of each.
 
 use agent_cli::command::Command;
-use agent_daemon::cli::help;
+
+use crate::cli::help;
 
 /// The words that may follow a group, or the program itself for an empty one.
 fn below<'a>(commands: &'a [&Command], group: &str) -> Vec<(&'a str, &'a str)> {
@@ -60,7 +61,7 @@ complete -F _lictor lictor consul
     )
 }
 
-/// For zsh, to be put into a folder of `fpath`.
+/// For zsh, to be put into a directory in `fpath`.
 pub fn zsh(commands: &[&Command]) -> String {
     let cases: String = names(commands)
         .map(|name| format!("    \"{name}\") candidates=({}) ;;\n", candidates(commands, name)))
@@ -118,9 +119,8 @@ pub fn fish(commands: &[&Command]) -> String {
 mod tests {
     use std::process::Command as Process;
 
-    use agent_daemon::cli::commands;
-
     use super::*;
+    use crate::cli::commands;
 
     #[test]
     fn bash_completes_commands_and_flags() {

@@ -1,0 +1,73 @@
+//! `commands.md`: the help of every command.
+
+use agent_cli::command::Command;
+use agent_cli::options::Http;
+use agent_compat::goflag::{FlagSpec, Takes};
+
+use super::table;
+use crate::cli::help;
+
+const INTRODUCTION: &str = "\
+# Commands
+
+`lictor COMMAND -h` prints the same help. Write flags as `-name=value` or `-name value`, before the other arguments.
+A boolean flag takes a value only as `-name=false`. Unless a command documents other exit codes, it exits with 0 on
+success and 1 on failure. Flags marked \"Ignored\" are accepted for compatibility and have no effect.
+";
+
+pub(super) fn page(commands: &[&Command]) -> String {
+    let shared = flag_table(&Http::Servers.flags());
+    let sections: String = commands.iter().map(|command| section(command, commands)).collect();
+    format!("{INTRODUCTION}\n{}\n## HTTP API options\n\n{shared}{sections}", index(commands, ""))
+}
+
+/// Links to the commands directly below a group, or to the top-level commands if `group` is empty.
+fn index(commands: &[&Command], group: &str) -> String {
+    let children = commands.iter().filter(|command| command.name.rsplit_once(' ').unwrap_or_default().0 == group);
+    let rows = children.map(|Command { name, synopsis, .. }| {
+        [format!("[`{name}`](#lictor-{})", name.replace(' ', "-")), escape(synopsis)]
+    });
+    table::markdown(["Command", "Purpose"], rows)
+}
+
+fn section(command: &Command, commands: &[&Command]) -> String {
+    let Command { name, arguments, about, examples, .. } = command;
+    let level = if name.contains(' ') { "###" } else { "##" };
+    let mut blocks = vec![format!("{level} lictor {name}"), code(format!("lictor {name} {arguments}").trim_end())];
+    blocks.extend(about.split("\n\n").map(|text| if text.starts_with(' ') { code(text) } else { escape(text) }));
+    if command.run.is_none() {
+        blocks.push(index(commands, name));
+    }
+    let shared = command.http.flags();
+    let own = help::flags(command).split_off(shared.len());
+    if !own.is_empty() {
+        blocks.push(flag_table(&own));
+    }
+    if !shared.is_empty() {
+        let has_all = shared.iter().any(|flag| flag.name == "stale");
+        let except = if has_all { "" } else { ", except `-datacenter` and `-stale`" };
+        blocks.push(format!("Accepts the [HTTP API options](#http-api-options){except}."));
+    }
+    if !examples.is_empty() {
+        let lines: Vec<_> = examples.iter().map(|example| format!("lictor {example}")).collect();
+        blocks.push(format!("Examples:\n\n{}", code(&lines.join("\n"))));
+    }
+    blocks.iter().map(|block| format!("\n{}\n", block.trim_end())).collect()
+}
+
+fn flag_table(flags: &[FlagSpec]) -> String {
+    let row = |flag: &FlagSpec| match flag.takes {
+        Takes::Bool => [format!("`-{}`", flag.name), escape(flag.help)],
+        _ => [format!("`-{}=<{}>`", flag.name, flag.value_name), escape(flag.help)],
+    };
+    table::markdown(["Flag", "Description"], flags.iter().map(row))
+}
+
+fn code(text: &str) -> String {
+    format!("```text\n{text}\n```")
+}
+
+/// Keeps help text from being read as HTML or emphasis.
+fn escape(text: &str) -> String {
+    text.replace('<', "&lt;").replace('*', "\\*")
+}

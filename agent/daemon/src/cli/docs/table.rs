@@ -1,0 +1,37 @@
+//! Reads the description tables (`*.txt` in this directory) and writes Markdown tables.
+//!
+//! A description table starts with a line that names its columns. `# Title` opens a section, and `|` separates the
+//! cells of a row. The tests of each page compare its table with the code.
+
+/// The sections of a description table: each title with its rows.
+fn sections<const N: usize>(table: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = [&str; N]>)> {
+    table.split("\n# ").skip(1).filter_map(|section| section.split_once('\n')).map(|(title, body)| {
+        let rows = body.lines().filter(|line| !line.is_empty()).map(|line| {
+            let mut cells = line.splitn(N, '|').map(str::trim);
+            std::array::from_fn(|_| cells.next().unwrap_or_default())
+        });
+        (title, rows)
+    })
+}
+
+/// All rows of a description table.
+pub(super) fn rows<const N: usize>(table: &str) -> impl Iterator<Item = [&str; N]> {
+    sections(table).flat_map(|(_, rows)| rows)
+}
+
+/// A heading and a Markdown table for each section of a description table.
+pub(super) fn render<const N: usize, const M: usize>(
+    table: &str,
+    columns: [&str; M],
+    cells: impl Fn([&str; N]) -> [String; M],
+) -> String {
+    sections(table).map(|(title, rows)| format!("\n## {title}\n\n{}", markdown(columns, rows.map(&cells)))).collect()
+}
+
+/// A Markdown table.
+pub(super) fn markdown<const N: usize>(columns: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let line = |cells: [String; N]| {
+        format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|").replace('\n', " ")).join(" | "))
+    };
+    format!("| {} |\n{}|\n{}", columns.join(" | "), "|---".repeat(N), rows.map(line).collect::<String>())
+}
