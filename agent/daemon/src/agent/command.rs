@@ -63,7 +63,7 @@ fn prepare(given: &Parsed, name: &str) -> Result<(Loaded, Runtime, LogStream), S
     if !given.positional.is_empty() {
         return Err(format!("Unexpected extra arguments: [{}]", given.positional.join(" ")));
     }
-    let mut loaded = config::load(given).map_err(|error| error.to_string())?;
+    let mut loaded = config::load(given).map_err(|error| error.with_hints())?;
     if loaded.config.limits.memory_bytes_max.is_some()
         && let Err(error) = reexec::with_eager_memory_release()
     {
@@ -324,7 +324,7 @@ impl Running {
         let loaded = tokio::task::spawn_blocking(move || config::load(&given)).await;
         let Loaded { config, warnings, ignored, definitions, watches, templates } = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| error.with_hints())?;
         let (old, new) = (Reloadable::of(&self.config), Reloadable::of(&config));
         let diff = config::reloadable_diff(&self.config, &config);
         let summary = diff.config.summary(&ignored, &diff.ignored);

@@ -1,13 +1,16 @@
 //! `agent` runs an agent; `validate` checks its configuration without starting one.
 
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::PathBuf;
 
 use agent_cli::command::{BASE, Command, Failure, Invocation};
 use agent_cli::options::Http;
+use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 
 use crate::agent;
-use crate::config::{self, Format};
+use crate::config::{self, Config, Format};
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -27,7 +30,8 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Check configuration files",
         arguments: "[options] FILE_OR_DIRECTORY...",
         about: "Validates configuration files and directories as the agent does at startup. Exits with 1\n\
-            if the configuration is invalid.",
+            if the configuration is invalid. A certificate file that cannot be opened is only a\n\
+            warning, so that a configuration can be validated on another host.",
         examples: &["validate /etc/lictor"],
         http: Http::No,
         flags: &[
@@ -62,10 +66,11 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         // The missing quote is Consul's, and only here.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
     let config::Loaded { config, mut warnings, .. } =
-        config::validate(&paths, format).map_err(|error| invalid(error.to_string()))?;
-    let has_tls_port = !config.network.https.is_empty() || !config.network.encrypted_dns.is_empty();
-    warnings
-        .extend(agent_tls::validate(&config.agent_tls, has_tls_port.then_some(&config.https_tls)).map_err(invalid)?);
+        config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;
+    warnings.extend(missing_certificates(&config));
+    warnings.extend(
+        agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls)).map_err(invalid)?,
+    );
     for warning in warnings {
         invocation.remark(&warning);
     }
@@ -73,4 +78,28 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         invocation.line("Configuration is valid!");
     }
     Ok(())
+}
+
+/// Warns about certificate files that cannot be opened, and about a TLS port without a certificate.
+fn missing_certificates(config: &Config) -> Vec<String> {
+    const KEYS: [&str; 4] = ["cert_file", "key_file", "ca_file", "ca_path"];
+    let (rpc, https) = (&config.agent_tls, &config.https_tls);
+    let mut files: BTreeSet<_> = KEYS.iter().zip([&rpc.cert_file, &rpc.key_file, &rpc.ca_file, &rpc.ca_path]).collect();
+    let mut warnings = Vec::new();
+    if config.has_tls_port() {
+        files.extend(KEYS.iter().zip([&https.cert_file, &https.key_file, &https.ca_file, &https.ca_path]));
+        let is_automatic = rpc.asks_for_certificate && !config.server.enabled;
+        if https.cert_file.is_empty() && !is_automatic {
+            let warning =
+                "HTTPS or encrypted DNS is enabled without a certificate: set tls.https.cert_file and key_file";
+            warnings.push(warning.to_owned());
+        }
+    }
+    for (key, path) in files.into_iter().filter(|(_, path)| !path.is_empty()) {
+        if let Err(error) = File::open(path) {
+            warnings
+                .push(format!("{key}: could not open {path}: {}; the agent needs to read it", go::io_error(&error)));
+        }
+    }
+    warnings
 }

@@ -47,6 +47,33 @@ fn exit_codes_and_streams_are_consul_s() {
 }
 
 #[test]
+fn validate_explains_missing_certificates_and_repeated_blocks() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("agent.hcl");
+    for (config, code, expected) in [
+        ("ports { https = 8501 }", 0, "enabled without a certificate"),
+        ("ports { dns_tls = 853 } cert_file = \"absent.pem\"", 0, "cert_file: could not open absent.pem: no such file"),
+        ("tls { internal_rpc { ca_file = \"absent.pem\" } }", 0, "ca_file: could not open absent.pem"),
+        ("acl { enabled = true } acl { token_ttl = \"1s\" }", 1, "Hint: the file has 2 `acl` blocks"),
+    ] {
+        std::fs::write(&file, format!("data_dir = \"/x\" bind_addr = \"127.0.0.1\" {config}")).unwrap();
+        let (got, _, err) = run(&["validate", file.to_str().unwrap()], "");
+        assert_eq!((got, err.matches(expected).count()), (code, 1), "{config}: {err}");
+    }
+}
+
+#[test]
+fn docs_writes_its_files_into_a_new_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let target = directory.path().join("new");
+    let docs = |words: &[&str]| run(&[&["docs", words[0], target.to_str().unwrap()], &words[1..]].concat(), "").0;
+    assert_eq!((docs(&["man", "-date=today"]), docs(&["man", "extra"]), target.exists()), (1, 1, false));
+    assert_eq!((docs(&["man", "-date=2026-01-31"]), docs(&["completions"])), (0, 0));
+    assert!(std::fs::read_to_string(target.join("lictor-kv-get.1")).unwrap().contains("\"2026-01-31\""));
+    assert!(["lictor.1", "lictor.bash", "_lictor", "lictor.fish"].iter().all(|name| target.join(name).exists()));
+}
+
+#[test]
 fn every_command_is_listed_once() {
     assert!(super::commands::all().windows(2).all(|pair| pair[0].name < pair[1].name));
 }

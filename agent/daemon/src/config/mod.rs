@@ -49,23 +49,25 @@ use agent_compat::goflag::Parsed;
 use interfaces::Interface;
 use raw::Document;
 
-/// Why a configuration was refused. Displays as Consul's message, which may have several lines.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfigError(String);
+/// Why a configuration is invalid. Displays as Consul's message, which may have several lines.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct ConfigError {
+    message: String,
+    /// Remedies for the parts of Consul's message that are hard to understand.
+    hints: Vec<String>,
+}
 
 impl ConfigError {
     fn new(message: impl Into<String>) -> Self {
-        ConfigError(message.into())
+        ConfigError { message: message.into(), hints: Vec::new() }
+    }
+
+    /// The message for the operator: Consul's text, followed by any hints.
+    pub fn with_hints(&self) -> String {
+        self.hints.iter().fold(self.message.clone(), |text, hint| format!("{text}\nHint: {hint}"))
     }
 }
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for ConfigError {}
 
 /// A valid configuration.
 #[derive(Clone, Debug, PartialEq)]

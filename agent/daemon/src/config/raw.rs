@@ -24,6 +24,8 @@ struct Mistakes {
     kinds: Vec<String>,
     /// Unknown keys.
     unknown: Vec<String>,
+    /// Remedies for errors in `kinds`.
+    hints: Vec<String>,
 }
 
 impl Document {
@@ -159,7 +161,8 @@ impl Mistakes {
             kinds.sort();
             let lines: String = kinds.iter().map(|line| format!("\n* {line}")).collect();
             let count = kinds.len();
-            return Err(ConfigError::new(format!("failed to parse {source}: {count} error(s) decoding:\n{lines}")));
+            let message = format!("failed to parse {source}: {count} error(s) decoding:\n{lines}");
+            return Err(ConfigError { message, hints: self.hints });
         }
         if !self.unknown.is_empty() {
             let lines: Vec<String> = self.unknown.iter().map(|path| format!("invalid config key {path}")).collect();
@@ -217,7 +220,15 @@ fn object(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Map<Strin
     let kind = match only_item(value) {
         Value::Object(members) => return Some(members),
         Value::Null => return None,
-        Value::Array(_) => "slice",
+        Value::Array(items) => {
+            if items.len() > 1 && items.iter().all(Value::is_object) {
+                let count = items.len();
+                mistakes
+                    .hints
+                    .push(format!("the file has {count} `{path}` blocks. Merge them, or put them in separate files."));
+            }
+            "slice"
+        }
         Value::Bool(_) => "bool",
         Value::Number(number) if number.is_f64() => "float64",
         Value::Number(_) => "int",
