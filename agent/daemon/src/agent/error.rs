@@ -1,6 +1,6 @@
 //! Startup errors. Each message names what to change.
 
-use std::{fmt, io};
+use std::io;
 
 use agent_cluster::gossip;
 use agent_local::sync::LocalError;
@@ -9,55 +9,44 @@ use agent_raft::disk::open::OpenError;
 use agent_runtime::env::ListenAddress;
 
 /// Why an agent did not start. Nothing is left running.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     /// A listener could not be opened.
+    #[error("could not listen for {what} on {address}: {}", listen_cause(.error))]
     Listen {
-        /// What for.
+        /// The protocol, such as `HTTP`.
         what: &'static str,
-        /// Where.
+        /// The listen address.
         address: ListenAddress,
-        /// Why not.
+        /// The cause.
         error: io::Error,
     },
-    /// The certificates between agents can't be used, which the text says of which file.
+    /// The certificates between agents are unusable. The message names the file.
+    #[error("could not set up TLS between agents: {0}")]
     Tls(String),
-    /// DNS could not listen. The text names the address.
+    /// DNS could not listen. The message names the address.
+    #[error("{0}{remedy}", remedy = if is_in_use(.0) { IN_USE } else { "" })]
     Dns(io::Error),
-    /// The Raft log could not be opened. The text names the file.
+    /// The Raft log could not be opened. The message names the file.
+    #[error(transparent)]
     Disk(OpenError),
     /// Raft could not start.
+    #[error(transparent)]
     Raft(StartError),
-    /// The pool could not be opened.
+    /// Gossip could not start.
+    #[error(transparent)]
     Gossip(gossip::StartError),
-    /// A definition of a configuration file was refused. The text names it, in Consul's words.
+    /// A service or check in a configuration file was rejected.
+    #[error(transparent)]
     Definitions(LocalError),
 }
 
-impl fmt::Display for AgentError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            AgentError::Listen { what, address, error } if error.kind() == io::ErrorKind::AddrInUse => {
-                write!(
-                    f,
-                    "could not listen for {what} on {address}: bind: address already in use: stop the process that \
-                     uses it or choose another port"
-                )
-            }
-            AgentError::Listen { what, address, error } => {
-                write!(f, "could not listen for {what} on {address}: {error}")
-            }
-            AgentError::Dns(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                write!(f, "{error}: address already in use: stop the process that uses it or choose another port")
-            }
-            AgentError::Dns(error) => error.fmt(f),
-            AgentError::Tls(why) => write!(f, "could not set up TLS between agents: {why}"),
-            AgentError::Disk(error) => error.fmt(f),
-            AgentError::Raft(error) => error.fmt(f),
-            AgentError::Gossip(error) => error.fmt(f),
-            AgentError::Definitions(error) => error.fmt(f),
-        }
-    }
+const IN_USE: &str = ": address already in use: stop the process that uses it or choose another port";
+
+fn is_in_use(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::AddrInUse
 }
 
-impl std::error::Error for AgentError {}
+fn listen_cause(error: &io::Error) -> String {
+    if is_in_use(error) { format!("bind{IN_USE}") } else { error.to_string() }
+}

@@ -2,7 +2,6 @@
 //!
 //! Every field of [`Reloadable`] is applied here. [`crate::config`] decides which settings are reloadable.
 
-use std::fmt;
 use std::sync::Arc;
 
 use agent_core::doctor::ConfigSummary;
@@ -14,27 +13,14 @@ use super::{Agent, give_token, settings};
 use crate::config::Reloadable;
 
 /// Why a reload failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
     /// A certificate, key or CA is unusable.
+    #[error("could not read the certificates: {0}")]
     Certificates(String),
     /// A service or check was rejected.
-    Definitions(LocalError),
-}
-
-impl From<LocalError> for ReloadError {
-    fn from(error: LocalError) -> Self {
-        ReloadError::Definitions(error)
-    }
-}
-
-impl fmt::Display for ReloadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ReloadError::Certificates(cause) => write!(f, "could not read the certificates: {cause}"),
-            ReloadError::Definitions(error) => error.fmt(f),
-        }
-    }
+    #[error(transparent)]
+    Definitions(#[from] LocalError),
 }
 
 impl Agent {

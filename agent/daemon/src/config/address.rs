@@ -30,41 +30,61 @@ impl Address {
 /// The most addresses in one value.
 const ADDRESSES_MAX: usize = 64;
 
+/// Why an address setting is invalid. The messages are Consul's; the first field is the setting's key.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AddressError {
+    #[error("{0}: {1}")]
+    Expression(String, String),
+    #[error("{0}: more than {ADDRESSES_MAX} addresses")]
+    TooMany(String),
+    #[error("{0}: invalid ip address: {1}")]
+    InvalidIp(String, String),
+    #[error("{0} cannot be empty")]
+    Empty(String),
+    #[error("{0} cannot be a unix socket")]
+    UnixSocket(String),
+    #[error("{0} cannot contain multiple addresses. Use 'addresses.{{dns,http,https}}' instead.")]
+    Multiple(String),
+}
+
+impl From<AddressError> for ConfigError {
+    fn from(error: AddressError) -> Self {
+        ConfigError::new(error.to_string())
+    }
+}
+
 /// Reads a list of addresses.
 ///
 /// # Errors
-/// A text for a list of mistakes, which names `key`.
-pub(super) fn list(key: &str, text: &str, host: &[Interface]) -> Result<Vec<Address>, String> {
-    let expanded = sockaddr::expand(text, host).map_err(|error| format!("{key}: {error}"))?;
-    let addresses: Result<Vec<Address>, String> = expanded.split_whitespace().map(|word| one(key, word)).collect();
+/// An invalid expression or address, or too many addresses.
+pub(super) fn list(key: &str, text: &str, host: &[Interface]) -> Result<Vec<Address>, AddressError> {
+    let expanded = sockaddr::expand(text, host).map_err(|error| AddressError::Expression(key.to_owned(), error))?;
+    let addresses: Result<Vec<Address>, _> = expanded.split_whitespace().map(|word| one(key, word)).collect();
     let addresses = addresses?;
     if addresses.len() > ADDRESSES_MAX {
-        return Err(format!("{key}: more than {ADDRESSES_MAX} addresses"));
+        return Err(AddressError::TooMany(key.to_owned()));
     }
     Ok(addresses)
 }
 
-fn one(key: &str, word: &str) -> Result<Address, String> {
+fn one(key: &str, word: &str) -> Result<Address, AddressError> {
     if let Some(path) = word.strip_prefix("unix://") {
         return Ok(Address::Unix(PathBuf::from(path)));
     }
     let bare = word.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(word);
-    bare.parse().map(Address::Ip).map_err(|_| format!("{key}: invalid ip address: {word}"))
+    bare.parse().map(Address::Ip).map_err(|_| AddressError::InvalidIp(key.to_owned(), word.to_owned()))
 }
 
 /// Reads the one IP address under `key`.
 ///
 /// # Errors
 /// In Consul's words: nothing there, several addresses, a Unix socket.
-pub(super) fn single(key: &str, text: &str, host: &[Interface]) -> Result<IpAddr, ConfigError> {
-    let addresses = list(key, text, host).map_err(ConfigError::new)?;
-    match addresses.as_slice() {
-        [] => Err(ConfigError::new(format!("{key} cannot be empty"))),
+pub(super) fn single(key: &str, text: &str, host: &[Interface]) -> Result<IpAddr, AddressError> {
+    match list(key, text, host)?.as_slice() {
+        [] => Err(AddressError::Empty(key.to_owned())),
         [Address::Ip(ip)] => Ok(*ip),
-        [Address::Unix(_)] => Err(ConfigError::new(format!("{key} cannot be a unix socket"))),
-        [_, _, ..] => Err(ConfigError::new(format!(
-            "{key} cannot contain multiple addresses. Use 'addresses.{{dns,http,https}}' instead."
-        ))),
+        [Address::Unix(_)] => Err(AddressError::UnixSocket(key.to_owned())),
+        [_, _, ..] => Err(AddressError::Multiple(key.to_owned())),
     }
 }
 

@@ -135,12 +135,6 @@ pub fn agent_flags() -> Vec<FlagSpec> {
     FLAGS.iter().map(|AgentFlag(name, key, help)| spec(name, key, help)).collect()
 }
 
-/// The help of the flag called `name`.
-#[must_use]
-pub fn flag_help(name: &str) -> Option<&'static str> {
-    FLAGS.iter().find(|flag| flag.0 == name).map(|flag| flag.2)
-}
-
 /// The flag that sets the configuration key `path`.
 pub(crate) fn flag_for(path: &str) -> Option<&'static str> {
     FLAGS.iter().find(|flag| flag.1 == path).map(|flag| flag.0)

@@ -37,8 +37,8 @@ use agent_runtime::interfaces;
 use serde_json::Value;
 
 pub use checked::{Config, UnixSockets};
+pub use flags::agent_flags;
 pub(crate) use flags::flag_for;
-pub use flags::{agent_flags, flag_help};
 pub use reload::{ReloadDiff, Reloadable, reloadable_diff};
 pub use resources::Resources;
 pub(crate) use unsupported::REJECTED_SETTINGS;

@@ -8,7 +8,7 @@ use agent_dns::EncryptedAddresses;
 use agent_runtime::interfaces::{self, Interface};
 
 use super::ConfigError;
-use super::address::{self, Address};
+use super::address::{self, Address, AddressError};
 use super::build::Reader;
 use super::checked::{NetworkConfig, Ports};
 use super::fallback::Fallbacks;
@@ -89,9 +89,9 @@ fn bind(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Result<IpAddr, Co
         return Ok(loopback);
     }
     // Consul calls a host name an empty address.
-    address::single("bind_addr", text, fallbacks.host).map_err(|error| match error.to_string().contains("invalid ip") {
-        true => ConfigError::new("bind_addr cannot be empty"),
-        false => error,
+    address::single("bind_addr", text, fallbacks.host).map_err(|error| match error {
+        AddressError::InvalidIp(key, _) => AddressError::Empty(key).into(),
+        other => other.into(),
     })
 }
 
@@ -112,7 +112,7 @@ fn addresses(reader: &mut Reader<'_>, key: &str, default: &str, fallbacks: &mut 
     match address::list(key, text, fallbacks.host) {
         Ok(addresses) => fallbacks.present(key, text, addresses),
         Err(mistake) => {
-            reader.mistakes.push(mistake);
+            reader.mistakes.push(mistake.to_string());
             Vec::new()
         }
     }

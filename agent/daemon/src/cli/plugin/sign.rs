@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_core::plugin::digest::Digest;
-use agent_core::plugin::signature::{self, SigningKey};
+use agent_core::plugin::signature::{self, SignatureError, SigningKey};
 use agent_local::plugin::trust::{distrust_text, key_text, parse_key, sig_file};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -66,7 +66,12 @@ pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
     let sig = run.flags.last("sig").map_or_else(|| format!("{path}.sig"), str::to_owned);
     let signature = read_signature(&sig)?;
     let failed = |distrust| {
-        let reason = distrust_text(&distrust).replace("the keys of plugin_trust", "the keys given");
+        let reason = match &distrust {
+            SignatureError::Unknown(key) => {
+                format!("the plugin is signed by {}, which is not one of the keys given", key_text(key))
+            }
+            other => distrust_text(other),
+        };
         Failure::new(format!("{path}: {reason}"))
     };
     signature::check(&digest, Some(&signature), &keys).map_err(failed)?;
