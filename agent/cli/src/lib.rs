@@ -1,39 +1,96 @@
-//! The commands that need only the HTTP API.
+//! The commands that need only the HTTP API. This crate builds without Raft and the plugin runtime.
+//!
+//! A command is a [`command::Command`]: one row with its name, help, flags and function. Flag parsing, `-h`, man pages,
+//! shell completions and the reference are all derived from these rows. The `lictor` binary adds its own rows to
+//! [`commands`] and dispatches.
+//!
+//! Scripts parse the output and exit codes, so these match Consul's for the commands that Consul has; `tests/cases/cli`
+//! compares them. A command prints through its [`command::Invocation`], which lets tests run it in process.
+//!
+//! To add a command, put its row in the `COMMANDS` of its module, list a new module in `FAMILIES`, and run
+//! `lictor docs reference docs/reference`.
 
-pub mod acl;
-pub mod catalog;
-pub mod certificate;
+mod acl;
+mod catalog;
+mod certificate;
 pub mod client;
 pub mod command;
-pub mod confd;
-pub mod debug;
-pub mod doctor;
-pub mod event;
-pub mod force_leave;
-pub mod import_consul;
-pub mod info;
-pub mod invite;
-pub mod join;
-pub mod keygen;
-pub mod keyring;
-pub mod kv;
-pub mod leave;
-pub mod lock;
-pub mod lock_guard;
-pub mod maint;
-pub mod members;
-pub mod mesh;
-pub mod monitor;
-pub mod operator;
+mod confd;
+mod debug;
+mod doctor;
+mod event;
+mod force_leave;
+mod import_consul;
+mod info;
+mod invite;
+mod join;
+mod keygen;
+mod keyring;
+mod kv;
+mod leave;
+mod lock;
+mod lock_guard;
+mod maint;
+mod members;
+mod mesh;
+mod monitor;
+mod operator;
 pub mod options;
-pub mod ordered;
-pub mod process_tree;
-pub mod progress;
-pub mod reload;
-pub mod rtt;
-pub mod signals;
-pub mod snapshot;
+mod ordered;
+mod process_tree;
+mod progress;
+mod reload;
+mod rtt;
+mod signals;
+mod snapshot;
 pub mod table;
-pub mod template;
-pub mod version;
-pub mod watch;
+mod template;
+mod version;
+mod watch;
+
+use command::Command;
+pub use confd::NAME as CONFD_NAME;
+pub use template::NAME as CONSUL_TEMPLATE_NAME;
+pub use version::version_text;
+
+const FAMILIES: &[&[Command]] = &[
+    catalog::COMMANDS,
+    certificate::COMMANDS,
+    confd::COMMANDS,
+    debug::COMMANDS,
+    doctor::COMMANDS,
+    event::COMMANDS,
+    force_leave::COMMANDS,
+    import_consul::COMMANDS,
+    info::COMMANDS,
+    invite::COMMANDS,
+    join::COMMANDS,
+    keygen::COMMANDS,
+    keyring::COMMANDS,
+    kv::COMMANDS,
+    leave::COMMANDS,
+    lock::COMMANDS,
+    maint::COMMANDS,
+    members::COMMANDS,
+    mesh::config_entry::COMMANDS,
+    mesh::intention::COMMANDS,
+    mesh::authority::COMMANDS,
+    mesh::peering::COMMANDS,
+    mesh::proxy::COMMANDS,
+    monitor::COMMANDS,
+    operator::COMMANDS,
+    operator::autopilot::COMMANDS,
+    operator::raft::COMMANDS,
+    operator::usage::COMMANDS,
+    reload::COMMANDS,
+    rtt::COMMANDS,
+    snapshot::COMMANDS,
+    template::COMMANDS,
+    version::COMMANDS,
+    watch::COMMANDS,
+];
+
+/// The commands of this crate, unsorted.
+pub fn commands() -> impl Iterator<Item = &'static Command> {
+    FAMILIES.iter().chain(acl::COMMANDS).copied().flatten()
+}

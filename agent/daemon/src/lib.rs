@@ -1,11 +1,26 @@
-//! The process: loops, adapters, configuration and the command line.
+//! The `lictor` process: configuration, command dispatch, and the wiring of all subsystems.
 //!
-//! [`agent`] puts the modules together and is the only one that knows them all.
-//! Rules live in `agent-core`; nothing here decides what is replicated.
+//! - [`cli`] finds and runs a command. It also has the commands that need more than the HTTP API, and generates the
+//!   man pages and `docs/reference`.
+//! - [`config`] turns files and flags into validated values, with Consul's names, defaults and error messages.
+//! - [`agent`] is the composition root. Start reading at [`agent::Agent::start`].
+//! - `backup`, `memory` and `plugin_updates` are background tasks that span several subsystems.
+//!
+//! # Design rules
+//!
+//! - A restriction is either enforced or rejected. Any other setting without effect causes at most a warning, so that
+//!   Consul's configuration files load unchanged. Tests classify every such setting.
+//! - Sockets are bound before the Raft log is opened, so a port conflict fails early.
+//! - A host without a network still starts, on loopback. The advertised address is fixed at startup, so the process
+//!   re-executes itself when the host gets a routable one.
+//! - A reload applies [`config::Reloadable`] and the definitions, and reports every other change as needing a restart.
+//!
+//! To add a setting, list it in `config/schema.rs`, read it into [`config::Config`], and describe it in
+//! `cli/docs/settings.txt`. Tests fail if it has no effect, or if its documented default or reloadability is wrong.
 
 pub mod agent;
-pub mod backup;
+mod backup;
 pub mod cli;
 pub mod config;
-pub mod memory;
-pub mod plugin_updates;
+mod memory;
+mod plugin_updates;

@@ -1,60 +1,22 @@
 //! The command table, and the lookup of a command line in it.
 
 use agent_cli::command::Command;
-use agent_cli::{
-    acl, catalog, certificate, confd, event, force_leave, info, invite, join, keygen, keyring, kv, leave, lock, maint,
-    members, monitor, operator, reload, rtt, snapshot, template, version, watch,
-};
 
-use super::{agent, docs, plugin, services};
+use super::{agent, docs, plugin, raft_recover, raft_verify, services};
 
-/// The families. Each has its rows beside its code.
+/// The commands that need the agent's configuration, its storage or the plugin runtime.
 const FAMILIES: &[&[Command]] = &[
     agent::COMMANDS,
-    catalog::COMMANDS,
-    certificate::COMMANDS,
-    confd::COMMANDS,
-    agent_cli::debug::COMMANDS,
     docs::COMMANDS,
-    agent_cli::doctor::COMMANDS,
-    event::COMMANDS,
-    force_leave::COMMANDS,
-    agent_cli::import_consul::COMMANDS,
-    info::COMMANDS,
-    invite::COMMANDS,
-    join::COMMANDS,
-    keygen::COMMANDS,
-    keyring::COMMANDS,
-    kv::COMMANDS,
-    leave::COMMANDS,
-    lock::COMMANDS,
-    maint::COMMANDS,
-    members::COMMANDS,
-    agent_cli::mesh::config_entry::COMMANDS,
-    agent_cli::mesh::intention::COMMANDS,
-    agent_cli::mesh::authority::COMMANDS,
-    agent_cli::mesh::peering::COMMANDS,
-    agent_cli::mesh::proxy::COMMANDS,
-    monitor::COMMANDS,
-    operator::COMMANDS,
-    operator::autopilot::COMMANDS,
-    operator::raft::COMMANDS,
-    crate::cli::raft_recover::COMMANDS,
-    crate::cli::raft_verify::COMMANDS,
-    operator::usage::COMMANDS,
     plugin::COMMANDS,
-    reload::COMMANDS,
-    rtt::COMMANDS,
+    raft_recover::COMMANDS,
+    raft_verify::COMMANDS,
     services::COMMANDS,
-    snapshot::COMMANDS,
-    template::COMMANDS,
-    version::COMMANDS,
-    watch::COMMANDS,
 ];
 
-/// All commands, in no order.
+/// All commands, unsorted.
 fn each() -> impl Iterator<Item = &'static Command> {
-    FAMILIES.iter().chain(acl::COMMANDS).copied().flatten()
+    FAMILIES.iter().copied().flatten().chain(agent_cli::commands())
 }
 
 /// Every command, sorted by name.

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use agent_cli::client::Reachability;
-use agent_cli::{command, confd, template, version};
+use agent_cli::{CONFD_NAME, CONSUL_TEMPLATE_NAME, command, version_text};
 use agent_compat::goflag;
 use agent_runtime::interfaces::ipv4_of;
 use command::{Command, Failure, Invocation};
@@ -44,8 +44,8 @@ pub fn main() -> ExitCode {
         }
     }
     match &*program {
-        template::NAME => args.insert(0, "template".to_owned()),
-        confd::NAME => args.insert(0, "confd".to_owned()),
+        CONSUL_TEMPLATE_NAME => args.insert(0, "template".to_owned()),
+        CONFD_NAME => args.insert(0, "confd".to_owned()),
         _ => {}
     }
     let shell = Shell { program: &program, hints: std::io::stderr().is_terminal(), variable: &variable };
@@ -67,7 +67,7 @@ pub struct Shell<'a> {
 pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Write) -> u8 {
     let program = shell.program;
     let (code, text) = match Request::read(args) {
-        Request::Version => (0, version::version_text()),
+        Request::Version => (0, version_text()),
         Request::Listing(code) => (code, help::listing(program)),
         Request::Help(command) => (0, help::of(program, command)),
         Request::Group(command) => (1, help::of(program, command)),
