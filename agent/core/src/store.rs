@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
@@ -29,10 +29,22 @@ use crate::state::State;
 use crate::state::tables::UnixMs;
 use crate::watch::{Ticket, Topic, Watches};
 
+/// Whether a server's state can be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// The server has no data, and no leader has contacted it. Reads fail, but the default ACL policy applies, so an
+    /// operator can join it to a cluster.
+    Empty,
+    /// The server is catching up. Reads fail and no token is valid, because the state may still have deleted records.
+    Behind,
+    /// The state is current enough for stale reads.
+    Ready,
+}
+
 /// The published state and its subscribers.
 pub struct Store {
     state: ArcSwap<State>,
-    is_behind: AtomicBool,
+    readiness: AtomicU8,
     history: Mutex<History>,
     waiting: Arc<Mutex<Waiting>>,
 }
@@ -42,7 +54,7 @@ impl Store {
     pub fn new(state: State) -> Self {
         Store {
             state: ArcSwap::from_pointee(state),
-            is_behind: AtomicBool::new(false),
+            readiness: AtomicU8::new(Readiness::Ready as u8),
             history: Mutex::default(),
             waiting: Arc::default(),
         }
@@ -59,15 +71,27 @@ impl Store {
         ask(&self.state.load())
     }
 
-    /// Whether the state may be older than what this server served before it restarted. Such a state must not be used
-    /// for any response, not even a stale one, or to resolve a token.
-    pub fn is_behind(&self) -> bool {
-        self.is_behind.load(Ordering::Acquire)
+    /// Whether stale reads and DNS may use the state.
+    pub fn is_ready(&self) -> bool {
+        self.readiness.load(Ordering::Acquire) == Readiness::Ready as u8
     }
 
-    /// Sets [`Store::is_behind`].
-    pub fn set_behind(&self, is_behind: bool) {
-        self.is_behind.store(is_behind, Ordering::Release);
+    /// Whether the state is [`Readiness::Behind`], and so must not be used to resolve a token.
+    pub fn is_behind(&self) -> bool {
+        self.readiness.load(Ordering::Acquire) == Readiness::Behind as u8
+    }
+
+    /// Sets the readiness with which a server starts.
+    pub fn reset_readiness(&self, readiness: Readiness) {
+        self.readiness.store(readiness as u8, Ordering::Release);
+    }
+
+    /// Advances the readiness. It never goes back while the server runs.
+    pub fn advance_readiness(&self, readiness: Readiness) {
+        // Avoids a write to memory that every request reads.
+        if !self.is_ready() {
+            self.readiness.fetch_max(readiness as u8, Ordering::AcqRel);
+        }
     }
 
     /// When checks changed, as far as this server has seen it.

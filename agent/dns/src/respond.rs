@@ -333,7 +333,7 @@ impl Responder {
         let started = tokio::time::Instant::now();
         let seed = self.env.random.u64();
         let responded = match &self.catalog {
-            Catalog::Here(store) if store.is_behind() || self.lacks_token(store) => {
+            Catalog::Here(store) if !store.is_ready() || self.lacks_token(store) => {
                 self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
                     without_catalog(view, bytes, transport, out)
                 })

@@ -284,7 +284,7 @@ async fn has_caught_up(api: &ServerApi, consistency: Consistency, deadline: Inst
 /// 500 `No cluster leader`.
 pub async fn barrier(api: &ServerApi, consistency: Consistency) -> Result<(), ApiError> {
     let mode = match consistency {
-        Consistency::Stale if api.store.is_behind() => return Box::pin(catch_up(api)).await,
+        Consistency::Stale if !api.store.is_ready() => return Box::pin(catch_up(api)).await,
         Consistency::Stale => return Ok(()),
         Consistency::Default => ReadMode::Lease,
         Consistency::Consistent => ReadMode::Quorum,

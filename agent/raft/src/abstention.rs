@@ -39,8 +39,8 @@ impl Abstention {
 
     /// Whether the server may vote for a candidate, itself included, whose log ends at `candidate`.
     pub fn may_vote(&self, own: Option<LogId>, candidate: Option<LogId>) -> bool {
-        // In the first term the cluster has just been formed, and there is nothing to lose.
-        let is_forming = candidate.is_none_or(|id| id.leader_id.term <= 1);
+        // Only the initial membership and one blank entry exist. The term proves nothing: the first can last for years.
+        let is_forming = candidate.is_none_or(|id| id.index <= 1);
         let has_tail = self.newest_elsewhere.is_some_and(|newest| candidate >= newest);
         !self.is_incomplete(own)
             && (!self.awaits_leader || is_forming)
@@ -65,6 +65,7 @@ mod tests {
     fn an_empty_server_votes_when_the_cluster_forms_and_once_it_has_what_the_leader_had() {
         let empty = Abstention::new(Standing::default(), true);
         assert!(empty.may_vote(None, None) && empty.may_vote(None, at(1, 1)) && !empty.may_vote(None, at(2, 2)));
+        assert!(!empty.may_vote(None, at(1, 2)));
         let contacted = with(Integrity::Intact, 7);
         assert!(!contacted.may_vote(at(1, 6), at(1, 9)) && contacted.may_vote(at(1, 7), at(2, 9)));
     }

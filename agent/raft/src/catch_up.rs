@@ -7,6 +7,7 @@ use std::io;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use agent_core::store::Readiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{VoteRequest, VoteResponse};
 use tokio::time::{Instant, sleep};
@@ -36,14 +37,17 @@ pub(crate) async fn run(weak: Weak<Inner>) {
             return;
         }
         let Standing { integrity, required_index, .. } = inner.abstention().standing;
-        if integrity != Integrity::Intact && Instant::now() >= report_at {
+        let abstains = integrity != Integrity::Intact || required_index > 0;
+        if !abstains {
+            report_at = Instant::now() + REPORT_INTERVAL;
+        } else if Instant::now() >= report_at {
             report_at = Instant::now() + REPORT_INTERVAL;
             tracing::warn!(
                 "this server may have lost log entries and is waiting for the other servers. If they cannot elect \
                  a leader, stop all servers and run `lictor operator raft verify` on each"
             );
         }
-        let is_pending = integrity != Integrity::Intact || required_index > 0 || inner.store.is_behind();
+        let is_pending = abstains || !inner.store.is_ready();
         let retry = inner.timing.heartbeat;
         drop(inner);
         tokio::select! {
@@ -74,6 +78,7 @@ impl Inner {
 
     /// On a server that started empty, stores how far the first leader's log reaches before accepting any of it.
     pub(crate) async fn note_first_leader(self: &Arc<Self>, known: Option<LogId>) -> io::Result<()> {
+        self.store.advance_readiness(Readiness::Behind);
         if !self.abstention().awaits_leader {
             return Ok(());
         }
@@ -105,13 +110,17 @@ impl Inner {
     async fn advance(&self) -> io::Result<()> {
         let Abstention { standing, is_matched, .. } = *self.abstention();
         let is_leader = self.raft.server_metrics().borrow_watched().current_leader == Some(self.raft_id);
-        if standing.integrity == Integrity::Intact {
-            if self.store.is_behind() {
+        if standing.integrity == Integrity::Intact && !self.abstention().is_incomplete(self.log.last()) {
+            if !self.store.is_ready() {
                 self.catch_up(ReadMode::Lease).await;
             }
         } else if (is_matched || is_leader) && self.catch_up(ReadMode::Quorum).await == Some(Ok(())) {
-            self.update_standing(|standing| standing.integrity = Integrity::Intact).await?;
-            tracing::info!("caught up with the cluster; this server votes again");
+            // The required index may be that of an uncommitted entry, which a later leader does not have.
+            self.update_standing(|standing| (standing.integrity, standing.required_index) = (Integrity::Intact, 0))
+                .await?;
+            if standing.integrity != Integrity::Intact {
+                tracing::info!("caught up with the cluster; this server votes again");
+            }
         } else if standing.integrity == Integrity::TornTail
             && let Some(newest) = self.probe_voters().await
         {

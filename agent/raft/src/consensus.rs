@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use agent_core::state::{Applied, Command, Proposal, Reply};
-use agent_core::store::Store;
+use agent_core::store::{Readiness, Store};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
@@ -502,7 +502,10 @@ impl Inner {
         let Some(_under_way) = self.proposals.begin() else { return Ok(Outcome::NotProposed) };
         match self.raft.client_write(proposed.clone()).await {
             Ok(response) => match response.data {
-                Answer(Some((index, reply))) => Ok(Outcome::Applied(index, reply)),
+                Answer(Some((index, reply))) => {
+                    self.store.advance_readiness(Readiness::Ready);
+                    Ok(Outcome::Applied(index, reply))
+                }
                 Answer(None) => Err(WriteError::Unknown),
             },
             Err(RaftError::Fatal(fatal)) => Err(WriteError::Stopped(explain(&fatal))),

@@ -30,7 +30,7 @@ pub enum Change {
     ///
     /// Another server at the same address is removed first, unless it is heard elsewhere: it cannot be there any more.
     Add(Server),
-    /// Give a server that follows a vote.
+    /// Makes a non-voter a voter, once it has caught up.
     Promote(String),
     /// Take a server's vote; it goes on following.
     Demote(String),
@@ -276,7 +276,24 @@ impl Inner {
         if stored.membership().get_node(&id).is_none() {
             return Err(refused(format!("server {name} is not a member")));
         }
+        self.wait_for_replication(id, name).await?;
         self.propose_change(&stored, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
+    }
+
+    /// Waits until a server has the whole current log. Before that it abstains, so as a voter it would raise the quorum
+    /// without contributing to it. Autopilot's `max_trailing_logs` accepts even an empty server while the log is short.
+    async fn wait_for_replication(&self, id: u64, name: &str) -> Step {
+        let (target, mut hold) = (self.log.last(), Hold::new(4 * self.timing.election_max));
+        loop {
+            let metrics = self.raft.metrics();
+            let matched = metrics.borrow_watched().replication.as_ref().map(|all| all.get(&id).copied().flatten());
+            if matched.ok_or(Stopped::NotLeader)? >= target {
+                return Ok(());
+            }
+            hold.pause()
+                .await
+                .map_err(|Expired| refused(format!("server {name} has not caught up with the log yet")))?;
+        }
     }
 
     async fn demote(&self, id: u64, name: &str) -> Step {

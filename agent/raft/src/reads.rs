@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use agent_core::store::Readiness;
 use openraft::errors::RaftError;
 use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::time::Instant;
@@ -65,10 +66,11 @@ impl Inner {
         let mut applied = self.raft.watch_apply_progress();
         match tokio::time::timeout(patience, applied.wait_until_ge(&Some(entry))).await {
             Ok(Ok(_)) => {
-                self.store.set_behind(false);
+                self.store.advance_readiness(Readiness::Ready);
                 Some(Ok(()))
             }
-            Ok(Err(_)) => Some(self.still_runs()),
+            // Raft stopped before it applied the entry, and may not have reported why yet.
+            Ok(Err(_)) => self.still_runs().err().map(Err),
             Err(_) => None,
         }
     }

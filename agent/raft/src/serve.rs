@@ -101,7 +101,10 @@ impl Inner {
             }
             Rpc::Vote => {
                 let request = self.vote_request(body)?;
-                raft.vote(request).await.map(|answer| write(&answer)).map_err(stopped)
+                let response = raft.vote(request).await.map_err(stopped)?;
+                // An empty server votes only while the cluster forms. It is then a founder, and has lost nothing.
+                self.abstention().awaits_leader &= !response.vote_granted;
+                Ok(write(&response))
             }
             Rpc::PreVote if is_probe(&read(body)?) => {
                 // An incomplete log cannot win an election, so the sender must not wait for it.

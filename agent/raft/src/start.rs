@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use agent_core::store::Store;
+use agent_core::store::{Readiness, Store};
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
@@ -124,7 +124,7 @@ impl Consensus {
     /// Restores the state from the disk and takes part in Raft.
     ///
     /// A server that is alone leads and has published everything its log holds before this returns. One that is not
-    /// has published its snapshot and what it knows to be committed, and sets [`Store::is_behind`] if it knew more.
+    /// has published its snapshot and what it knows to be committed, and sets the [`Readiness`] accordingly.
     ///
     /// # Errors
     /// [`StartError`]; the disk is closed again.
@@ -164,7 +164,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let is_new = membership.nodes().next().is_none();
     let alone = (is_complete && is_alone(&membership, id)) || (is_new && bootstrap);
     let is_intact = is_complete && abstention.standing.integrity == Integrity::Intact;
-    store.set_behind(!alone && (tail.has_writes || !is_intact));
+    store.reset_readiness(if alone { Readiness::Ready } else { readiness(&store, is_intact && !tail.has_writes) });
     raft.runtime_config().elect(is_intact);
     if !alone || voted_for_another(&log, id).await.map_err(StartError::Disk)? {
         // A lease granted before the restart is forgotten, and its holder may still read under it: let it run out.
@@ -209,6 +209,15 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     tokio::spawn(note_lead(Arc::downgrade(&inner), inner.raft.server_metrics()));
     tokio::spawn(attend(Arc::downgrade(&inner), inner.raft.server_metrics(), meter));
     Ok(Consensus { inner })
+}
+
+/// The readiness of a cluster member. `is_applied` is whether its log is intact and has no unapplied writes.
+fn readiness(store: &Store, is_applied: bool) -> Readiness {
+    match (is_applied, store.read(|state| state.index)) {
+        (false, _) => Readiness::Behind,
+        (true, 0) => Readiness::Empty,
+        (true, _) => Readiness::Ready,
+    }
 }
 
 /// Raft's settings. Everything not named is openraft's default.

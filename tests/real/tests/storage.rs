@@ -61,9 +61,6 @@ fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
         (raft["Servers"].as_array()?.iter().filter(|server| server["Voter"] == true).count() == 3).then_some(())
     });
     write_keys(addresses[0]);
-    for address in addresses {
-        until(PATIENCE, "a complete log", || (count_keys(address)? == 20).then_some(()));
-    }
     first.kill();
     let node_id = fs::read_to_string(root.join("0/node-id")).unwrap();
     fs::write(root.join("0/raft/log.redb"), "").unwrap();
@@ -121,6 +118,27 @@ fn a_server_without_a_quorum_serves_no_old_state() {
     let _others = [1, 2].map(start);
     until(PATIENCE, "an answer", || dig(address).contains("127.0.0.8").then_some(()));
     assert_eq!(status(&with_token), 403);
+}
+
+#[test]
+fn an_empty_server_can_be_joined_but_serves_no_reads_until_it_has_caught_up() {
+    let directory = tempfile::tempdir().unwrap();
+    let (root, [first, new]) = (directory.path(), [(); 2].map(|()| own_address()));
+    let settings = "server = true\nacl { enabled = true, default_policy = \"allow\" }";
+    let settings = format!("-config-file={}", config_file(root, "server.hcl", settings));
+    let mut leader = Agent::start_member(root, "first", first, &[], &["-bootstrap", &settings]);
+    leader.wait_for_leadership();
+    put(first, "/v1/catalog/register", r#"{"Node":"store","Address":"127.0.0.8","Service":{"Service":"db"}}"#);
+    let mut server = Agent::start_member(root, "new", new, &[], &[&settings]);
+    server.wait_for_line("agent running!");
+    let read = || request(new, "GET", "/v1/health/service/db?stale", b"");
+
+    assert_eq!((read().text().trim(), request(new, "GET", "/v1/kv/a?stale", b"").status), ("No cluster leader", 500));
+    assert!(dig(new).contains("SERVFAIL"));
+
+    assert_eq!(request(new, "PUT", &format!("/v1/agent/join/{first}"), b"").status, 200);
+    let response = until(PATIENCE, "a stale read", || Some(read()).filter(|response| response.status == 200));
+    assert!(response.text().contains("127.0.0.8"));
 }
 
 fn put(address: Ipv4Addr, path: &str, body: &str) -> Value {

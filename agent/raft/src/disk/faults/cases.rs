@@ -5,12 +5,13 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::file_system::FileSystem;
-use super::world::World;
+use super::world::{World, identity};
 use crate::disk::directory::BLOCK_BYTES;
 use crate::disk::{Integrity, Op, database, journal, snapshot_file, write_durably};
 use crate::record::encode_entry;
 use crate::recover::{RecoverError, Survivor};
 use crate::types::{Entry, Payload, log_id};
+use crate::{Change, ChangeError};
 
 const ALL: [usize; 3] = [0, 1, 2];
 const IDLE: Duration = Duration::from_secs(5);
@@ -205,4 +206,91 @@ async fn a_server_that_lost_its_disk_still_abstains_after_a_restart() {
     assert!(!world.write(1, &[10]).await);
     world.start_all().await;
     world.converge().await;
+}
+
+/// Starts a server with an empty disk, and returns its ID.
+async fn start_new_server(world: &mut World) -> usize {
+    let id = world.files.len();
+    world.files.push(FileSystem::default());
+    world.start(id).await.unwrap();
+    id
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_is_not_promoted_while_it_would_abstain() {
+    let mut world = with_writes(2, 5).await;
+    let new = start_new_server(&mut world).await;
+    let promote = Change::Promote(new.to_string());
+    // The server has received a heartbeat, but no entries.
+    world.server(new).inner.note_first_leader(world.server(0).inner.log.last()).await.unwrap();
+    world.stop(new).await;
+    world.server(0).change(&Change::Add(identity(new))).await.unwrap();
+
+    assert!(matches!(world.server(0).change(&promote).await, Err(ChangeError::Refused(_))));
+
+    world.start(new).await.unwrap();
+    world.server(0).change(&promote).await.unwrap();
+    let leader = usize::from(world.server(1).leadership().is_self);
+    world.cut_power(&[leader]).await;
+    world.files[leader].edit(database::NAME, Vec::clear);
+    world.start_all().await;
+    world.converge().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_server_is_not_ready_until_it_has_caught_up() {
+    let mut world = with_writes(2, 5).await;
+    let new = start_new_server(&mut world).await;
+    let store = world.server(new).inner.store.clone();
+    sleep(IDLE).await;
+    assert!(!store.is_ready() && !store.is_behind());
+
+    // The first leader had uncommitted entries that no later leader has.
+    world.server(new).inner.note_first_leader(Some(log_id(1, 99))).await.unwrap();
+    assert!(store.is_behind());
+    world.server(0).change(&Change::Add(identity(new))).await.unwrap();
+    sleep(IDLE).await;
+
+    assert!(store.is_ready() && world.missing(new).is_empty() && world.server(new).inner.may_campaign());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_lost_its_disk_elects_no_lagging_server_in_the_first_term() {
+    let mut world = with_writes(3, 1).await;
+    let leader = ALL.into_iter().find(|id| world.server(*id).leadership().is_self).unwrap();
+    let (lagging, wiped) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.stop(lagging).await;
+    assert!(world.write(leader, &[10]).await);
+    assert_eq!(world.server(leader).stats().term, 1);
+    world.cut_power(&ALL).await;
+    world.files[wiped] = FileSystem::default();
+
+    world.start(lagging).await.unwrap();
+    world.start(wiped).await.unwrap();
+    sleep(IDLE).await;
+
+    world.start_all().await;
+    world.converge().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_power_cut_while_the_cluster_forms_needs_no_operator() {
+    for delay in 0..30 {
+        let mut world = World::new(delay, 0).await;
+        for _ in ALL {
+            start_new_server(&mut world).await;
+        }
+        for id in ALL {
+            world.server(id).bootstrap(&ALL.map(identity)).await.unwrap();
+        }
+        sleep(Duration::from_millis(delay)).await;
+        world.cut_power(&ALL).await;
+
+        world.start_all().await;
+        for id in ALL {
+            world.server(id).bootstrap(&ALL.map(identity)).await.unwrap();
+        }
+
+        world.converge().await;
+    }
 }

@@ -98,7 +98,7 @@ pub(super) struct World {
     network: Arc<Network>,
 }
 
-fn identity(id: usize) -> Server {
+pub(super) fn identity(id: usize) -> Server {
     Server { id: id.to_string(), node: id.to_string(), address: ([10, 0, 0, id as u8], 8300).into(), voter: true }
 }
 
@@ -218,7 +218,7 @@ impl World {
             let ready = tokio::time::timeout(Duration::from_secs(60), ready).await;
             assert!(ready.is_ok(), "server {id} is stuck: {:?}", *self.server(id).inner.abstention());
             assert!(self.missing(id).is_empty(), "server {id} lost acknowledged writes {:?}", self.missing(id));
-            assert!(!self.server(id).inner.store.is_behind());
+            assert!(self.server(id).inner.store.is_ready());
         }
     }
 }
