@@ -5,6 +5,9 @@
 //! An unreadable file is renamed with a warning and does not affect the others. All functions block.
 
 mod consul;
+#[cfg(test)]
+mod fault_tests;
+mod verify;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -52,6 +55,29 @@ struct StoredTtl {
     id: CheckId,
     state: TtlState,
     expires_ms: UnixMs,
+}
+
+/// A record whose file is named after its ID.
+trait Identified: DeserializeOwned {
+    fn id(&self) -> &str;
+}
+
+impl Identified for ServiceSpec {
+    fn id(&self) -> &str {
+        &self.service.id
+    }
+}
+
+impl Identified for CheckSpec {
+    fn id(&self) -> &str {
+        &self.id
+    }
+}
+
+impl Identified for StoredTtl {
+    fn id(&self) -> &str {
+        &self.id
+    }
 }
 
 impl Persist {
@@ -163,8 +189,9 @@ impl Persist {
     /// When the file cannot be read or written, or does not hold a UUID.
     pub fn node_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
         let path = self.data_dir.join("node-id");
-        match mirrored::read_to_string(&path) {
-            Ok(text) => {
+        match mirrored::read_validated(&path, |bytes| uuid::Uuid::try_parse_ascii(bytes.trim_ascii()).is_ok()) {
+            Ok(bytes) => {
+                let text = String::from_utf8_lossy(&bytes);
                 let id = text.trim();
                 let invalid = |_| {
                     let why = format!(
@@ -178,7 +205,7 @@ impl Persist {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let id = fresh();
-                mirrored::write_public(&path, id.as_bytes()).map_err(|error| named(&path, &error))?;
+                mirrored::write(&path, id.as_bytes()).map_err(|error| named(&path, &error))?;
                 Ok(id)
             }
             Err(error) => Err(named(&path, &error)),
@@ -235,7 +262,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// The records of a folder in the order of their file names. Leftovers of interrupted writes are removed.
-fn read_all<T: DeserializeOwned>(folder: &Path) -> Vec<(PathBuf, T)> {
+fn read_all<T: Identified>(folder: &Path) -> Vec<(PathBuf, T)> {
     let mut records = Vec::new();
     for path in files(folder) {
         match path.extension().and_then(|e| e.to_str()) {
@@ -244,8 +271,8 @@ fn read_all<T: DeserializeOwned>(folder: &Path) -> Vec<(PathBuf, T)> {
                 // An interrupted write was never acknowledged.
                 let _ = fs::remove_file(&path);
             }
-            _ => match read(&path) {
-                Ok(record) => records.push((path, record)),
+            _ => match read_record(&path) {
+                Ok(Stored { record, .. }) => records.push((path, record)),
                 Err(error) => keep_aside(&path, &error),
             },
         }
@@ -253,7 +280,16 @@ fn read_all<T: DeserializeOwned>(folder: &Path) -> Vec<(PathBuf, T)> {
     records
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+/// Also rejects an intact record that the disk wrote to the wrong file.
+fn read_record<T: Identified>(path: &Path) -> io::Result<Stored<T>> {
+    let stored = read::<T>(path)?;
+    if stored.crc32.is_some() && !path.ends_with(file_name(stored.record.id())) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file holds the record of another ID"));
+    }
+    Ok(stored)
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Stored<T>> {
     let bytes = read_bounded(path)?;
     let stored: Stored<T> = serde_json::from_slice(&bytes)?;
     if stored.version > VERSION {
@@ -267,7 +303,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
     }
-    Ok(stored.record)
+    Ok(stored)
 }
 
 /// The end of a record's JSON.
@@ -412,7 +448,7 @@ mod tests {
             assert!(read::<(String, u16)>(&path).is_err(), "bit {bit}");
         }
         fs::write(&path, r#"{"version":1,"record":7}"#).unwrap();
-        assert_eq!(read::<u16>(&path).unwrap(), 7, "earlier versions wrote no checksum");
+        assert_eq!(read::<u16>(&path).unwrap().record, 7, "earlier versions wrote no checksum");
     }
 
     #[test]

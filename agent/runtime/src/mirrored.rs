@@ -1,108 +1,226 @@
 //! Small files whose format is shared with operators or Consul, and so cannot hold a checksum.
 //!
-//! Each has a checksummed copy, `NAME.copy`, which also records the file's modification time. Editing a file changes
-//! that time, and a failing disk does not. A file that differs from its copy is therefore either accepted as edited or
-//! restored. Everything here blocks.
+//! Each has two checksummed copies, `NAME.copy` and `NAME.copy2`, so it survives damage to any one of the three, or to
+//! itself and one copy. A copy also records the file's modification time. Editing a file changes that time, and a
+//! failing disk does not. A file that differs from its copies is therefore restored or accepted as edited. If the
+//! evidence fits both, reading fails. Everything here blocks.
 //!
 //! ```text
-//! copy: CRC-32 of the rest (4 bytes), modification time in seconds (8), content
+//! copy: CRC-32 of the file name and the rest (4 bytes), modification time in seconds (8), content
 //! ```
 
+use std::fs;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use std::{fs, io};
+use std::time::{Duration, SystemTime};
 
-use crate::durable_file::{Durability, checksum, read_bounded, replace, replace_secret};
+use crate::durable_file::{checksum, read_bounded, remove_durably, replace_secret};
+
+/// The extensions that are appended to a file's name for its copies.
+pub const COPY_EXTENSIONS: [&str; 2] = ["copy", "copy2"];
 
 /// Written files are dated back by this much, so that an immediate edit shows even with FAT's coarse timestamps.
 const BACKDATE: Duration = Duration::from_secs(2);
 
+/// How a usable file compares with its copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// The file and both copies agree.
+    Intact,
+    /// The file is correct, but a copy is missing, damaged or has an outdated time.
+    CopyOutdated,
+    /// The file has no copies: it is a link, or was written by an operator or an earlier version.
+    Unprotected,
+    /// The file was changed outside the agent.
+    Edited,
+    /// The file was shortened outside the agent, perhaps by a file system check. The copies are kept.
+    Truncated,
+    /// The file is damaged, and a copy has its content.
+    Restorable,
+}
+
+/// An intact copy.
+struct Replica {
+    content: Vec<u8>,
+    /// The recorded modification time of the file.
+    modified: i64,
+    /// Whether the copy itself still has that time. If not, the directory was copied without its times.
+    has_original_time: bool,
+}
+
 /// Replaces a file that only its owner may read. A crash leaves the old or the new content.
+///
+/// # Errors
+/// The file cannot be written.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    write_with(path, bytes, replace_secret)
-}
-
-/// As [`write`], with default permissions.
-pub fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    write_with(path, bytes, |path, bytes| replace(path, bytes, Durability::Synced))
-}
-
-fn write_with(path: &Path, bytes: &[u8], replace: fn(&Path, &[u8]) -> io::Result<()>) -> io::Result<()> {
     // An outdated copy must never be restored.
-    crate::durable_file::remove_durably(&copy_path(path))?;
-    replace(path, bytes)?;
+    remove_copies(path)?;
+    replace_secret(path, bytes)?;
     protect(path, bytes);
     Ok(())
 }
 
-/// Reads a file, and restores it first if it is damaged. A missing file was removed on purpose.
+/// Reads a file, and repairs it or its copies if necessary. A missing file was removed on purpose.
+///
+/// # Errors
+/// As [`inspect`].
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let modified = fs::metadata(path).map(|metadata| metadata.mtime()).inspect_err(|error| {
+    read_validated(path, |_| true)
+}
+
+/// As [`read`], but an edit replaces the copies only if it `is_valid`. The caller still receives and rejects it.
+///
+/// # Errors
+/// As [`inspect`].
+pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
+    let (condition, content) = inspect(path).inspect_err(|error| {
         if error.kind() == io::ErrorKind::NotFound {
-            // The copy may hold a secret. If it stays, the next write replaces it.
-            let _ = fs::remove_file(copy_path(path));
+            // The copies may hold a secret. If they stay, the next write replaces them.
+            let _ = remove_copies(path);
         }
     })?;
-    match (read_bounded(path), read_copy(path)) {
-        (Err(error), _) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
-        (found, Some((time, copy))) if time == modified => {
-            if !found.is_ok_and(|found| found == copy) {
-                tracing::warn!(file = %path.display(), "restoring a damaged file from its copy");
-                let permissions = fs::metadata(path)?.permissions();
-                replace_secret(path, &copy)?;
-                fs::set_permissions(path, permissions)?;
-                protect(path, &copy);
-            }
-            Ok(copy)
+    match condition {
+        Condition::Intact => {}
+        Condition::CopyOutdated => {
+            tracing::warn!(file = %path.display(), "rewriting the damaged or outdated copies of an intact file");
+            protect(path, &content);
         }
-        (found, copy) => {
-            let found = found?;
-            if copy.is_some_and(|(_, copy)| copy != found) {
-                tracing::info!(file = %path.display(), "using a file that was changed outside the agent");
+        Condition::Unprotected if is_valid(&content) => protect(path, &content),
+        Condition::Unprotected => {}
+        Condition::Edited if is_valid(&content) => {
+            tracing::warn!(file = %path.display(), "using a file that was changed outside the agent");
+            protect(path, &content);
+        }
+        Condition::Edited | Condition::Truncated => {
+            tracing::warn!(file = %path.display(), "a file was truncated or has an invalid edit; {}", undo_hint(path));
+        }
+        Condition::Restorable => {
+            tracing::warn!(file = %path.display(), "restoring a damaged file from its copy");
+            if let Err(error) = restore(path, &content) {
+                tracing::warn!(file = %path.display(), %error, "could not restore a damaged file; using its copy");
             }
-            protect(path, &found);
-            Ok(found)
         }
     }
+    Ok(content)
+}
+
+/// Returns the condition and the correct content of a file. Writes nothing.
+///
+/// # Errors
+/// The file cannot be read, or [`io::ErrorKind::InvalidData`] if its correct content is unknown.
+pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
+    let modified = fs::metadata(path)?.mtime();
+    let found = match read_bounded(path) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
+        found => found,
+    };
+    let paths = copy_paths(path);
+    if path.is_symlink() || !paths.iter().any(|copy| copy.exists()) {
+        return Ok((Condition::Unprotected, found?));
+    }
+    let copies: Vec<Replica> = paths.iter().filter_map(|copy| read_copy(path, copy)).collect();
+    let Some(copy) = copies.first() else { return Err(unverifiable(path, "its checksummed copies are unreadable")) };
+    if found.as_ref().is_ok_and(|found| *found == copy.content) {
+        let current = copies.iter().filter(|copy| copy.modified == modified && copy.has_original_time).count();
+        return Ok((if current == paths.len() { Condition::Intact } else { Condition::CopyOutdated }, found?));
+    }
+    if copy.modified == modified {
+        return Ok((Condition::Restorable, copy.content.clone()));
+    }
+    let found = found?;
+    if !copy.has_original_time {
+        return Err(unverifiable(
+            path,
+            &format!("it differs from its copy and has lost its time; {}", undo_hint(path)),
+        ));
+    }
+    if found.len() == copy.content.len() && found.iter().zip(&copy.content).filter(|(a, b)| a != b).count() == 1 {
+        return Err(unverifiable(path, &format!("it differs from its copy in a single byte; {}", undo_hint(path))));
+    }
+    let is_truncated = found.len() < copy.content.trim_ascii_end().len() && copy.content.starts_with(&found);
+    Ok((if is_truncated { Condition::Truncated } else { Condition::Edited }, found))
+}
+
+/// Explains how an operator gets the content of a copy.
+pub fn undo_hint(path: &Path) -> String {
+    format!("`tail -c +13 {}.copy` prints the previous content", path.display())
+}
+
+fn unverifiable(path: &Path, why: &str) -> io::Error {
+    let remedy = format!("Correct or remove the file, then delete {}.copy*", path.display());
+    io::Error::new(io::ErrorKind::InvalidData, format!("the file may be damaged: {why}. {remedy}"))
 }
 
 /// As [`read`], for UTF-8.
+///
+/// # Errors
+/// As [`read`], or the content is not UTF-8.
 pub fn read_to_string(path: &Path) -> io::Result<String> {
     String::from_utf8(read(path)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Removes a file and its copy, if they exist.
+/// Removes a file and its copies, if they exist.
+///
+/// # Errors
+/// One of them cannot be removed.
 pub fn remove(path: &Path) -> io::Result<()> {
-    crate::durable_file::remove(&copy_path(path)).and_then(|()| crate::durable_file::remove_durably(path))
+    remove_copies(path).and_then(|()| remove_durably(path))
 }
 
-fn copy_path(path: &Path) -> PathBuf {
-    path.with_added_extension("copy")
+fn copy_paths(path: &Path) -> [PathBuf; 2] {
+    COPY_EXTENSIONS.map(|extension| path.with_added_extension(extension))
 }
 
-fn read_copy(path: &Path) -> Option<(i64, Vec<u8>)> {
-    let bytes = read_bounded(&copy_path(path)).ok()?;
+fn remove_copies(path: &Path) -> io::Result<()> {
+    copy_paths(path).iter().try_for_each(|copy| remove_durably(copy))
+}
+
+/// Covers the file name, so a block that the disk wrote to the wrong file is rejected.
+fn copy_checksum(path: &Path, bytes: &[u8]) -> u32 {
+    checksum(&[path.file_name().unwrap_or_default().as_encoded_bytes(), bytes].concat())
+}
+
+fn read_copy(path: &Path, copy: &Path) -> Option<Replica> {
+    let bytes = read_bounded(copy).ok()?;
     let (expected, rest) = bytes.split_first_chunk()?;
     let (modified, content) = rest.split_first_chunk()?;
-    (checksum(rest).to_le_bytes() == *expected).then(|| (i64::from_le_bytes(*modified), content.to_vec()))
+    let modified = i64::from_le_bytes(*modified);
+    let has_original_time = fs::metadata(copy).ok()?.mtime() == modified;
+    // Prereleases of 0.7 did not include the name.
+    let is_intact = [copy_checksum(path, rest), checksum(rest)].contains(&u32::from_le_bytes(*expected));
+    is_intact.then(|| Replica { content: content.to_vec(), modified, has_original_time })
 }
 
-/// Writes the copy. The file is usable without one.
+fn restore(path: &Path, content: &[u8]) -> io::Result<()> {
+    let permissions = fs::metadata(path)?.permissions();
+    replace_secret(path, content)?;
+    protect(path, content);
+    fs::set_permissions(path, permissions)
+}
+
+/// Writes the copies. The file is usable without them.
 fn protect(path: &Path, bytes: &[u8]) {
-    let write_copy = || {
+    let write_copies = || {
         // A link points to a file that the operator manages.
         if path.is_symlink() {
-            return crate::durable_file::remove(&copy_path(path));
+            return remove_copies(path);
         }
-        let file = fs::File::open(path)?;
-        file.set_modified(file.metadata()?.modified()? - BACKDATE)?;
-        let rest = [&file.metadata()?.mtime().to_le_bytes(), bytes].concat();
-        replace_secret(&copy_path(path), &[&checksum(&rest).to_le_bytes(), rest.as_slice()].concat())
+        let time = fs::metadata(path)?.modified()? - BACKDATE;
+        set_modified(path, time)?;
+        let rest = [&fs::metadata(path)?.mtime().to_le_bytes(), bytes].concat();
+        let encoded = [&copy_checksum(path, &rest).to_le_bytes(), rest.as_slice()].concat();
+        copy_paths(path)
+            .iter()
+            .try_for_each(|copy| replace_secret(copy, &encoded).and_then(|()| set_modified(copy, time)))
     };
-    if let Err(error) = write_copy() {
-        tracing::warn!(file = %path.display(), %error, "could not write the copy that protects a file against damage");
+    if let Err(error) = write_copies() {
+        tracing::warn!(file = %path.display(), %error, "could not write the copies that protect a file against damage");
     }
+}
+
+fn set_modified(path: &Path, time: SystemTime) -> io::Result<()> {
+    fs::File::open(path)?.set_modified(time)
 }
 
 #[cfg(test)]
@@ -124,7 +242,7 @@ mod tests {
         write(&path, b"secret").unwrap();
         let faults: [fn(&mut Vec<u8>, usize); 3] = [|b, at| b[at] ^= 1, |b, at| b[at..].fill(0), Vec::truncate];
         for fault in faults {
-            for (file, size) in [(copy_path(&path), 18), (path.clone(), 6)] {
+            for (file, size) in [(copy_paths(&path)[0].clone(), 18), (path.clone(), 6)] {
                 for at in 0..size {
                     damage(&file, |bytes| fault(bytes, at));
                     assert_eq!([read(&path).unwrap(), fs::read(&path).unwrap()], [b"secret"; 2]);
@@ -146,6 +264,38 @@ mod tests {
 
         fs::remove_file(&path).unwrap();
         assert_eq!(read(&path).unwrap_err().kind(), io::ErrorKind::NotFound);
-        assert!(!copy_path(&path).exists());
+        assert!(!copy_paths(&path).iter().any(|copy| copy.exists()));
+    }
+
+    #[test]
+    fn an_invalid_edit_leaves_the_copies_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("node-id");
+        write(&path, b"valid").unwrap();
+        for edit in ["", "val", "nonsense"] {
+            fs::write(&path, edit).unwrap();
+            assert_eq!(read_validated(&path, |bytes| bytes != b"nonsense").unwrap(), edit.as_bytes());
+            assert!(copy_paths(&path).iter().all(|copy| fs::read(copy).unwrap()[12..] == *b"valid"));
+        }
+    }
+
+    #[test]
+    fn a_change_that_may_be_an_edit_or_damage_is_an_error_until_the_copies_are_deleted() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("node-id");
+        let cases: [(&str, fn(&Path)); 3] = [
+            ("olf", |_| {}),
+            ("new", |copy| damage(copy, Vec::clear)),
+            ("new", |copy| fs::write(copy, fs::read(copy).unwrap()).unwrap()),
+        ];
+        for (content, change_copy) in cases {
+            write(&path, b"old").unwrap();
+            fs::write(&path, content).unwrap();
+            copy_paths(&path).iter().for_each(|copy| change_copy(copy));
+
+            assert!(read(&path).unwrap_err().to_string().contains("node-id.copy*"));
+            remove_copies(&path).unwrap();
+            assert_eq!(read_to_string(&path).unwrap(), content);
+        }
     }
 }

@@ -29,6 +29,7 @@ fn a_single_server_refuses_a_damaged_journal_until_it_is_salvaged() {
     for (flags, expected) in [(&[][..], 1), (&["-salvage"], 0)] {
         let (code, report) = verify(&data, flags);
         assert!(code == Some(expected) && report.contains("DAMAGED") && report.contains("at least"), "{report}");
+        assert!(report.contains("can bootstrap ACLs"), "{report}");
     }
 
     let mut server = start();
@@ -139,6 +140,63 @@ fn an_empty_server_can_be_joined_but_serves_no_reads_until_it_has_caught_up() {
     assert_eq!(request(new, "PUT", &format!("/v1/agent/join/{first}"), b"").status, 200);
     let response = until(PATIENCE, "a stale read", || Some(read()).filter(|response| response.status == 200));
     assert!(response.text().contains("127.0.0.8"));
+}
+
+#[test]
+fn verify_covers_every_stored_file_and_an_unverifiable_key_stops_the_agent() {
+    let directory = tempfile::tempdir().unwrap();
+    let (root, data, address) = (directory.path(), directory.path().join("one"), own_address());
+    let settings = r#"encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
+        verify_incoming = true
+        verify_outgoing = true
+        acl { enabled = true, enable_token_persistence = true, default_policy = "allow" }"#;
+    let settings = format!("-config-file={}", config_file(root, "server.hcl", settings));
+    let start = || Agent::start_member(root, "one", address, &[], &["-server", "-bootstrap", &settings]);
+    let mut server = start();
+    server.wait_for_leadership();
+    for (path, body) in [
+        ("service/register", r#"{"Name":"web"}"#),
+        ("check/register", r#"{"Name":"disk","TTL":"1h"}"#),
+        ("check/pass/disk", ""),
+        ("token/dns", r#"{"Token":"secret"}"#),
+    ] {
+        assert_eq!(request(address, "PUT", &format!("/v1/agent/{path}"), body.as_bytes()).status, 200, "{path}");
+    }
+    until(PATIENCE, "a stored certificate", || data.join("tls/server.pem.copy2").exists().then_some(()));
+    server.kill();
+
+    let (code, report) = verify(&data, &[]);
+    assert_eq!(code, Some(0), "{report}");
+    let without_own_data = [".copy", ".copy2", ".tmp", "/raft.redb", "/acl-upgrade-done"];
+    for file in files_under(&data).iter().filter(|file| !without_own_data.iter().any(|end| file.ends_with(end))) {
+        assert!(report.contains(file), "{file} is not verified:\n{report}");
+    }
+
+    for (suffix, expected) in [("", 0), (".copy", 0), (".copy2", 1)] {
+        flip(&data.join(format!("serf/local.keyring{suffix}")), "pUqJ");
+        let (code, report) = verify(&data, &[]);
+        assert!(code == Some(expected) && report.contains("local.keyring: "), "{report}");
+    }
+    let (code, log) = start().wait();
+    assert!(code == 1 && log.contains("local.keyring: the file may be damaged"), "{log}");
+}
+
+#[test]
+fn verify_reports_an_older_directory_without_its_database() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir(directory.path().join("raft")).unwrap();
+    fs::write(directory.path().join("raft/journal"), [0; 4096]).unwrap();
+
+    let (code, report) = verify(directory.path(), &[]);
+
+    assert!(code == Some(1) && report.contains("raft.redb: the file is missing"), "{report}");
+}
+
+fn files_under(path: &Path) -> Vec<String> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().flat_map(|entry| files_under(&entry.path())).collect(),
+        Err(_) => vec![path.display().to_string()],
+    }
 }
 
 fn put(address: Ipv4Addr, path: &str, body: &str) -> Value {

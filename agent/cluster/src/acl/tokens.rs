@@ -69,12 +69,12 @@ impl AgentTokens {
     /// Those that were kept in a data folder. Blocks.
     pub fn load_from(folder: &Path) -> AgentTokens {
         let (file, mut tokens) = (file(folder), AgentTokens::default());
-        let kept = match mirrored::read(&file) {
+        let parse = |bytes: &[u8]| -> io::Result<Map<String, Value>> {
+            Ok(serde_json::from_str(&agent_compat::text::decode(bytes).map_err(io::Error::other)?)?)
+        };
+        let kept = match mirrored::read_validated(&file, |bytes| parse(bytes).is_ok()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return tokens,
-            read => read.and_then(|bytes| {
-                let text = agent_compat::text::decode(&bytes).map_err(io::Error::other)?;
-                Ok(serde_json::from_str::<Map<String, Value>>(&text)?)
-            }),
+            read => read.and_then(|bytes| parse(&bytes)),
         };
         let kept = kept.unwrap_or_else(|error| {
             tracing::error!(file = %file.display(), %error, "could not read the agent tokens that were set through the API; set them again");

@@ -49,7 +49,7 @@ impl Files {
     pub(super) fn load_keys(&self, configured: Option<Key>) -> Result<KeyRing, String> {
         let explain =
             |error: &dyn std::fmt::Display| format!("could not use the keyring {}: {error}", self.keys.display());
-        let text = match read(&self.keys) {
+        let text = match read(&self.keys, |text| parse_keys(text).is_ok()) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let ring = KeyRing::new(configured);
@@ -60,12 +60,7 @@ impl Files {
             }
             Err(error) => return Err(explain(&error)),
         };
-        let texts: Vec<String> = serde_json::from_str(&text).map_err(|error| explain(&error))?;
-        let keys: Result<Vec<Key>, String> = texts.iter().map(|text| decode_key(text)).collect();
-        let ring = KeyRing::new(keys.map_err(|error| explain(&error))?);
-        if ring.is_empty() {
-            return Err(explain(&"the file contains no keys: remove it or restore it"));
-        }
+        let ring = parse_keys(&text).map_err(|error| explain(&error))?;
         if configured.is_some_and(|key| ring.primary() != Some(&key)) {
             tracing::warn!("Keyring file present, the `encrypt` key is ignored: {}", self.keys.display());
         }
@@ -85,7 +80,7 @@ impl Files {
 
     /// Peers of the last run, unless it left. A file that can't be read costs nothing but itself.
     pub(super) fn load_peers(&self) -> Vec<SocketAddr> {
-        let text = match read(&self.peers) {
+        let text = match read(&self.peers, |_| true) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
             Err(error) => {
@@ -163,8 +158,15 @@ pub fn decode_key(text: &str) -> Result<Key, String> {
     Key::new(&go::base64::decode(text.as_bytes())?)
 }
 
-fn read(path: &Path) -> io::Result<String> {
-    let bytes = mirrored::read(path)?;
+fn parse_keys(text: &str) -> Result<KeyRing, String> {
+    let encoded: Vec<String> = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let ring = KeyRing::new(encoded.iter().map(|key| decode_key(key)).collect::<Result<Vec<Key>, String>>()?);
+    if ring.is_empty() { Err("the file contains no keys: remove it or restore it".to_owned()) } else { Ok(ring) }
+}
+
+fn read(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<String> {
+    let bytes =
+        mirrored::read_validated(path, |bytes| agent_compat::text::decode(bytes).is_ok_and(|text| is_valid(&text)))?;
     // Operators write keys by hand, too.
     Ok(agent_compat::text::decode(&bytes).map_err(io::Error::other)?.into_owned())
 }

@@ -189,6 +189,8 @@ pub enum FrameError {
     Version(u8),
     /// It is something else altogether.
     Foreign,
+    /// A TLS handshake reached a server without a certificate.
+    UnexpectedTls,
     /// It is larger than allowed.
     TooLarge(usize),
     /// It makes no sense.
@@ -209,6 +211,7 @@ impl fmt::Display for FrameError {
                 )
             }
             FrameError::Foreign => f.write_str("the peer does not speak lictor's RPC protocol"),
+            FrameError::UnexpectedTls => f.write_str("the peer uses TLS, but this server has no certificate yet"),
             FrameError::TooLarge(max) => write!(f, "RPC message is larger than {max} bytes"),
             FrameError::Damaged(why) => write!(f, "RPC message cannot be decoded: {why}"),
             FrameError::Silent => f.write_str("the peer stopped responding"),

@@ -97,7 +97,8 @@ pub fn header(kind: Kind, id: u64, size: usize) -> [u8; HEADER_BYTES] {
 pub fn check_preamble(bytes: &[u8]) -> Result<Option<()>, FrameError> {
     let (magic, version) = (&PREAMBLE[..7], bytes.get(7));
     if !bytes.iter().zip(magic).all(|(byte, expected)| byte == expected) {
-        return Err(FrameError::Foreign);
+        // A TLS handshake record starts with these bytes.
+        return Err(if bytes.starts_with(&[0x16, 0x03]) { FrameError::UnexpectedTls } else { FrameError::Foreign });
     }
     match version {
         None => Ok(None),
@@ -213,6 +214,7 @@ mod tests {
         assert_eq!(check_preamble(&PREAMBLE[..7]), Ok(None));
         assert_eq!(check_preamble(&PREAMBLE), Ok(Some(())));
         assert_eq!(check_preamble(b"lictor\n\x03"), Err(FrameError::Version(3)));
+        assert_eq!(check_preamble(&[0x16, 0x03, 0x01]), Err(FrameError::UnexpectedTls));
         assert_eq!(check_preamble(b"P"), Err(FrameError::Foreign));
     }
 

@@ -20,7 +20,7 @@ pub(super) fn load(data_dir: Option<&Path>, env: &Env) -> Result<ResetKey, Strin
     let Some(path) = data_dir.map(|folder| folder.join("tls").join("links.key")) else { return Ok(key) };
     match mirrored::read(&path) {
         Ok(kept) if kept.len() == key.len() => key.copy_from_slice(&kept),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+        Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
             return Err(format!("could not read {}: {error}", path.display()));
         }
         // What is damaged is of no use to anybody.

@@ -1,16 +1,18 @@
-//! `operator raft verify`: checks the Raft data of a stopped server, and salvages a damaged log.
+//! `operator raft verify`: checks the data directory of a stopped agent, and salvages a damaged log.
+
+use std::path::PathBuf;
 
 use agent_cli::command::{BASE, Command, Failure, Invocation};
 use agent_cli::options::Http;
 use agent_compat::goflag::FlagSpec;
+use agent_local::persist::Persist;
+use agent_raft::disk::open::has_log;
 use agent_raft::disk::verify::{Finding, Inspection, Salvage};
-
-use super::raft_recover::data_dir;
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "operator raft verify",
-    synopsis: "Check a stopped server's data for damage",
+    synopsis: "Check a stopped agent's data for damage",
     about: ABOUT,
     examples: &[
         "operator raft verify -data-dir=/var/lib/lictor",
@@ -18,7 +20,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ],
     http: Http::No,
     flags: &[
-        FlagSpec::value("data-dir", "path", "The data directory of the stopped server."),
+        FlagSpec::value("data-dir", "path", "The data directory of the stopped agent."),
         FlagSpec::bool("salvage", "Replace a damaged log with its intact prefix."),
     ],
     run: Some(verify),
@@ -26,30 +28,50 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 const ABOUT: &str = "\
-Verifies the checksums of a stopped server's Raft data. If the data is damaged,
-shows what -salvage would keep and lose, and exits with status 1. Nothing is
+Verifies the data directory of a stopped agent: the Raft data, node ID, keys,
+certificates, tokens, registrations and plugins. Exits with status 1 on damage.
+For a damaged Raft log, shows what -salvage would keep and lose. Nothing is
 changed without -salvage. Run the command as the user that the agent runs as.
 
 -salvage keeps the snapshot and the log up to the first lost entry, and renames
 the damaged files to raft/damaged.*. A server whose cluster has a leader does
 not need it: that server repairs itself when it starts.";
 
+const ROLLBACK_WARNING: &str = "\
+Warning  Salvage undoes all later writes: deleted tokens work again. If the ACL bootstrap is among them,
+         any caller can bootstrap ACLs. If the built-in CA is, all agents need new invitations.
+         Prefer a backup that is newer than the last intact entry.";
+
 fn failed(reason: impl std::fmt::Display) -> Failure {
     Failure::new(format!("could not verify: {reason}"))
 }
 
 fn verify(run: &mut Invocation) -> Result<(), Failure> {
-    let inspection = Inspection::open(&data_dir(run).map_err(failed)?).map_err(failed)?;
-    let findings = inspection.verify().map_err(failed)?;
-    for (file, finding) in &findings {
+    let data_dir = run.flags.last("data-dir").filter(|path| !path.is_empty()).map(PathBuf::from);
+    let data_dir = data_dir.ok_or_else(|| failed("-data-dir is required"))?;
+    let is_server = has_log(&data_dir).map_err(|error| failed(format!("{}: {error}", data_dir.display())))?;
+    let inspection = is_server.then(|| Inspection::open(&data_dir)).transpose().map_err(failed)?;
+    let local = Persist::new(&data_dir).verify();
+    let raft = match &inspection {
+        Some(inspection) => inspection.verify().map_err(failed)?,
+        None if local.is_empty() => return Err(failed(format!("{} has no agent data", data_dir.display()))),
+        None => vec![(data_dir.join("raft"), Finding::Warning("no log; this is normal on a client agent".to_owned()))],
+    };
+    for (file, finding) in raft.iter().chain(&local) {
         run.line(&match finding {
             Finding::Intact => format!("ok       {}", file.display()),
             Finding::Warning(why) => format!("warning  {}: {why}", file.display()),
             Finding::Damaged(why) => format!("DAMAGED  {}: {why}", file.display()),
         });
     }
-    if findings.iter().any(|(_, finding)| matches!(finding, Finding::Damaged(_))) {
-        return salvage(run, &inspection);
+    let is_damaged = |(_, finding): &(PathBuf, Finding)| matches!(finding, Finding::Damaged(_));
+    if let Some(inspection) = inspection.filter(|_| raft.iter().any(is_damaged)) {
+        salvage(run, &inspection)?;
+    }
+    if local.iter().any(is_damaged) {
+        return Err(Failure::new(
+            "Files outside raft/ are damaged. -salvage does not repair them: see the lines above.",
+        ));
     }
     Ok(())
 }
@@ -70,6 +92,7 @@ fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure>
         Some((first, last)) => format!("Lost     at least {} log entries, index {first} to {last}", last - first + 1),
         None => "Lost     no later entry was found; any that existed are lost".to_owned(),
     });
+    run.line(ROLLBACK_WARNING);
     let next = match (apply, has_other_voters) {
         (false, false) => Err("Nothing was changed. Run this again with -salvage to keep the intact part."),
         (false, true) => {

@@ -11,7 +11,7 @@ use super::legacy::{self, Legacy};
 use super::manifest::{self, Contents, Manifest};
 use super::rebuild::{self, DAMAGED, Phase, Rebuild};
 use super::storage::Storage;
-use super::{database, repair};
+use super::{database, journal, repair};
 
 /// The newest disk format this build reads, and the one it writes.
 pub const FORMAT_VERSION: u8 = 4;
@@ -24,7 +24,7 @@ pub(super) const DIRECTORY: &str = "raft";
 /// # Errors
 /// The directory cannot be read.
 pub fn has_log(data_dir: &Path) -> io::Result<bool> {
-    let mut names = [legacy::DATABASE, database::NAME].into_iter().chain(manifest::NAMES);
+    let mut names = [legacy::DATABASE, database::NAME, journal::NAME].into_iter().chain(manifest::NAMES);
     names.try_fold(false, |found, name| Ok(found || data_dir.join(DIRECTORY).join(name).try_exists()?))
 }
 

@@ -1,0 +1,134 @@
+//! Seeded damage to the files outside `raft/`. `SEED` is the first seed and `SEEDS` their number; see
+//! `just disk-faults`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use agent_core::local::{Persisted, Record, TtlState};
+use agent_core::state::tables::{Service, Status};
+use agent_raft::disk::verify::Finding;
+use agent_runtime::mirrored::{self, COPY_EXTENSIONS};
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use super::{Persist, file_name, files};
+
+const NAMES: [&str; 9] = [
+    "node-id",
+    "acl-tokens.json",
+    "serf/local.keyring",
+    "serf/local.snapshot",
+    "tls/agent.pem",
+    "tls/server.pem",
+    "tls/https.pem",
+    "tls/links.key",
+    "plugins/names/disk.json",
+];
+
+/// The path, content and modification time of every file.
+type Image = Vec<(PathBuf, Vec<u8>, SystemTime)>;
+
+#[test]
+fn a_damaged_file_yields_its_correct_content_or_an_error() {
+    let variable = |name, default| std::env::var(name).map_or(default, |value| value.parse::<u64>().unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let persist = Persist::new(directory.path());
+    populate(&persist);
+    let (intact, records) = (image(&persist), persist.load(0));
+    assert_eq!(persist.verify().iter().filter(|(_, finding)| *finding == Finding::Intact).count(), NAMES.len() + 6);
+    let mut outcomes = BTreeMap::<&str, usize>::new();
+    for seed in (variable("SEED", 0)..).take(variable("SEEDS", 60) as usize) {
+        let damaged = damage(&intact, &mut SmallRng::seed_from_u64(seed));
+        let before = image(&persist);
+        let findings = BTreeMap::from_iter(persist.verify());
+        assert!(image(&persist) == before, "seed {seed}: verification wrote to a file");
+        for name in NAMES {
+            let path = persist.data_dir.join(name);
+            *outcomes.entry(check_mirrored(seed, &path, &damaged, &findings[&path])).or_default() += 1;
+        }
+        let is_intact = |directory: PathBuf, id: &str| {
+            let path = directory.join(file_name(id));
+            assert_eq!(findings[&path] != Finding::Intact, damaged.contains(&path), "seed {seed}: {path:?}");
+            !damaged.contains(&path)
+        };
+        let Persisted { mut services, mut checks, mut ttl } = records.clone();
+        services.retain(|spec| is_intact(persist.services(), &spec.service.id));
+        checks.retain(|spec| is_intact(persist.checks(), &spec.id));
+        ttl.retain(|id, _| is_intact(persist.states(), id));
+        let loaded = persist.load(0);
+        assert_eq!((loaded.services, loaded.checks, loaded.ttl), (services, checks, ttl), "seed {seed}");
+    }
+    println!("{outcomes:?}");
+}
+
+fn check_mirrored(seed: u64, path: &Path, damaged: &BTreeSet<PathBuf>, finding: &Finding) -> &'static str {
+    let copies = COPY_EXTENSIONS.map(|extension| damaged.contains(&path.with_added_extension(extension)));
+    let context = format!("seed {seed}: {path:?}: {finding:?}");
+    let result = mirrored::read(path);
+    assert_eq!([result.is_err(), matches!(finding, Finding::Damaged(_))], [copies == [true; 2]; 2], "{context}");
+    let Ok(bytes) = result else { return "error" };
+    assert!(bytes == content(path) && fs::read(path).unwrap() == bytes, "{context}");
+    assert_eq!(mirrored::inspect(path).unwrap().0, mirrored::Condition::Intact, "{context}");
+    let was_intact = !damaged.contains(path) && copies == [false; 2];
+    assert_eq!(*finding == Finding::Intact, was_intact, "{context}");
+    if was_intact { "not damaged" } else { "repaired" }
+}
+
+fn content(path: &Path) -> Vec<u8> {
+    path.file_name().unwrap().as_encoded_bytes().repeat(5)
+}
+
+fn populate(persist: &Persist) {
+    for path in NAMES.map(|name| persist.data_dir.join(name)) {
+        mirrored::write(&path, &content(&path)).unwrap();
+    }
+    for id in ["a", "b"] {
+        let service = Service { id: id.into(), name: "web".into(), port: 8080, ..Service::default() };
+        let state = TtlState { status: Status::Passing, output: "ok".into() };
+        for record in [
+            Record::Service(Box::new(ServiceSpec { service, checks: Vec::new(), token: "secret".into() })),
+            Record::Check(Box::new(CheckSpec::new(id, CheckKind::Ttl { ttl_ms: 1_000 }))),
+            Record::Ttl { id: id.into(), state, ttl_ms: 1_000 },
+        ] {
+            persist.store(&record, 0).unwrap();
+        }
+    }
+}
+
+fn image(persist: &Persist) -> Image {
+    let directories = ["", "serf", "tls", "plugins/names", "services", "checks", "checks/state"];
+    let paths = directories.iter().flat_map(|name| files(&persist.data_dir.join(name)));
+    paths.map(|path| (path.clone(), fs::read(&path).unwrap(), path.metadata().unwrap().modified().unwrap())).collect()
+}
+
+/// Writes the image with faults in a few, many or all files. Returns the files that differ.
+fn damage(intact: &Image, random: &mut SmallRng) -> BTreeSet<PathBuf> {
+    let rate = *[0.05, 0.05, 0.1, 0.3, 1.0].choose(random).unwrap();
+    let mut damaged = BTreeSet::new();
+    for (path, original, modified) in intact {
+        let (mut bytes, at) = (original.clone(), random.random_range(0..original.len()));
+        match random.random_bool(rate).then(|| random.random_range(0..6)) {
+            None => {}
+            Some(0) => bytes[at] ^= 1 << random.random_range(0..8),
+            Some(1) => bytes.fill(0),
+            Some(2) => bytes.truncate(at),
+            Some(3) => bytes.clear(),
+            // A torn write.
+            Some(4) => bytes[at..].fill_with(|| random.random()),
+            // A block that belongs to another file.
+            Some(_) => bytes.clone_from(&intact.choose(random).unwrap().1),
+        }
+        if bytes != *original {
+            damaged.insert(path.clone());
+        }
+        if fs::read(path).ok().as_ref() != Some(&bytes) {
+            fs::write(path, bytes).unwrap();
+        }
+        fs::File::open(path).unwrap().set_modified(*modified).unwrap();
+    }
+    damaged
+}

@@ -1,0 +1,92 @@
+//! Verifies the files of a stopped agent outside `raft/`, with the checks that a start applies. Writes nothing.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use agent_core::health::spec::{CheckSpec, ServiceSpec};
+use agent_core::plugin::digest::Digest;
+use agent_core::state::plugin::FILE_BYTES_MAX;
+use agent_raft::disk::verify::Finding;
+use agent_runtime::mirrored::{self, COPY_EXTENSIONS, Condition};
+
+use super::{Identified, Persist, StoredTtl, files, read_record};
+
+/// The mirrored files at the top of the data directory.
+const MIRRORED_FILES: [&str; 2] = ["node-id", "acl-tokens.json"];
+
+/// The directories that hold mirrored files.
+const MIRRORED_DIRECTORIES: [&str; 3] = ["serf", "tls", "plugins/names"];
+
+impl Persist {
+    /// Checks the node ID, keys, certificates, tokens, registrations and cached plugins.
+    pub fn verify(&self) -> Vec<(PathBuf, Finding)> {
+        let mut findings = Vec::new();
+        let mut check = |paths: Vec<PathBuf>, verify: fn(&Path) -> Finding| {
+            let in_use = paths.into_iter().filter(|path| !has_extension(path, &["tmp", "consul"]));
+            findings.extend(in_use.map(|path| (path.clone(), verify(&path))));
+        };
+        check(self.mirrored_files(), verify_mirrored);
+        check(files(&self.services()), verify_record::<ServiceSpec>);
+        check(files(&self.checks()), verify_record::<CheckSpec>);
+        check(files(&self.states()), |path| match verify_record::<StoredTtl>(path) {
+            // These files are not synced, so a power cut is enough to lose one.
+            Finding::Damaged(_) => warning("unreadable; the check has its initial status until its next TTL update"),
+            other => other,
+        });
+        check(files(&self.data_dir.join("plugins/files")), verify_plugin);
+        findings
+    }
+
+    /// The mirrored files, including those of which only a copy is left.
+    fn mirrored_files(&self) -> Vec<PathBuf> {
+        let original =
+            |path: PathBuf| if has_extension(&path, &COPY_EXTENSIONS) { path.with_extension("") } else { path };
+        let top = files(&self.data_dir).into_iter().map(original);
+        let top = top.filter(|path| MIRRORED_FILES.iter().any(|name| path.ends_with(name)));
+        let nested = MIRRORED_DIRECTORIES.iter().flat_map(|name| files(&self.data_dir.join(name))).map(original);
+        top.chain(nested).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+}
+
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    path.extension().is_some_and(|found| extensions.iter().any(|extension| found == *extension))
+}
+
+fn warning(text: &str) -> Finding {
+    Finding::Warning(text.to_owned())
+}
+
+fn verify_mirrored(path: &Path) -> Finding {
+    match mirrored::inspect(path).map(|(condition, _)| condition) {
+        Ok(Condition::Intact) => Finding::Intact,
+        Ok(Condition::CopyOutdated) => warning("intact, but a copy is damaged or outdated; the agent rewrites it"),
+        Ok(Condition::Unprotected) => warning("not checked; the file has no checksummed copy"),
+        Ok(Condition::Edited) => warning("changed outside the agent; the agent accepts the change if it is valid"),
+        Ok(Condition::Truncated) => Finding::Damaged(format!("truncated; {}", mirrored::undo_hint(path))),
+        Ok(Condition::Restorable) => warning("damaged; the agent restores it from its copy"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => warning("missing; the agent treats it as deleted"),
+        Err(error) => Finding::Damaged(error.to_string()),
+    }
+}
+
+fn verify_record<T: Identified>(path: &Path) -> Finding {
+    if has_extension(path, &["corrupt"]) {
+        return warning("set aside as damaged by an earlier start");
+    }
+    match read_record::<T>(path) {
+        Ok(stored) if stored.crc32.is_some() => Finding::Intact,
+        Ok(_) => warning("readable, but has no checksum"),
+        Err(error) => Finding::Damaged(format!("{error}. Start the agent and register the service or check again")),
+    }
+}
+
+fn verify_plugin(path: &Path) -> Finding {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    match read.is_ok() && path.ends_with(format!("{}.wasm", Digest::of(&bytes).hex())) {
+        true => Finding::Intact,
+        false => warning("damaged; the agent fetches the plugin again"),
+    }
+}
