@@ -29,6 +29,7 @@ mod responder;
 mod socket;
 mod stream;
 mod tcp;
+mod trace;
 mod udp;
 
 use std::io;

@@ -14,6 +14,7 @@ use agent_core::dns::config::RecursorStrategy;
 use agent_core::dns::{Data, DnsConfig, Kind, Owner, Record, Recursor};
 use agent_runtime::dns_exchange::{ask_tcp, ask_udp, is_truncated};
 use agent_runtime::env::Env;
+use agent_runtime::telemetry::RequestId;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -172,6 +173,21 @@ pub(super) fn permit(recursors: &Recursors, responder: &Responder, next: &Next) 
 
 /// Does what `next` says; afterwards `reply` is what to send.
 pub(super) async fn finish(
+    recursors: &Recursors,
+    responder: &Responder,
+    request: &[u8],
+    transport: Transport,
+    next: Next,
+    reply: &mut Vec<u8>,
+) {
+    match RequestId::of_packet(request) {
+        Some(id) => id.scope(run_step(recursors, responder, request, transport, next, reply)).await,
+        None => run_step(recursors, responder, request, transport, next, reply).await,
+    }
+    super::trace::log("DNS query finished", request, reply);
+}
+
+async fn run_step(
     recursors: &Recursors,
     responder: &Responder,
     request: &[u8],

@@ -23,6 +23,7 @@ use super::Source;
 use super::ask::{Asking, RemoteResolver, ServerResolver};
 use super::cache::Cache;
 use super::packet::{self, Encoding, Request, Unreadable};
+use super::trace;
 
 /// How the client asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -313,7 +314,11 @@ impl Responder {
             fail(bytes, out);
             return Next::Authorize;
         }
-        self.authorized(bytes, transport, cache, out)
+        let next = self.authorized(bytes, transport, cache, out);
+        if matches!(next, Next::Send) {
+            trace::log("DNS query finished", bytes, out);
+        }
+        next
     }
 
     /// Carries out [`Next::Authorize`].

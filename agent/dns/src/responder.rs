@@ -19,6 +19,7 @@ use bytes::Bytes;
 use super::policy::{self, Policy};
 use super::recursor::{NAMES_MAX, records};
 use super::respond::{Next, Transport, respond_as, respond_found};
+use super::trace;
 
 /// Whom a question is for that the catalog here does not answer.
 pub enum Elsewhere {
@@ -80,6 +81,7 @@ impl DnsResponder {
             // Whatever is still unresolved stays so.
             _ => (DnsReply::Whole, out),
         };
+        trace::log("Forwarded DNS query finished", packet, &out);
         Ok(DnsAnswer { head: reply, packet: Bytes::from(out) })
     }
 
@@ -101,6 +103,7 @@ impl DnsResponder {
         let view = View { state: &state, config: &config, datacenter, unix_s, seed, resolved: &resolved, rights: None };
         let mut out = Vec::new();
         respond_found(view, recursion, packet, transport(head), (query, found), &mut out);
+        trace::log("Forwarded DNS query finished", packet, &out);
         Ok(DnsAnswer { head: DnsReply::Whole, packet: Bytes::from(out) })
     }
 

@@ -18,7 +18,7 @@ use agent_http::message::{Request, Response};
 use agent_local::sync::RaftCatalog;
 use agent_raft::{Consensus, Refused, Rpc};
 use agent_runtime::env::{BoxFuture, Stream};
-use agent_runtime::telemetry::Counter;
+use agent_runtime::telemetry::{Counter, RequestId};
 use bytes::Bytes;
 
 use crate::{ServerApi, respond_to_agent};
@@ -54,8 +54,9 @@ impl Serve for AgentRequests {
     }
 
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
+        let id = head.request_id().or_else(RequestId::generate);
         match head.request(body) {
-            Ok(request) => respond_to_agent(Arc::clone(&self.api), request),
+            Ok(request) => traced(id, respond_to_agent(Arc::clone(&self.api), request)),
             Err(error) => Box::pin(std::future::ready(error.response())),
         }
     }
@@ -66,10 +67,12 @@ impl Serve for AgentRequests {
         head: HttpHead<'_>,
         body: Bytes,
     ) -> BoxFuture<'static, Response> {
+        let id = head.request_id().or_else(RequestId::generate);
         match head.request(body) {
-            Ok(request) => {
-                respond_to_agent(Arc::clone(&self.api), Request { is_remote_origin: true, of_peer: peer, ..request })
-            }
+            Ok(request) => traced(
+                id,
+                respond_to_agent(Arc::clone(&self.api), Request { is_remote_origin: true, of_peer: peer, ..request }),
+            ),
             Err(error) => Box::pin(std::future::ready(error.response())),
         }
     }
@@ -117,25 +120,28 @@ impl Serve for AgentRequests {
         }
         let (api, dns, token) = (Arc::clone(&self.api), self.dns.clone(), token.to_owned());
         let question = DnsQuestion { head: head.clone(), packet: packet.clone() };
-        Some(Box::pin(async move {
-            api.access.prepare_dns(&api.store, &token).await;
-            let Some(elsewhere) = remote_target(&api, &dns, &token, &question.head, &question.packet) else {
-                return dns.answer(&token, &question.head, &question.packet, false);
-            };
-            match elsewhere {
-                Elsewhere::Site(datacenter) => {
-                    let answer = api
-                        .wan
-                        .dns_or_stale(&datacenter, &question, &cache_key(&question), &token, &api.access.settings)
-                        .await;
-                    answer.ok_or_else(|| format!("datacenter {datacenter} did not respond"))
+        Some(traced(
+            RequestId::of_packet(packet),
+            Box::pin(async move {
+                api.access.prepare_dns(&api.store, &token).await;
+                let Some(elsewhere) = remote_target(&api, &dns, &token, &question.head, &question.packet) else {
+                    return dns.answer(&token, &question.head, &question.packet, false);
+                };
+                match elsewhere {
+                    Elsewhere::Site(datacenter) => {
+                        let answer = api
+                            .wan
+                            .dns_or_stale(&datacenter, &question, &cache_key(&question), &token, &api.access.settings)
+                            .await;
+                        answer.ok_or_else(|| format!("datacenter {datacenter} did not respond"))
+                    }
+                    Elsewhere::Query(query) => match api.wan.found_for(&query, &token).await {
+                        Some(found) => dns.answer_found(&question.head, &question.packet, &query, found),
+                        None => dns.answer(&token, &question.head, &question.packet, false),
+                    },
                 }
-                Elsewhere::Query(query) => match api.wan.found_for(&query, &token).await {
-                    Some(found) => dns.answer_found(&question.head, &question.packet, &query, found),
-                    None => dns.answer(&token, &question.head, &question.packet, false),
-                },
-            }
-        }))
+            }),
+        ))
     }
 
     fn proxy_from_remote(
@@ -183,6 +189,14 @@ impl Serve for AgentRequests {
             self.api.access.prepare_dns(&self.api.store, "").await;
             self.dns.answer("", &head, &packet, wan_addresses)
         })
+    }
+}
+
+/// Runs `work` under a request ID, if there is one.
+fn traced<T: 'static>(id: Option<RequestId>, work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+    match id {
+        Some(id) => id.scope(work),
+        None => work,
     }
 }
 

@@ -55,9 +55,7 @@ use std::sync::Arc;
 
 use agent_http::message::{Request, Response};
 use agent_runtime::env::BoxFuture;
-use hyper::Method;
-use tracing::field::Empty;
-use tracing::{Instrument, Span};
+use agent_runtime::telemetry::RequestId;
 
 pub use agent::process::gauges_now;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
@@ -74,21 +72,16 @@ pub async fn handle(api: &Api, mut request: Request) -> Response {
 
 /// Serves a borrowed request, which keeps the future of a blocking query small.
 pub async fn respond(api: &Api, request: &mut Request) -> Response {
-    match request.method {
-        Method::GET | Method::HEAD => finish(api, request).await,
-        _ => finish(api, request).instrument(write_span()).await,
-    }
+    let Some(id) = RequestId::generate() else { return finish(api, request).await };
+    let mut response = id.scope(finish(api, request)).await;
+    response.set_header("x-lictor-request-id", &id.to_string());
+    response
 }
 
 /// Adds the settings of a client agent that a server needs in order to answer on its behalf.
 pub fn for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
     mesh::settings::forward_default_policy(api, request);
     request
-}
-
-/// The span of a request that may write: it has the write's id once there is one, and so has every line within.
-fn write_span() -> Span {
-    tracing::trace_span!("request", trace_id = Empty)
 }
 
 async fn finish(api: &Api, request: &mut Request) -> Response {
@@ -114,26 +107,21 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
     api.shedding.record_input(request.body.len() as u64);
     if api.shedding.is_sheddable(&request) {
         return Box::pin(async move {
-            api.shedding.run_sheddable(pin!(routes::dispatch_for_agent(&api, &mut request))).await
-        });
-    }
-    if matches!(request.method, Method::GET | Method::HEAD) {
-        return Box::pin(async move {
-            let response = routes::dispatch_for_agent(&api, &mut request).await;
+            let response = api.shedding.run_sheddable(pin!(routes::dispatch_for_agent(&api, &mut request))).await;
             note_finished(&request);
             response
         });
     }
-    let span = write_span();
+
     Box::pin(async move {
-        let response = routes::dispatch_for_agent(&api, &mut request).instrument(span.clone()).await;
-        span.in_scope(|| note_finished(&request));
+        let response = routes::dispatch_for_agent(&api, &mut request).await;
+        note_finished(&request);
         response
     })
 }
 
 fn note_finished(request: &Request) {
-    tracing::trace!(method = %request.method, url = %request.redacted_url(), from = %request.peer_label(), agent = request.agent.as_deref(), "Forwarded request finished");
+    tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.peer_label(), agent = request.agent.as_deref(), "Forwarded request finished");
 }
 
 #[cfg(test)]

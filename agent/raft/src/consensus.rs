@@ -215,7 +215,9 @@ impl Consensus {
             return Ok(());
         }
         // In a box, so that reads of a lone server do not carry room for it.
-        Box::pin(self.inner.barrier(mode)).await
+        let result = Box::pin(self.inner.barrier(mode)).await;
+        tracing::debug!(?mode, ok = result.is_ok(), "read barrier finished");
+        result
     }
 
     /// Who leads right now.
@@ -410,7 +412,7 @@ impl Inner {
                 answer.unwrap_or(Err(WriteError::Unknown))
             }
             Leader::There(id, server) => {
-                tracing::trace!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
+                tracing::debug!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
                 let answer = tokio::select! {
                     biased;
                     answer = self.call((id, &server), Rpc::Forward, &*proposed.0, WRITE_TIMEOUT) => answer,

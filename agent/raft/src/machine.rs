@@ -82,6 +82,7 @@ impl Machine {
                     true => self.apply_beside(index, proposal).await?,
                     false => apply(&mut self.state, index, &proposal),
                 };
+                tracing::debug!(request_id = trace.request(), index = applied.index, "applied a log entry");
                 tracing::trace!(trace_id = %trace, index = applied.index, changes = ?applied.changes, "applied");
                 touched.extend(applied.changes);
                 if !applied.turns.is_empty() || !std::mem::replace(&mut self.has_noted, true) {

@@ -158,7 +158,8 @@ impl Inner {
     }
 
     async fn propose_for(&self, proposal: Proposal) -> Forwarded {
-        tracing::trace!(trace_id = %TraceId(proposal.id), "forwarded by another server");
+        let trace = TraceId(proposal.id);
+        tracing::debug!(trace_id = %trace, request_id = trace.request(), "forwarded by another server");
         match self.propose_to_quorum(&Proposed(Arc::new(proposal))).await {
             Ok(Outcome::Applied(index, reply)) => Forwarded::Applied { index, reply },
             Ok(Outcome::NotProposed) | Err(WriteError::NoLeader) => Forwarded::NotLeader,

@@ -1,8 +1,8 @@
-//! The way of a write in the log: lines at level trace, all with the field `trace_id`.
+//! The IDs in the log lines of a write.
 //!
-//! The id is that of the proposal, which travels with the write anyway: to the leader, into the log, and to every server
-//! that applies it. So all of them write the same id, and no message is longer for it. Unless somebody wants lines of
-//! this level, each of them costs a comparison.
+//! Both come from the proposal ID, which reaches every server anyway, so tracing adds nothing to any message. Trace
+//! lines show all of it as `trace_id`. Debug lines show its upper half as `request_id`, which is shared by all writes
+//! of one request.
 
 use std::fmt;
 
@@ -13,6 +13,13 @@ use crate::types::{Entry, Payload, Proposed};
 
 /// The id of a proposal as the log shows it.
 pub(crate) struct TraceId(pub(crate) u128);
+
+impl TraceId {
+    /// The ID of the request that proposed the write.
+    pub(crate) fn request(&self) -> String {
+        format!("{:016x}", self.0 >> 64)
+    }
+}
 
 impl fmt::Display for TraceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

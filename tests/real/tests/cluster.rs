@@ -1,5 +1,7 @@
 //! Three servers that form a cluster, lose their leader, take it back, and let one leave.
 
+mod request_tracing;
+
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;

@@ -13,7 +13,7 @@ use agent_raft::Consensus;
 use agent_raft::consensus::WriteError;
 use agent_raft::start::Stamp;
 use agent_runtime::env::Env;
-use agent_runtime::telemetry::{Counter, Metrics, Timer};
+use agent_runtime::telemetry::{Counter, Metrics, RequestId, Timer};
 
 use crate::leader::levels::Levels;
 
@@ -94,7 +94,9 @@ fn timer(command: &Command) -> Option<Timer> {
 pub fn stamp(env: Env, store: Arc<Store>) -> Stamp {
     let time = Mutex::new(ProposalTime::default());
     Arc::new(move || {
-        let id = (u128::from(env.random.u64()) << 64) | u128::from(env.random.u64());
+        // Every server logs the upper half as the request ID.
+        let request = RequestId::current().unwrap_or(RequestId(env.random.u64()));
+        let id = (u128::from(request.0) << 64) | u128::from(env.random.u64());
         let matters = |now_ms| store.read(|state| state.has_lock_delay(now_ms));
         let mut time = time.lock().unwrap_or_else(PoisonError::into_inner);
         (id, time.tell(env.now(), env.clock.wall_ms(), matters))

@@ -9,6 +9,7 @@ use agent_core::dns::MESSAGE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::{Content, names};
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::telemetry::RequestId;
 use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode, Uri};
@@ -36,6 +37,20 @@ impl<'a> HttpHead<'a> {
             agent: request.agent.as_deref().unwrap_or(agent),
             peer: request.peer,
         }
+        .traced()
+    }
+
+    /// Adds the ID of the current request, if it has one. URI parsers drop the fragment, so older agents ignore it.
+    pub fn traced(self) -> Self {
+        match RequestId::current() {
+            Some(id) => HttpHead { uri: format!("{}#{id}", self.uri).into(), ..self },
+            None => self,
+        }
+    }
+
+    /// The request ID that the sender added.
+    pub fn request_id(&self) -> Option<RequestId> {
+        RequestId::parse(self.uri.rsplit_once('#')?.1)
     }
 
     /// The request it stands for.
@@ -76,6 +91,7 @@ impl Pool {
     /// # Errors
     /// [`CallError`]; after `NotSent` and `Refused` another server may be asked, whatever the method.
     pub async fn forward_http(&self, to: SocketAddr, head: &Head<'_>, body: Bytes) -> Result<Response, CallError> {
+        tracing::debug!(server = %to, "forwarding to a server");
         let mut answer = self.call(to, Lane::Requests, head, body).await?;
         let pieces = answer.pieces.take();
         let (status, headers, body) = match answer.open()? {
@@ -109,6 +125,7 @@ impl Pool {
     ) -> Result<DnsAnswer, CallError> {
         let DnsQuestion { head, packet } = question;
         let head = if token.is_empty() { Head::Dns(head) } else { Head::DnsAs(token, head) };
+        tracing::debug!(server = %to, "forwarding to a server");
         let answer = self.call(to, Lane::Requests, &head, packet).await?;
         match answer.open()? {
             (ReplyHead::Dns(_), packet) if packet.len() > MESSAGE_BYTES_MAX => {
@@ -134,6 +151,25 @@ async fn pass_on(mut pieces: Pieces, sender: mpsc::Sender<Bytes>) {
         let Some(piece) = piece else { return };
         if sender.send(piece).await.is_err() {
             return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_id_changes_neither_the_path_nor_the_query() {
+        for uri in ["/v1/kv/a", "/v1/kv/a%23ff", "/v1/kv/a?recurse", "/v1/kv/?separator=%23ff"] {
+            let sent = Request::new(Method::GET, &uri.parse().unwrap(), &HeaderMap::new(), Bytes::new(), None).unwrap();
+            assert_eq!(HttpHead::of(&sent, "n").request_id(), None);
+
+            let head = RequestId(7).scope(async { HttpHead::of(&sent, "n") }).await;
+
+            assert_eq!(head.request_id(), Some(RequestId(7)));
+            let received = head.request(Bytes::new()).unwrap();
+            assert_eq!((received.path, received.raw_query), (sent.path, sent.raw_query));
         }
     }
 }

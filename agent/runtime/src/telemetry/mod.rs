@@ -10,6 +10,7 @@ mod log_file;
 pub mod metrics;
 pub mod names;
 mod outputs;
+mod request_id;
 pub mod series;
 mod syslog;
 
@@ -17,4 +18,5 @@ pub use log::{Level, LogOptions, LogStream};
 pub use metrics::Metrics;
 pub use names::{Counter, Naming, Timer};
 pub use outputs::CommandLog;
+pub use request_id::RequestId;
 pub use syslog::SyslogOptions;

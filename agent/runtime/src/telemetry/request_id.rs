@@ -1,0 +1,82 @@
+//! Request IDs, which link the debug log lines of one request across agents.
+//!
+//! A request gets an ID only if debug logging is enabled, or if it arrives with one from another agent. The ID crosses
+//! the network in ways that 0.6 ignores, so no message format depends on it:
+//!
+//! | Hop | Carrier |
+//! |---|---|
+//! | Forwarded HTTP request | The fragment of the URI |
+//! | Forwarded DNS query | None: every agent derives the ID from the packet |
+//! | Raft | The upper half of the proposal ID |
+//!
+//! An ID is used only for logging. It grants nothing, and HTTP clients cannot choose it.
+
+use std::fmt;
+
+use agent_core::plugin::digest::Digest;
+use tracing::field::Empty;
+use tracing::{Instrument, Level};
+
+use crate::env::BoxFuture;
+
+tokio::task_local! {
+    static CURRENT: RequestId;
+}
+
+/// Identifies a request in the logs. It is displayed as 16 hexadecimal digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestId(pub u64);
+
+impl RequestId {
+    /// The ID of the request that this task is handling, if it is traced.
+    pub fn current() -> Option<RequestId> {
+        CURRENT.try_with(|id| *id).ok()
+    }
+
+    /// A new ID, if debug logging is enabled. A nested request shares the ID of its parent.
+    pub fn generate() -> Option<RequestId> {
+        // Not from `Env`: enabling the log must not change the random sequence of a simulation.
+        is_enabled().then(|| RequestId::current().unwrap_or_else(|| RequestId(rand::random())))
+    }
+
+    /// The ID of a DNS query, if debug logging is enabled. It covers the query's transaction ID.
+    pub fn of_packet(packet: &[u8]) -> Option<RequestId> {
+        let digest = is_enabled().then(|| Digest::of(packet))?;
+        digest.as_bytes().first_chunk().map(|bytes| RequestId(u64::from_be_bytes(*bytes)))
+    }
+
+    /// Parses the displayed form.
+    pub fn parse(text: &str) -> Option<RequestId> {
+        u64::from_str_radix(text, 16).ok().map(RequestId)
+    }
+
+    /// Runs `work` as this request: its log lines, forwarded requests and Raft proposals carry the ID.
+    ///
+    /// The future is boxed, so that callers need no space for it while tracing is off.
+    pub fn scope<'a, T>(self, work: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
+        // Raft records `trace_id` when the request proposes a write.
+        let span = tracing::debug_span!("request", request_id = %self, trace_id = Empty);
+        Box::pin(CURRENT.scope(self, work.instrument(span)))
+    }
+}
+
+impl fmt::Display for RequestId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+fn is_enabled() -> bool {
+    tracing::enabled!(Level::DEBUG)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn without_debug_logging_an_id_is_propagated_but_not_generated() {
+        assert_eq!([RequestId::generate(), RequestId::of_packet(b"query"), RequestId::current()], [None; 3]);
+        assert_eq!(RequestId(7).scope(async { RequestId::current() }).await, RequestId::parse("0000000000000007"));
+    }
+}

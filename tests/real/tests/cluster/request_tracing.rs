@@ -1,0 +1,95 @@
+//! One request ID links the debug logs of all agents that handle a request.
+
+use std::path::Path;
+use std::process::Command;
+
+use real::address::own_address;
+use real::agent::{Agent, PATIENCE, config_file};
+use real::http::request;
+use real::pool::until;
+
+const HEADER: &str = "x-lictor-request-id";
+const DEBUG: &str = "-log-level=debug";
+const SECRET: &str = "5ec2e700-1111-4222-8333-444455556666";
+
+#[test]
+fn a_request_is_followed_from_a_client_to_the_leader() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    // The second server stays a non-voter, so the leader cannot change.
+    let settings = config_file(root, "server.hcl", r#"autopilot { server_stabilization_time = "1h" }"#);
+    let mut leader = start(root, "leader", &["-server", "-bootstrap", DEBUG, "-config-file", &settings]);
+    let join = format!("-retry-join={}", leader.address);
+    let mut client = start(root, "client", &[&join, DEBUG]);
+
+    let id = send(&client, "PUT", &format!("/v1/kv/a?token={SECRET}")).unwrap();
+    expect(&mut client, &id, &["forwarding to a server", "Request finished"]);
+    expect(&mut leader, &id, &["applied a log entry", "Forwarded request finished"]);
+
+    let id = dig(&mut client, &format!("{SECRET}.query.consul"));
+    expect(&mut client, &id, &["forwarding to a server"]);
+    expect(&mut leader, &id, &["Forwarded DNS query finished"]);
+
+    let mut follower = start(root, "follower", &["-server", &join, DEBUG]);
+    let id = send(&follower, "PUT", "/v1/kv/b").unwrap();
+    expect(&mut follower, &id, &["forwarding to the leader", "applied a log entry"]);
+    expect(&mut leader, &id, &["forwarded by another server", "applied a log entry"]);
+    let id = send(&follower, "GET", "/v1/kv/b").unwrap();
+    expect(&mut follower, &id, &["read barrier finished"]);
+    let id = send(&follower, "GET", "/v1/operator/replication").unwrap();
+    expect(&mut leader, &id, &["Forwarded request finished"]);
+
+    for agent in [&mut client, &mut leader, &mut follower] {
+        assert_eq!(agent.said().iter().find(|line| line.contains(SECRET)), None);
+    }
+}
+
+#[test]
+fn the_id_reaches_another_datacenter_through_a_server_without_debug_logging() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let mut hub = start(root, "hub", &["-server", "-bootstrap"]);
+    let invitation =
+        until(PATIENCE, "an invitation", || Some(hub.command(&["invite", "-wan"])).filter(|(ok, _)| *ok)).1;
+    let join = format!("-retry-join-wan={}", invitation.lines().next().unwrap());
+    let mut remote = start(root, "remote", &["-server", "-bootstrap", "-datacenter=dc2", &join, DEBUG]);
+    let mut client = start(root, "client", &[&format!("-retry-join={}", hub.address), DEBUG]);
+
+    let id = send(&client, "PUT", "/v1/kv/a?dc=dc2").unwrap();
+    expect(&mut remote, &id, &["applied a log entry", "Forwarded request finished"]);
+    let id = dig(&mut client, "consul.service.dc2.consul");
+    expect(&mut remote, &id, &["Forwarded DNS query finished"]);
+
+    assert_eq!(send(&hub, "GET", "/v1/kv/a?dc=dc2"), None);
+    assert_eq!(hub.said().iter().find(|line| line.contains("request_id")), None);
+}
+
+fn start(root: &Path, name: &str, flags: &[&str]) -> Agent {
+    let mut agent = Agent::start_member(root, name, own_address(), &[], flags);
+    agent.wait_for_line("agent running!");
+    agent
+}
+
+/// Repeats a request until it succeeds, and returns its ID.
+fn send(agent: &Agent, method: &str, path: &str) -> Option<String> {
+    let body = if method == "PUT" { SECRET } else { "" };
+    let attempt = || Some(request(agent.address, method, path, body.as_bytes())).filter(|reply| reply.status == 200);
+    until(PATIENCE, path, attempt).header(HEADER).map(str::to_owned)
+}
+
+/// Sends the agent's first DNS query, and returns its ID.
+fn dig(agent: &mut Agent, name: &str) -> String {
+    let output = Command::new("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
+    output.expect("tests/setup has installed dig");
+    let line = agent.wait_for_line("DNS query finished");
+    line.split_once("request_id=").expect("the line has an ID").1[..16].to_owned()
+}
+
+fn expect(agent: &mut Agent, id: &str, steps: &[&str]) {
+    let field = format!("request_id={id}");
+    for step in steps {
+        until(PATIENCE, step, || {
+            agent.said().iter().find(|line| line.contains(step) && line.contains(&field)).map(drop)
+        });
+    }
+}
