@@ -35,7 +35,7 @@ const UNVERIFIED_BYTES_MAX: u32 = 8 << 20;
 /// How long such a body waits for its share.
 const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is given up now. Shared by all who answer requests.
+/// The load shedding state, shared by all listeners.
 #[derive(Debug)]
 pub struct LoadShedding {
     limited: Option<Limited>,
@@ -62,7 +62,7 @@ struct Limited {
 }
 
 impl LoadShedding {
-    /// Of an agent whose memory is limited.
+    /// The state for an agent with a memory limit.
     pub fn below(limit_bytes: u64) -> Self {
         let bodies_bytes_max = u32::try_from(limit_bytes / BODIES_SHARE).unwrap_or(u32::MAX);
         let limited = Limited {
@@ -76,7 +76,7 @@ impl LoadShedding {
         LoadShedding { limited: Some(limited), ..LoadShedding::default() }
     }
 
-    /// Counts what came in, for [`LoadShedding::input_threshold_reached`].
+    /// Counts received bytes toward an early memory measurement.
     pub fn record_input(&self, bytes: u64) {
         let Some(limited) = &self.limited else { return };
         let unseen_bytes = limited.unseen_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
@@ -85,21 +85,21 @@ impl LoadShedding {
         }
     }
 
-    /// Resolves when so much came in since it last did that memory is better measured at once.
+    /// Resolves when enough bytes have arrived to justify measuring memory immediately.
     pub async fn input_threshold_reached(&self) {
         let Some(limited) = &self.limited else { return std::future::pending().await };
         limited.too_much_unseen.notified().await;
         limited.unseen_bytes.store(0, Ordering::Relaxed);
     }
 
-    /// Gives up what `level` says from now on.
+    /// Sets the load shedding level.
     pub fn set(&self, level: Level) {
         if let Some(limited) = &self.limited {
             limited.level.send_replace(level);
         }
     }
 
-    /// Why a request is not answered now, if it isn't.
+    /// Rejects a request if the current level requires it.
     ///
     /// # Errors
     /// 503 with the reason and the setting.
@@ -115,8 +115,8 @@ impl LoadShedding {
         Ok(())
     }
 
-    /// Room for a body of at most so many bytes, until the returned value is dropped. A body that is larger than all the room
-    /// there is gets it when it is alone.
+    /// Reserves memory for a body until the permit is dropped. A body larger than the whole budget is admitted only
+    /// alone.
     ///
     /// # Errors
     /// 503: other bodies have it.
@@ -147,8 +147,8 @@ impl LoadShedding {
         self.limited.is_some() && waits(request)
     }
 
-    /// The answer of a blocking query, or 503 once those are given up. Thousands may wait here, and a future that was handed
-    /// over whole would be kept twice.
+    /// Runs a blocking query, or returns 503 once those are shed. The future is borrowed so that it is not stored
+    /// twice.
     pub async fn run_sheddable(&self, answer: Pin<&mut impl Future<Output = Response>>) -> Response {
         let Some(limited) = &self.limited else { return answer.await };
         let mut level = limited.level.subscribe();

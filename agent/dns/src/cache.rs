@@ -20,8 +20,8 @@ use agent_core::split_mix::SplitMix64;
 use agent_core::state::State;
 use agent_core::state::tables::{Index, ServiceName};
 
+use super::fragment::Piece;
 use super::packet::{self, Encoding, HEADER_BYTES, Request};
-use super::piece::Piece;
 
 /// What a cache may hold, in bytes, with what each entry costs besides its contents. A service of more than about ten
 /// thousand instances is looked up for every question.

@@ -247,7 +247,7 @@ async fn a_flood_of_questions_waits_in_bounded_number_and_holds_nothing_else_up(
     let theirs = DnsConfig { recursors: vec![recursor(0).await], ..DnsConfig::default() };
     let (_client, address) = client(Silent(sender), theirs).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
-    for _ in 0..ask::QUESTIONS_MAX {
+    for _ in 0..forward::QUESTIONS_MAX {
         socket.send_to(&packet("n1.node.consul A"), address).await.expect("the client is there");
         questions.recv().await.expect("it is asked");
     }

@@ -1,23 +1,28 @@
-//! The DNS server: sockets, packets and recursion. What is answered is decided in `agent_core::dns`.
+//! The DNS server: sockets, packets, forwarding and recursion. `agent_core::dns` decides the content of answers.
 //!
 //! ```text
-//! udp.rs  one loop per socket.rs: receive, respond, send; nothing is spawned for a question about the catalog
-//! tcp.rs  one task per connection, several questions each; encrypted/ the same over TLS, HTTPS and QUIC
-//!    |-> cache.rs: answers about services, encoded in pieces, while the services stay as they are
-//!    \-> respond.rs: packet -> question -> answer from the latest snapshot -> packet
-//!           |-> recursor.rs: names outside the domain, asked elsewhere with a deadline; recursor_addresses.rs knows where
-//!           \-> ask.rs: the catalog, where servers have it -> rpc -> responder.rs: answers by the client's policy.rs
+//! udp, tcp, encrypted -+-> cache      encoded service answers, for UDP
+//!                      +-> respond    packet -> question -> answer from the published state -> packet
+//!                            +-> recursor                      names outside the domain
+//!                            +-> forward -> RPC -> responder   the catalog, from a client agent
 //! ```
 //!
-//! Every buffer, connection and recursion is bounded.
+//! A server answers catalog questions inside the UDP receive loop, without a task or a lock. hickory-server spawns a
+//! task for each query and cannot forward a raw packet, so it serves only DNS over TLS and HTTPS.
+//!
+//! A client agent sends its [`policy`] with each question, and the server answers as the client would. Recursion always
+//! uses the recursors of the agent that received the query.
+//!
+//! A server that has not caught up returns SERVFAIL, because resolvers would cache NXDOMAIN. An answer leaves from the
+//! address that was queried. Every buffer, connection and recursion is bounded.
 
-mod ask;
 mod cache;
 #[cfg(test)]
 mod client_tests;
 mod encrypted;
+mod forward;
+mod fragment;
 pub mod packet;
-mod piece;
 pub mod policy;
 mod recursor;
 mod recursor_addresses;
@@ -50,15 +55,15 @@ use respond::Responder;
 use socket::Socket;
 use stream::Answers;
 
-pub use ask::{RemoteResolver, ServerResolver};
 pub use encrypted::{EncryptedAddresses, EncryptedDns};
+pub use forward::{RemoteResolver, ServerResolver};
 pub use remote::{ServersDns, WanDns, cache_key};
 pub use responder::{DnsResponder, Elsewhere};
 
 /// How often a port that is free for TCP may turn out to be taken for UDP, when the system chooses it.
 const PORT_TRIES: usize = 16;
 
-/// Who knows the catalog.
+/// The source of catalog data.
 #[derive(Clone)]
 pub enum Source {
     /// We do, and others reach other data centres.
@@ -67,7 +72,7 @@ pub enum Source {
     Servers(Arc<dyn ServerResolver>),
 }
 
-/// What the DNS server is made of.
+/// The configuration and dependencies of the DNS server.
 pub struct DnsOptions {
     /// Where to listen, over UDP and TCP. Port zero lets the system choose the same port for both.
     pub addresses: Vec<SocketAddr>,
@@ -99,12 +104,12 @@ pub struct DnsServer {
 }
 
 impl DnsServer {
-    /// Where it really listens, in the order of [`DnsOptions::addresses`].
+    /// The bound addresses, in the order of [`DnsOptions::addresses`].
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Where it listens for encrypted questions, each after the name of its protocol.
+    /// The protocols and bound addresses of encrypted DNS.
     pub fn encrypted_addresses(&self) -> &[(&'static str, SocketAddr)] {
         &self.encrypted
     }
@@ -115,7 +120,7 @@ impl DnsServer {
         self.config.store(Arc::new(config));
     }
 
-    /// Has every socket forget the answers it keeps, when called.
+    /// Returns a function that evicts the answer caches of all sockets.
     pub fn cache_evictor(&self) -> impl Fn() + Send + Sync + use<> {
         let config = Arc::clone(&self.config);
         // They forget with every change of the policy: the same, anew, is one.

@@ -25,7 +25,7 @@ const RECURSION_AVAILABLE: u16 = 0x0080;
 const CHECKING_DISABLED: u16 = 0x0010;
 const OPCODE_NOTIFY: u16 = 4 << 11;
 
-/// A question as it came.
+/// A decoded DNS request.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// The name, lower case, without the final dot. A dot inside a label stands as a character no name has.

@@ -20,7 +20,7 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::ask::Asking;
+use super::forward::Asking;
 use super::packet;
 use super::recursor_addresses::RecursorAddresses;
 use super::respond::{Asked, Next, Responder, Transport, fail};

@@ -22,7 +22,7 @@ impl ServerResolver for ServersDns {
     }
 }
 
-/// What a server's DNS asks about other data centres.
+/// Forwards a server's queries to remote datacenters.
 pub struct WanDns(pub Arc<Wan>, pub Arc<AccessControl>);
 
 impl RemoteResolver for WanDns {
@@ -61,8 +61,7 @@ impl ServerResolver for SiteDns {
     }
 }
 
-/// What an answer depends on beside the catalog. The policy does not belong to it: an answer by an older one is better
-/// than none.
+/// The cache key of a question. It omits the policy, because an answer under an older policy is better than none.
 pub fn cache_key(question: &DnsQuestion) -> Vec<u8> {
     let DnsQuestion { head, packet } = question;
     let mut key = vec![u8::from(head.tcp)];

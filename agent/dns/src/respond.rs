@@ -20,12 +20,12 @@ use agent_runtime::telemetry::{Metrics, Timer};
 use arc_swap::ArcSwap;
 
 use super::Source;
-use super::ask::{Asking, RemoteResolver, ServerResolver};
 use super::cache::Cache;
+use super::forward::{Asking, RemoteResolver, ServerResolver};
 use super::packet::{self, Encoding, Request, Unreadable};
 use super::trace;
 
-/// How the client asked.
+/// The transport that a question arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// One datagram each way.
@@ -34,7 +34,7 @@ pub enum Transport {
     Tcp,
 }
 
-/// What to do after a request was looked at.
+/// The next step for a request.
 #[derive(Clone, Debug)]
 pub enum Next {
     /// Nothing; not even an error can be sent.

@@ -21,7 +21,7 @@ use super::recursor::{NAMES_MAX, records};
 use super::respond::{Next, Transport, respond_as, respond_found};
 use super::trace;
 
-/// Whom a question is for that the catalog here does not answer.
+/// The remote target of a question that the local catalog cannot answer.
 pub enum Elsewhere {
     /// Another data centre.
     Site(String),
@@ -39,12 +39,12 @@ pub struct DnsResponder {
 }
 
 impl DnsResponder {
-    /// A desk that answers from this catalog of this data centre.
+    /// Creates a responder for this datacenter's catalog.
     pub fn new(store: Arc<Store>, datacenter: &str, env: Env, access: Arc<AccessControl>) -> Self {
         DnsResponder { store, datacenter: datacenter.into(), env, access }
     }
 
-    /// Whom else a question is for, if there is anybody.
+    /// The remote target of a question, if it has one.
     pub fn elsewhere(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Option<Elsewhere> {
         let Policy { config, .. } = policy::decode(&head.policy).ok()?;
         let request = super::packet::decode(packet).ok()?;
@@ -65,7 +65,7 @@ impl DnsResponder {
         }
     }
 
-    /// The answer to a packet by a token, with the addresses that are tagged `wan` if those are wanted.
+    /// Answers a packet with the permissions of `token`, optionally with WAN addresses.
     ///
     /// # Errors
     /// The request is malformed, or the catalog is not usable yet; the text says why.
@@ -85,7 +85,7 @@ impl DnsResponder {
         Ok(DnsAnswer { head: reply, packet: Bytes::from(out) })
     }
 
-    /// The answer to a packet with what another data centre has for the prepared query that it asks for.
+    /// Answers a prepared query with the result from a remote datacenter.
     ///
     /// # Errors
     /// As [`DnsResponder::answer`].

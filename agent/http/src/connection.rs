@@ -27,14 +27,14 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// An answer on its way. In a box, since a connection has room for it as long as it lasts: those that idle or stream have no use for that.
+/// A pending response. It is boxed so that idle and streaming connections reserve no space for it.
 pub type Answer<'a> = Pin<Box<dyn Future<Output = Response<Content>> + Send + 'a>>;
 
 /// Answers requests.
 pub type Service<'a> = dyn Fn(Request<Incoming>) -> Answer<'a> + Send + Sync + 'a;
 
-/// Has `service` answer what comes on a connection, whose heads may have `head_bytes_max`. Returns it as it is after the last answer,
-/// and why it ended if a client did not simply close it.
+/// Serves a connection, with request heads of up to `head_bytes_max`. Returns the stream after the last response, and
+/// the error if the client did not close it normally.
 pub fn serve<'a>(
     stream: Box<dyn Stream>,
     head_bytes_max: usize,

@@ -20,11 +20,11 @@ pub enum Content {
     Stream(Pieces),
 }
 
-/// The pieces of a body, as they come.
+/// The chunks of a streamed body.
 pub struct Pieces(Pin<Box<dyn Stream<Item = Bytes> + Send + Sync>>);
 
 impl Pieces {
-    /// Those of a stream.
+    /// Wraps a stream of chunks.
     pub fn new(pieces: impl Stream<Item = Bytes> + Send + Sync + 'static) -> Self {
         Pieces(Box::pin(pieces))
     }
@@ -56,7 +56,7 @@ impl fmt::Debug for Pieces {
 }
 
 impl Content {
-    /// All of it, once it is here.
+    /// Collects the body, up to `bytes_max`.
     ///
     /// # Errors
     /// It has more bytes than `bytes_max`.

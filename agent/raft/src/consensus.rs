@@ -56,7 +56,7 @@ pub struct Server {
     pub voter: bool,
 }
 
-/// Who leads, as this server sees it.
+/// The leader, as this server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// The leader, if one is known.
@@ -92,46 +92,29 @@ pub enum ReadMode {
 }
 
 /// Why a write was not acknowledged.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum WriteError {
     /// No leader within the hold time. Nothing was written by this call.
+    #[error("No cluster leader")]
     NoLeader,
     /// The outcome is unknown: the entry may or may not be applied later.
+    #[error("leadership lost while committing log")]
     Unknown,
     /// Raft has stopped: the disk failed or the agent is shutting down.
+    #[error("raft has stopped: {0}")]
     Stopped(String),
 }
 
 /// Why a read could not be served in the mode asked for. Nothing was changed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReadError {
     /// No leader within the hold time.
+    #[error("No cluster leader")]
     NoLeader,
     /// Raft has stopped.
+    #[error("raft has stopped: {0}")]
     Stopped(String),
 }
-
-impl fmt::Display for WriteError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            WriteError::NoLeader => f.write_str("No cluster leader"),
-            WriteError::Unknown => f.write_str("leadership lost while committing log"),
-            WriteError::Stopped(why) => write!(f, "raft has stopped: {why}"),
-        }
-    }
-}
-
-impl fmt::Display for ReadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ReadError::NoLeader => f.write_str("No cluster leader"),
-            ReadError::Stopped(why) => write!(f, "raft has stopped: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for WriteError {}
-impl std::error::Error for ReadError {}
 
 /// The consensus handle. Cheap to clone.
 #[derive(Clone)]
@@ -220,7 +203,7 @@ impl Consensus {
         result
     }
 
-    /// Who leads right now.
+    /// The current leader and term.
     pub fn leadership(&self) -> Leadership {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -230,8 +213,8 @@ impl Consensus {
         Leadership { leader, is_self, term: metrics.vote.leader_id.term }
     }
 
-    /// How long ago the leader was last heard, `None` when none was heard since the start. Zero when this server leads,
-    /// unless it has lost its quorum: what it knows is as old as that loss.
+    /// The time since the last contact with the leader; `None` if there was none since startup. On the leader it is
+    /// zero, or the time since it lost its quorum.
     pub fn last_contact(&self) -> Option<Duration> {
         if self.inner.alone.load(Ordering::Acquire) {
             return Some(Duration::ZERO);
@@ -245,9 +228,8 @@ impl Consensus {
         Some(self.inner.cluster()).filter(|cluster| *cluster != 0)
     }
 
-    /// Whether there is a leader that this server hears, or that a quorum hears when it is this one. Raft itself keeps
-    /// to a leader until there is another, even where nobody is left to elect one. Unlike [`Consensus::leadership`] it
-    /// allocates nothing: every read asks.
+    /// Whether this server is in contact with a leader, or is a leader in contact with a quorum. Raft itself reports a
+    /// leader until another is elected. Every read calls this, so it does not allocate.
     pub fn has_leader(&self) -> bool {
         if self.inner.alone.load(Ordering::Acquire) {
             return true;
@@ -256,7 +238,7 @@ impl Consensus {
         is_known && self.inner.is_led()
     }
 
-    /// The leader, while [`Consensus::has_leader`]: what an operator is told.
+    /// The leader to report to operators, while [`Consensus::has_leader`].
     pub fn known_leader(&self) -> Option<Server> {
         self.leadership().leader.filter(|_| self.has_leader())
     }
@@ -276,7 +258,7 @@ impl Consensus {
         }
     }
 
-    /// The servers of this data centre where they are now, by Raft id.
+    /// The Raft members with their current addresses, ordered by Raft ID.
     pub fn servers(&self) -> Vec<Server> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();

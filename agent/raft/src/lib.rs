@@ -1,13 +1,36 @@
-//! The replicated log of the servers: openraft over redb, behind one handle.
+//! The replicated log of the servers: openraft and its storage, behind the [`Consensus`] handle.
 //!
-//! [`Consensus`] is all that the daemon sees. openraft's types stay inside this
-//! crate, so that an upgrade of it touches nothing else.
+//! openraft's types stay inside this crate, so upgrading it affects nothing else.
 //!
 //! ```text
-//! Consensus::write -> openraft -> log (ring) -> disk: one thread, one sync for all that waits
+//! Consensus::write -> openraft -> log (ring) -> disk: one thread, one sync per batch
 //!                         |
-//!                         +-> machine: agent_core::state::apply -> Store::publish -> answer
+//!                         +-> machine: agent_core::state::apply -> Store::publish -> response
 //! ```
+//!
+//! A follower stamps a write with its ID and time and forwards it to the leader. For a read it gets the leader's read
+//! index, shared by all concurrent reads, and responds from its own state once it has applied that index.
+//!
+//! # Invariants
+//!
+//! - A write is acknowledged only after a quorum has synced it. An `IOFlushed` callback is never dropped.
+//! - A write is retried only if it was certainly not proposed; see [`TransportError`].
+//! - Members are identified by node ID. The recorded address is used only if gossip has none.
+//! - A server that may have lost acknowledged entries does not vote, even after a restart. A new server therefore
+//!   becomes a voter only once it has the whole log.
+//! - An empty state, or one older than the server had before a restart, is never served; see
+//!   [`agent_core::store::Readiness`].
+//! - No write touches the only copy of acknowledged data, and everything read from disk is verified.
+//! - A [recovered](recover) server belongs to a new cluster and rejects the old members.
+//! - An idle server writes nothing, and a single server's Raft does not tick.
+//!
+//! # Storage
+//!
+//! A redb transaction writes 32 KiB for a 100-byte value, so a preallocated journal takes each batch with one block
+//! and redb takes up to 256 batches at once. redb overwrites its header in place, so the header is kept in two
+//! manifests instead. That depends on redb's layout: run `just disk-faults` after upgrading it. See [`disk`].
+//!
+//! The `histogram` directory replaces a dependency of openraft that allocates 25 MB at startup.
 
 mod abstention;
 mod catch_up;

@@ -4,7 +4,6 @@
 //! incomplete by a failed leader is finished first. Every change is idempotent and can be requested on any server.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use crate::wire::Rpc;
 /// How long a change may be under way before its outcome is called unknown.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A change of who the servers are. Servers are named by their node id.
+/// A membership change. Servers are identified by node ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Let this server follow the log without a vote; also when its name or address is new.
@@ -40,30 +39,21 @@ pub enum Change {
     Transfer(Option<String>),
 }
 
-/// Why the servers are not as was asked.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Why a membership change failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ChangeError {
     /// No leader within the hold time. Nothing was changed by this call.
+    #[error("No cluster leader")]
     NoLeader,
     /// The outcome is unknown; asking again does no harm.
+    #[error("leadership lost while committing log")]
     Unknown,
     /// It makes no sense, or would cost the cluster its quorum for certain.
+    #[error("{0}")]
     Refused(String),
 }
 
-impl fmt::Display for ChangeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ChangeError::NoLeader => f.write_str("No cluster leader"),
-            ChangeError::Unknown => f.write_str("leadership lost while committing log"),
-            ChangeError::Refused(why) => f.write_str(why),
-        }
-    }
-}
-
-impl std::error::Error for ChangeError {}
-
-/// How well another server follows, as the leader sees it.
+/// The replication progress of a follower, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Follower {
     /// The server.
@@ -108,7 +98,7 @@ impl Consensus {
         Ok(true)
     }
 
-    /// Changes who the servers are; forwarded once to the leader when that is another server.
+    /// Changes the membership. A follower forwards the change to the leader.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -134,8 +124,8 @@ impl Consensus {
         }
     }
 
-    /// Has the others do without this server from now on: it leaves for good. The last server stays. Until it is shut down,
-    /// it goes on forwarding writes, but refuses reads that must be up to date.
+    /// Removes this server from the cluster, unless it is the last one. Until shutdown it still forwards writes, but
+    /// rejects reads that are not stale.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -147,7 +137,7 @@ impl Consensus {
         self.change(&Change::Remove(self.inner.server.id.clone())).await
     }
 
-    /// Has another voter lead if this server does, because it stops: the others then miss no leader for an election's time.
+    /// Transfers leadership before a shutdown, which saves the cluster an election timeout.
     ///
     /// # Errors
     /// [`ChangeError`]; this server may still lead.
@@ -159,7 +149,7 @@ impl Consensus {
         }
     }
 
-    /// How well the other servers follow; empty while this server does not lead.
+    /// The replication progress of the other servers; empty unless this server is the leader.
     pub fn followers(&self) -> Vec<Follower> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();

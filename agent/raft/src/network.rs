@@ -3,7 +3,6 @@
 //! It maps timeouts to Raft errors, locates servers whose address changed, and splits snapshots into chunks. The caller
 //! supplies the transport; a standalone server uses [`Alone`].
 
-use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,27 +31,18 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a message was not answered.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
     /// There is no connection to the server, and nothing was sent. Raft waits a while before it tries again.
+    #[error("server is unreachable: {0}")]
     Unreachable(String),
     /// The server received the message and did not act upon it: what [`crate::Consensus::handle`] refused.
+    #[error("server refused the message: {0}")]
     Refused(String),
     /// The connection broke, or the answer made no sense. The server may have acted upon the message.
+    #[error("message was not answered: {0}")]
     Broken(String),
 }
-
-impl fmt::Display for TransportError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            TransportError::Unreachable(why) => write!(f, "server is unreachable: {why}"),
-            TransportError::Refused(why) => write!(f, "server refused the message: {why}"),
-            TransportError::Broken(why) => write!(f, "message was not answered: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for TransportError {}
 
 impl From<Refused> for TransportError {
     fn from(refused: Refused) -> Self {
@@ -60,7 +50,7 @@ impl From<Refused> for TransportError {
     }
 }
 
-/// An answer on its way.
+/// A pending response.
 pub type Answering<'a> = BoxFuture<'a, Result<Vec<u8>, TransportError>>;
 
 /// Carries Raft's messages between servers.

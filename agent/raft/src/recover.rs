@@ -29,15 +29,22 @@ use crate::types::{cluster_of, log_id, raft_id};
 
 /// Why a server cannot be recovered. Nothing was changed, unless the disk failed while writing; then the command can
 /// be given again.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The disk failed or holds what cannot be read.
+    #[error("could not read or write the raft log: {0}")]
     Disk(io::Error),
     /// No cluster was ever joined or formed.
+    #[error("the raft log is empty: this server was never a member of a cluster, there is nothing to recover")]
     Empty,
     /// The log was set aside as damaged.
+    #[error(
+        "the raft log was set aside as damaged: recover an intact server, or run \
+         `lictor operator raft verify -salvage` first"
+    )]
     UnderRepair,
     /// The log does not have this server among its members.
+    #[error("node id {id} is not among the servers of the raft log, which are {}", list(members))]
     NotMember {
         /// The node id that was looked for.
         id: String,
@@ -46,27 +53,9 @@ pub enum RecoverError {
     },
 }
 
-impl fmt::Display for RecoverError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RecoverError::Disk(source) => write!(f, "could not read or write the raft log: {source}"),
-            RecoverError::Empty => f.write_str(
-                "the raft log is empty: this server was never a member of a cluster, there is nothing to recover",
-            ),
-            RecoverError::UnderRepair => f.write_str(
-                "the raft log was set aside as damaged: recover an intact server, or run \
-                 `lictor operator raft verify -salvage` first",
-            ),
-            RecoverError::NotMember { id, members } => {
-                let known: Vec<String> =
-                    members.iter().map(|server| format!("{} ({})", server.id, server.node)).collect();
-                write!(f, "node id {id} is not among the servers of the raft log, which are {}", known.join(", "))
-            }
-        }
-    }
+fn list(servers: &[Server]) -> String {
+    Vec::from_iter(servers.iter().map(|server| format!("{} ({})", server.id, server.node))).join(", ")
 }
-
-impl std::error::Error for RecoverError {}
 
 impl From<io::Error> for RecoverError {
     fn from(source: io::Error) -> Self {
@@ -74,7 +63,7 @@ impl From<io::Error> for RecoverError {
     }
 }
 
-/// What a stopped server has.
+/// The log and state of a stopped server.
 pub struct Survivor {
     /// The server itself, as the membership knows it.
     pub server: Server,

@@ -3,7 +3,6 @@
 //! The order is: read the disk, restore the state, bootstrap if requested, and, on a single server, become leader
 //! before serving. Read `Settings` before changing a default: two of openraft's defaults are unsafe here.
 
-use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -37,10 +36,10 @@ const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two requests for a snapshot that is still due.
 const SNAPSHOT_RETRY: Duration = Duration::from_millis(100);
 
-/// Makes what a proposer decides before the log: a random id and the wall time in milliseconds since the Unix epoch.
+/// Generates a proposal's random ID and its wall time in milliseconds since the Unix epoch.
 pub type Stamp = Arc<dyn Fn() -> (u128, u64) + Send + Sync>;
 
-/// How quickly servers notice each other's death. A server that is alone never waits for any of it.
+/// Heartbeat and election timing. A single server never waits for either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Between two heartbeats; more than 4/3 of a round trip including a flush.
@@ -59,7 +58,7 @@ impl Default for Timing {
     }
 }
 
-/// What a server needs to take part.
+/// The configuration and dependencies of a Raft server.
 pub struct Config {
     /// This server. Its id decides who it is in the log.
     pub server: Server,
@@ -80,11 +79,16 @@ pub struct Config {
 }
 
 /// Why Raft did not start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The disk failed or holds what cannot be read.
+    #[error("could not read the raft log: {0}")]
     Disk(io::Error),
     /// The disk belongs to another server.
+    #[error(
+        "the data dir belongs to node id {owner}, but this agent is {id}: set -node-id={owner}, or start with \
+         an empty -data-dir"
+    )]
     OtherServer {
         /// The node id of the server it belongs to.
         owner: String,
@@ -92,27 +96,12 @@ pub enum StartError {
         id: String,
     },
     /// The settings contradict each other.
+    #[error("raft settings are invalid: {0}")]
     Settings(String),
     /// Raft stopped while it started.
+    #[error("raft stopped while starting: {0}")]
     Stopped(String),
 }
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StartError::Disk(source) => write!(f, "could not read the raft log: {source}"),
-            StartError::OtherServer { owner, id } => write!(
-                f,
-                "the data dir belongs to node id {owner}, but this agent is {id}: set -node-id={owner}, or start with \
-                 an empty -data-dir"
-            ),
-            StartError::Settings(why) => write!(f, "raft settings are invalid: {why}"),
-            StartError::Stopped(why) => write!(f, "raft stopped while starting: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for StartError {}
 
 impl From<Fatal<TypeConfig>> for StartError {
     fn from(fatal: Fatal<TypeConfig>) -> Self {

@@ -3,8 +3,6 @@
 //! It defines the envelope and the bodies that openraft does not. A message with a newer version, another recipient or
 //! another cluster is rejected before its body is decoded.
 
-use std::fmt;
-
 use agent_core::state::{Proposal, Reply};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use serde::de::DeserializeOwned;
@@ -23,7 +21,7 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The largest snapshot that is accepted, in bytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 
-/// What a message asks of the server it goes to.
+/// The type of a Raft message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Rpc {
     /// Append entries.
@@ -54,40 +52,27 @@ impl Rpc {
 }
 
 /// Why a message was not acted upon. Nothing has happened.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// It is of a version that this build does not speak.
+    #[error("message has version {0}, this server speaks {WIRE_VERSION}: upgrade it")]
     Version(u8),
     /// It comes from a server of another cluster.
+    #[error("sender belongs to another cluster: start it with an empty -data-dir")]
     OtherCluster,
     /// It is for a server that used to have our address, or will.
+    #[error("message is for another server")]
     OtherServer,
     /// It makes no sense.
+    #[error("message cannot be read: {0}")]
     Damaged(String),
     /// Raft has stopped here.
+    #[error("raft has stopped: {0}")]
     Stopped(String),
     /// It asks for a vote, and this server may have lost log entries.
+    #[error("this server may have lost log entries: it abstains from votes until it has caught up with the leader")]
     Abstains,
 }
-
-impl fmt::Display for Refused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Refused::Version(version) => {
-                write!(f, "message has version {version}, this server speaks {WIRE_VERSION}: upgrade it")
-            }
-            Refused::OtherCluster => f.write_str("sender belongs to another cluster: start it with an empty -data-dir"),
-            Refused::OtherServer => f.write_str("message is for another server"),
-            Refused::Damaged(why) => write!(f, "message cannot be read: {why}"),
-            Refused::Stopped(why) => write!(f, "raft has stopped: {why}"),
-            Refused::Abstains => f.write_str(
-                "this server may have lost log entries: it abstains from votes until it has caught up with the leader",
-            ),
-        }
-    }
-}
-
-impl std::error::Error for Refused {}
 
 /// In front of every message, behind the version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,8 +15,8 @@ use crate::env::{Listener, Stream};
 /// How long to wait when the system can't accept a connection, out of file descriptors usually: others end meanwhile.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Hands the connections of `listener` to `admit`, together with the set of open ones, which is what bounds them, until
-/// `stop` resolves; then lets the open ones finish for as long as `drain`. `what` is a connection in words, for the log.
+/// Passes each connection and the set of open ones to `admit` until `stop` resolves, then waits up to `drain` for them
+/// to finish. `what` names the connections in the log.
 pub async fn connections(
     listener: Box<dyn Listener>,
     what: &str,

@@ -2,14 +2,12 @@
 //!
 //! A request is sent to the agent's main loop, which returns the result.
 
-use std::fmt;
-
 use tokio::sync::{mpsc, oneshot};
 
 /// Requests waiting for the main loop; more wait at the sender.
 const QUEUE: usize = 16;
 
-/// Something only the main loop can do.
+/// A request to the main loop.
 #[derive(Debug)]
 pub enum Control {
     /// Read the configuration again and apply what can change while running.
@@ -24,33 +22,24 @@ pub enum Control {
     },
 }
 
-/// The door to the main loop. Cheap to clone.
+/// Sends requests to the main loop. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ControlHandle {
     requests: mpsc::Sender<Control>,
 }
 
 /// Why a request was not carried out.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
     /// The agent refused it and runs on as before.
+    #[error("{0}")]
     Failed(String),
     /// The agent is shutting down.
+    #[error("the agent is shutting down")]
     Stopped,
 }
 
-impl fmt::Display for ControlError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ControlError::Failed(why) => f.write_str(why),
-            ControlError::Stopped => f.write_str("the agent is shutting down"),
-        }
-    }
-}
-
-impl std::error::Error for ControlError {}
-
-/// The door, and what comes through it.
+/// Creates a handle and its receiver.
 pub fn channel() -> (ControlHandle, mpsc::Receiver<Control>) {
     let (requests, receiver) = mpsc::channel(QUEUE);
     (ControlHandle { requests }, receiver)

@@ -7,7 +7,7 @@ use agent_core::dns::{HEADER_BYTES, MESSAGE_BYTES_MAX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-/// Asks one server for names, by stream if its reply does not fit a packet.
+/// Queries one DNS server, and retries over TCP if the reply is truncated.
 ///
 /// # Errors
 /// It can't be reached.
@@ -51,7 +51,7 @@ fn belongs(question: &[u8], reply: &[u8]) -> bool {
     reply.len() >= HEADER_BYTES && reply[..2] == question[..2] && reply[2] & 0x80 != 0
 }
 
-/// Whether there is more than what the reply holds.
+/// Whether the reply has the truncation flag.
 pub fn is_truncated(reply: &[u8]) -> bool {
     reply[2] & 0x02 != 0
 }

@@ -40,8 +40,7 @@ pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<
     Ok(())
 }
 
-/// Replaces a file that only its owner may read, together with its folder if that is not there. A crash leaves the old one or
-/// the new one.
+/// Atomically replaces a file that only its owner may read, and creates its directory if necessary.
 pub fn replace_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     // A name alone is in the working folder.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));

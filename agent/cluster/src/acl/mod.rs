@@ -3,7 +3,7 @@
 //! A server resolves tokens from its own state. A client agent has a server resolve them, and a secondary datacenter
 //! without token replication the primary: see [`remote`]. Both caches are bounded in bytes.
 
-mod kept;
+mod cache;
 mod remote;
 mod tokens;
 
@@ -24,7 +24,7 @@ use agent_runtime::env::Env;
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 
-use kept::Kept;
+use cache::Kept;
 
 pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
 pub use agent_http::message::authorize::{DENIED, Rights, UnknownToken};
@@ -34,7 +34,7 @@ pub use tokens::{AgentTokens, Secret, TokenUse};
 /// How long a request waits for a just upgraded server to learn whether its datacenter was left open.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What configuration says about access control.
+/// The ACL settings of an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessSettings {
     /// Whether there is any (`acl.enabled`).
@@ -80,12 +80,12 @@ impl Default for AccessSettings {
 }
 
 impl AccessSettings {
-    /// The folder for tokens that are set by the API, if they are kept.
+    /// The directory for tokens set through the API, if token persistence is enabled.
     pub fn tokens_directory(&self) -> Option<PathBuf> {
         self.data_dir.clone().filter(|_| self.keeps_tokens)
     }
 
-    /// The data centre that tokens, policies and roles are copied from, if they are.
+    /// The datacenter that tokens, policies and roles are replicated from, if any.
     pub fn replicated_from(&self) -> Option<&str> {
         Some(self.primary.as_str()).filter(|primary| self.enabled && self.copies && !primary.is_empty())
     }
@@ -106,13 +106,13 @@ impl AccessSettings {
         !self.enabled || self.down_policy != DownPolicy::Deny
     }
 
-    /// The file by which the first token can be made once more.
+    /// The file that permits another ACL bootstrap.
     pub fn reset_file(&self) -> Option<PathBuf> {
         Some(self.data_dir.as_ref()?.join("acl-bootstrap-reset"))
     }
 }
 
-/// Decides for one agent.
+/// Resolves tokens for one agent.
 pub struct AccessControl {
     /// What configuration says.
     pub settings: AccessSettings,
@@ -135,8 +135,8 @@ pub struct AccessControl {
 }
 
 impl AccessControl {
-    /// That of the agent of `node`, whose own tokens were `set` by the API before. It keeps the rights of tokens up to
-    /// `kept_bytes_max`.
+    /// Creates the resolver of `node`. `set` holds the tokens previously set through the API, and `kept_bytes_max`
+    /// bounds the cache.
     pub fn new(
         settings: AccessSettings,
         set: AgentTokens,
@@ -160,18 +160,18 @@ impl AccessControl {
         }
     }
 
-    /// One that allows everything.
+    /// A resolver with ACLs disabled.
     pub fn off(env: Env) -> Arc<AccessControl> {
         let settings = AccessSettings::default();
         Arc::new(AccessControl::new(settings, AgentTokens::default(), env, ("", ""), 0))
     }
 
-    /// The agent's own token for something, or else the one for everything.
+    /// The agent's token for a purpose, or the default token.
     pub fn token(&self, wanted: TokenUse) -> String {
         self.own_token(wanted).or_else(|| self.own_token(TokenUse::Default)).unwrap_or_default()
     }
 
-    /// The agent's own token for something alone.
+    /// The agent's token for a purpose, without the fallback to the default token.
     pub fn own_token(&self, wanted: TokenUse) -> Option<String> {
         let (set, configured) = (self.set.load(), self.configured.load());
         set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
@@ -195,7 +195,7 @@ impl AccessControl {
         tokens
     }
 
-    /// Gives the agent another token of its own; returns all that were set so.
+    /// Sets an agent token, and returns all tokens that were set through the API.
     pub fn set_token(&self, wanted: TokenUse, token: &str) -> Arc<AgentTokens> {
         let mut tokens = AgentTokens::clone(&self.set.load());
         tokens.set(wanted, token);
@@ -205,7 +205,7 @@ impl AccessControl {
         tokens
     }
 
-    /// Takes the tokens of a configuration that was read again.
+    /// Applies the tokens of a reloaded configuration.
     pub fn reload(&self, tokens: AgentTokens) {
         self.configured.store(Arc::new(tokens));
         self.tokens_changed.send_replace(());
@@ -217,7 +217,7 @@ impl AccessControl {
         async move { while changes.changed().await.is_ok() && self.token(wanted) == before {} }
     }
 
-    /// Whether a token is the one for the time without servers, which only this agent knows; and what it may do here.
+    /// The permissions of the agent recovery token, if `secret` is that token.
     pub fn recovery(&self, secret: &str) -> Option<Arc<Resolved>> {
         let is_it = self.settings.enabled && self.own_token(TokenUse::Recovery).is_some_and(|token| token == secret);
         is_it.then(|| {

@@ -7,7 +7,7 @@ use std::{fmt, io};
 use agent_runtime::mirrored;
 use serde_json::{Map, Value};
 
-/// What a token of the agent is for.
+/// The purpose of an agent token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TokenUse {
     /// Requests that come without one, and whatever has none below.
@@ -35,7 +35,7 @@ const WORDS: [(TokenUse, &[&str]); 6] = [
 ];
 
 impl TokenUse {
-    /// What a word means.
+    /// Parses a token name, including Consul's legacy names.
     pub fn parse(word: &str) -> Option<TokenUse> {
         WORDS.iter().find(|(_, words)| words.contains(&word)).map(|(wanted, _)| *wanted)
     }
@@ -56,17 +56,17 @@ impl fmt::Debug for Secret {
 pub struct AgentTokens(BTreeMap<TokenUse, Secret>);
 
 impl AgentTokens {
-    /// The token for something, if it is said; empty for none.
+    /// The token for a purpose, if set. An empty token means none.
     pub fn get(&self, wanted: TokenUse) -> Option<&str> {
         self.0.get(&wanted).map(|secret| secret.0.as_str())
     }
 
-    /// Another token for something; empty for none.
+    /// Sets the token for a purpose. An empty token means none.
     pub fn set(&mut self, wanted: TokenUse, token: &str) {
         self.0.insert(wanted, Secret(token.to_owned()));
     }
 
-    /// Those that were kept in a data folder. Blocks.
+    /// Loads the tokens from a data directory. Blocks.
     pub fn load_from(folder: &Path) -> AgentTokens {
         let (file, mut tokens) = (file(folder), AgentTokens::default());
         let parse = |bytes: &[u8]| -> io::Result<Map<String, Value>> {
@@ -88,7 +88,7 @@ impl AgentTokens {
         tokens
     }
 
-    /// Keeps them in a data folder. Blocks.
+    /// Stores the tokens in a data directory. Blocks.
     ///
     /// # Errors
     /// The file can't be written.

@@ -9,15 +9,14 @@
 //! This module decides how long a request is held while no server responds. A request with an unknown outcome is
 //! retried only if it is idempotent.
 
+mod cache;
 mod catalog;
 mod count;
 mod dns;
-mod seen;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -39,8 +38,8 @@ use crate::load_shedding::rate::{Budget, RateLimiter};
 use crate::rpc::{CallError, Pool};
 use count::Count;
 
+pub use cache::{Seen, StaleDnsAnswers, StaleResponses};
 pub use catalog::ServersCatalog;
-pub use seen::{Seen, StaleDnsAnswers, StaleResponses};
 
 /// The first pause after no server answered; doubles up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_millis(50);
@@ -51,7 +50,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The most servers that are told at a time that this agent is there; they tell the others.
 const INTRODUCED_MAX: usize = 8;
 
-/// The servers, as a client knows them. Shared by all who ask.
+/// A client agent's list of servers, shared by all its requests.
 pub struct Servers {
     env: Env,
     /// Connections to the servers.
@@ -87,7 +86,7 @@ struct Happened {
     forgotten: Count,
 }
 
-/// How a question is asked.
+/// The retry and timeout rules of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPolicy {
     /// Until when servers are tried again.
@@ -98,19 +97,24 @@ pub struct RetryPolicy {
     pub limit: Option<Duration>,
 }
 
-/// Why a question has no answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why a forwarded request got no response.
+///
+/// The text is Consul's, because clients match on it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unanswered {
     /// No server is known.
+    #[error("No known Consul servers")]
     NoServers,
     /// None could be reached; nothing was acted upon.
+    #[error("rpc error getting client: failed to get conn: {0}")]
     Unreachable(String),
     /// A server may have acted upon it.
+    #[error("rpc error making call: {0}")]
     Unknown(String),
 }
 
 impl Unanswered {
-    /// What a call that failed leads to: `Unknown` if the same may not be asked again.
+    /// Classifies a failed call: `Unknown` if it must not be retried.
     pub fn of(error: CallError, reads: bool) -> Unanswered {
         let (may_be_done, why) = match error {
             CallError::NotSent(why) | CallError::Refused(why) => (false, why),
@@ -123,21 +127,8 @@ impl Unanswered {
     }
 }
 
-impl fmt::Display for Unanswered {
-    /// In Consul's words, which clients know.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Unanswered::NoServers => f.write_str("No known Consul servers"),
-            Unanswered::Unreachable(why) => write!(f, "rpc error getting client: failed to get conn: {why}"),
-            Unanswered::Unknown(why) => write!(f, "rpc error making call: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for Unanswered {}
-
 impl Servers {
-    /// Nobody is known until [`run`] follows the pool. Answers are kept up to `seen_bytes_max`, a fifth of it DNS's.
+    /// Creates an empty list, which [`run`] fills. DNS gets 20% of the `seen_bytes_max` for cached responses.
     pub fn new(
         env: Env,
         pool: Pool,
@@ -190,12 +181,12 @@ impl Servers {
         self.ask(patience, call).await
     }
 
-    /// How many servers gossip hears of.
+    /// The number of servers that are alive in gossip.
     pub fn count(&self) -> usize {
         self.list().alive()
     }
 
-    /// Forgets what servers have answered.
+    /// Evicts all cached responses.
     pub fn forget(&self) {
         self.seen.clear();
         self.dns_cache.clear();
@@ -229,13 +220,13 @@ impl Servers {
         }
     }
 
-    /// This server could not answer; the next question goes to another one.
+    /// Marks a server as failed, so the next request goes to another one.
     pub fn fail(&self, address: SocketAddr) {
         self.step(Input::Failed(address));
         self.happened.failed.add_one();
     }
 
-    /// Asks one server after the other until one answers, and again for as long as `patience` says.
+    /// Tries the servers in order until one responds, and retries as the policy allows.
     pub async fn ask<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
     where
         F: Future<Output = Result<T, CallError>>,
@@ -326,7 +317,7 @@ enum Event {
     Due,
 }
 
-/// Keeps the list as the pool sees it until `stop` resolves.
+/// Updates the server list from gossip until `stop` resolves.
 pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, stop: impl Future<Output = ()>) {
     let mut stop = std::pin::pin!(stop);
     let mut forgotten = servers.happened.forgotten.get();

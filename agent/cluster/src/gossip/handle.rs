@@ -3,7 +3,6 @@
 //! It is cheap to clone. The roster and received events are read without locking and can be watched. All other
 //! operations are requests to the gossip task.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +18,7 @@ use super::heard::ReceivedEvents;
 use super::published::Published;
 use super::streams::Limits;
 
-/// Who is in the pool, as of one moment.
+/// A snapshot of the gossip members.
 #[derive(Clone, Debug, Default)]
 pub struct Roster {
     /// Grows with every change; never zero.
@@ -51,22 +50,13 @@ pub(super) enum Request {
     Keys { operation: KeyOperation, reply: oneshot::Sender<KeyReport> },
 }
 
-/// Why the loop did not answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why a gossip operation failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GossipError {
     /// The agent is shutting down.
+    #[error("the agent is shutting down")]
     Stopped,
 }
-
-impl fmt::Display for GossipError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            GossipError::Stopped => f.write_str("the agent is shutting down"),
-        }
-    }
-}
-
-impl std::error::Error for GossipError {}
 
 impl From<GossipError> for ApiError {
     fn from(error: GossipError) -> Self {
@@ -74,22 +64,15 @@ impl From<GossipError> for ApiError {
     }
 }
 
-/// Why a join reached nobody. Displays as Consul's list of reasons.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A join that reached no member. Displays as Consul's list of errors.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", error_list(reasons))]
 pub struct JoinError {
     /// One reason for each address.
     pub reasons: Vec<String>,
 }
 
-impl fmt::Display for JoinError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&error_list(&self.reasons))
-    }
-}
-
-impl std::error::Error for JoinError {}
-
-/// The door to the pool. Cheap to clone.
+/// The handle of a gossip pool. Cheap to clone.
 #[derive(Clone)]
 pub struct GossipHandle {
     requests: mpsc::Sender<Request>,
@@ -113,7 +96,7 @@ impl GossipHandle {
         GossipHandle { requests, roster, heard, limits, network, port }
     }
 
-    /// The port this agent listens on, which is taken for others' when an address names none.
+    /// This agent's gossip port, which is also the default for join addresses.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -123,7 +106,7 @@ impl GossipHandle {
         self.limits.refused.load(Ordering::Relaxed)
     }
 
-    /// Who is in the pool. Published when a member comes, changes, fails, leaves or is forgotten.
+    /// The current members. Updated when one joins, changes, fails, leaves or is reaped.
     pub fn roster(&self) -> Arc<Roster> {
         self.roster.get()
     }
@@ -138,12 +121,12 @@ impl GossipHandle {
         self.heard.get()
     }
 
-    /// What was heard once it has another version than `seen`; never resolves when the loop is gone.
+    /// Waits until the events have a version other than `seen`. Never resolves after the gossip task has stopped.
     pub async fn events_changed(&self, seen: u64) -> Arc<ReceivedEvents> {
         self.heard.wait_for(|heard| heard.version != seen).await
     }
 
-    /// Looks at the machine: members as of now, figures, counters, coordinates, keys. `look` must be quick.
+    /// Runs `look` on the gossip state machine. It must return quickly.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
@@ -160,8 +143,7 @@ impl GossipHandle {
         .await
     }
 
-    /// Joins the pool of whoever is at these hosts (names or addresses, with or without a port). Returns how many
-    /// answered, at least one.
+    /// Joins through these hosts (names or addresses, with or without a port). Returns how many responded, at least 1.
     ///
     /// # Errors
     /// Nobody did; the reasons, in Consul's words.
@@ -178,7 +160,7 @@ impl GossipHandle {
         if contacted > 0 { Ok(contacted) } else { Err(JoinError { reasons }) }
     }
 
-    /// Leaves on purpose. Returns when the pool was told, or its time for that is over.
+    /// Leaves gracefully. Returns when the leave has been broadcast or has timed out.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
@@ -186,7 +168,7 @@ impl GossipHandle {
         self.ask(|reply| Request::Leave { reply }).await
     }
 
-    /// Makes a failed member count as left, and with `prune` forgets it at once. Says whether there is such a member.
+    /// Marks a failed member as left, and with `prune` reaps it immediately. Returns whether the member exists.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
@@ -194,7 +176,7 @@ impl GossipHandle {
         self.ask(|reply| Request::ForceLeave { name: name.to_owned(), prune, reply }).await
     }
 
-    /// Says something else about ourselves from now on.
+    /// Replaces this member's tags.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
@@ -202,7 +184,7 @@ impl GossipHandle {
         self.requests.send(Request::SetTags { tags }).await.map_err(|_| GossipError::Stopped)
     }
 
-    /// Fires a user event, which must be within the limit ([`Fired::within`]). We hear it too.
+    /// Fires a user event, which must be within the size limit ([`Fired::within`]). This agent receives it too.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].

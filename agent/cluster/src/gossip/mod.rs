@@ -4,7 +4,7 @@
 //!  UDP 8301 ──────────────┐            ┌─> roster: who is in the pool, published when it changes
 //!  TCP 8301 ─ streams.rs ─┤  task.rs   ├─> heard: user events that concern this agent
 //!  GossipHandle ──────────┤ (Gossip)   ├─> files.rs: keys, and peers for the next start
-//!  time ──────────────────┘            └─> the log (notes.rs)
+//!  time ──────────────────┘            └─> the log (log.rs)
 //! ```
 //!
 //! All protocol rules are in [`agent_core::gossip`]. Network input is bounded in count, size and time.
@@ -13,7 +13,7 @@ mod addresses;
 mod files;
 mod handle;
 mod heard;
-mod notes;
+mod log;
 mod published;
 mod rejoin;
 pub mod retry_join;
@@ -24,9 +24,9 @@ mod task;
 #[cfg(test)]
 mod tests;
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::{fmt, io};
 
 use agent_core::gossip::{Gossip, KeyRing};
 use agent_core::local::LocalView;
@@ -51,7 +51,7 @@ const REQUESTS: usize = 64;
 /// How often a port that is free for streams may turn out to be taken for datagrams, when the system chooses it.
 const PORT_TRIES: usize = 16;
 
-/// Sockets of a pool that does not run yet, so that what can't work fails before anything is started.
+/// The bound sockets of a pool. Binding first reports port conflicts before anything starts.
 pub struct Bound {
     listener: Box<dyn Listener>,
     socket: Box<dyn Datagrams>,
@@ -59,10 +59,11 @@ pub struct Bound {
     pub address: SocketAddr,
 }
 
-/// Why a pool was not joined at all.
-#[derive(Debug)]
+/// Why gossip could not start.
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// An address can't be listened on.
+    #[error("could not listen for gossip on {address}: {}", bind_failure(error))]
     Bind {
         /// Which.
         address: SocketAddr,
@@ -70,24 +71,18 @@ pub enum StartError {
         error: io::Error,
     },
     /// A file can't be used. The text names it and the cure.
+    #[error("{0}")]
     File(String),
 }
 
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StartError::Bind { address, error } if error.kind() == io::ErrorKind::AddrInUse => write!(
-                f,
-                "could not listen for gossip on {address}: bind: address already in use: stop the process that \
-                 uses the port or set ports.serf_lan"
-            ),
-            StartError::Bind { address, error } => write!(f, "could not listen for gossip on {address}: {error}"),
-            StartError::File(reason) => f.write_str(reason),
+fn bind_failure(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            "bind: address already in use: stop the process that uses the port or set ports.serf_lan".to_owned()
         }
+        _ => error.to_string(),
     }
 }
-
-impl std::error::Error for StartError {}
 
 /// Listens for streams and datagrams on one address. Port zero lets the system choose one that is free for both.
 ///
@@ -110,7 +105,7 @@ pub async fn bind(env: &Env, address: SocketAddr) -> Result<Bound, StartError> {
     }
 }
 
-/// What the loop works with.
+/// The dependencies of the gossip task.
 pub struct Deps {
     /// The outside world.
     pub env: Env,

@@ -15,9 +15,9 @@ use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
 /// stay alone for half a minute.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Tries to join until somebody answers, and again whenever the pool has nobody left whom this agent needs. Ends only when
-/// there is nobody to look for. Where attempts are counted, each takes its full interval, and only those before the first
-/// success count.
+/// Retries joining until a member responds, and again after losing all needed members. Returns if there are no
+/// addresses. With an attempt limit, each attempt takes its full interval, and only those before the first success
+/// count.
 ///
 /// # Errors
 /// Consul's words for having tried as often as allowed.

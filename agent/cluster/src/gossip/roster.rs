@@ -92,7 +92,7 @@ fn level_tag(member: &Member, tag: &str) -> Level {
     member.profile.tags.get(tag).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Where new agents may come in: the servers that are heard.
+/// The addresses of the live servers, for invitations.
 pub fn entrances(roster: &Roster, datacenter: &str) -> Vec<ServerEndpoint> {
     let heard = roster.members.iter().filter(|member| member.status == Status::Alive);
     let of_ours = heard.filter(|member| member.profile.tags.get("dc") == Some(datacenter));
@@ -103,7 +103,7 @@ pub fn entrances(roster: &Roster, datacenter: &str) -> Vec<ServerEndpoint> {
     of_ours.filter_map(entrance).take(SERVERS_MAX).collect()
 }
 
-/// The servers of `datacenter` that are heard and answer other data centres: the name of each, and where.
+/// The names and WAN addresses of the live servers of `datacenter` that accept WAN connections.
 pub fn federated_servers(roster: &Roster, datacenter: &str) -> Vec<(String, SocketAddr)> {
     let heard = roster.members.iter().filter(|member| member.status == Status::Alive);
     let of_ours = heard.filter(|member| member.profile.tags.get("dc") == Some(datacenter));

@@ -25,7 +25,7 @@ pub struct RetryJoin {
     pub attempts_max: u32,
 }
 
-/// Who a member says it is.
+/// The identity that a member advertises.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberIdentity {
     /// The node name.
@@ -51,8 +51,7 @@ pub struct MemberIdentity {
 }
 
 impl MemberIdentity {
-    /// What it says about itself: the tags of Consul's agents. The protocol versions are those Consul's clients expect
-    /// to see.
+    /// The member's tags, as Consul's agents set them, with the protocol versions that Consul's clients expect.
     pub fn tags(&self) -> BTreeMap<String, String> {
         let mut tags = BTreeMap::new();
         let mut set = |name: &str, value: String| tags.insert(name.to_owned(), value);
@@ -126,7 +125,7 @@ pub struct PoolSettings {
 }
 
 impl PoolSettings {
-    /// A member that listens at `address`, tells nobody and keeps nothing, with Consul's times.
+    /// Settings with Consul's LAN timing, no join addresses and no data directory.
     pub fn lan(identity: MemberIdentity, address: SocketAddr) -> PoolSettings {
         PoolSettings {
             identity,

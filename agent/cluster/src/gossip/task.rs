@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::files::{Files, Peers};
 use super::handle::{Joined, Request, Roster};
 use super::heard::{Interest, ReceivedEvents};
-use super::notes;
+use super::log;
 use super::published::Published as Shown;
 use super::streams::{self, Arrival, Limits};
 
@@ -192,11 +192,11 @@ impl Task {
                     self.waiting.streams.remove(&request);
                 }
                 Output::Event(event) => {
-                    notes::event(&event);
+                    log::event(&event);
                     roster_changed |= is_about_members(&event);
                     self.happened(event).await;
                 }
-                Output::Note(note) => notes::note(&note),
+                Output::Note(note) => log::note(&note),
             }
         }
         if roster_changed {

@@ -4,7 +4,6 @@
 //! older server cannot join in between. A request is a gossip tag, which older leaders ignore and later leaders also
 //! see. Nothing is written until a level is requested.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -27,27 +26,18 @@ pub struct Levels {
 }
 
 /// Some agents are older than the level that is asked for, as far as known. Nothing was written.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "every agent must run lictor {} first; these agents are older or have not reported a version: {}",
+    release(*level),
+    agents.join(", ")
+)]
 pub struct OutdatedAgents {
     /// The level that is asked for.
     pub level: Level,
     /// The names of the agents.
     pub agents: Vec<String>,
 }
-
-impl fmt::Display for OutdatedAgents {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let OutdatedAgents { level, agents } = self;
-        let (release, agents) = (release(*level), agents.join(", "));
-        write!(
-            f,
-            "every agent must run lictor {release} first; these agents are older or have not reported a \
-         version: {agents}"
-        )
-    }
-}
-
-impl std::error::Error for OutdatedAgents {}
 
 impl Levels {
     /// The level in the state that `store` publishes.
@@ -56,17 +46,17 @@ impl Levels {
         Levels { store, wanted, wished: Notify::new(), view, looked: Notify::new() }
     }
 
-    /// The level of the data centre as far as this server has heard; it never goes back.
+    /// The feature level as applied on this server. It never decreases.
     pub fn now(&self) -> Level {
         self.store.read(State::level)
     }
 
-    /// Whether all agents understand what `level` brought. Waits for nothing, and costs less than a microsecond.
+    /// Whether the datacenter has reached `level`. Does not wait, and takes less than 1 µs.
     pub fn reached(&self, level: Level) -> bool {
         self.now() >= level
     }
 
-    /// Has the data centre go to `level` as soon as all agents understand it.
+    /// Requests `level`. The leader raises it once all agents support it.
     pub fn want(&self, level: Level) {
         if self.wanted.fetch_max(level, Ordering::Relaxed) < level {
             // What was seen for the sake of an earlier wish may be long ago.
@@ -75,7 +65,7 @@ impl Levels {
         }
     }
 
-    /// Wants `level` and waits until it is reached, however long older agents are there.
+    /// Requests `level` and waits until it is reached, even if older agents delay that indefinitely.
     pub async fn until(&self, level: Level) {
         self.want(level);
         loop {
@@ -87,7 +77,7 @@ impl Levels {
         }
     }
 
-    /// Wants `level` and waits until it is reached, or until somebody is known to be in the way.
+    /// Requests `level` and waits until it is reached, or until an older agent is known to block it.
     ///
     /// # Errors
     /// [`OutdatedAgents`].

@@ -38,7 +38,7 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// How long a new leader keeps nodes of agents it has not heard of: the others need time to find it.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
-/// What the loop works with.
+/// The dependencies of the leader loop.
 pub struct Deps {
     /// The outside world.
     pub env: Env,

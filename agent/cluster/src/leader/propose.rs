@@ -20,8 +20,7 @@ use crate::leader::levels::Levels;
 /// How long the first command of a level waits for the leader to raise that of the data centre: the wish travels by gossip.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// [`Consensus::write`] of a command that all agents understand, with what it cost in `metrics`. While some are older, the
-/// command is refused.
+/// [`Consensus::write`] with metrics. A command that some agent is too old to read is rejected.
 ///
 /// # Errors
 /// [`WriteError`].
@@ -42,7 +41,7 @@ pub async fn propose(
     write(consensus, metrics, command).await
 }
 
-/// Writes down the level of the data centre, which is due: the one command whose own level may not be reached yet.
+/// Raises the feature level. This is the only command that may need a level not yet reached.
 ///
 /// # Errors
 /// [`WriteError`].
@@ -89,8 +88,7 @@ fn timer(command: &Command) -> Option<Timer> {
     }
 }
 
-/// What makes the id and the wall time of each proposal. The time goes on steadily while a lock-delay is in force, also when
-/// the clock is set meanwhile.
+/// Generates the ID and wall time of each proposal. While a lock delay is active, the time ignores clock steps.
 pub fn stamp(env: Env, store: Arc<Store>) -> Stamp {
     let time = Mutex::new(ProposalTime::default());
     Arc::new(move || {

@@ -29,7 +29,7 @@ pub use health::ServerHealth;
 /// How often the leader looks at the other servers, and how often a change that failed is tried again.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// What the loop works with.
+/// The dependencies of the autopilot loop.
 pub struct Deps {
     /// The outside world.
     pub env: Env,

@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 
 use crate::gossip::{GossipHandle, Roster, roster};
 
-/// The addresses of a data centre's servers. Empty until it is opened.
+/// The addresses of the datacenter's servers. Empty until it is opened.
 #[derive(Default)]
 pub struct AddressBook {
     source: OnceLock<Source>,
@@ -42,13 +42,13 @@ impl Page {
 }
 
 impl AddressBook {
-    /// Says what `gossip` hears from now on.
+    /// Starts to use the gossip roster.
     pub fn open(&self, gossip: GossipHandle, datacenter: String) {
         // It is opened once, when the agent starts.
         let _ = self.source.set(Source { gossip, datacenter });
     }
 
-    /// Where the server with this node id is; `None` when it is not heard.
+    /// The address of the server with this node ID, if it is alive in gossip.
     pub fn address_of(&self, node_id: &str) -> Option<SocketAddr> {
         let Source { gossip, datacenter } = self.source.get()?;
         let roster = gossip.roster();

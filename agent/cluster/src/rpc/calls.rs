@@ -21,7 +21,7 @@ use super::wire::{BODY_BYTES_MAX, Frame, Kind, Partial};
 /// The bytes that wait for a peer that takes nothing, before it is asked no more.
 const QUEUE_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
 
-/// An answer, as it came.
+/// An undecoded RPC response.
 #[derive(Debug)]
 pub struct Answer {
     message: Bytes,
@@ -30,7 +30,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// All of it but for the pieces.
+    /// The message, without any streamed chunks.
     pub fn message(&self) -> &Bytes {
         &self.message
     }
@@ -44,7 +44,7 @@ impl Answer {
         Ok((head, self.message.slice_ref(payload)))
     }
 
-    /// The payload of an answer that is nothing but that.
+    /// The payload of a plain success response.
     ///
     /// # Errors
     /// [`CallError::Refused`], and [`CallError::Lost`] for another answer.
@@ -217,7 +217,7 @@ impl std::fmt::Debug for Asked {
     }
 }
 
-/// A payload that comes in pieces. Dropping it tells the peer that nobody takes them any more.
+/// A streamed payload. Dropping it cancels the stream.
 #[derive(Debug)]
 pub struct Pieces {
     receiver: mpsc::Receiver<Bytes>,

@@ -23,7 +23,7 @@ use super::pool::{CallError, Lane, Pool};
 const TAKEN_MAX: usize = 8;
 
 impl<'a> HttpHead<'a> {
-    /// The head of a request that came in at `agent`, or was passed on to it.
+    /// The head for forwarding a request from `agent`.
     pub fn of(request: &'a Request, agent: &'a str) -> Self {
         let mut uri = escape_path(&request.path);
         if let Some(query) = &request.raw_query {
@@ -53,7 +53,7 @@ impl<'a> HttpHead<'a> {
         RequestId::parse(self.uri.rsplit_once('#')?.1)
     }
 
-    /// The request it stands for.
+    /// Reconstructs the forwarded request.
     ///
     /// # Errors
     /// 400 when it makes no sense.
@@ -86,7 +86,7 @@ fn header_name(name: &str) -> Option<HeaderName> {
 }
 
 impl Pool {
-    /// Has a server answer an HTTP request. The response's body may still be coming.
+    /// Forwards an HTTP request to a server. The response body may be streamed.
     ///
     /// # Errors
     /// [`CallError`]; after `NotSent` and `Refused` another server may be asked, whatever the method.
@@ -113,7 +113,7 @@ impl Pool {
         Ok(Response { status, headers, body })
     }
 
-    /// Has a server answer a DNS question, by a token if there is one.
+    /// Forwards a DNS question to a server, with a token unless it is empty.
     ///
     /// # Errors
     /// [`CallError`]; after any of them another server may be asked.

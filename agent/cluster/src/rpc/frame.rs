@@ -4,7 +4,6 @@
 //! other protocol versions.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ pub const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The largest payload that is held in memory, in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 
-/// What a request is. Variants are only appended.
+/// The type and parameters of a request. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Head<'a> {
     /// The first request of every connection.
@@ -43,7 +42,7 @@ pub enum Head<'a> {
     CatalogAs(&'a str, CatalogHead),
 }
 
-/// Who opens a connection.
+/// The identity of the agent that opens a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The data centre, which must be ours.
@@ -70,7 +69,7 @@ pub struct HttpHead<'a> {
     pub peer: Option<SocketAddr>,
 }
 
-/// A proxy of the service mesh that somebody wants a connection to.
+/// The mesh proxy that a tunnel connects to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyAddress<'a> {
     /// The service that it stands for.
@@ -87,14 +86,14 @@ pub struct ProxyAddress<'a> {
 }
 
 impl ProxyAddress<'_> {
-    /// The same, for longer than what it was read from.
+    /// Copies the borrowed fields.
     pub fn into_owned(self) -> ProxyAddress<'static> {
         let owned = |text: Cow<'_, str>| Cow::Owned(text.into_owned());
         ProxyAddress { service: owned(self.service), host: owned(self.host), port: self.port, token: owned(self.token) }
     }
 }
 
-/// What an agent wants of the catalog for its own services. Variants are only appended.
+/// An anti-entropy request for an agent's own records. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogHead {
     /// Write the command in the payload, a registration or its end. The answer is a `Result<Reply, WriteError>`.
@@ -119,7 +118,7 @@ pub struct DnsHead {
     pub resolved: Option<Resolved>,
 }
 
-/// What a client's recursors said about names that an answer points to.
+/// The responses of a client agent's recursors for external names in an answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resolved {
     /// Repeats the order of instances.
@@ -128,7 +127,7 @@ pub struct Resolved {
     pub replies: Vec<(String, Vec<u8>)>,
 }
 
-/// What a server says to a DNS question.
+/// The type of a server's response to a DNS question.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DnsReply {
     /// The payload is the answer; without one the question deserves none.
@@ -145,7 +144,7 @@ pub enum DnsReply {
     },
 }
 
-/// What an answer is. Variants are only appended.
+/// The type and parameters of a response. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplyHead<'a> {
     /// Done; the payload is the answer.
@@ -173,7 +172,7 @@ pub struct DnsQuestion {
     pub packet: Bytes,
 }
 
-/// What a server says to a [`DnsQuestion`].
+/// A server's response to a [`DnsQuestion`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsAnswer {
     /// What the packet is.
@@ -182,45 +181,31 @@ pub struct DnsAnswer {
     pub packet: Bytes,
 }
 
-/// Why something could not be read.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why a frame or message could not be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// It is of a version that this build does not speak.
+    #[error("unknown version {0} of lictor's RPC protocol, this agent speaks {PROTOCOL_VERSION}: upgrade it")]
     Version(u8),
     /// It is something else altogether.
+    #[error("the peer does not speak lictor's RPC protocol")]
     Foreign,
     /// A TLS handshake reached a server without a certificate.
+    #[error("the peer uses TLS, but this server has no certificate yet")]
     UnexpectedTls,
     /// It is larger than allowed.
+    #[error("RPC message is larger than {0} bytes")]
     TooLarge(usize),
     /// It makes no sense.
+    #[error("RPC message cannot be decoded: {0}")]
     Damaged(String),
     /// The connection broke.
+    #[error("RPC connection broke: {0}")]
     Broken(String),
     /// Nothing came for so long that nobody can be there.
+    #[error("the peer stopped responding")]
     Silent,
 }
-
-impl fmt::Display for FrameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FrameError::Version(version) => {
-                write!(
-                    f,
-                    "unknown version {version} of lictor's RPC protocol, this agent speaks {PROTOCOL_VERSION}: upgrade it"
-                )
-            }
-            FrameError::Foreign => f.write_str("the peer does not speak lictor's RPC protocol"),
-            FrameError::UnexpectedTls => f.write_str("the peer uses TLS, but this server has no certificate yet"),
-            FrameError::TooLarge(max) => write!(f, "RPC message is larger than {max} bytes"),
-            FrameError::Damaged(why) => write!(f, "RPC message cannot be decoded: {why}"),
-            FrameError::Silent => f.write_str("the peer stopped responding"),
-            FrameError::Broken(why) => write!(f, "RPC connection broke: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for FrameError {}
 
 /// The head of a message, and the payload behind it.
 ///

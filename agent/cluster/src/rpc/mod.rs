@@ -38,7 +38,7 @@ pub use transport::RpcTransport;
 
 use agent_tls::AgentTls;
 
-/// Who we are, as we tell others.
+/// The identity that this agent presents on RPC connections.
 #[derive(Clone)]
 pub struct PeerIdentity {
     /// The data centre.

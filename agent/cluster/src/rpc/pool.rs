@@ -58,30 +58,21 @@ impl Lane {
     }
 }
 
-/// Why there is no answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why an RPC failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// There is no connection, and nothing was sent.
+    #[error("could not reach the server: {0}")]
     NotSent(String),
     /// The peer did not act upon it, and says why.
+    #[error("the server refused: {0}")]
     Refused(String),
     /// The peer may have acted upon it.
+    #[error("the server did not answer: {0}")]
     Lost(String),
 }
 
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CallError::NotSent(why) => write!(f, "could not reach the server: {why}"),
-            CallError::Refused(why) => write!(f, "the server refused: {why}"),
-            CallError::Lost(why) => write!(f, "the server did not answer: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for CallError {}
-
-/// Asks for a certificate on a connection of its own, before anything else is said on it.
+/// Requests a certificate, as the first request of a dedicated connection.
 ///
 /// # Errors
 /// [`CallError`].
@@ -180,12 +171,12 @@ impl Pool {
         Pool { env, identity, peers: Arc::default(), metrics: None }
     }
 
-    /// The same pool, which counts what fails.
+    /// Counts this pool's failures in `metrics`.
     pub fn counting(self, metrics: Arc<Metrics>) -> Self {
         Pool { metrics: Some(metrics), ..self }
     }
 
-    /// Sends a request and waits for its answer. Dropping the future tells the peer that nobody waits any more.
+    /// Sends a request and waits for the response. Dropping the future cancels the request.
     ///
     /// # Errors
     /// [`CallError`].
@@ -225,7 +216,7 @@ impl Pool {
         &self.identity.tls
     }
 
-    /// Forgets the connections to a peer: it has left, or its address belongs to another one now.
+    /// Drops the connections to a peer that has left or whose address was reassigned.
     pub fn forget(&self, peer: SocketAddr) {
         let forgotten = self.peers.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
         drop(forgotten);

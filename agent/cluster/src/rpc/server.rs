@@ -50,7 +50,7 @@ const LOGGED_MAX: usize = 1024;
 /// The longest reason that is logged, and remembered, in bytes: names in it are as long as whoever sends them likes.
 const LOGGED_BYTES_MAX: usize = 256;
 
-/// What answers requests.
+/// The handlers of a server's RPCs.
 pub trait Serve: Send + Sync + 'static {
     /// Told of every request that was handed on, and of everything refused, for metrics.
     fn counted(&self, _: Counter) {}
@@ -155,7 +155,7 @@ pub trait Serve: Send + Sync + 'static {
     fn dns(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Result<DnsAnswer, String>;
 }
 
-/// What happened so far, for metrics.
+/// RPC counters for metrics.
 #[derive(Debug, Default)]
 pub struct Counts {
     /// Requests that were handed on.

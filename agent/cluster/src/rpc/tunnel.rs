@@ -33,7 +33,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 /// How many bytes are on their way each way.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// Where a proxy is.
+/// The remote datacenter or peer of a tunnel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Place {
     /// In this data centre.
@@ -72,7 +72,7 @@ async fn read(stream: &mut (dyn Stream + '_)) -> io::Result<Vec<u8>> {
 }
 
 impl Pool {
-    /// Has a server open a connection to a proxy that is not in this data centre.
+    /// Opens a tunnel through a server to a proxy outside this datacenter.
     ///
     /// # Errors
     /// [`CallError`].

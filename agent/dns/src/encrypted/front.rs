@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::places::Places;
+use super::slots::Places;
 use crate::stream::IDLE;
 use crate::tcp::ACCEPT_RETRY;
 

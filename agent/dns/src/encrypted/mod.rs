@@ -3,7 +3,7 @@
 //! ```text
 //! front.rs  accepts TCP, bounded ── over loopback ──▶ hickory-server: TLS, HTTPS ── handler.rs ──┐
 //! quic.rs   accepts QUIC, bounded ───────────────────────────────────────────────────────────────┴──▶ stream::Answers
-//! places.rs the bound: the oldest connection makes room for the next
+//! slots.rs the bound: the oldest connection makes room for the next
 //! ```
 //!
 //! hickory-server does not limit connections, so a bounded proxy sits in front of it. Its QUIC listener performs
@@ -11,8 +11,8 @@
 
 mod front;
 mod handler;
-mod places;
 mod quic;
+mod slots;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -48,7 +48,7 @@ impl EncryptedAddresses {
     }
 }
 
-/// What encrypted DNS is made of.
+/// The configuration of encrypted DNS.
 #[derive(Clone, Debug, Default)]
 pub struct EncryptedDns {
     /// Where to listen.

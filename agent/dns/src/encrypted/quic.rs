@@ -10,7 +10,7 @@ use quinn::{Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, TokioRun
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::places::{CONNECTIONS_MAX, Places};
+use super::slots::{CONNECTIONS_MAX, Places};
 use crate::stream::{Answers, IDLE, read, write};
 
 /// Questions of one connection that are answered at a time.

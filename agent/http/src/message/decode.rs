@@ -40,7 +40,7 @@ pub fn first_value(body: &[u8]) -> Result<Value, String> {
     })
 }
 
-/// A member of an object, whose name is matched as Go does: its case says nothing.
+/// A field of an object, matched case-insensitively as in Go.
 pub fn member_of<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     let exact = object.get(name).filter(|value| !value.is_null());
     let folded =
@@ -48,7 +48,7 @@ pub fn member_of<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     exact.or_else(folded).filter(|value| !value.is_null())
 }
 
-/// A member that is a text; empty when it is missing.
+/// A string field; empty if it is missing.
 pub fn text_of<'a>(object: &'a Value, name: &str) -> &'a str {
     member_of(object, name).and_then(Value::as_str).unwrap_or_default()
 }

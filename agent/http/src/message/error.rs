@@ -2,15 +2,14 @@
 //!
 //! Consul returns errors as plain text, mostly with status 500. Clients match on both.
 
-use std::fmt;
-
 use hyper::StatusCode;
 
 use super::Response;
 use super::authorize::{DENIED, UnknownToken};
 
 /// An error with its status. `Display` is the text that the client gets.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub struct ApiError {
     status: StatusCode,
     text: String,
@@ -22,17 +21,17 @@ impl ApiError {
         ApiError { status, text: text.into() }
     }
 
-    /// 400: the request makes no sense.
+    /// 400: the request is invalid.
     pub fn bad_request(text: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
-    /// 403: the token may not do that.
+    /// 403: permission denied.
     pub fn denied() -> Self {
         Self::new(StatusCode::FORBIDDEN, DENIED)
     }
 
-    /// 404: there is no such thing.
+    /// 404: not found.
     pub fn not_found(text: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, text)
     }
@@ -56,12 +55,12 @@ impl ApiError {
         self.status
     }
 
-    /// The response that says it.
+    /// The error as a response.
     pub fn response(&self) -> Response {
         Response::text(self.status, self.text.clone())
     }
 
-    /// The same as the last on its connection: nobody reads what else comes on it, the rest of the request included.
+    /// The error as a response that closes the connection, without reading the rest of the request.
     pub fn last_response(&self) -> Response {
         let mut response = self.response();
         response.set_header("connection", "close");
@@ -74,11 +73,3 @@ impl From<UnknownToken> for ApiError {
         ApiError::new(StatusCode::FORBIDDEN, unknown.to_string())
     }
 }
-
-impl fmt::Display for ApiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl std::error::Error for ApiError {}

@@ -129,7 +129,7 @@ impl Request {
         if self.authorizer.is_unknown() { Err(self.refusal()) } else { Ok(self.authorizer.resolved()) }
     }
 
-    /// What is said where the token may not do something.
+    /// The error for a failed permission check.
     pub fn refusal(&self) -> ApiError {
         if self.authorizer.is_unknown() { UnknownToken.into() } else { ApiError::denied() }
     }

@@ -1,6 +1,5 @@
 //! Opens the Raft directory: creates, migrates or repairs it, or says why the server cannot start.
 
-use std::fmt;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -42,14 +41,21 @@ pub enum OnDamage {
 }
 
 /// Why the Raft file could not be opened.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process has it open.
+    #[error(
+        "data dir is in use by another agent: {file} is locked; stop that agent or give this one its own -data-dir"
+    )]
     InUse {
         /// The file.
         file: PathBuf,
     },
     /// A newer agent wrote it.
+    #[error(
+        "{file} has format version {found}, and this agent reads versions up to {FORMAT_VERSION}: run the newer \
+         agent that wrote it, or start with an empty -data-dir and restore a snapshot"
+    )]
     Newer {
         /// The file.
         file: PathBuf,
@@ -57,6 +63,7 @@ pub enum OpenError {
         found: u8,
     },
     /// The operating system refused: permission, no space, a bad path.
+    #[error("could not open {file}: {source}")]
     Io {
         /// The file or directory.
         file: PathBuf,
@@ -64,6 +71,10 @@ pub enum OpenError {
         source: io::Error,
     },
     /// It is not what an agent wrote.
+    #[error(
+        "{file} is damaged: {why}. Run `lictor operator raft verify -data-dir=DIR` to see what -salvage can keep, \
+         or start with an empty -data-dir and rejoin the cluster or restore a snapshot"
+    )]
     Damaged {
         /// The file.
         file: PathBuf,
@@ -71,36 +82,9 @@ pub enum OpenError {
         why: String,
     },
     /// The thread that writes the log could not be started.
+    #[error("could not start the thread of the raft log: {0}")]
     Thread(io::Error),
 }
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            OpenError::InUse { file } => write!(
-                f,
-                "data dir is in use by another agent: {} is locked; stop that agent or give this one its own -data-dir",
-                file.display()
-            ),
-            OpenError::Newer { file, found } => write!(
-                f,
-                "{} has format version {found}, and this agent reads versions up to {FORMAT_VERSION}: run the newer \
-                 agent that wrote it, or start with an empty -data-dir and restore a snapshot",
-                file.display()
-            ),
-            OpenError::Io { file, source } => write!(f, "could not open {}: {source}", file.display()),
-            OpenError::Damaged { file, why } => write!(
-                f,
-                "{} is damaged: {why}. Run `lictor operator raft verify -data-dir=DIR` to see what -salvage can keep, \
-                 or start with an empty -data-dir and rejoin the cluster or restore a snapshot",
-                file.display()
-            ),
-            OpenError::Thread(source) => write!(f, "could not start the thread of the raft log: {source}"),
-        }
-    }
-}
-
-impl std::error::Error for OpenError {}
 
 impl OpenError {
     pub(super) fn of(file: PathBuf, source: io::Error) -> OpenError {

@@ -30,7 +30,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest datagram that no network on the way cuts up, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 1400;
 
-/// What a collector understands.
+/// The protocol of a collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Datagrams of lines; labels are parts of the name.

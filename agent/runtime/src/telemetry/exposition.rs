@@ -17,7 +17,7 @@ const INTERVAL_S: f64 = 10.0;
 /// Labels of a series, in order.
 pub type Labels = Vec<(Cow<'static, str>, String)>;
 
-/// A value of the moment.
+/// The current value of a gauge.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Gauge {
     /// Its name without prefix and host.

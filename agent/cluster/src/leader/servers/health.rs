@@ -12,7 +12,7 @@ use agent_core::state::State;
 use agent_core::state::tables::AutopilotConfig;
 use agent_raft::{Consensus, Server};
 
-/// The settings, and how each server did when the leader last looked. One per agent.
+/// The autopilot settings and the leader's last health assessment of each server.
 #[derive(Debug)]
 pub struct ServerHealth {
     /// In force until a leader has written the replicated record, and what it then writes.
@@ -24,29 +24,29 @@ pub struct ServerHealth {
 }
 
 impl ServerHealth {
-    /// Of a server that has not looked at the others yet.
+    /// Starts with no health history.
     pub fn new(initial: AutopilotConfig, heartbeat: Duration) -> Self {
         ServerHealth { initial, heartbeat, health: Mutex::default() }
     }
 
-    /// What this agent's configuration says.
+    /// The settings from this agent's configuration.
     pub fn initial(&self) -> &AutopilotConfig {
         &self.initial
     }
 
-    /// What is in force in `state`.
+    /// The effective configuration: the replicated one, or else the initial one.
     pub fn config<'a>(&'a self, state: &'a State) -> &'a AutopilotConfig {
         state.autopilot.as_deref().unwrap_or(&self.initial)
     }
 
-    /// The same for the rules.
+    /// The effective settings for the autopilot rules.
     pub fn settings(&self, state: &State) -> Settings {
         let settings = Settings::from(self.config(state));
         // A server says nothing between two heartbeats: below two of them the best would count as silent.
         Settings { last_contact_max: settings.last_contact_max.max(2 * self.heartbeat), ..settings }
     }
 
-    /// Writes down what the loop remembers.
+    /// Publishes autopilot's health assessment.
     pub fn note(&self, health: &BTreeMap<String, Health>) {
         let mut noted = self.health.lock().unwrap_or_else(PoisonError::into_inner);
         if *noted != *health {
@@ -54,7 +54,7 @@ impl ServerHealth {
         }
     }
 
-    /// How the servers are doing. Only the leader knows.
+    /// The health report. It is meaningful only on the leader.
     pub fn report(&self, now: Instant, state: &State, consensus: &Consensus, own_id: &str, known: &[Known]) -> Report {
         let peers = peers(consensus);
         let view = View { own_id, known, peers: &peers };

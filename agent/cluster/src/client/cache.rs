@@ -13,7 +13,7 @@ use hyper::header::{AGE, HeaderMap, HeaderValue};
 
 use crate::rpc::frame::DnsAnswer;
 
-/// An answer that was given by a server.
+/// A cached HTTP response.
 #[derive(Clone, Debug)]
 pub struct Seen {
     status: StatusCode,
@@ -21,20 +21,20 @@ pub struct Seen {
     body: Bytes,
 }
 
-/// Answers by question, within a number of bytes.
+/// The latest response to each query, bounded in bytes.
 pub struct SharedStaleCache<T> {
     env: Env,
     kept: Mutex<StaleCache<T>>,
 }
 
-/// Those to HTTP requests.
+/// Cached HTTP responses.
 pub type StaleResponses = SharedStaleCache<Seen>;
 
-/// Those to DNS questions.
+/// Cached DNS answers.
 pub type StaleDnsAnswers = SharedStaleCache<DnsAnswer>;
 
 impl<T: Clone> SharedStaleCache<T> {
-    /// None yet.
+    /// Creates an empty cache.
     pub fn new(env: Env, bytes_max: usize) -> SharedStaleCache<T> {
         SharedStaleCache { env, kept: Mutex::new(StaleCache::new(bytes_max)) }
     }
@@ -44,14 +44,14 @@ impl<T: Clone> SharedStaleCache<T> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Forgets all.
+    /// Evicts all entries.
     pub fn clear(&self) {
         self.kept().clear();
     }
 }
 
 impl StaleResponses {
-    /// Keeps an answer, if it is one that may be given again.
+    /// Caches a response, if it is cacheable.
     pub fn remember(&self, question: &str, response: &Response) {
         if response.status == StatusCode::FORBIDDEN {
             return self.kept().forget(question.as_bytes());
@@ -70,7 +70,7 @@ impl StaleResponses {
         self.kept().evict_by_suffix(suffix.as_bytes());
     }
 
-    /// The newest answer to a question and its age in milliseconds.
+    /// The cached response to a query, and its age in milliseconds.
     pub fn recall(&self, question: &str) -> Option<(Seen, u64)> {
         let (seen, since) = self.kept().find(question.as_bytes())?;
         let expires_ms = seen.headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
@@ -83,7 +83,7 @@ impl StaleResponses {
 }
 
 impl StaleDnsAnswers {
-    /// The answer to a question, or the last one to the same question where there is none now.
+    /// Caches and returns a fresh answer, or falls back to the cached one after an error.
     pub fn or_cached<E: fmt::Display>(
         &self,
         cache_key: &[u8],
@@ -111,7 +111,7 @@ impl Seen {
         self.headers.get(&names::INDEX)?.to_str().ok()?.parse().ok()
     }
 
-    /// The response, which says how old it is.
+    /// The response, with its age in the headers.
     pub fn response(self, age_ms: u64) -> Response {
         let Seen { status, headers, body } = self;
         let mut response = Response { status, headers, body: Content::Whole(body) };

@@ -38,14 +38,14 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(4);
 /// The bytes of what recursors said that go along with a question.
 const RESOLVED_BYTES_MAX: usize = 16 << 10;
 
-/// Whoever knows servers.
+/// Forwards DNS questions to servers.
 pub trait ServerResolver: Send + Sync {
     /// Has any server answer. `None` when none can be reached, as soon as that is known; the future is dropped when the
     /// answer would come too late.
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>>;
 }
 
-/// Whoever reaches other data centres.
+/// Resolves DNS questions in remote datacenters.
 pub trait RemoteResolver: Send + Sync {
     /// The servers of a data centre; `None` for one that was never heard of.
     fn servers(&self, datacenter: &str) -> Option<Arc<dyn ServerResolver>>;
