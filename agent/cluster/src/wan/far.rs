@@ -155,7 +155,7 @@ impl Wan {
     ) -> Result<Option<DnsAnswer>, CallError> {
         let query = (&question.head, self.settings.wan_addresses, &question.packet[..]);
         let body = postcard::to_allocvec(&query).map_err(lost)?.into();
-        let head = HttpHead { method: "GET", uri: "/v1/internal/dns".into(), token, ..HttpHead::default() };
+        let head = HttpHead { method: "GET", uri: "/v1/internal/dns".into(), token, ..HttpHead::default() }.traced();
         let response = http_by(path, &head, &body, true).await?;
         match response.status {
             StatusCode::OK => {
@@ -206,6 +206,7 @@ where
     let mut failure = Unanswered::Unreachable(format!("no route to {to}"));
     let until = limit.map(|limit| Instant::now() + limit);
     for (server, path) in paths(links, to).await.into_iter().take(SERVERS_MAX) {
+        tracing::debug!(%server, "forwarding to {to}");
         let answered = match until {
             None => ask(path).await,
             Some(until) => {

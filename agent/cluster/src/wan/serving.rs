@@ -8,6 +8,7 @@ use agent_core::wan::Input;
 use agent_http::message::Response;
 use agent_http::message::response::Content;
 use agent_runtime::env::{BoxFuture, Stream};
+use agent_runtime::telemetry::RequestId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -103,6 +104,17 @@ fn words(error: io::Error) -> String {
     error.to_string()
 }
 
+fn log_relay(next: &str, request: &Asks<'_>, payload: &[u8]) {
+    let id = match request {
+        Asks::Http(head) => head.request_id(),
+        Asks::Dns { .. } => RequestId::of_packet(payload),
+        _ => None,
+    };
+    if let Some(id) = id {
+        tracing::debug!(server = next, request_id = %id, "relaying a WAN request");
+    }
+}
+
 async fn begin(
     links: &Arc<Links>,
     uplink: &Uplink,
@@ -122,6 +134,7 @@ async fn begin(
         return write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words);
     }
     if let Some((next, rest)) = through.split_first() {
+        log_relay(next, &asks, &payload);
         let passed = match links.link(next).filter(|_| rest.len() < THROUGH_MAX) {
             Some(uplink) => uplink.open().await,
             None => Err(format!("no WAN connection from {} to {next}", links.me().name)),
