@@ -31,7 +31,7 @@ impl ReceivedEvents {
         ReceivedEvents { version: self.version + 1, events }
     }
 
-    /// Those of a name, all for an empty one, oldest first.
+    /// The events with this name, or all events if it is empty, oldest first.
     pub fn named(&self, name: &str) -> Vec<Arc<UserEvent>> {
         let wanted = |event: &&Arc<UserEvent>| name.is_empty() || event.fired.name == name;
         self.events.iter().filter(wanted).cloned().collect()
@@ -50,7 +50,7 @@ impl Interest {
         Interest { node: node.to_owned(), local }
     }
 
-    /// Whether an event concerns us. A filter that is no pattern concerns nobody.
+    /// Whether an event applies to this agent. An invalid filter matches no agent.
     pub fn concerns(&self, fired: &Fired) -> bool {
         let Fired { node_filter, service_filter, tag_filter, id: _, name: _, payload: _ } = fired;
         if !node_filter.is_empty() && !matches(node_filter, &self.node) {

@@ -1,6 +1,5 @@
 //! The permission checks that handlers apply to a request's token. The rules are in [`agent_core::acl`].
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,22 +10,18 @@ pub use agent_core::acl::{Access, Resource};
 pub const DENIED: &str = "Permission denied";
 
 /// There is no such token, or it has expired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+///
+/// The text is Consul's, because clients match on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("ACL not found")]
 pub struct UnknownToken;
 
-impl fmt::Display for UnknownToken {
-    /// In Consul's words, which clients know.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ACL not found")
-    }
-}
 
-impl std::error::Error for UnknownToken {}
 
-/// What a token may do; `None` for everything.
+/// The permissions of a token; `None` if unrestricted.
 pub type Rights = Option<Arc<Resolved>>;
 
-/// Decides for one request, by its token.
+/// Authorizes one request by its token.
 #[derive(Debug)]
 pub struct Authorizer {
     token: String,
@@ -49,12 +44,12 @@ impl agent_core::acl::Authorize for Authorizer {
 }
 
 impl Authorizer {
-    /// The authorizer of a token that may do everything; empty is the anonymous one.
+    /// An unrestricted authorizer. An empty token is the anonymous token.
     pub fn new(token: String) -> Self {
         Authorizer { token, limits: None }
     }
 
-    /// From now on the token may do no more than this.
+    /// Restricts the request to the resolved permissions.
     pub fn limit(&mut self, found: Result<Rights, UnknownToken>) {
         let limits = |resolved| Limits { resolved, refused: AtomicBool::new(false) };
         self.limits = match found {
@@ -64,19 +59,19 @@ impl Authorizer {
         };
     }
 
-    /// The token it decides for.
+    /// The secret of the token.
     pub fn token(&self) -> &str {
         &self.token
     }
 
-    /// Another one, where the request has none.
+    /// Sets a fallback token if the request has none.
     pub fn or_token(&mut self, token: impl FnOnce() -> String) {
         if self.token.is_empty() {
             self.token = token();
         }
     }
 
-    /// What the token may do; `None` for everything, or where there is no such token.
+    /// The permissions; `None` if unrestricted or if the token is unknown.
     pub fn resolved(&self) -> Option<&Arc<Resolved>> {
         self.limits.as_ref()?.resolved.as_ref()
     }
@@ -86,7 +81,7 @@ impl Authorizer {
         self.limits.as_ref().is_some_and(|limits| limits.resolved.is_none())
     }
 
-    /// Whether the token may do it.
+    /// Whether the token has this permission.
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
         let Some(Limits { resolved, refused }) = &self.limits else { return true };
         let allows = resolved.as_ref().is_some_and(|resolved| resolved.rights.allows(access, resource));
@@ -96,12 +91,12 @@ impl Authorizer {
         allows
     }
 
-    /// Whether something was refused.
+    /// Whether any permission check has failed.
     pub fn has_refused(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.refused.load(Ordering::Relaxed))
     }
 
-    /// Notes that something was refused when an answer was made that is used again.
+    /// Records that a reused response was filtered by ACLs.
     pub fn note_refused(&self) {
         if let Some(limits) = &self.limits {
             limits.refused.store(true, Ordering::Relaxed);
