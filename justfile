@@ -115,7 +115,7 @@ week COUNT="100" FIRST="0":
 
 # The real storage code under power cuts and damage, on one server and on three: COUNT seeds from FIRST on.
 disk-faults COUNT="2000" FIRST="0":
-    SEEDS={{COUNT}} SEED={{FIRST}} cargo test --workspace --lib --quiet disk::faults::seeded -- --nocapture
+    SEEDS={{COUNT}} SEED={{FIRST}} cargo test --workspace --lib --quiet -- --nocapture disk::faults::seeded persist::fault_tests
 
 # The simulated clusters of the test suite with every assertion of openraft, and without any: both must hold.
 sim-asserts:

@@ -131,7 +131,7 @@ impl Life {
         let Started::Runs(running) = &*self.seat() else { return None };
         let head = DnsHead { tcp: false, policy: policy::encode(&DnsConfig::default()), resolved: None };
         let reply = running.1.as_ref()?.answer("", &head, packet, false);
-        assert_eq!(reply.is_err(), running.0.server()?.store.is_behind(), "{:?}", reply.as_ref().err());
+        assert_eq!(reply.is_ok(), running.0.server()?.store.is_ready(), "{:?}", reply.as_ref().err());
         Some(reply.ok()?.packet.to_vec())
     }
 
