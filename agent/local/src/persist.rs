@@ -59,22 +59,31 @@ struct StoredTtl {
 
 /// A record whose file is named after its ID.
 trait Identified: DeserializeOwned {
+    /// A field that no other record type has. Fields have defaults, so parsing alone does not prove the type.
+    const DISTINCTIVE_FIELD: &str;
+
     fn id(&self) -> &str;
 }
 
 impl Identified for ServiceSpec {
+    const DISTINCTIVE_FIELD: &str = "service";
+
     fn id(&self) -> &str {
         &self.service.id
     }
 }
 
 impl Identified for CheckSpec {
+    const DISTINCTIVE_FIELD: &str = "kind";
+
     fn id(&self) -> &str {
         &self.id
     }
 }
 
 impl Identified for StoredTtl {
+    const DISTINCTIVE_FIELD: &str = "state";
+
     fn id(&self) -> &str {
         &self.id
     }
@@ -282,7 +291,11 @@ fn read_all<T: Identified>(folder: &Path) -> Vec<(PathBuf, T)> {
 
 /// Also rejects an intact record that the disk wrote to the wrong file.
 fn read_record<T: Identified>(path: &Path) -> io::Result<Stored<T>> {
-    let stored = read::<T>(path)?;
+    let Stored { version, record, crc32 } = read::<serde_json::Value>(path)?;
+    if crc32.is_some() && record.get(T::DISTINCTIVE_FIELD).is_none() {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file holds a record of another type"));
+    }
+    let stored = Stored { version, record: serde_json::from_value::<T>(record)?, crc32 };
     if stored.crc32.is_some() && !path.ends_with(file_name(stored.record.id())) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the file holds the record of another ID"));
     }

@@ -65,6 +65,16 @@ fn a_damaged_file_yields_its_correct_content_or_an_error() {
     println!("{outcomes:?}");
 }
 
+#[test]
+fn a_misplaced_ttl_state_is_not_loaded_as_its_check() {
+    let directory = tempfile::tempdir().unwrap();
+    let persist = Persist::new(directory.path());
+    populate(&persist);
+    fs::copy(persist.states().join(file_name("a")), persist.checks().join(file_name("a"))).unwrap();
+
+    assert_eq!(persist.load(0).checks.len(), 1);
+}
+
 fn check_mirrored(seed: u64, path: &Path, damaged: &BTreeSet<PathBuf>, finding: &Finding) -> &'static str {
     let copies = COPY_EXTENSIONS.map(|extension| damaged.contains(&path.with_added_extension(extension)));
     let context = format!("seed {seed}: {path:?}: {finding:?}");
