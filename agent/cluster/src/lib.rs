@@ -39,6 +39,11 @@ pub mod client;
 pub mod gossip;
 pub mod leader;
 pub mod load_shedding;
+pub mod mesh;
+pub mod peering;
 pub mod replication;
 pub mod rpc;
+mod server;
 pub mod wan;
+
+pub use server::{Server, ServerError};

@@ -14,7 +14,7 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde::{Deserialize, Serialize};
 
-pub use admission::{Admitted, DELETED};
+pub use admission::{AdmissionError, Admitted, DELETED};
 
 use crate::acl::rules::{Grant, Kind, Rule};
 use crate::acl::{Default as ByDefault, Resolved};
@@ -28,7 +28,10 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 /// The prefix of peering IDs in the `Authority` collection.
 pub const PEER_PREFIX: &str = "peer/";
 
-/// The entry that says what is exported.
+/// The error for anything that involves a peer while peering is disabled.
+pub const PEERING_DISABLED: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";
+
+/// The config entry that lists the exported services.
 const EXPORTS: (&str, &str) = ("exported-services", "default");
 
 /// The stored fields of a peering.

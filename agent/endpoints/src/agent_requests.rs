@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::ca;
 use agent_cluster::load_shedding::rate::Budget;
+use agent_cluster::peering;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
 use agent_cluster::rpc::tunnel::Place;
 use agent_cluster::rpc::{CatalogHead, DnsHead, HttpHead, Serve};
@@ -166,12 +167,16 @@ impl Serve for AgentRequests {
 
     fn peer(&self, who: PeerHandshake) -> BoxFuture<'static, Result<String, String>> {
         let api = Arc::clone(&self.api);
-        Box::pin(async move { crate::mesh::peering::admit(&api, &who).await })
+        Box::pin(async move {
+            peering::admit(api.server(), &who, api.limits.mesh.peering_disabled)
+                .await
+                .map_err(|error| error.to_string())
+        })
     }
 
     fn peer_updated(&self, name: String, about: About) -> BoxFuture<'static, Result<(), String>> {
         let api = Arc::clone(&self.api);
-        Box::pin(async move { crate::mesh::peering::learn(&api, &name, about).await })
+        Box::pin(async move { peering::learn(api.server(), &name, about).await.map_err(|error| error.to_string()) })
     }
 
     fn dns(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Result<DnsAnswer, String> {

@@ -5,19 +5,20 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use agent_api::template_state::TemplateStates;
+use agent_cluster::Server;
 use agent_cluster::acl::{AccessControl, Secret};
 use agent_cluster::client::Servers;
 use agent_cluster::gossip::GossipHandle;
 use agent_cluster::leader::levels::Levels;
-use agent_cluster::leader::propose::propose;
 use agent_cluster::leader::servers::ServerHealth;
 use agent_cluster::load_shedding::LoadShedding;
+use agent_cluster::mesh::{Leaves, MeshCa};
 use agent_cluster::replication::Replication;
 use agent_cluster::rpc::Pool;
 use agent_cluster::wan::Wan;
 use agent_core::doctor::ConfigSummary;
 use agent_core::state::tables::SessionId;
-use agent_core::state::{Applied, Command, Reply};
+use agent_core::state::{Applied, Command};
 use agent_core::store::Store;
 use agent_http::message::ApiError;
 use agent_local::plugin::Plugins;
@@ -116,7 +117,7 @@ pub struct AgentApi {
     /// The outcome of scheduled backups, if they are configured.
     pub backup: ArcSwapOption<BackupStatus>,
     /// The cached leaf certificates.
-    pub leaves: super::mesh::leaf::Leaves,
+    pub leaves: Leaves,
 }
 
 /// The handler context of a server.
@@ -202,16 +203,27 @@ impl Deref for ClientApi {
 }
 
 impl ServerApi {
+    /// The access to the replicated state that operations take.
+    pub fn server(&self) -> Server<'_> {
+        let ServerApi { agent: AgentApi { identity, env, metrics, .. }, store, consensus, levels, .. } = self;
+        Server { datacenter: &identity.datacenter, env, store, consensus, levels, metrics }
+    }
+
+    /// The mesh CA.
+    pub fn mesh_ca(&self) -> MeshCa<'_> {
+        MeshCa {
+            server: self.server(),
+            initial_config: self.mesh_authority.as_ref().map(|config| config.0.as_str()),
+            disabled: self.limits.mesh.connect_disabled,
+            limits: &self.leaves.signing,
+        }
+    }
+
     /// Proposes a command and waits for its result. A refusal becomes Consul's error.
     ///
     /// # Errors
     /// No leader, Raft has stopped, or the command was refused; only the last promises that nothing was written.
     pub async fn write(&self, command: Command) -> Result<Applied, ApiError> {
-        let applied = propose(&self.consensus, &self.levels, &self.metrics, command).await;
-        let applied = applied.map_err(|error| ApiError::internal(error.to_string()))?;
-        match &applied.reply {
-            Reply::Refused(refusal) => Err(ApiError::internal(refusal.to_string())),
-            Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_) => Ok(applied),
-        }
+        Ok(self.server().write(command).await?)
     }
 }

@@ -3,6 +3,7 @@
 use agent_cluster::acl::{DENIED, Rights, UnknownToken};
 use agent_core::acl::resolve::topics;
 use agent_core::plugin::digest::Digest;
+use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 
@@ -39,24 +40,52 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
         // Health probes need no permission and must not wait for the primary datacenter.
         return limit(request, route, Err(UnknownToken));
     }
-    let mut found = api.access.resolve(&api.store, request.authorizer.token()).await;
-    if found.is_err() && (route.right != Right::Nothing || request.method == Method::PUT) {
+    let is_required = route.right != Right::Nothing;
+    let found = resolve(api, request.authorizer.token(), is_required || request.method == Method::PUT).await?;
+    if is_required {
+        reject_unresolved(api, &found)?;
+    }
+    limit(request, route, found)
+}
+
+/// As [`identify`], for an operation that runs in process and needs a valid token.
+pub(super) async fn authorizer(api: &ServerApi, token: &str) -> Result<Authorizer, ApiError> {
+    if api.store.is_behind() {
+        Box::pin(barrier(api, Consistency::Default)).await?;
+    }
+    let mut authorizer = Authorizer::new(token.to_owned());
+    if api.access.settings.enabled {
+        let found = resolve(api, token, true).await?;
+        reject_unresolved(api, &found)?;
+        authorizer.limit(Ok(found?));
+    }
+    Ok(authorizer)
+}
+
+/// Looks up a token. With `retry`, an unknown token is looked up again once this server has caught up.
+async fn resolve(api: &ServerApi, token: &str, retry: bool) -> Result<Result<Rights, UnknownToken>, ApiError> {
+    let mut found = api.access.resolve(&api.store, token).await;
+    if found.is_err() && retry {
         // The token may be newer than this server's state.
         Box::pin(barrier(api, Consistency::Default)).await?;
-        if request.authorizer.token() == api.access.settings.first_secret.0 {
+        if token == api.access.settings.first_secret.0 {
             // A request right after the first election must not race with the installation of its token.
             Box::pin(super::acl::create_configured_token(api)).await?;
         }
-        found = api.access.cached(&api.store, request.authorizer.token());
+        found = api.access.cached(&api.store, token);
     }
-    let is_unresolved = matches!(&found, Ok(Some(token)) if token.is_unresolved());
-    if is_unresolved && route.right != Right::Nothing {
+    Ok(found)
+}
+
+fn reject_unresolved(api: &ServerApi, found: &Result<Rights, UnknownToken>) -> Result<(), ApiError> {
+    let is_unresolved = matches!(found, Ok(Some(token)) if token.is_unresolved());
+    if is_unresolved {
         // An error, because a filtered list would look as if every service were gone.
         let primary = &api.access.settings.primary;
         let why = format!("{DENIED}: the token cannot be resolved while primary datacenter {primary} is unreachable");
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
-    limit(request, route, found)
+    Ok(())
 }
 
 /// Whether the response or its authorization depends on this server's replicated state.

@@ -3,25 +3,24 @@
 
 use std::time::Duration;
 
+use agent_cluster::ca::creation::agent_ca;
 use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED;
 use agent_compat::duration;
-use agent_core::ca::enrollment::{Authority, Invited, found, invite, revoke};
+use agent_core::ca::enrollment::{Invited, invite, revoke};
 use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint};
 use agent_core::plugin::digest::Digest;
+use agent_core::state::Command;
 use agent_core::state::document::Content;
-use agent_core::state::{Command, State};
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
-use agent_tls::issue::{self, Validity};
 use hyper::StatusCode;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
-use super::read::{Consistency, barrier};
 use super::routes::{Reach, Route, route};
 use super::{AgentIdentity, ServerApi};
 
@@ -37,13 +36,6 @@ const TTL_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// The longest lifetime of an invitation.
 const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-
-/// How long the authority holds.
-const AUTHORITY_LIFE_MS: u64 = 20 * 365 * 24 * 3600 * 1000;
-
-/// Clocks of small hosts are slow sometimes, by years when they have no battery. That an authority is older than they
-/// think does no harm.
-const AUTHORITY_EARLIER_MS: u64 = 2 * 365 * 24 * 3600 * 1000;
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
@@ -150,37 +142,13 @@ pub(crate) async fn proving(api: &ServerApi) -> Result<CertificateDer<'static>, 
     if let Some(authority) = api.servers.tls().authority_from_file().await.map_err(ApiError::internal)? {
         return Ok(authority);
     }
-    let authority = authority(api).await?;
+    let authority = agent_ca(api.server()).await.map_err(|error| ApiError::internal(error.to_string()))?;
     let certificate = CertificateDer::from_pem_slice(authority.certificate.as_bytes());
     certificate.map_err(|error| ApiError::internal(format!("the stored agent CA certificate is invalid: {error}")))
 }
 
 fn decode(body: &[u8]) -> Result<Wanted, String> {
     serde_json::from_slice(body).map_err(|error| error.to_string())
-}
-
-/// The authority of the data centre, made now if there is none.
-///
-/// # Errors
-/// It can't be written down.
-pub async fn authority(api: &ServerApi) -> Result<Authority, ApiError> {
-    if let Some(authority) = api.store.read(State::authority) {
-        return Ok(authority);
-    }
-    let now_ms = api.env.clock.wall_ms();
-    let validity = Validity {
-        from_ms: now_ms.saturating_sub(AUTHORITY_EARLIER_MS),
-        until_ms: now_ms.saturating_add(AUTHORITY_LIFE_MS),
-    };
-    let name = format!("lictor {} {:016x}", api.identity.datacenter, api.env.random.u64());
-    let made = issue::authority(&name, &[], validity).map_err(ApiError::internal)?;
-    let made = Authority { certificate: made.certificate, private_key: made.key };
-    // Another server may have been quicker.
-    api.write(Command::Documents(vec![found(made)])).await?;
-    barrier(api, Consistency::Default).await?;
-    api.store
-        .read(State::authority)
-        .ok_or_else(|| ApiError::internal("the CA was removed while it was being created: try again"))
 }
 
 async fn revoke_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {

@@ -165,7 +165,8 @@ impl Caller for OwnApi {
     }
 }
 
-fn request(method: Method, path_and_query: &str, token: &str, body: Bytes) -> Result<Request, ApiError> {
+/// A request that originates in this agent.
+pub(crate) fn request(method: Method, path_and_query: &str, token: &str, body: Bytes) -> Result<Request, ApiError> {
     let uri = path_and_query.parse().map_err(|_| ApiError::bad_request("invalid URL escape"))?;
     let request = Request::new(method, &uri, &HeaderMap::new(), body, None)?;
     match token {

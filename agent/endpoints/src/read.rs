@@ -66,6 +66,18 @@ pub struct ReadOptions {
 }
 
 impl ReadOptions {
+    /// An unfiltered read in the default consistency mode. It does not block if `index` is zero.
+    pub fn blocking(index: Index, wait: Duration) -> Self {
+        ReadOptions {
+            consistency: Consistency::Default,
+            index,
+            index_min: 0,
+            wait,
+            node_meta: BTreeMap::new(),
+            filter: String::new(),
+        }
+    }
+
     /// Reads them off a request.
     ///
     /// # Errors

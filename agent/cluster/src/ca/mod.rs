@@ -10,6 +10,7 @@
 //!
 //! The rules are in [`agent_core::ca::enrollment`]. Requests and responses are JSON, so that fields can be added.
 
+pub mod creation;
 pub mod joining;
 pub mod kept;
 pub mod renewal;

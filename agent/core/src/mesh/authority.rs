@@ -26,11 +26,8 @@ const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 /// How long before it would start to shorten leaf certificates a root is due for renewal.
 const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
 
-/// The shortest time between two renewals of a leaf certificate.
-const LEAF_RENEWAL_MS_MIN: u64 = 60_000;
-
 /// A root certificate. A replaced root stays trusted until its leaf certificates have expired.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Root {
     /// Its certificate, as PEM.
@@ -92,6 +89,11 @@ impl Authority {
         self.roots.first()
     }
 
+    /// The first group of the cluster ID, which appears in common names.
+    pub(super) fn short_id(&self) -> &str {
+        self.trust_domain.split('-').next().unwrap_or_default()
+    }
+
     /// The roots that are trusted.
     pub fn trusted(&self, now_ms: UnixMs) -> impl Iterator<Item = &Root> {
         self.roots.iter().filter(move |root| root.trusted_until_ms == 0 || now_ms < root.trusted_until_ms)
@@ -122,15 +124,6 @@ impl Authority {
         }
         self.roots.insert(0, root);
     }
-}
-
-/// When an agent renews a leaf certificate: halfway between signing and expiry. Backdating does not count.
-///
-/// `received_ms` and the result use the agent's clock, which may disagree with the signing server's.
-#[must_use]
-pub fn leaf_renewal_ms(signed_ms: UnixMs, until_ms: UnixMs, received_ms: UnixMs) -> UnixMs {
-    let halfway_ms = signed_ms.min(received_ms) + until_ms.saturating_sub(signed_ms) / 2;
-    halfway_ms.max(received_ms + LEAF_RENEWAL_MS_MIN)
 }
 
 /// The configured lifetime of leaf certificates.
@@ -255,13 +248,6 @@ mod tests {
         ] {
             assert_eq!(ServiceName::parse(uri), None, "{uri}");
         }
-    }
-
-    #[test]
-    fn a_new_leaf_is_never_due_whatever_the_clocks_say() {
-        let minute = 60_000;
-        let renewal = |received| leaf_renewal_ms(1000 * minute, 1060 * minute, received * minute) / minute;
-        assert_eq!([1000, 0, 1045, 9000].map(renewal), [1030, 30, 1046, 9001]);
     }
 
     #[test]

@@ -4,19 +4,25 @@
 //! [`chain`] compiles discovery chains, and [`way`] routes one connection through a chain. [`authority`] holds the
 //! state of the mesh CA.
 //!
+//! [`leaf`] and [`rotation`] decide what certificates contain and when they are renewed. [`authorization`] combines
+//! intentions with peering and the default policy.
+//!
 //! [`permission`] lists the ACL permissions that an entry requires. [`proxy_policy`] reads the restrictions that
 //! proxies enforce, and [`unsupported`] finds those that they cannot enforce.
 
 pub mod authority;
+pub mod authorization;
 pub mod ca_config;
 pub mod chain;
 mod changed;
 pub mod entry;
 pub mod intention;
 mod kinds;
+pub mod leaf;
 pub mod namespaced;
 pub mod permission;
 pub mod proxy_policy;
+pub mod rotation;
 mod rules;
 mod shape;
 pub mod unsupported;

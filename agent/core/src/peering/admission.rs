@@ -12,6 +12,20 @@ use crate::state::tables::DocumentOp;
 /// The rejection of a deleted peering. The text is part of the wire protocol.
 pub const DELETED: &str = "the peering was deleted there";
 
+/// Why a cluster is not accepted as a peer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AdmissionError {
+    /// No peering has the presented ID.
+    #[error("{}", DELETED)]
+    Deleted,
+    /// The secret is not that of the current token.
+    #[error("the token was used already or replaced by a newer one: generate another")]
+    InvalidSecret,
+    /// The cluster claims a trust domain that is not its own.
+    #[error("the trust domain {0} is already used by this cluster or another peer")]
+    TrustDomainInUse(String),
+}
+
 /// An accepted peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Admitted {
@@ -36,14 +50,15 @@ impl State {
     ///
     /// # Errors
     /// The peering does not exist, the token is invalid, or the trust domain is in use.
-    pub fn admit_peer(&self, who: &PeerHandshake) -> Result<Admitted, String> {
-        let peer = self.peers().into_iter().find(|peer| peer.content.known.id == who.to).ok_or(DELETED)?;
+    pub fn admit_peer(&self, who: &PeerHandshake) -> Result<Admitted, AdmissionError> {
+        let peer =
+            self.peers().into_iter().find(|peer| peer.content.known.id == who.to).ok_or(AdmissionError::Deleted)?;
         let known = &peer.content.known;
         let authority = STANDARD.encode(&who.authority);
         let comes_again = known.authority == authority && known.peer_id == who.from;
         let has_secret = known.secret == Some(Digest::of(who.secret.as_bytes()));
         if !comes_again && !has_secret {
-            return Err("the token was used already or replaced by a newer one: generate another".to_owned());
+            return Err(AdmissionError::InvalidSecret);
         }
         let Peer { datacenter, trust_domain, .. } = self.validate_peer_info(&peer.name, who.about.clone())?;
         let now = Peer {
@@ -66,7 +81,7 @@ impl State {
     ///
     /// # Errors
     /// Another cluster has that trust domain.
-    pub fn validate_peer_info(&self, name: &str, about: About) -> Result<Peer, String> {
+    pub fn validate_peer_info(&self, name: &str, about: About) -> Result<Peer, AdmissionError> {
         let About { datacenter, trust_domain } = about;
         let is_ours = self
             .mesh_authority()
@@ -74,7 +89,7 @@ impl State {
         let is_its =
             |peer: &Kept| peer.name != name && peer.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain);
         if !trust_domain.is_empty() && (is_ours || self.peers().iter().any(is_its)) {
-            return Err(format!("the trust domain {trust_domain} is already used by this cluster or another peer"));
+            return Err(AdmissionError::TrustDomainInUse(trust_domain));
         }
         Ok(Peer { datacenter, trust_domain, ..Peer::default() })
     }
@@ -83,7 +98,7 @@ impl State {
     ///
     /// # Errors
     /// As [`State::validate_peer_info`].
-    pub fn update_peer_info(&self, name: &str, about: About) -> Result<Option<DocumentOp>, String> {
+    pub fn update_peer_info(&self, name: &str, about: About) -> Result<Option<DocumentOp>, AdmissionError> {
         let Some(peer) = self.peer(name) else { return Ok(None) };
         let Peer { datacenter, trust_domain, .. } = self.validate_peer_info(name, about)?;
         Ok(peer.change_to(Peer { datacenter, trust_domain, ..peer.content.known.clone() }))
@@ -132,7 +147,7 @@ mod tests {
     #[test]
     fn a_token_lets_one_cluster_in_and_that_one_again() {
         let mut state = invited();
-        let refused = |state: &State, who| state.admit_peer(&who).expect_err("it must stay out");
+        let refused = |state: &State, who| state.admit_peer(&who).expect_err("a rejection").to_string();
         assert!(refused(&state, come("guess", b"a")).contains("generate another"));
         assert!(refused(&state, come("", b"")).contains("generate another"), "nobody has come yet");
 
@@ -167,7 +182,7 @@ mod tests {
     fn nobody_takes_the_trust_domain_of_another() {
         let mut state = invited();
         peer(&mut state, "west", Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() });
-        assert!(state.admit_peer(&come("secret", b"a")).expect_err("west has it").contains("east.consul"));
+        assert!(state.admit_peer(&come("secret", b"a")).expect_err("west has it").to_string().contains("east.consul"));
         assert!(state.update_peer_info("east", about("east.consul")).is_err());
         assert_eq!(
             state.update_peer_info("west", about("east.consul")).map(|change| change.is_some()),

@@ -187,7 +187,7 @@ async fn sign_for_https(
     names.addresses.extend(&alternative.addresses);
     let (now_ms, lifetime) = (api.env.clock.wall_ms(), api.limits.certificate_lifetime);
     if api.mesh_authority.is_some() {
-        let mesh = crate::mesh::authority::authority(api).await.map_err(|error| error.to_string())?.content.known;
+        let mesh = api.mesh_ca().get_or_create().await.map_err(|error| error.to_string())?.content.known;
         let root = mesh.active().ok_or("the mesh CA has no active root certificate")?;
         // A replaced root stays trusted for one leaf TTL.
         let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_cluster::ca::creation::agent_ca;
 use agent_cluster::ca::kept::CertificateFile;
 use agent_cluster::ca::{half_of, names, validity};
 use agent_core::ca::enrollment::{AUTHORITY_ID, Authority};
@@ -19,7 +20,6 @@ use agent_tls::{AgentTls, Holders, IssuedCertificate, issue};
 use tokio::time::{Instant, sleep};
 
 use crate::ServerApi;
-use crate::invitation::authority;
 
 /// The pause after the CA could not be written to the log.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
@@ -77,7 +77,8 @@ pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<Authori
 /// # Errors
 /// There is no leader, or the certificate cannot be issued.
 pub async fn prepare(api: &ServerApi, tls: &AgentTls) -> Result<(), String> {
-    let authority = authority(api).await.map_err(|error| format!("could not create the built-in CA: {error}"))?;
+    let authority =
+        agent_ca(api.server()).await.map_err(|error| format!("could not create the built-in CA: {error}"))?;
     certify(api, tls, &authority).await
 }
 
@@ -91,7 +92,7 @@ async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
             continue;
         }
         if api.consensus.has_leader() {
-            match authority(api).await {
+            match agent_ca(api.server()).await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "could not create the built-in CA yet"),
             }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use agent_cluster::ca::creation::agent_ca;
 use agent_cluster::gossip::roster;
 use agent_core::ca::enrollment::{Refusal, invite, trust_datacenter};
 use agent_core::plugin::digest::Digest;
@@ -14,7 +15,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::ServerApi;
-use crate::invitation::authority;
 use crate::read::{Consistency, barrier};
 
 /// Lets a data centre in that comes with an invitation.
@@ -70,7 +70,7 @@ pub async fn prepare(api: Arc<ServerApi>, tls: Arc<AgentTls>) {
         () = until_invited(&api) => api.wan.want(),
         () = until_sibling_is_linked(&api) => api.wan.want(),
     }
-    while !tls.has_files() && authority(&api).await.is_err() {
+    while !tls.has_files() && agent_ca(api.server()).await.is_err() {
         tokio::time::sleep(super::server::PAUSE).await;
     }
 }

@@ -11,7 +11,6 @@ use agent_http::message::decode::{first_value, member_of, text_of};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
-use super::authority::trust_domain;
 use crate::ServerApi;
 use crate::read::{ReadOptions, check_namespace, read};
 use crate::routes::{Route, route};
@@ -37,7 +36,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decoding failed: {why}"));
     let body = if request.body.is_empty() { Value::Null } else { first_value(&request.body).map_err(undecoded)? };
     let datacenter = request.parameter("compile-dc").filter(|datacenter| !datacenter.is_empty());
-    let trust_domain = trust_domain(api).await?;
+    let trust_domain = api.mesh_ca().get_or_create().await?.content.known.trust_domain;
     let gateway = member_of(&body, "OverrideMeshGateway").cloned().unwrap_or_default();
     let question = Question {
         service,

@@ -1,34 +1,28 @@
 //! `/v1/config`: config entries.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use agent_core::level;
+use agent_cluster::ServerError;
+use agent_cluster::mesh::config_entry;
+use agent_core::mesh::check;
 use agent_core::mesh::entry::{Entry, kind};
-use agent_core::mesh::{chain, check, intention, unsupported};
-use agent_core::state::tables::{Collection, Index};
+use agent_core::state::tables::Collection;
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
 use agent_http::message::decode::first_value;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{may_read, overtaken, require_write, write};
+use super::{may_read, require_write};
 use crate::ServerApi;
 use crate::kv::uint;
-use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
+use crate::read::{ReadOptions, check_namespace, read};
 use crate::routes::{Reach, Route, route};
-use crate::view::time;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/config" => put).reaching(Reach::Primary),
     route!(GET "/v1/config/" => show),
     route!(DELETE "/v1/config/" => delete).reaching(Reach::Primary),
 ];
-
-/// How soon it is tried again to write the entries of the configuration while nobody leads.
-const PAUSE: Duration = Duration::from_secs(1);
 
 async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
@@ -38,78 +32,8 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_write(api, request, &entry)?;
     let cas = uint(request, "cas")?;
     check(&mut entry).map_err(ApiError::internal)?;
-    let done = store(api, entry, cas).await?;
+    let done = config_entry::put(api.server(), entry, cas).await?;
     Ok(Response::json(request, api.limits.pretty, &done))
-}
-
-/// Writes an entry that makes sense by itself, if its record still has this index.
-async fn store(api: &ServerApi, mut entry: Entry, cas: Option<Index>) -> Result<bool, ApiError> {
-    let before = api.store.read(|state| Entry::find(state, entry.kind, &entry.name));
-    if entry.kind == intention::KIND {
-        let now = time(api.env.clock.wall_ms());
-        intention::identify(&mut entry, before.as_ref(), &now, || api.env.uuid());
-    }
-    if chain::KINDS.contains(&entry.kind) {
-        check_chains(api, &entry, true)?;
-    }
-    let is_written = write(api, vec![entry.put(cas)]).await?;
-    if is_written {
-        report_unsupported(&entry);
-    }
-    Ok(is_written)
-}
-
-/// Logs the fields of a stored entry that do not behave as written.
-fn report_unsupported(entry: &Entry) {
-    for problem in unsupported::check(entry).err().into_iter().chain(unsupported::warnings(entry)) {
-        tracing::warn!(kind = entry.kind, name = entry.name, "config entry: {problem}");
-    }
-}
-
-/// Logs stored entries with unsupported fields, once the state is current.
-pub(super) async fn report_stored(api: &ServerApi) {
-    while barrier(api, Consistency::Default).await.is_err() {
-        tokio::time::sleep(PAUSE).await;
-    }
-    api.store.read(|state| Entry::list(state, None)).iter().for_each(report_unsupported);
-}
-
-/// Writes the entries of `config_entries.bootstrap` that do not exist, unless entries are replicated to this datacenter.
-pub(super) async fn bootstrap(api: Arc<ServerApi>, written: Vec<Value>) {
-    if written.is_empty() || api.replication.entries_from().is_some() {
-        return;
-    }
-    // What makes no sense was left out with the configuration.
-    let read = |written| Entry::read(written).and_then(|mut entry| check(&mut entry).map(|()| entry)).ok();
-    let mut entries: Vec<Entry> = written.iter().filter_map(read).collect();
-    api.levels.until(level::MESH).await;
-    // What others build upon comes first.
-    entries.sort_by_cached_key(|entry| chain::KINDS.iter().position(|kind| *kind == entry.kind));
-    for entry in entries {
-        let (kind, name) = (entry.kind, entry.name.clone());
-        loop {
-            let is_there = match barrier(&api, Consistency::Default).await {
-                Ok(()) if api.store.read(|state| Entry::find(state, kind, &name)).is_some() => Ok(false),
-                Ok(()) => store(&api, entry.clone(), Some(0)).await,
-                Err(error) => Err(error),
-            };
-            let Err(error) = is_there else { break };
-            if api.consensus.has_leader() {
-                tracing::warn!(kind, name, %error, "could not write a config entry from config_entries.bootstrap");
-                break;
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-}
-
-/// Refuses a change after which entries do not fit together that did before.
-fn check_chains(api: &ServerApi, changed: &Entry, stays: bool) -> Result<(), ApiError> {
-    let before = api.store.read(|state| Entry::list(state, None));
-    let is_it = |entry: &&Entry| entry.kind == changed.kind && entry.name.eq_ignore_ascii_case(&changed.name);
-    let others = before.iter().filter(|entry| !is_it(entry)).cloned();
-    let after: Vec<Entry> = others.chain(stays.then(|| changed.clone())).collect();
-    chain::check_change(&before, &after, &changed.name, &api.identity.datacenter).map_err(ApiError::internal)
 }
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -156,14 +80,10 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let kind = kind(wanted).map_err(ApiError::bad_request)?;
     require_write(api, request, &Entry::new(kind, name))?;
     let cas = uint(request, "cas")?;
-    let entry = api.store.read(|state| Entry::find(state, kind, name)).unwrap_or_else(|| Entry::new(kind, name));
-    if chain::KINDS.contains(&kind) {
-        check_chains(api, &entry, false)?;
-    }
-    let done = write(api, vec![entry.delete(cas)]).await?;
+    let done = config_entry::delete(api.server(), kind, name, cas).await?;
     match cas {
         Some(_) => Ok(Response::json(request, api.limits.pretty, &done)),
         None if done => Ok(Response::json(request, api.limits.pretty, &json!({}))),
-        None => Err(overtaken()),
+        None => Err(ServerError::Conflict.into()),
     }
 }

@@ -45,7 +45,7 @@ pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
     Ok(response)
 }
 
-fn index_of(response: &Response) -> Index {
+pub(super) fn index_of(response: &Response) -> Index {
     response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok()).unwrap_or(0)
 }
 

@@ -17,8 +17,8 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 
-use super::settings::default_decision;
-use super::{overtaken, require_write, write};
+use super::require_write;
+use super::settings::request_policy;
 use crate::ServerApi;
 use crate::import_id::new_id;
 use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
@@ -150,7 +150,7 @@ async fn store(api: &ServerApi, mut one: Intention, before: Option<&Intention>) 
     one.updated_at = time(api.env.clock.wall_ms());
     one.created_at = before.map_or_else(|| one.updated_at.clone(), |before| before.created_at.clone());
     let ops = api.store.read(|state| one.write(state, before)).map_err(ApiError::internal)?;
-    if write(api, ops).await? { Ok(()) } else { Err(overtaken()) }
+    Ok(api.server().update_documents(ops).await?)
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -210,7 +210,10 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 async fn remove(api: &ServerApi, request: &Request, before: &Intention) -> Result<(), ApiError> {
     require(api, request, &before.destination)?;
     let ops = api.store.read(|state| before.delete(state));
-    if ops.is_empty() || write(api, ops).await? { Ok(()) } else { Err(overtaken()) }
+    if !ops.is_empty() {
+        api.server().update_documents(ops).await?;
+    }
+    Ok(())
 }
 
 /// A required query parameter.
@@ -304,7 +307,7 @@ async fn check(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     }
     request.require(Access::Read, Resource::Service(&destination.name))?;
     barrier(api, Consistency::Default).await?;
-    let (by_default, _) = default_decision(api, request);
+    let by_default = request_policy(api, request).default_decision().allowed;
     let verdict = api.store.read(|state| decide(state, &source, "", &destination, by_default));
     Ok(Response::json(request, api.limits.pretty, &json!({"Allowed": verdict.allowed})))
 }

@@ -3,12 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent_cluster::peering;
 use agent_cluster::wan::PORT_DISABLED;
-use agent_core::peering::{
-    About, Admitted, DELETED, Kept, PROTOCOL, Peer, PeerHandshake, Remote, Token, check_name, delete, put,
-};
-use agent_core::plugin::digest::Digest;
-use agent_core::state::document::Content;
+use agent_core::peering::{DELETED, Kept, PROTOCOL, Remote, Token, check_name, delete};
 use agent_core::state::tables::Collection;
 use agent_core::state::{Answer, State};
 use agent_core::wan::target::RemoteTarget;
@@ -20,16 +17,11 @@ use agent_runtime::dial::joined;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::{HeaderMap, Method, StatusCode};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
-use super::authority::trust_domain;
-use super::settings::PEERING_DISABLED;
-use super::write;
 use crate::ServerApi;
 use crate::invitation::{far_entrances, proving};
-use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
+use crate::read::{ReadOptions, check_namespace, read};
 use crate::routes::{Reach, Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
@@ -41,13 +33,10 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/internal/connect/peer" => of_trust_domain).open().reaching(Reach::Ours),
 ];
 
-/// How long the first link with a new peer may take before the answer goes out.
-const LINK_TIME: Duration = Duration::from_secs(5);
-
 /// How long a peer may take to list its exported services.
 const EXPORTS_TIME: Duration = Duration::from_secs(2);
 
-/// A certificate as people pass it on.
+/// Encodes a DER certificate as PEM.
 fn certificate_text(certificate: &[u8]) -> String {
     let mut text = "-----BEGIN CERTIFICATE-----\n".to_owned();
     for line in STANDARD.encode(certificate).as_bytes().chunks(64) {
@@ -55,15 +44,6 @@ fn certificate_text(certificate: &[u8]) -> String {
         text.push('\n');
     }
     text + "-----END CERTIFICATE-----\n"
-}
-
-/// The authority that a token names, as DER.
-fn authority_of(token: &Token) -> Result<Vec<u8>, String> {
-    let text = token.authorities.first().map(String::as_str).unwrap_or_default();
-    let certificate = CertificateDer::from_pem_slice(text.as_bytes());
-    certificate
-        .map(|certificate| certificate.to_vec())
-        .map_err(|error| format!("the CA certificate in the peering token is invalid: {error}"))
 }
 
 fn refused(why: impl Into<String>) -> ApiError {
@@ -91,13 +71,13 @@ fn meta(body: &Value) -> Result<Option<BTreeMap<String, String>>, ApiError> {
     meta.transpose().map_err(|_| refused("Meta must be an object with string values"))
 }
 
-/// What is known of a peer, with the index to change it at.
-fn known(api: &ServerApi, name: &str) -> (Content<Peer>, u64) {
-    let kept = api.store.read(|state| state.peer(name));
-    kept.map_or_else(|| (Content::new(Peer::default()), 0), |kept| (kept.content, kept.modify_index))
+/// Creates the mesh CA before the handshake, which sends its trust domain to the peer.
+async fn create_mesh_ca(api: &ServerApi) {
+    // Peering also works without a mesh.
+    let _ = api.mesh_ca().get_or_create().await;
 }
 
-/// Makes the token by which another cluster becomes a peer. One that is a peer already stays it until somebody comes with the new token.
+/// Generates the token with which another cluster becomes a peer.
 async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (body, name) = about_peer(request)?;
     if api.wan.port() == 0 {
@@ -110,19 +90,8 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
         .unwrap_or_default();
     let meta = meta(&body)?;
     let authority = proving(api).await?;
-    // Where there is a mesh, its authority is made now: peers are told how its names end.
-    let _ = trust_domain(api).await;
-    let secret = api.env.uuid();
-    let (mut content, index) = known(api, &name);
-    if content.known.id.is_empty() {
-        content.known.id = api.env.uuid();
-    }
-    content.known.secret = Some(Digest::of(secret.as_bytes()));
-    content.known.meta = meta.unwrap_or(content.known.meta);
-    let peer_id = content.known.id.clone();
-    if !write(api, vec![put(&name, &content, index)]).await? {
-        return Err(super::overtaken());
-    }
+    create_mesh_ca(api).await;
+    let (peer_id, secret) = peering::create_secret(api.server(), &name, meta).await?;
     api.wan.want();
     let servers = far_entrances(api);
     let own = servers.iter().map(|server| joined(&server.address.to_string(), server.gossip_port)).collect();
@@ -138,7 +107,7 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     Ok(Response::json(request, api.limits.pretty, &json!({"PeeringToken": token.text()})))
 }
 
-/// Comes to another cluster with its token.
+/// Redeems another cluster's token.
 async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (body, name) = about_peer(request)?;
     let token = text_of(&body, "PeeringToken");
@@ -148,61 +117,10 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
         ));
     }
     let token = Token::parse(token).map_err(refused)?;
-    let authority = authority_of(&token).map_err(refused)?;
-    if api.store.read(State::peers).iter().any(|peer| peer.content.known.id == token.peer_id) {
-        return Err(refused("the peering token was generated by this cluster: use it in the other cluster"));
-    }
     let meta = meta(&body)?;
-    let _ = trust_domain(api).await;
-    let (mut content, index) = known(api, &name);
-    let id = if content.known.id.is_empty() { api.env.uuid() } else { content.known.id };
-    let about = api.wan.redeem_peering_token(&token, &authority, &id).await;
-    let about = about.map_err(ApiError::internal)?;
-    content.known = Peer {
-        id,
-        peer_id: token.peer_id,
-        authority: STANDARD.encode(&authority),
-        server_name: token.server_name,
-        addresses: token.server_addresses,
-        secret: None,
-        meta: meta.unwrap_or(content.known.meta),
-        ..api.store.read(|state| state.validate_peer_info(&name, about)).map_err(ApiError::internal)?
-    };
-    if !write(api, vec![put(&name, &content, index)]).await? {
-        return Err(super::overtaken());
-    }
-    api.wan.until_peer_connected(&name, LINK_TIME).await;
+    create_mesh_ca(api).await;
+    peering::establish(api.server(), &api.wan, &name, token, meta).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({})))
-}
-
-/// Lets a cluster in whose servers have proven to be those of the authority that they bring. Returns what it is called here.
-///
-/// # Errors
-/// Why it has to stay out.
-pub async fn admit(api: &ServerApi, who: &PeerHandshake) -> Result<String, String> {
-    if api.limits.mesh.peering_disabled {
-        return Err(PEERING_DISABLED.to_owned());
-    }
-    barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?;
-    let Admitted { name, change } = api.store.read(|state| state.admit_peer(who))?;
-    if let Some(change) = change
-        && !write(api, vec![change]).await.map_err(|error| error.to_string())?
-    {
-        return Err("another server of the peer connected at the same time: try again".to_owned());
-    }
-    Ok(name)
-}
-
-/// Takes what a peer has said of itself.
-///
-/// # Errors
-/// It can't be written down, or is another cluster's.
-pub async fn learn(api: &ServerApi, name: &str, about: About) -> Result<(), String> {
-    if let Some(change) = api.store.read(|state| state.update_peer_info(name, about))? {
-        // Where another server was quicker, it has written the same.
-        write(api, vec![change]).await.map_err(|error| error.to_string())?;
-    }
-    Ok(())
 }
 
 /// The state of a peering, under Consul's name.
@@ -290,6 +208,6 @@ async fn of_trust_domain(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    write(api, vec![delete(&request.rest().to_lowercase())]).await?;
+    api.server().write_documents(vec![delete(&request.rest().to_lowercase())]).await?;
     Ok(Response::empty(StatusCode::OK))
 }

@@ -1,13 +1,12 @@
 //! Applies `default_intention_policy` and `peering.enabled` to requests.
 
 use agent_core::acl::Default as DefaultPolicy;
+use agent_core::mesh::authorization::ConnectionPolicy;
+use agent_core::peering::PEERING_DISABLED;
 use agent_http::message::{ApiError, Request};
 
 use crate::AgentApi;
 use crate::routes::named_peer;
-
-/// The error for anything that involves a peer while peering is disabled.
-pub(super) const PEERING_DISABLED: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";
 
 /// The query parameter with which a client agent asks a server to deny by default. It cannot relax a decision.
 const DEFAULT_DENY: &str = "default-deny";
@@ -35,13 +34,21 @@ pub fn forward_default_policy(api: &AgentApi, request: &mut Request) {
     }
 }
 
-/// Whether a connection that matches no intention is allowed, and why.
-pub(super) fn default_decision(api: &AgentApi, request: &Request) -> (bool, &'static str) {
+/// This agent's settings for authorizing connections.
+pub(super) fn connection_policy(api: &AgentApi) -> ConnectionPolicy {
     let acl = &api.access.settings;
-    let forwarded = request.has(DEFAULT_DENY).then_some(DefaultPolicy::Deny);
-    match forwarded.or(api.limits.mesh.default_intention_policy) {
-        Some(policy) => (policy == DefaultPolicy::Allow, "Default intention policy"),
-        None if acl.enabled => (acl.default == DefaultPolicy::Allow, "Default behavior configured by ACLs"),
-        None => (true, "ACLs disabled, access is allowed by default"),
+    ConnectionPolicy {
+        intention_default: api.limits.mesh.default_intention_policy,
+        acl_default: acl.enabled.then_some(acl.default),
+        peering_disabled: api.limits.mesh.peering_disabled,
     }
+}
+
+/// As [`connection_policy`], with the default deny of the client agent that forwarded the request.
+pub(super) fn request_policy(api: &AgentApi, request: &Request) -> ConnectionPolicy {
+    let mut policy = connection_policy(api);
+    if request.has(DEFAULT_DENY) {
+        policy.intention_default = Some(DefaultPolicy::Deny);
+    }
+    policy
 }

@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use agent_core::Instant;
 use agent_core::mesh::ca_config::number;
 use agent_core::token_bucket::{Rate, TokenBucket};
-use agent_http::message::ApiError;
-use hyper::StatusCode;
 use serde_json::{Map, Value};
+
+use super::CaError;
 
 /// The recent and current signing activity.
 #[derive(Default)]
-pub(super) struct SigningLimits {
+pub struct SigningLimits {
     bucket: Mutex<TokenBucket>,
     /// Every signature in flight holds a clone.
     in_flight: Arc<()>,
@@ -21,19 +21,16 @@ impl SigningLimits {
     /// Admits one signature, which is in flight until the returned permit is dropped.
     ///
     /// # Errors
-    /// 429, naming the setting.
-    pub(super) fn admit(&self, config: &Map<String, Value>, now: Instant) -> Result<Arc<()>, ApiError> {
+    /// A limit is reached.
+    pub(super) fn admit(&self, config: &Map<String, Value>, now: Instant) -> Result<Arc<()>, CaError> {
         let limit = |name| number(config, name).ok().flatten();
-        let exceeded = |name| {
-            ApiError::new(StatusCode::TOO_MANY_REQUESTS, format!("Rate limit reached, try again later ({name})"))
-        };
         let mut bucket = self.bucket.lock().unwrap_or_else(PoisonError::into_inner);
         if limit("CSRMaxConcurrent").is_some_and(|max| Arc::strong_count(&self.in_flight) as f64 > max) {
-            return Err(exceeded("CSRMaxConcurrent"));
+            return Err(CaError::RateLimited("CSRMaxConcurrent"));
         }
         let rate = limit("CSRMaxPerSecond").map(|per_second| Rate { per_second, burst: per_second.max(1.0) });
         if rate.is_some_and(|rate| !bucket.try_take(rate, now)) {
-            return Err(exceeded("CSRMaxPerSecond"));
+            return Err(CaError::RateLimited("CSRMaxPerSecond"));
         }
         Ok(Arc::clone(&self.in_flight))
     }

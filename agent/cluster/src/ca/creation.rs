@@ -1,0 +1,59 @@
+//! Creates the built-in agent CA on first use.
+
+use agent_core::ca::enrollment::{Authority, found};
+use agent_core::state::State;
+use agent_tls::issue::{self, Validity};
+
+use crate::{Server, ServerError};
+
+const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+
+/// The lifetime of the CA certificate.
+const LIFETIME_MS: u64 = 20 * YEAR_MS;
+
+/// How far the certificate is backdated. Hosts without a clock battery can be years behind.
+const BACKDATE_MS: u64 = 2 * YEAR_MS;
+
+/// Why the agent CA could not be created.
+#[derive(Debug, thiserror::Error)]
+pub enum CreationError {
+    /// The key or certificate could not be generated.
+    #[error("{0}")]
+    Certificate(String),
+    /// The CA could not be stored.
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
+
+/// The agent CA of the datacenter, which is created if there is none.
+///
+/// # Errors
+/// See [`CreationError`].
+pub async fn agent_ca(server: Server<'_>) -> Result<Authority, CreationError> {
+    if let Some(ca) = server.read(State::authority) {
+        return Ok(ca);
+    }
+    let now_ms = server.env.clock.wall_ms();
+    let validity =
+        Validity { from_ms: now_ms.saturating_sub(BACKDATE_MS), until_ms: now_ms.saturating_add(LIFETIME_MS) };
+    let name = format!("lictor {} {:016x}", server.datacenter, server.env.random.u64());
+    let issued = issue::authority(&name, &[], validity).map_err(CreationError::Certificate)?;
+    // If several servers try at once, the first write wins.
+    server.write_documents(vec![found(Authority { certificate: issued.certificate, private_key: issued.key })]).await?;
+    Ok(server.read(State::authority).ok_or(ServerError::Conflict)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::tests::TestServer;
+
+    #[tokio::test]
+    async fn concurrent_requests_create_one_backdated_ca() {
+        let test = TestServer::start().await;
+        let (first, second) = tokio::try_join!(agent_ca(test.server()), agent_ca(test.server())).unwrap();
+        assert_eq!(first.certificate, second.certificate);
+        let now_ms = test.server().env.clock.wall_ms();
+        assert_eq!(agent_tls::validity_of(&first.certificate), Some((now_ms - BACKDATE_MS, now_ms + LIFETIME_MS)));
+    }
+}

@@ -1,0 +1,189 @@
+//! Creates, configures and renews the mesh CA, and signs leaf certificates.
+
+use std::time::Duration;
+
+use agent_core::mesh::authority::{Authority, Kept, put};
+use agent_core::mesh::ca_config;
+use agent_core::mesh::leaf::{LeafTemplate, SignedLeaf};
+use agent_core::mesh::rotation::{REPLACE_ROOT, RootError, RootSource, timestamp};
+use agent_core::state::State;
+use agent_core::state::document::Content;
+use agent_core::state::tables::{Collection, UnixMs};
+use agent_core::watch::Topic;
+use agent_http::message::ApiError;
+use agent_tls::issue::{self, Names, Validity};
+use hyper::StatusCode;
+use serde_json::{Map, Value};
+
+use super::SigningLimits;
+use super::root::new_root;
+use crate::{Server, ServerError};
+
+/// How often the root's expiry is checked. Polling notices a stepped clock, which a deadline would miss.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Why an operation of the mesh CA failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CaError {
+    /// The mesh is not enabled. Clients match on the first part of the message, which is Consul's.
+    #[error("Connect must be enabled in order to use this endpoint: set connect {{ enabled = true }} on the servers")]
+    Disabled,
+    /// The agent's configuration yields no root.
+    #[error("could not create the mesh root certificate from connect.ca_config: {0}")]
+    InitialConfig(RootError),
+    /// New settings were rejected.
+    #[error("error configuring provider: {0}")]
+    Config(String),
+    /// The root cannot sign or be renewed.
+    #[error(transparent)]
+    Root(#[from] RootError),
+    /// The public key or service name cannot be put in a certificate.
+    #[error("{0}")]
+    InvalidRequest(String),
+    /// The named signing limit is reached.
+    #[error("Rate limit reached, try again later ({0})")]
+    RateLimited(&'static str),
+    /// The state could not be read or written.
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
+
+impl From<CaError> for ApiError {
+    fn from(error: CaError) -> ApiError {
+        match error {
+            CaError::Server(error) => error.into(),
+            CaError::InvalidRequest(why) => ApiError::bad_request(why),
+            CaError::RateLimited(_) => ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()),
+            _ => ApiError::internal(error.to_string()),
+        }
+    }
+}
+
+/// The mesh CA on one server.
+#[derive(Clone, Copy)]
+pub struct MeshCa<'a> {
+    /// The replicated state.
+    pub server: Server<'a>,
+    /// `connect.ca_config` as JSON; `None` if this server does not create a CA.
+    pub initial_config: Option<&'a str>,
+    /// Whether `connect.enabled` is false, which also disables an existing CA.
+    pub disabled: bool,
+    /// This server's recent signing activity.
+    pub limits: &'a SigningLimits,
+}
+
+impl MeshCa<'_> {
+    /// The stored CA, which is created if there is none.
+    ///
+    /// # Errors
+    /// The mesh is disabled, or the CA could not be created.
+    pub async fn get_or_create(self) -> Result<Kept, CaError> {
+        if self.disabled {
+            return Err(CaError::Disabled);
+        }
+        if let Some(stored) = self.server.read(State::mesh_authority) {
+            return Ok(stored);
+        }
+        let ca = self.create(self.initial_config.ok_or(CaError::Disabled)?).map_err(CaError::InitialConfig)?;
+        // If several servers try at once, the first write wins.
+        self.server.write_documents(vec![put(&Content::new(ca), 0)]).await?;
+        self.stored()
+    }
+
+    fn create(&self, config: &str) -> Result<Authority, RootError> {
+        let mut config: Map<String, Value> = serde_json::from_str(config).unwrap_or_default();
+        let cluster_id = config.remove("ClusterID").and_then(|id| Some(id.as_str()?.to_ascii_lowercase()));
+        let trust_domain = format!("{}.consul", cluster_id.unwrap_or_else(|| self.server.env.uuid()));
+        let mut ca = Authority { trust_domain, ..Authority::default() };
+        ca.begin(new_root(&ca, RootSource::of(&config)?, &config, self.now_ms())?, self.now_ms());
+        ca.set_config(config);
+        Ok(ca)
+    }
+
+    /// Replaces the settings. A new key or certificate rotates the root, and only then does `cluster_id` replace the
+    /// trust domain.
+    ///
+    /// # Errors
+    /// The settings are invalid or could not be stored.
+    pub async fn configure(self, config: Map<String, Value>, cluster_id: Option<String>) -> Result<(), CaError> {
+        let invalid = |error: RootError| CaError::Config(error.to_string());
+        ca_config::check(&config).map_err(CaError::Config)?;
+        let Kept { mut content, modify_index, .. } = self.get_or_create().await?;
+        let (ca, source) = (&mut content.known, RootSource::of(&config).map_err(invalid)?);
+        if source != RootSource::Generated {
+            if let Some(cluster_id) = cluster_id {
+                ca.trust_domain = format!("{cluster_id}.consul");
+            }
+            let next = new_root(ca, source, &config, self.now_ms()).map_err(invalid)?;
+            ca.rotate(next, source, self.now_ms());
+        }
+        ca.set_config(config);
+        Ok(self.server.update_documents(vec![put(&content, modify_index)]).await?)
+    }
+
+    /// Signs the public key of a service. The caller must have checked `service:write`.
+    ///
+    /// # Errors
+    /// There is no usable root, a signing limit is reached, or the request is invalid.
+    pub async fn sign(self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, CaError> {
+        self.server.barrier().await?;
+        let stored = self.renew_if_due(self.get_or_create().await?).await?;
+        let (ca, now_ms) = (&stored.content.known, self.now_ms());
+        let LeafTemplate { root, common_name, uri, valid_ms } =
+            ca.leaf_template(self.server.datacenter, service, now_ms)?;
+        let _permit = self.limits.admit(&ca.config, self.server.env.now())?;
+        let signer = issue::Authority::read(root.certificate.as_bytes(), root.private_key.as_bytes())
+            .map_err(RootError::Unusable)?;
+        let names = Names { common_name, uris: vec![uri.clone()], ..Names::default() };
+        let (from_ms, until_ms) = (valid_ms.start, valid_ms.end);
+        let certificate =
+            signer.sign(public_key, &names, Validity { from_ms, until_ms }).map_err(CaError::InvalidRequest)?;
+        let chain = format!("{certificate}{}", root.vouched);
+        Ok(SignedLeaf { chain, uri, from_ms, until_ms, ca_index: stored.modify_index, signed_ms: now_ms })
+    }
+
+    /// Renews the root or warns of its expiry, for as long as it is polled.
+    pub async fn maintain(self) {
+        loop {
+            let changed = self.server.store.watch(&[Topic::documents(Collection::MeshAuthority)]);
+            if let Some(stored) = self.server.read(State::mesh_authority).filter(|_| !self.disabled) {
+                match self.renew_if_due(stored).await {
+                    Ok(current) => warn_of_expiry(&current.content.known, self.now_ms()),
+                    Err(error) => tracing::warn!(%error, "could not renew the mesh root certificate"),
+                }
+            }
+            // A timeout and a change both lead to the next check.
+            let _ = tokio::time::timeout(CHECK_INTERVAL, changed).await;
+        }
+    }
+
+    async fn renew_if_due(self, mut stored: Kept) -> Result<Kept, CaError> {
+        let (ca, now_ms) = (&mut stored.content.known, self.now_ms());
+        let Some(source) = ca.due_renewal(now_ms, issue::mesh::common_name) else { return Ok(stored) };
+        let next = new_root(ca, source, &ca.config, now_ms)?;
+        ca.begin(next, now_ms);
+        // If several servers try at once, the index lets one succeed.
+        if self.server.write_documents(vec![put(&stored.content, stored.modify_index)]).await? {
+            tracing::info!("renewed the mesh root certificate");
+        }
+        self.stored()
+    }
+
+    /// The CA after a write. Only a concurrent restore can have removed it.
+    fn stored(&self) -> Result<Kept, CaError> {
+        self.server.read(State::mesh_authority).ok_or(CaError::Server(ServerError::Conflict))
+    }
+
+    fn now_ms(&self) -> UnixMs {
+        self.server.env.clock.wall_ms()
+    }
+}
+
+fn warn_of_expiry(ca: &Authority, now_ms: UnixMs) {
+    let Some(root) = ca.active().filter(|_| ca.root_needs_renewal(now_ms)) else { return };
+    let expiry = timestamp(root.until_ms);
+    match now_ms < root.until_ms {
+        true => tracing::warn!(expiry, "the mesh root certificate expires soon: {REPLACE_ROOT}"),
+        false => tracing::error!(expiry, "the mesh root certificate has expired: {REPLACE_ROOT}"),
+    }
+}

@@ -1,0 +1,124 @@
+//! Stores and deletes config entries without breaking a discovery chain.
+
+use std::time::Duration;
+
+use agent_compat::go::format_time;
+use agent_core::level;
+use agent_core::mesh::{Entry, chain, check, intention, unsupported};
+use agent_core::state::tables::Index;
+use agent_http::message::ApiError;
+use serde_json::Value;
+
+use crate::{Server, ServerError};
+
+/// The retry interval while there is no leader.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a config entry was not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum EntryError {
+    /// A discovery chain would no longer compile.
+    #[error("{0}")]
+    BrokenChain(String),
+    /// The write failed.
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
+
+impl From<EntryError> for ApiError {
+    fn from(error: EntryError) -> ApiError {
+        match error {
+            EntryError::BrokenChain(why) => ApiError::internal(why),
+            EntryError::Server(error) => error.into(),
+        }
+    }
+}
+
+/// Stores a validated entry. Returns false if `cas` does not match.
+///
+/// # Errors
+/// See [`EntryError`].
+pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Result<bool, EntryError> {
+    if entry.kind == intention::KIND {
+        let before = server.read(|state| Entry::find(state, entry.kind, &entry.name));
+        let now_ms = i64::try_from(server.env.clock.wall_ms()).unwrap_or(i64::MAX);
+        let now = format_time(now_ms, "2006-01-02T15:04:05.999Z07:00");
+        intention::identify(&mut entry, before.as_ref(), &now, || server.env.uuid());
+    }
+    check_chains(server, &entry, Some(&entry))?;
+    let is_written = server.write_documents(vec![entry.put(cas)]).await?;
+    if is_written {
+        report_unsupported(&entry);
+    }
+    Ok(is_written)
+}
+
+/// Deletes an entry. Returns false if `cas` does not match.
+///
+/// # Errors
+/// See [`EntryError`].
+pub async fn delete(
+    server: Server<'_>,
+    kind: &'static str,
+    name: &str,
+    cas: Option<Index>,
+) -> Result<bool, EntryError> {
+    let entry = server.read(|state| Entry::find(state, kind, name)).unwrap_or_else(|| Entry::new(kind, name));
+    check_chains(server, &entry, None)?;
+    Ok(server.write_documents(vec![entry.delete(cas)]).await?)
+}
+
+/// Creates the entries of `config_entries.bootstrap` that do not exist.
+pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
+    if configured.is_empty() {
+        return;
+    }
+    // Invalid entries were reported when the configuration was loaded.
+    let read = |written| Entry::read(written).and_then(|mut entry| check(&mut entry).map(|()| entry)).ok();
+    let mut entries: Vec<Entry> = configured.iter().filter_map(read).collect();
+    server.levels.until(level::MESH).await;
+    // Routers and splitters depend on the protocol that the defaults set.
+    entries.sort_by_key(|entry| chain::KINDS.iter().position(|kind| *kind == entry.kind));
+    for entry in entries {
+        while let Err(error) = create(server, &entry).await {
+            if server.consensus.has_leader() {
+                tracing::warn!(kind = entry.kind, name = entry.name, %error, "could not write a config entry from config_entries.bootstrap");
+                break;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+async fn create(server: Server<'_>, entry: &Entry) -> Result<(), EntryError> {
+    server.barrier().await?;
+    if server.read(|state| Entry::find(state, entry.kind, &entry.name)).is_none() {
+        put(server, entry.clone(), Some(0)).await?;
+    }
+    Ok(())
+}
+
+/// Logs stored entries with unsupported fields, once the state is current.
+pub async fn report_stored(server: Server<'_>) {
+    while server.barrier().await.is_err() {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    server.read(|state| Entry::list(state, None)).iter().for_each(report_unsupported);
+}
+
+/// Logs the fields of a stored entry that do not behave as written.
+fn report_unsupported(entry: &Entry) {
+    for problem in unsupported::check(entry).err().into_iter().chain(unsupported::warnings(entry)) {
+        tracing::warn!(kind = entry.kind, name = entry.name, "config entry: {problem}");
+    }
+}
+
+fn check_chains(server: Server<'_>, changed: &Entry, replacement: Option<&Entry>) -> Result<(), EntryError> {
+    if !chain::KINDS.contains(&changed.kind) {
+        return Ok(());
+    }
+    let before = server.read(|state| Entry::list(state, None));
+    let is_other = |entry: &&Entry| entry.kind != changed.kind || !entry.name.eq_ignore_ascii_case(&changed.name);
+    let after: Vec<Entry> = before.iter().filter(is_other).chain(replacement).cloned().collect();
+    chain::check_change(&before, &after, &changed.name, server.datacenter).map_err(EntryError::BrokenChain)
+}

@@ -1,0 +1,78 @@
+//! Obtains, caches and renews the leaf certificates of an agent's services.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_core::mesh::leaf::{Leaf, LeafCache, SignedLeaf};
+use agent_core::state::tables::{Index, UnixMs};
+use agent_http::message::ApiError;
+use agent_runtime::env::Env;
+use agent_tls::issue::NewKey;
+use tokio::time::Instant;
+
+use super::SigningLimits;
+
+/// The longest time between two renewal checks. Polling notices a stepped clock.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Access to the mesh CA: direct on a server, and by RPC on a client agent.
+pub trait LeafIssuer {
+    /// The index of the roots, once it exceeds `after` or `wait` is over.
+    fn roots_index(&self, after: Index, wait: Duration) -> impl Future<Output = Result<Index, ApiError>> + Send;
+
+    /// Signs the public key of a service.
+    fn sign(&self, service: &str, public_key: &[u8]) -> impl Future<Output = Result<SignedLeaf, ApiError>> + Send;
+}
+
+/// An agent's leaf certificates.
+#[derive(Default)]
+pub struct Leaves {
+    cache: Mutex<LeafCache>,
+    /// The signing activity, if the agent is a server.
+    pub signing: SigningLimits,
+}
+
+impl Leaves {
+    /// The expiry of every cached certificate, by service.
+    pub fn expiries(&self) -> Vec<(String, UnixMs)> {
+        self.cache().expiries()
+    }
+
+    /// The certificate of a service, once its index exceeds `after` or `wait` is over. The cache is shared by all
+    /// tokens, so the caller must have checked `service:write`.
+    ///
+    /// # Errors
+    /// Those of the issuer.
+    pub async fn get(
+        &self,
+        env: &Env,
+        issuer: &impl LeafIssuer,
+        service: &str,
+        after: Index,
+        wait: Duration,
+    ) -> Result<Arc<Leaf>, ApiError> {
+        let deadline = Instant::now() + wait;
+        let mut roots_index = issuer.roots_index(0, Duration::ZERO).await?;
+        loop {
+            let cached = self.cache().fresh(service, roots_index, env.clock.wall_ms());
+            let leaf = match cached {
+                Some(leaf) => leaf,
+                None => {
+                    let key = NewKey::generate().map_err(ApiError::internal)?;
+                    let signed = Box::pin(issuer.sign(service, &key.public())).await?;
+                    self.cache().insert(service, signed, key.ec_pem(), roots_index, env.clock.wall_ms())
+                }
+            };
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if leaf.index > after || remaining.is_zero() {
+                return Ok(leaf);
+            }
+            let until_due = Duration::from_millis(leaf.fresh_ms.end.saturating_sub(env.clock.wall_ms()));
+            roots_index = issuer.roots_index(roots_index, remaining.min(until_due).min(CHECK_INTERVAL)).await?;
+        }
+    }
+
+    fn cache(&self) -> MutexGuard<'_, LeafCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,45 @@
+//! Generates, verifies and cross-signs root certificates of the mesh CA.
+
+use agent_core::mesh::authority::{Authority, Root};
+use agent_core::mesh::rotation::{RootError, RootSource, RootTemplate, check_validity};
+use agent_core::state::tables::UnixMs;
+use agent_tls::issue::mesh::{check_root, cross_sign_root, root};
+use agent_tls::issue::{Issued, Validity};
+use agent_tls::validity_of;
+use serde_json::{Map, Value};
+
+/// The next root of a CA. `config` determines the lifetime of a generated one.
+pub(super) fn new_root(
+    ca: &Authority,
+    source: RootSource<'_>,
+    config: &Map<String, Value>,
+    now_ms: UnixMs,
+) -> Result<Root, RootError> {
+    let RootTemplate { serial, common_name, valid_ms, cross_signer } = ca.root_template(config, now_ms);
+    let validity = Validity { from_ms: valid_ms.start, until_ms: valid_ms.end };
+    let generate = |key| root(&common_name, &ca.trust_domain, serial, key, validity).map_err(RootError::Unusable);
+    let issued = match source {
+        RootSource::Generated => generate(None)?,
+        RootSource::Key(key) => generate(Some(key))?,
+        RootSource::Supplied { certificate, key } => {
+            Issued { certificate: certificate.to_owned(), key: key.to_owned() }
+        }
+    };
+    let (from_ms, until_ms) = validity_of(&issued.certificate)
+        .ok_or_else(|| RootError::Unusable("RootCert is not a valid PEM certificate".to_owned()))?;
+    check_validity(from_ms..until_ms, now_ms)?;
+    check_root(&issued, Validity { from_ms: now_ms, until_ms }).map_err(RootError::Unusable)?;
+    let cross_signed = cross_signer.map(|previous| {
+        let previous = Issued { certificate: previous.certificate.clone(), key: previous.private_key.clone() };
+        cross_sign_root(&previous, &issued, &ca.trust_domain, Validity { until_ms, ..validity })
+    });
+    Ok(Root {
+        vouched: cross_signed.transpose().map_err(RootError::Unusable)?.unwrap_or_default(),
+        certificate: issued.certificate,
+        private_key: issued.key,
+        serial,
+        from_ms,
+        until_ms,
+        trusted_until_ms: 0,
+    })
+}

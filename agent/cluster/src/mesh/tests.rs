@@ -1,0 +1,110 @@
+//! The mesh CA and the leaf cache on a single server, with real certificates.
+
+use std::time::Duration;
+
+use agent_core::mesh::authority::Authority;
+use agent_core::mesh::leaf::SignedLeaf;
+use agent_core::mesh::rotation::RootError;
+use agent_http::message::ApiError;
+use agent_tls::issue::{self, NewKey, Validity};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::server::tests::TestServer;
+
+struct Mesh {
+    test: TestServer,
+    leaves: Leaves,
+}
+
+impl Mesh {
+    async fn start() -> Mesh {
+        Mesh { test: TestServer::start().await, leaves: Leaves::default() }
+    }
+
+    fn ca(&self) -> MeshCa<'_> {
+        let initial_config = Some(r#"{"LeafCertTTL": "1h", "RootCertTTL": "10h"}"#);
+        MeshCa { server: self.test.server(), initial_config, disabled: false, limits: &self.leaves.signing }
+    }
+
+    async fn stored(&self) -> Authority {
+        self.ca().get_or_create().await.unwrap().content.known
+    }
+
+    async fn configure(&self, config: Value) -> Result<(), CaError> {
+        self.ca().configure(serde_json::from_value(config).unwrap(), None).await
+    }
+
+    async fn leaf(&self, after: u64) -> SignedLeaf {
+        let wait = Duration::from_secs(3600);
+        self.leaves.get(self.test.server().env, self, "web", after, wait).await.unwrap().signed.clone()
+    }
+}
+
+impl LeafIssuer for Mesh {
+    /// Advances the wall clock instead of waiting.
+    async fn roots_index(&self, _: u64, wait: Duration) -> Result<u64, ApiError> {
+        self.test.advance_minutes(wait.as_secs() / 60);
+        Ok(self.ca().get_or_create().await?.modify_index)
+    }
+
+    async fn sign(&self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, ApiError> {
+        Ok(self.ca().sign(service, public_key).await?)
+    }
+}
+
+#[tokio::test]
+async fn a_blocking_query_renews_a_one_hour_leaf_after_thirty_minutes() {
+    let mesh = Mesh::start().await;
+    let first = mesh.leaf(0).await;
+    assert_eq!(mesh.leaf(0).await, first);
+    assert_eq!(mesh.leaf(first.signed_ms).await.signed_ms, first.signed_ms + 30 * 60_000);
+}
+
+#[tokio::test]
+async fn concurrent_requests_create_one_ca_unless_the_mesh_is_disabled() {
+    let mesh = Mesh::start().await;
+    let unconfigured = MeshCa { initial_config: None, ..mesh.ca() };
+    assert_eq!(unconfigured.get_or_create().await.err(), Some(CaError::Disabled));
+    let (first, second) = tokio::join!(mesh.stored(), mesh.stored());
+    assert!(first == second && unconfigured.get_or_create().await.is_ok());
+    assert_eq!(MeshCa { disabled: true, ..mesh.ca() }.get_or_create().await.err(), Some(CaError::Disabled));
+}
+
+#[tokio::test]
+async fn a_new_key_rotates_the_root_once_and_replaces_cached_leaves() {
+    let mesh = Mesh::start().await;
+    assert_eq!(mesh.leaf(0).await.chain.matches("BEGIN").count(), 1);
+    let key = NewKey::generate().unwrap().pem();
+    for key in [json!(key), json!(key), json!(""), Value::Null] {
+        mesh.configure(json!({"PrivateKey": key})).await.unwrap();
+        let ca = mesh.stored().await;
+        assert_eq!((ca.roots.len(), ca.config.len()), (2, 0));
+    }
+    assert_eq!(mesh.leaf(0).await.chain.matches("BEGIN").count(), 2, "the new root is cross-signed");
+}
+
+#[tokio::test]
+async fn signing_renews_a_generated_root_with_the_same_key() {
+    let mesh = Mesh::start().await;
+    let before = mesh.stored().await.roots.remove(0);
+    mesh.test.advance_minutes(11 * 60);
+    assert!(mesh.leaf(0).await.until_ms > before.until_ms);
+    let after = mesh.stored().await.roots.remove(0);
+    assert!(after.serial == 2 && after.private_key == before.private_key);
+}
+
+#[tokio::test]
+async fn a_supplied_root_needs_its_key_and_stops_signing_at_its_expiry() {
+    let mesh = Mesh::start().await;
+    let until_ms = mesh.test.server().env.clock.wall_ms() + 60_000;
+    let root = issue::mesh::root("Example", "a.consul", 1, None, Validity { from_ms: 0, until_ms }).unwrap();
+    let other = NewKey::generate().unwrap();
+    for (key, is_accepted) in [(String::new(), false), (other.pem(), false), (root.key, true)] {
+        let result = mesh.configure(json!({"RootCert": root.certificate, "PrivateKey": key})).await;
+        assert_eq!(result.is_ok(), is_accepted, "{result:?}");
+    }
+    assert_eq!(mesh.leaf(0).await.until_ms, until_ms);
+    mesh.test.advance_minutes(1);
+    assert_eq!(mesh.ca().sign("web", &other.public()).await, Err(RootError::Expired(until_ms).into()));
+}

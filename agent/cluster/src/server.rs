@@ -1,0 +1,105 @@
+//! [`Server`]: what an operation needs in order to read and change the replicated state.
+
+use agent_core::state::tables::DocumentOp;
+use agent_core::state::{Applied, Command, Refusal, Reply, State};
+use agent_core::store::Store;
+use agent_http::message::ApiError;
+use agent_raft::consensus::WriteError;
+use agent_raft::{Consensus, ReadError, ReadMode};
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::Metrics;
+use hyper::StatusCode;
+
+use crate::leader::levels::Levels;
+use crate::leader::propose::propose;
+
+/// A server's access to the replicated state. It checks no ACLs: callers authorize first.
+#[derive(Clone, Copy)]
+pub struct Server<'a> {
+    /// The local datacenter.
+    pub datacenter: &'a str,
+    /// The clock and the source of randomness.
+    pub env: &'a Env,
+    /// This server's copy of the state.
+    pub store: &'a Store,
+    /// The Raft node.
+    pub consensus: &'a Consensus,
+    /// The feature level, which holds back commands that older agents do not support.
+    pub levels: &'a Levels,
+    /// Counts and times writes.
+    pub metrics: &'a Metrics,
+}
+
+/// Why a read or write failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ServerError {
+    /// The leader did not confirm that the state is current.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The write was not acknowledged. It may still take effect.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The command was rejected. Nothing was written.
+    #[error("{0}")]
+    Refused(Refusal),
+    /// A check-and-set lost a race. Nothing was written.
+    #[error("another request changed the record at the same time: try again")]
+    Conflict,
+}
+
+impl From<ServerError> for ApiError {
+    fn from(error: ServerError) -> ApiError {
+        match error {
+            ServerError::Conflict => ApiError::new(StatusCode::CONFLICT, error.to_string()),
+            _ => ApiError::internal(error.to_string()),
+        }
+    }
+}
+
+impl Server<'_> {
+    /// Reads this server's state, which may lag behind the leader's. See [`Server::barrier`].
+    pub fn read<T>(&self, query: impl FnOnce(&State) -> T) -> T {
+        self.store.read(query)
+    }
+
+    /// Waits until this server has applied every acknowledged write.
+    ///
+    /// # Errors
+    /// There is no leader.
+    pub async fn barrier(&self) -> Result<(), ServerError> {
+        Ok(self.consensus.barrier(ReadMode::Lease).await?)
+    }
+
+    /// Proposes a command and waits for its result.
+    ///
+    /// # Errors
+    /// The command was rejected or not acknowledged.
+    pub async fn write(&self, command: Command) -> Result<Applied, ServerError> {
+        let applied = propose(self.consensus, self.levels, self.metrics, command).await?;
+        match applied.reply {
+            Reply::Refused(refusal) => Err(ServerError::Refused(refusal)),
+            Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_) => Ok(applied),
+        }
+    }
+
+    /// Writes documents and waits until this server can read them. Returns false if a check-and-set failed.
+    ///
+    /// # Errors
+    /// As [`Server::write`] and [`Server::barrier`].
+    pub async fn write_documents(&self, ops: Vec<DocumentOp>) -> Result<bool, ServerError> {
+        let applied = self.write(Command::Documents(ops)).await?;
+        self.barrier().await?;
+        Ok(applied.reply != Reply::Bool(false))
+    }
+
+    /// As [`Server::write_documents`], for a caller that cannot continue after losing a race.
+    ///
+    /// # Errors
+    /// Also [`ServerError::Conflict`].
+    pub async fn update_documents(&self, ops: Vec<DocumentOp>) -> Result<(), ServerError> {
+        if self.write_documents(ops).await? { Ok(()) } else { Err(ServerError::Conflict) }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

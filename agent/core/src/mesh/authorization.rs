@@ -1,0 +1,104 @@
+//! Authorizes an inbound mesh connection by peering, exports, intentions and the default policy, in that order.
+
+use super::authority::ServiceName;
+use super::intention::{Verdict, decide};
+use super::namespaced::Namespaced;
+use crate::acl::Default as DefaultPolicy;
+use crate::peering::PEERING_DISABLED;
+use crate::state::State;
+
+/// A connection whose client certificate has been verified.
+#[derive(Clone, Copy, Debug)]
+pub struct Connection<'a> {
+    /// The destination service.
+    pub target: &'a str,
+    /// The identity in the client certificate.
+    pub client: &'a ServiceName,
+    /// The peer whose roots verified the certificate; empty for none.
+    pub peer: &'a str,
+}
+
+/// The agent's settings that affect authorization.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ConnectionPolicy {
+    /// `default_intention_policy`, if it is set.
+    pub intention_default: Option<DefaultPolicy>,
+    /// `acl.default_policy`, if ACLs are enabled.
+    pub acl_default: Option<DefaultPolicy>,
+    /// Whether `peering.enabled` is false.
+    pub peering_disabled: bool,
+}
+
+impl ConnectionPolicy {
+    /// The decision for a connection that matches no intention.
+    pub fn default_decision(&self) -> Verdict {
+        let (policy, reason) = match (self.intention_default, self.acl_default) {
+            (Some(policy), _) => (policy, "Default intention policy"),
+            (None, Some(policy)) => (policy, "Default behavior configured by ACLs"),
+            (None, None) => (DefaultPolicy::Allow, "ACLs disabled, access is allowed by default"),
+        };
+        Verdict { allowed: policy == DefaultPolicy::Allow, reason: reason.to_owned() }
+    }
+
+    /// Decides whether the destination accepts a connection.
+    pub fn authorize(&self, state: &State, connection: Connection<'_>) -> Verdict {
+        let Connection { target, client, peer: verified_peer } = connection;
+        let denied = |reason| Verdict { allowed: false, reason };
+        let peer = state.peer_of(&client.trust_domain).map(|peer| peer.name).unwrap_or_default();
+        // Without this check, the services of a deleted peer would count as local services with the same names.
+        if !verified_peer.is_empty() && peer != verified_peer {
+            return denied(format!("the peering with {verified_peer} was deleted"));
+        }
+        if !peer.is_empty() && self.peering_disabled {
+            return denied(PEERING_DISABLED.to_owned());
+        }
+        if !peer.is_empty() && !state.exports(&peer, target) {
+            return denied(format!("{target} is not exported to peer {peer}"));
+        }
+        let matched = decide(state, &Namespaced::new("", &client.service), &peer, &Namespaced::new("", target), false);
+        if matched.reason.is_empty() { self.default_decision() } else { matched }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::mesh::Entry;
+    use crate::peering::{Peer, put};
+    use crate::state::document::Content;
+    use crate::state::{Command, Proposal, apply};
+
+    /// `db` is exported to the peer `east`, and an intention allows the local `web` to reach it.
+    fn allows(policy: ConnectionPolicy, trust_domain: &str, peer: &str, target: &str) -> bool {
+        let east = Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() };
+        let exports = json!({"Kind": "exported-services", "Services": {"Name": "db", "Consumers": {"Peer": "east"}}});
+        let allow = json!({"Kind": "service-intentions", "Name": "db", "Sources": {"Name": "web", "Action": "allow"}});
+        let mut ops = vec![put("east", &Content::new(east), 0)];
+        ops.extend([exports, allow].map(|entry| Entry::read(&entry).unwrap().put(None)));
+        let mut state = State::default();
+        apply(&mut state, 1, &Proposal { id: 1, now_ms: 1, command: Command::Documents(ops) });
+        let client = &ServiceName::parse(&format!("spiffe://{trust_domain}/ns/default/dc/dc1/svc/web")).unwrap();
+        policy.authorize(&state, Connection { target, client, peer }).allowed
+    }
+
+    #[test]
+    fn a_peer_needs_a_current_peering_and_an_export() {
+        let open = ConnectionPolicy::default();
+        assert!(allows(open, "east.consul", "east", "db"));
+        assert!(!allows(open, "east.consul", "east", "log"));
+        assert!(!allows(open, "west.consul", "west", "db"));
+        assert!(!allows(ConnectionPolicy { peering_disabled: true, ..open }, "east.consul", "", "db"));
+    }
+
+    #[test]
+    fn intentions_override_the_intention_default_which_overrides_the_acl_default() {
+        let deny = ConnectionPolicy { acl_default: Some(DefaultPolicy::Deny), ..ConnectionPolicy::default() };
+        assert!(allows(deny, "local.consul", "", "db"));
+        assert!(!allows(deny, "east.consul", "east", "db"), "the intention is for the local web");
+        assert!(!allows(deny, "local.consul", "", "log"));
+        let allow = ConnectionPolicy { intention_default: Some(DefaultPolicy::Allow), ..deny };
+        assert!(allows(allow, "local.consul", "", "log"));
+    }
+}

@@ -1,0 +1,209 @@
+//! Leaf certificates: what a server signs, and how long an agent caches the result.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::authority::{Authority, Root, ServiceName};
+use super::rotation::RootError;
+use crate::state::tables::{Index, UnixMs};
+
+/// How far a leaf certificate is backdated, for hosts whose clock is behind.
+const BACKDATE_MS: UnixMs = 3600 * 1000;
+
+/// The limit of X.509 on a common name.
+const COMMON_NAME_CHARS_MAX: usize = 64;
+
+/// The most certificates that an agent caches.
+const CACHED_MAX: usize = 1024;
+
+/// The shortest time between two renewals of a leaf certificate.
+const LEAF_RENEWAL_MS_MIN: u64 = 60_000;
+
+/// The contents of a leaf certificate before it is signed.
+pub struct LeafTemplate<'a> {
+    /// The root that signs it.
+    pub root: &'a Root,
+    /// The subject's common name.
+    pub common_name: String,
+    /// The service's SPIFFE ID.
+    pub uri: String,
+    /// The validity period, in whole seconds.
+    pub valid_ms: Range<UnixMs>,
+}
+
+impl Authority {
+    /// The leaf certificate to issue to a service now. It never outlives the root.
+    ///
+    /// # Errors
+    /// There is no root, or it has expired.
+    pub fn leaf_template(
+        &self,
+        datacenter: &str,
+        service: &str,
+        now_ms: UnixMs,
+    ) -> Result<LeafTemplate<'_>, RootError> {
+        let root = self.active().ok_or(RootError::Missing)?;
+        if root.until_ms <= now_ms {
+            return Err(RootError::Expired(root.until_ms));
+        }
+        let common_name = format!("{service}.svc.default.{}.consul", self.short_id());
+        let name = ServiceName {
+            trust_domain: self.trust_domain.clone(),
+            datacenter: datacenter.to_owned(),
+            service: service.to_owned(),
+        };
+        let from_ms = now_ms.saturating_sub(BACKDATE_MS);
+        let until_ms = now_ms.saturating_add(self.leaf_ttl_ms()).min(root.until_ms);
+        Ok(LeafTemplate {
+            root,
+            common_name: common_name.chars().take(COMMON_NAME_CHARS_MAX).collect(),
+            uri: name.uri(),
+            valid_ms: from_ms / 1000 * 1000..until_ms / 1000 * 1000,
+        })
+    }
+}
+
+/// A server's response to a signing request. The serialized names are part of the protocol between agents.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SignedLeaf {
+    /// The leaf certificate followed by any intermediate, as PEM.
+    pub chain: String,
+    /// The service's SPIFFE ID.
+    pub uri: String,
+    /// The start of the validity period.
+    pub from_ms: UnixMs,
+    /// The expiry.
+    pub until_ms: UnixMs,
+    /// The modify index of the CA.
+    #[serde(rename = "Authority")]
+    pub ca_index: Index,
+    /// The time of signing, by the server's clock.
+    #[serde(rename = "Index")]
+    pub signed_ms: UnixMs,
+}
+
+/// A cached leaf certificate with its key.
+pub struct Leaf {
+    /// The certificate.
+    pub signed: SignedLeaf,
+    /// The private key, as PEM. It is never sent to a server.
+    pub key: String,
+    /// The index for blocking queries. Signing writes nothing to Raft, so this is derived from the time of signing.
+    pub index: Index,
+    /// The period, by this agent's clock, in which the certificate is served from the cache.
+    pub fresh_ms: Range<UnixMs>,
+    /// The index of the roots when the certificate was requested.
+    roots_index: Index,
+}
+
+/// An agent's leaf certificates, by service.
+#[derive(Default)]
+pub struct LeafCache(BTreeMap<String, Arc<Leaf>>);
+
+impl LeafCache {
+    /// The certificate of a service, unless it is due for renewal, the roots have changed or the clock was set back.
+    pub fn fresh(&self, service: &str, roots_index: Index, now_ms: UnixMs) -> Option<Arc<Leaf>> {
+        self.0.get(service).filter(|leaf| leaf.roots_index == roots_index && leaf.fresh_ms.contains(&now_ms)).cloned()
+    }
+
+    /// Caches a new certificate. Its index grows even if the signing server's clock is behind.
+    pub fn insert(
+        &mut self,
+        service: &str,
+        signed: SignedLeaf,
+        key: String,
+        roots_index: Index,
+        now_ms: UnixMs,
+    ) -> Arc<Leaf> {
+        if self.0.len() >= CACHED_MAX && !self.0.contains_key(service) {
+            self.0.clear();
+        }
+        let index = self.0.get(service).map_or(0, |previous| previous.index + 1).max(signed.signed_ms);
+        let fresh_ms = now_ms..leaf_renewal_ms(signed.signed_ms, signed.until_ms, now_ms);
+        let leaf = Arc::new(Leaf { signed, key, index, fresh_ms, roots_index });
+        self.0.insert(service.to_owned(), Arc::clone(&leaf));
+        leaf
+    }
+
+    /// The expiry of every certificate, by service.
+    pub fn expiries(&self) -> Vec<(String, UnixMs)> {
+        self.0.iter().map(|(service, leaf)| (service.clone(), leaf.signed.until_ms)).collect()
+    }
+}
+
+/// When an agent renews a leaf certificate: halfway between signing and expiry. Backdating does not count.
+///
+/// `received_ms` and the result use the agent's clock, which may disagree with the signing server's.
+fn leaf_renewal_ms(signed_ms: UnixMs, until_ms: UnixMs, received_ms: UnixMs) -> UnixMs {
+    let halfway_ms = signed_ms.min(received_ms) + until_ms.saturating_sub(signed_ms) / 2;
+    halfway_ms.max(received_ms + LEAF_RENEWAL_MS_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: UnixMs = 3_600_000;
+    const NOW: UnixMs = 1000 * HOUR;
+
+    fn sign(root_until_ms: UnixMs, now_ms: UnixMs) -> Result<SignedLeaf, RootError> {
+        let mut ca =
+            Authority { roots: vec![Root { until_ms: root_until_ms, ..Root::default() }], ..Authority::default() };
+        ca.config.insert("LeafCertTTL".to_owned(), "1h".into());
+        let valid_ms = ca.leaf_template("dc1", "web", now_ms)?.valid_ms;
+        Ok(SignedLeaf { from_ms: valid_ms.start, until_ms: valid_ms.end, signed_ms: now_ms, ..SignedLeaf::default() })
+    }
+
+    fn insert(cache: &mut LeafCache, service: &str, signed_ms: UnixMs) -> Arc<Leaf> {
+        cache.insert(service, sign(UnixMs::MAX, signed_ms).unwrap(), String::new(), 7, NOW)
+    }
+
+    #[test]
+    fn a_one_hour_leaf_is_cached_for_thirty_minutes_despite_its_backdating() {
+        let mut cache = LeafCache::default();
+        let leaf = insert(&mut cache, "web", NOW);
+        assert_eq!((leaf.signed.from_ms, leaf.signed.until_ms), (NOW - HOUR, NOW + HOUR));
+        let is_fresh = |now_ms| cache.fresh("web", 7, now_ms).is_some();
+        assert_eq!([NOW - 1, NOW, NOW + HOUR / 2 - 1, NOW + HOUR / 2].map(is_fresh), [false, true, true, false]);
+        assert!(cache.fresh("web", 8, NOW).is_none(), "the roots changed");
+    }
+
+    #[test]
+    fn a_leaf_never_outlives_its_root() {
+        assert_eq!(sign(NOW + 5_500, NOW).unwrap().until_ms, NOW + 5_000);
+        assert_eq!(sign(NOW, NOW), Err(RootError::Expired(NOW)));
+        assert_eq!(sign(NOW, 5).unwrap().from_ms, 0);
+    }
+
+    #[test]
+    fn the_index_grows_when_a_server_with_a_slow_clock_signs() {
+        let mut cache = LeafCache::default();
+        assert_eq!([NOW, NOW - 9].map(|signed_ms| insert(&mut cache, "web", signed_ms).index), [NOW, NOW + 1]);
+    }
+
+    #[test]
+    fn the_cache_is_bounded() {
+        let mut cache = LeafCache::default();
+        for service in 0..=CACHED_MAX {
+            insert(&mut cache, &service.to_string(), NOW);
+        }
+        assert!(cache.expiries().len() <= CACHED_MAX);
+    }
+
+    #[test]
+    fn the_wire_format_is_that_of_earlier_releases() {
+        let text = r#"{"Chain":"c","Uri":"u","FromMs":1,"UntilMs":2,"Authority":3,"Index":4}"#;
+        assert_eq!(serde_json::to_string(&serde_json::from_str::<SignedLeaf>(text).unwrap()).unwrap(), text);
+    }
+
+    #[test]
+    fn a_new_leaf_is_never_due_whatever_the_clocks_say() {
+        let minute = 60_000;
+        let renewal = |received| leaf_renewal_ms(1000 * minute, 1060 * minute, received * minute) / minute;
+        assert_eq!([1000, 0, 1045, 9000].map(renewal), [1030, 30, 1046, 9001]);
+    }
+}

@@ -1,0 +1,210 @@
+//! When the root of the mesh CA is replaced, and with what.
+//!
+//! A generated root is renewed with the same key, which the operator may have chosen. A root that the operator supplied
+//! is never replaced automatically: servers warn before it expires, and stop signing when it does.
+
+use std::ops::Range;
+
+use agent_compat::go::format_time;
+use serde_json::{Map, Value};
+
+use super::authority::{Authority, Root};
+use super::ca_config::{ROOT_TTL_MS, root_ttl_ms};
+use crate::state::tables::UnixMs;
+
+/// The setting with a supplied key. It is never shown again.
+pub const PRIVATE_KEY: &str = "PrivateKey";
+
+/// The remedy for an expiring root.
+pub const REPLACE_ROOT: &str = "supply a new RootCert and PrivateKey with `lictor connect ca set-config`";
+
+/// How far a generated root is backdated. Hosts without a clock battery can be years behind.
+const BACKDATE_MS: UnixMs = 2 * 365 * 24 * 3600 * 1000;
+
+/// Why a root cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RootError {
+    /// The CA has no root.
+    #[error("the mesh CA has no root certificate")]
+    Missing,
+    /// The active root has expired.
+    #[error("the mesh root certificate expired at {}: {}", timestamp(*.0), REPLACE_ROOT)]
+    Expired(UnixMs),
+    /// A certificate was supplied without its key.
+    #[error("RootCert needs its PrivateKey")]
+    KeyMissing,
+    /// The supplied certificate has expired.
+    #[error("RootCert expired at {}: supply a current certificate", timestamp(*.0))]
+    SuppliedExpired(UnixMs),
+    /// The supplied certificate is not valid yet.
+    #[error("RootCert is not valid before {}: check the server's clock", timestamp(*.0))]
+    NotYetValid(UnixMs),
+    /// The certificate or key cannot be parsed, or cannot sign.
+    #[error("{0}")]
+    Unusable(String),
+}
+
+/// Formats the start or end of a validity period as RFC 3339.
+pub fn timestamp(at_ms: UnixMs) -> String {
+    format_time(i64::try_from(at_ms).unwrap_or(i64::MAX), "2006-01-02T15:04:05Z07:00")
+}
+
+/// Where a new root comes from. All values are PEM.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RootSource<'a> {
+    /// A generated certificate for a generated key.
+    Generated,
+    /// A generated certificate for this key.
+    Key(&'a str),
+    /// The operator's certificate.
+    Supplied {
+        /// The root certificate.
+        certificate: &'a str,
+        /// Its private key.
+        key: &'a str,
+    },
+}
+
+impl<'a> RootSource<'a> {
+    /// Reads the `RootCert` and `PrivateKey` settings.
+    ///
+    /// # Errors
+    /// A certificate has no key.
+    pub fn of(config: &'a Map<String, Value>) -> Result<Self, RootError> {
+        let pem = |name: &str| config.get(name).and_then(Value::as_str).filter(|pem| !pem.is_empty());
+        match (pem("RootCert"), pem(PRIVATE_KEY)) {
+            (Some(certificate), Some(key)) => Ok(RootSource::Supplied { certificate, key }),
+            (Some(_), None) => Err(RootError::KeyMissing),
+            (None, key) => Ok(key.map_or(RootSource::Generated, RootSource::Key)),
+        }
+    }
+}
+
+/// The parameters of the next root.
+pub struct RootTemplate<'a> {
+    /// The serial number.
+    pub serial: u64,
+    /// The common name, if the certificate is generated.
+    pub common_name: String,
+    /// The validity period, if the certificate is generated.
+    pub valid_ms: Range<UnixMs>,
+    /// The root that cross-signs it, so that proxies accept new leaves before they have the new root.
+    pub cross_signer: Option<&'a Root>,
+}
+
+impl Authority {
+    /// The parameters of a root that is created now with these settings.
+    pub fn root_template(&self, config: &Map<String, Value>, now_ms: UnixMs) -> RootTemplate<'_> {
+        let serial = self.roots.iter().map(|root| root.serial).max().unwrap_or(0) + 1;
+        let ttl_ms = root_ttl_ms(config).unwrap_or(ROOT_TTL_MS);
+        RootTemplate {
+            serial,
+            common_name: self.generated_name(serial),
+            valid_ms: now_ms.saturating_sub(BACKDATE_MS)..now_ms.saturating_add(ttl_ms),
+            cross_signer: self.active().filter(|root| !root.private_key.is_empty() && now_ms < root.until_ms),
+        }
+    }
+
+    /// The source of an automatic renewal, if one is due. `common_name` reads the subject of a PEM certificate.
+    pub fn due_renewal(
+        &self,
+        now_ms: UnixMs,
+        common_name: impl FnOnce(&str) -> Option<String>,
+    ) -> Option<RootSource<'_>> {
+        let root = self.active().filter(|_| self.root_needs_renewal(now_ms))?;
+        let is_generated = common_name(&root.certificate)? == self.generated_name(root.serial);
+        is_generated.then_some(RootSource::Key(&root.private_key))
+    }
+
+    /// Activates a configured root, unless it is active already. A supplied certificate may extend the current key.
+    pub fn rotate(&mut self, next: Root, source: RootSource<'_>, now_ms: UnixMs) {
+        let is_active = self.active().is_some_and(|active| match source {
+            RootSource::Supplied { .. } => active.certificate.trim() == next.certificate.trim(),
+            RootSource::Generated | RootSource::Key(_) => active.private_key.trim() == next.private_key.trim(),
+        });
+        if !is_active {
+            self.begin(next, now_ms);
+        }
+    }
+
+    /// Replaces the settings. The key is stored only with its root.
+    pub fn set_config(&mut self, mut config: Map<String, Value>) {
+        config.remove(PRIVATE_KEY);
+        self.config = config;
+    }
+
+    /// The common name of a generated root, which also distinguishes it from a supplied one.
+    fn generated_name(&self, serial: u64) -> String {
+        format!("lictor mesh {serial} {}", self.short_id())
+    }
+}
+
+/// Checks that a new root is valid now.
+///
+/// # Errors
+/// The root has expired or is not valid yet.
+pub fn check_validity(valid_ms: Range<UnixMs>, now_ms: UnixMs) -> Result<(), RootError> {
+    if valid_ms.end <= now_ms {
+        Err(RootError::SuppliedExpired(valid_ms.end))
+    } else if now_ms < valid_ms.start {
+        Err(RootError::NotYetValid(valid_ms.start))
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A root whose certificate is just its common name.
+    fn root(name: &str, key: &str) -> Root {
+        Root {
+            certificate: name.to_owned(),
+            private_key: key.to_owned(),
+            serial: 1,
+            until_ms: ROOT_TTL_MS,
+            ..Root::default()
+        }
+    }
+
+    fn ca(name: &str) -> Authority {
+        Authority { trust_domain: "ab-cd.consul".to_owned(), roots: vec![root(name, "key")], config: Map::new() }
+    }
+
+    #[test]
+    fn only_a_generated_root_is_renewed_and_it_keeps_its_key() {
+        for (name, now_ms, expected) in [
+            ("lictor mesh 1 ab", 0, None),
+            ("lictor mesh 1 ab", ROOT_TTL_MS - 1, Some(RootSource::Key("key"))),
+            ("lictor mesh 1 ab", ROOT_TTL_MS + 1, Some(RootSource::Key("key"))),
+            ("Example Corp", ROOT_TTL_MS + 1, None),
+        ] {
+            assert!(ca(name).due_renewal(now_ms, |pem| Some(pem.to_owned())) == expected, "{name} at {now_ms}");
+        }
+    }
+
+    #[test]
+    fn an_expired_root_does_not_cross_sign() {
+        let cross_signs = |now_ms| ca("old").root_template(&Map::new(), now_ms).cross_signer.is_some();
+        assert_eq!([ROOT_TTL_MS - 1, ROOT_TTL_MS].map(cross_signs), [true, false]);
+    }
+
+    #[test]
+    fn configuring_the_active_root_again_does_not_rotate() {
+        for (certificate, key, is_supplied, roots) in
+            [("old\n", "key", true, 1), ("new", "key", true, 2), ("new", "key", false, 1), ("new", "other", false, 2)]
+        {
+            let source = if is_supplied { RootSource::Supplied { certificate, key } } else { RootSource::Key(key) };
+            let mut ca = ca("old");
+            ca.rotate(root(certificate, key), source, 0);
+            assert_eq!(ca.roots.len(), roots, "{certificate} {key} {is_supplied}");
+        }
+    }
+
+    #[test]
+    fn a_new_root_must_be_valid_now() {
+        let expected = [Err(RootError::NotYetValid(10)), Ok(()), Err(RootError::SuppliedExpired(20))];
+        assert_eq!([9, 10, 20].map(|now_ms| check_validity(10..20, now_ms)), expected);
+    }
+}

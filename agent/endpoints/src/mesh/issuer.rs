@@ -1,0 +1,93 @@
+//! Connects the leaf cache to the mesh CA: directly on a server, and by RPC on a client agent.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::Call;
+use agent_cluster::load_shedding::rate::Budget;
+use agent_cluster::mesh::LeafIssuer;
+use agent_core::mesh::leaf::{Leaf, SignedLeaf};
+use agent_core::state::tables::Index;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper::{Method, StatusCode};
+use serde_json::json;
+
+use super::authority::read_ca;
+use super::exported::index_of;
+use super::require;
+use crate::identify::authorizer;
+use crate::own_api::request;
+use crate::read::ReadOptions;
+use crate::{Api, ClientApi, ServerApi};
+
+/// A blocking query for the leaf certificate of a service. The caller must check `service:write` before and after it.
+pub(super) async fn leaf(
+    api: &Api,
+    token: &str,
+    service: &str,
+    after: Index,
+    wait: Duration,
+) -> Result<Arc<Leaf>, ApiError> {
+    match api {
+        Api::Server(api) => api.leaves.get(&api.env, &LocalIssuer { api, token }, service, after, wait).await,
+        Api::Client(api) => api.leaves.get(&api.env, &RpcIssuer { api, token }, service, after, wait).await,
+    }
+}
+
+struct LocalIssuer<'a> {
+    api: &'a ServerApi,
+    token: &'a str,
+}
+
+impl LocalIssuer<'_> {
+    /// Applies `limits.request_limits`, as to the requests of a client agent.
+    fn charge(&self, budget: Budget) -> Result<(), ApiError> {
+        Ok(self.api.limits.rates.admit(budget, self.api.env.now(), &self.api.metrics)?)
+    }
+}
+
+impl LeafIssuer for LocalIssuer<'_> {
+    async fn roots_index(&self, after: Index, wait: Duration) -> Result<Index, ApiError> {
+        self.charge(Budget::Read)?;
+        Ok(read_ca(self.api, &ReadOptions::blocking(after, wait)).await?.index)
+    }
+
+    async fn sign(&self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, ApiError> {
+        self.charge(Budget::Write)?;
+        require(&authorizer(self.api, self.token).await?, Access::Write, Resource::Service(service))?;
+        Ok(self.api.mesh_ca().sign(service, public_key).await?)
+    }
+}
+
+struct RpcIssuer<'a> {
+    api: &'a ClientApi,
+    token: &'a str,
+}
+
+impl RpcIssuer<'_> {
+    async fn send(&self, method: Method, target: &str, token: &str, body: String) -> Result<Response, ApiError> {
+        let response = self.api.by_server(&request(method, target, token, body.into())?).await?;
+        match response.status {
+            StatusCode::OK => Ok(response),
+            status => Err(ApiError::new(status, String::from_utf8_lossy(response.whole()))),
+        }
+    }
+}
+
+impl LeafIssuer for RpcIssuer<'_> {
+    async fn roots_index(&self, after: Index, wait: Duration) -> Result<Index, ApiError> {
+        let target = Call::get("/v1/connect/ca/roots").blocking(after, wait).target();
+        // The index depends on the token, and all tokens share the cache.
+        Ok(index_of(&self.send(Method::GET, &target, "", String::new()).await?).max(1))
+    }
+
+    async fn sign(&self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, ApiError> {
+        let body = json!({"Service": service, "PublicKey": STANDARD.encode(public_key)}).to_string();
+        let response = self.send(Method::POST, "/v1/internal/connect/sign", self.token, body).await?;
+        serde_json::from_slice(response.whole())
+            .map_err(|error| ApiError::internal(format!("could not decode the signed leaf certificate: {error}")))
+    }
+}
