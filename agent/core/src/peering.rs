@@ -5,6 +5,7 @@
 //! entry lists what a peer may query.
 
 mod admission;
+mod disconnect;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +15,8 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde::{Deserialize, Serialize};
 
-pub use admission::{AdmissionError, Admitted, DELETED};
+pub use admission::{AdmissionError, Admitted};
+pub use disconnect::Disconnect;
 
 use crate::acl::rules::{Grant, Kind, Rule};
 use crate::acl::{Default as ByDefault, Resolved};

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_api::Rejection;
 use agent_cluster::acl::{Lookup, Rights, UnknownToken};
 use agent_cluster::client::{RetryPolicy, Servers, Unanswered};
 use agent_cluster::rpc::frame::ProxyAddress;
@@ -25,12 +26,6 @@ use super::encoded::token_suffix;
 use super::read::{Consistency, ReadOptions};
 use super::routes::elsewhere;
 use super::{ClientApi, ServerApi, question_of};
-
-/// The response of a server without a leader. Nothing was read or written.
-const NO_LEADER: &[u8] = b"No cluster leader";
-
-/// The response of a server whose Raft node has stopped during shutdown.
-const STOPPED: &[u8] = b"raft has stopped";
 
 impl ClientApi {
     /// Forwards a request to a server.
@@ -53,8 +48,10 @@ impl ClientApi {
             async move {
                 let response = servers.pool.forward_http(to, head, body).await?;
                 // What another data centre complains of is no fault of the server that asked it.
-                match complaint(&response).filter(|_| !is_elsewhere) {
-                    Some(STOPPED) if patience.repeatable => Err(CallError::Lost("raft has stopped".to_owned())),
+                match server_failure(&response).filter(|_| !is_elsewhere) {
+                    Some(Rejection::ServerStopped) if patience.repeatable => {
+                        Err(CallError::Lost("raft has stopped".to_owned()))
+                    }
                     Some(_) => {
                         servers.fail(to);
                         Ok(response)
@@ -67,7 +64,7 @@ impl ClientApi {
             (Ok(response), question) => {
                 // A server that is behind after a power cut refuses even stale reads.
                 if may_be_old(options.as_ref())
-                    && complaint(&response) == Some(NO_LEADER)
+                    && server_failure(&response) == Some(Rejection::NoLeader)
                     && let Some((seen, age_ms)) = question.as_ref().and_then(|question| servers.seen.recall(question))
                 {
                     return Ok(seen.response(age_ms));
@@ -167,7 +164,7 @@ impl ClientApi {
 }
 
 fn is_unknown_token(response: &Response) -> bool {
-    response.status == StatusCode::FORBIDDEN && response.whole() == UnknownToken.to_string().as_bytes()
+    rejection(response) == Some(Rejection::UnknownToken)
 }
 
 /// Whether a response says that the request's own token is unknown. The ACL API uses the same words for a missing record.
@@ -245,10 +242,13 @@ fn may_be_old(options: Option<&ReadOptions>) -> bool {
     options.is_some_and(|options| options.consistency == Consistency::Stale)
 }
 
-/// What a server that can't answer complains of.
-fn complaint(response: &Response) -> Option<&'static [u8]> {
-    let is_failure = response.status == StatusCode::INTERNAL_SERVER_ERROR;
-    [NO_LEADER, STOPPED].into_iter().find(|complaint| is_failure && response.whole().starts_with(complaint))
+/// Why a server could not serve a request that another server might.
+fn server_failure(response: &Response) -> Option<Rejection> {
+    rejection(response).filter(|reason| matches!(reason, Rejection::NoLeader | Rejection::ServerStopped))
+}
+
+fn rejection(response: &Response) -> Option<Rejection> {
+    (!response.status.is_success()).then(|| Rejection::classify(response.status.as_u16(), response.whole()))
 }
 
 /// How long servers may take and are tried. A query that may be answered with what is kept does not wait for servers to

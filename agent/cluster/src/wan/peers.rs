@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
-use agent_core::peering::{About, DELETED, Kept, PeerHandshake, Token};
+use agent_core::peering::{About, Disconnect, Kept, PeerHandshake, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -49,10 +49,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The limit on concurrent connections to one peer.
 const LINKS_MAX: usize = 64;
 
-/// The close reason of the first connection. Permanent connections follow once both sides have stored the peering. The
-/// text is part of the wire protocol.
-const INTRODUCED: &str = "the peers know each other";
-
 /// The query parameters that are forwarded to a peer.
 pub const PEER_PARAMETERS: [&str; 8] =
     ["consistent", "filter", "index", "node-meta", "passing", "stale", "tag", "wait"];
@@ -76,8 +72,8 @@ struct Open {
 pub struct PeerStatus {
     /// The number of open connections.
     pub open: usize,
-    /// The last failure; empty before the first attempt.
-    pub failure: String,
+    /// The last failure; `None` before the first attempt.
+    pub failure: Option<Disconnect>,
 }
 
 /// All links with peers.
@@ -85,7 +81,7 @@ pub struct PeerStatus {
 pub(super) struct Peers {
     open: Mutex<BTreeMap<String, Vec<Open>>>,
     /// Why there is no link, by peer.
-    failures: Mutex<BTreeMap<String, String>>,
+    failures: Mutex<BTreeMap<String, Disconnect>>,
     /// Told of links that came and went.
     changed: watch::Sender<()>,
     /// What opens links, with the certificates of now.
@@ -120,14 +116,14 @@ impl Peers {
     fn keep_only(&self, peers: &[Kept]) {
         for (name, links) in self.open().iter() {
             let stays = |open: &&Open| peers.iter().any(|peer| peer.name == *name && peer.content.known.id == open.id);
-            links.iter().filter(|open| !stays(open)).for_each(|open| open.uplink.close(DELETED));
+            links.iter().filter(|open| !stays(open)).for_each(|open| open.uplink.close(Disconnect::Deleted.to_wire()));
         }
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         failures.retain(|name, _| peers.iter().any(|peer| peer.name == *name));
     }
 
     /// Notes why there is no link, and says it in the log once.
-    fn failed(&self, name: &str, why: String) {
+    fn failed(&self, name: &str, why: Disconnect) {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         if failures.get(name) != Some(&why) {
             tracing::warn!(peer = name, "not connected to peer: {why}");
@@ -208,7 +204,7 @@ async fn reach(links: Arc<Links>, target: Target) {
                 }
                 hold(&links, (&target.name, &target.id), &target.address, uplink, true).await
             }
-            Err(why) => why,
+            Err(why) => Disconnect::from_wire(why),
         };
         // Another link with it may be open.
         if links.peers.paths(&target.name).is_empty() {
@@ -227,7 +223,7 @@ pub(super) async fn hold(
     server: &str,
     uplink: Uplink,
     is_ours: bool,
-) -> String {
+) -> Disconnect {
     let open = Open { id: id.to_owned(), server: server.into(), uplink: uplink.clone() };
     {
         let mut all = links.peers.open();
@@ -236,7 +232,7 @@ pub(super) async fn hold(
         if of_peer.len() >= LINKS_MAX {
             let why = "this server has too many connections to the peer".to_owned();
             uplink.close(&why);
-            return why;
+            return Disconnect::Other(why);
         }
         of_peer.push(open);
     }
@@ -255,12 +251,12 @@ pub(super) async fn hold(
         of_peer.retain(|open| !open.uplink.has_ended());
     }
     links.peers.changed.send_replace(());
-    if why.contains(DELETED) { DELETED.to_owned() } else { why }
+    Disconnect::from_wire(why)
 }
 
 /// Notes why a link ended that a peer had opened.
-pub(super) fn lost(links: &Links, name: &str, why: String) {
-    if links.peers.paths(name).is_empty() && !why.contains(INTRODUCED) {
+pub(super) fn lost(links: &Links, name: &str, why: Disconnect) {
+    if links.peers.paths(name).is_empty() && why != Disconnect::Introduced {
         links.peers.failed(name, why);
     }
 }
@@ -372,7 +368,7 @@ impl Wan {
             };
             match greet(links, &dialer, &tls, &target, &token.establishment_secret).await {
                 Ok((about, uplink)) => {
-                    uplink.close(INTRODUCED);
+                    uplink.close(Disconnect::Introduced.to_wire());
                     return Ok(about);
                 }
                 Err(why) => failure = format!("peering with {address} failed: {why}"),
@@ -385,7 +381,7 @@ impl Wan {
     pub fn peer_links(&self, name: &str) -> PeerStatus {
         let Some(links) = self.links.get() else { return PeerStatus::default() };
         let failures = links.peers.failures.lock().unwrap_or_else(PoisonError::into_inner);
-        PeerStatus { open: links.peers.paths(name).len(), failure: failures.get(name).cloned().unwrap_or_default() }
+        PeerStatus { open: links.peers.paths(name).len(), failure: failures.get(name).cloned() }
     }
 
     /// Waits up to `longest` for a connection to a peer.

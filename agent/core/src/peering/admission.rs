@@ -3,20 +3,17 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{About, Kept, Peer, PeerHandshake, put};
+use super::{About, Disconnect, Kept, Peer, PeerHandshake, put};
 use crate::plugin::digest::Digest;
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::DocumentOp;
 
-/// The rejection of a deleted peering. The text is part of the wire protocol.
-pub const DELETED: &str = "the peering was deleted there";
-
 /// Why a cluster is not accepted as a peer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
     /// No peering has the presented ID.
-    #[error("{}", DELETED)]
+    #[error("{}", Disconnect::Deleted.to_wire())]
     Deleted,
     /// The secret is not that of the current token.
     #[error("the token was used already or replaced by a newer one: generate another")]
@@ -161,7 +158,7 @@ mod tests {
         let again = Admitted { name: "east".to_owned(), change: None };
         assert_eq!(state.admit_peer(&come("", b"a")), Ok(again), "nothing is new");
         write(&mut state, super::super::delete("east"));
-        assert_eq!(refused(&state, come("", b"a")), DELETED);
+        assert_eq!(refused(&state, come("", b"a")), Disconnect::Deleted.to_wire());
     }
 
     #[test]

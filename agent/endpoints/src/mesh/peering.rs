@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_cluster::peering;
 use agent_cluster::wan::PORT_DISABLED;
-use agent_core::peering::{DELETED, Kept, PROTOCOL, Remote, Token, check_name, delete};
+use agent_core::peering::{Disconnect, Kept, PROTOCOL, Remote, Token, check_name, delete};
 use agent_core::state::tables::Collection;
 use agent_core::state::{Answer, State};
 use agent_core::wan::target::RemoteTarget;
@@ -128,9 +128,9 @@ fn state_of(api: &ServerApi, peer: &Kept) -> &'static str {
     let links = api.wan.peer_links(&peer.name);
     match &peer.content.known {
         _ if links.open > 0 => "ACTIVE",
-        _ if links.failure == DELETED => "TERMINATED",
+        _ if links.failure == Some(Disconnect::Deleted) => "TERMINATED",
         known if known.authority.is_empty() => "PENDING",
-        _ if links.failure.is_empty() => "ESTABLISHING",
+        _ if links.failure.is_none() => "ESTABLISHING",
         _ => "FAILING",
     }
 }
@@ -146,8 +146,8 @@ fn view(api: &ServerApi, peer: &Kept, imported: &[String]) -> Value {
         "Remote": {"Partition": "", "Datacenter": known.datacenter},
     });
     let failure = api.wan.peer_links(&peer.name).failure;
-    if view["State"] != "ACTIVE" && !failure.is_empty() {
-        view["LastError"] = failure.into();
+    if let Some(failure) = failure.filter(|_| view["State"] != "ACTIVE") {
+        view["LastError"] = failure.to_string().into();
     }
     view
 }

@@ -1,0 +1,53 @@
+//! Why a connection between peers ended.
+//!
+//! The protocol carries the reason as text, so two fixed texts are part of it. They are decoded only here.
+
+const DELETED: &str = "the peering was deleted there";
+const INTRODUCED: &str = "the peers know each other";
+
+/// Why a connection to a peer was closed or could not be opened.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Disconnect {
+    /// The peering no longer exists on the other side.
+    #[error("the peering was deleted in the other cluster")]
+    Deleted,
+    /// The connection that redeemed the token is done. Permanent connections follow.
+    #[error("the peering token was redeemed")]
+    Introduced,
+    /// Any other failure.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Disconnect {
+    /// Decodes a close reason or a handshake rejection, to which the transport may have added context.
+    pub fn from_wire(text: String) -> Disconnect {
+        let known = [Disconnect::Deleted, Disconnect::Introduced];
+        known.into_iter().find(|reason| text.contains(reason.to_wire())).unwrap_or(Disconnect::Other(text))
+    }
+
+    /// The text that is sent to the peer.
+    pub fn to_wire(&self) -> &str {
+        match self {
+            Disconnect::Deleted => DELETED,
+            Disconnect::Introduced => INTRODUCED,
+            Disconnect::Other(text) => text,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reasons_of_earlier_releases_are_recognized() {
+        for (text, expected) in [
+            ("closed by peer: the peering was deleted there (code 0)", Disconnect::Deleted),
+            ("the peers know each other", Disconnect::Introduced),
+            ("timed out", Disconnect::Other("timed out".to_owned())),
+        ] {
+            assert_eq!(Disconnect::from_wire(text.to_owned()), expected);
+        }
+    }
+}
