@@ -158,12 +158,10 @@ impl Settings {
         Replication::new(self.replicate.clone(), self.access.replicated_from(), self.entries_from())
     }
 
-    /// The datacenter that has the configuration entries of all, if this is another one with a service mesh. Where access control is on, that one
-    /// has the tokens as well: others would not count there.
+    /// The primary datacenter, if this is a secondary with a service mesh. Config entries are replicated from there
+    /// whether or not tokens are.
     fn entries_from(&self) -> Option<&str> {
-        let has_mesh = self.mesh_authority.is_some();
-        let counts_there = !self.access.enabled || self.access.copies;
-        Some(self.access.primary.as_str()).filter(|primary| has_mesh && counts_there && !primary.is_empty())
+        Some(self.access.primary.as_str()).filter(|primary| self.mesh_authority.is_some() && !primary.is_empty())
     }
 
     /// Derives the settings from a configuration. `seed` randomizes the timing of checks and syncs.

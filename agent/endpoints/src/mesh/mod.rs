@@ -35,7 +35,9 @@ pub(super) const ROUTES: &[&[Route]] = &[
 /// Runs a server's background work for the mesh, for as long as it is polled.
 pub async fn run(api: Arc<ServerApi>, bootstrap_entries: Vec<serde_json::Value>) {
     let server = api.server();
-    let entries = if api.replication.entries_from().is_some() { Vec::new() } else { bootstrap_entries };
+    // A secondary without token replication may have no access to the primary's entries, so it creates its own.
+    let is_replica = api.replication.entries_from().is_some() && api.access.settings.resolved_at().is_none();
+    let entries = if is_replica { Vec::new() } else { bootstrap_entries };
     tokio::join!(bootstrap(server, &entries), report_stored(server), api.mesh_ca().maintain());
 }
 

@@ -1,5 +1,6 @@
 //! Replication of config entries and intentions from the primary datacenter.
 
+use agent_cluster::acl::TokenUse;
 use agent_core::mesh::entry::{Entry, kind};
 use agent_core::mesh::intention::{self, Intention};
 use agent_core::mesh::namespaced::Namespaced;
@@ -32,14 +33,23 @@ async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     }
 }
 
-/// The primary datacenter, if the request changes an entry that it owns. It owns all entries except those created
-/// locally before replication began.
+/// The primary datacenter, if a write must be forwarded there. Entries that were created locally stay local.
 pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.replication.entries_from().filter(|_| !request.is_remote_origin)?;
-    let is_ours = about(api, request).is_some_and(|(kind, name)| {
-        api.store.read(|state| Entry::find(state, kind, &name)).is_some_and(|entry| entry.source.is_empty())
-    });
-    (!is_ours).then(|| primary.to_owned())
+    let stored = about(api, request).and_then(|(kind, name)| api.store.read(|state| Entry::find(state, kind, &name)));
+    let is_primarys = match stored {
+        Some(entry) => !entry.source.is_empty(),
+        None => creates_in_primary(api, request.authorizer.token()),
+    };
+    is_primarys.then(|| primary.to_owned())
+}
+
+/// Whether a new entry is created in the primary datacenter. Without token replication it stays local if the primary
+/// does not know the request's token, or if there is no replication token to bring the entry back.
+fn creates_in_primary(api: &ServerApi, token: &str) -> bool {
+    let access = &api.access;
+    access.settings.resolved_at().is_none()
+        || access.own_token(TokenUse::Replication).is_some() && access.is_of_primary(&api.store, token)
 }
 
 /// The entry that a request would change.

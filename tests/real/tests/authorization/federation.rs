@@ -122,3 +122,26 @@ fn dns_fails_while_its_token_cannot_be_resolved() {
     let output = real::tools::succeeded(std::process::Command::new("dig").args(arguments).output().unwrap());
     assert!(output.contains("SERVFAIL"), "{output}");
 }
+
+#[test]
+fn intentions_are_replicated_without_token_replication() {
+    const OWN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a02";
+    let exact = |service: &str| format!("connect/intentions/exact?source=web&destination={service}");
+    let deny = |api: &Api, service| api.status(&format!(r#"PUT {} {{"Action": "deny"}}"#, exact(service)));
+    let has = |api: &Api, service| api.status(&format!("GET {}", exact(service))) == 200;
+    let (primary, root) = server(Binary::Lictor, &[]);
+    let dc2 = secondary(&primary, &[&format!("-hcl=acl {{ tokens {{ master = {OWN:?} }} }}")]);
+    let (there, own) = (root.at(&dc2), Api::of(&dc2, OWN));
+
+    assert_eq!([deny(&root, "db"), deny(&there, "early")], [200, 200]);
+    assert!(has(&there, "early") && !has(&root, "early"), "without a replication token, a new intention is local");
+
+    let rules = r#"operator = "read" service_prefix "" { policy = "read" }"#;
+    there.set_agent_token("replication", &root.token("replicator", rules));
+    eventually("intention of the primary", || has(&there, "db"));
+
+    assert_eq!([deny(&there, "shared"), deny(&own, "local"), deny(&own, "db")], [200, 200, 403]);
+    assert_eq!([has(&root, "shared"), has(&root, "local")], [true, false]);
+    eventually("forwarded intention", || has(&there, "shared"));
+    assert!(has(&there, "early") && has(&there, "local"));
+}
