@@ -109,7 +109,15 @@ impl LoadShedding {
         if level >= Level::Waiting && waits(request) {
             return Err(short("blocking queries are refused"));
         }
-        if level >= Level::Requests && !is_needed(request) {
+        if is_needed(request) { Ok(()) } else { self.admit_nonessential() }
+    }
+
+    /// Admits work that neither frees memory nor concerns the agent itself.
+    ///
+    /// # Errors
+    /// As [`LoadShedding::admit`].
+    pub fn admit_nonessential(&self) -> Result<(), ApiError> {
+        if self.limited.as_ref().is_some_and(|limited| *limited.level.borrow() >= Level::Requests) {
             return Err(short("requests are refused"));
         }
         Ok(())

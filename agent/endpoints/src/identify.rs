@@ -62,6 +62,19 @@ pub(super) async fn authorizer(api: &ServerApi, token: &str) -> Result<Authorize
     Ok(authorizer)
 }
 
+/// As [`identify_here`], for an operation that runs in process and needs a valid token.
+pub(super) async fn local_authorizer(api: &Api, token: &str) -> Result<Authorizer, ApiError> {
+    let mut local = Authorizer::new(token.to_owned());
+    if api.access.settings.enabled {
+        local.limit(Ok(match (api.access.recovery(token), api) {
+            (Some(recovery), _) => Some(recovery),
+            (None, Api::Server(server)) => return authorizer(server, token).await,
+            (None, Api::Client(client)) => client.rights(token).await?,
+        }));
+    }
+    Ok(local)
+}
+
 /// Looks up a token. With `retry`, an unknown token is looked up again once this server has caught up.
 async fn resolve(api: &ServerApi, token: &str, retry: bool) -> Result<Result<Rights, UnknownToken>, ApiError> {
     let mut found = api.access.resolve(&api.store, token).await;
@@ -114,14 +127,14 @@ pub(super) async fn blocking_at_server(
     route: &Route,
     handler: ServerHandler,
 ) -> Result<Response, ApiError> {
-    let before = fingerprint(request);
+    let before = fingerprint(&request.authorizer);
     let result = tokio::select! {
         biased;
         result = handler(api, request) => Some(result),
-        () = permissions_changed(api, request) => None,
+        () = permissions_changed(api, &request.authorizer) => None,
     };
     Box::pin(identify(api, request, route)).await?;
-    if let Some(result) = result.filter(|_| fingerprint(request) == before) {
+    if let Some(result) = result.filter(|_| fingerprint(&request.authorizer) == before) {
         return result;
     }
     stop_blocking(request);
@@ -136,10 +149,10 @@ pub(super) async fn blocking_here(
     route: &Route,
     handler: LocalHandler,
 ) -> Result<Response, ApiError> {
-    let before = fingerprint(request);
+    let before = fingerprint(&request.authorizer);
     let result = handler(api, request).await;
     Box::pin(identify_here(api, request, route)).await?;
-    if fingerprint(request) == before {
+    if fingerprint(&request.authorizer) == before {
         return result;
     }
     stop_blocking(request);
@@ -147,17 +160,18 @@ pub(super) async fn blocking_here(
     handler(api, request).await
 }
 
-async fn permissions_changed(api: &ServerApi, request: &Request) {
-    let Some(before) = request.authorizer.resolved() else { return std::future::pending().await };
+/// Resolves when a token's permissions differ from those in its authorizer.
+pub(super) async fn permissions_changed(api: &ServerApi, authorizer: &Authorizer) {
+    let Some(before) = authorizer.resolved() else { return std::future::pending().await };
     let mut changed = api.store.watch(&topics(Some(&before.accessor)));
-    while matches!(api.access.cached(&api.store, request.authorizer.token()), Ok(Some(now)) if now.mark == before.mark)
-    {
+    while matches!(api.access.cached(&api.store, authorizer.token()), Ok(Some(now)) if now.mark == before.mark) {
         (&mut changed).await;
     }
 }
 
-fn fingerprint(request: &Request) -> Option<Digest> {
-    request.authorizer.resolved().map(|token| token.mark)
+/// Identifies a token's permissions.
+pub(super) fn fingerprint(authorizer: &Authorizer) -> Option<Digest> {
+    authorizer.resolved().map(|token| token.mark)
 }
 
 fn stop_blocking(request: &mut Request) {

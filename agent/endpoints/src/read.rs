@@ -321,6 +321,15 @@ impl<T> Found<T> {
         Found { value: change(value), index, known_leader, last_contact_ms, consistency }
     }
 
+    /// As [`Found::map`], with a conversion that can fail.
+    ///
+    /// # Errors
+    /// That of the conversion.
+    pub fn try_map<U, E>(self, change: impl FnOnce(T) -> Result<U, E>) -> Result<Found<U>, E> {
+        let Found { value, index, known_leader, last_contact_ms, consistency } = self;
+        Ok(Found { value: change(value)?, index, known_leader, last_contact_ms, consistency })
+    }
+
     /// The value as JSON, with the headers of a read.
     pub fn json<V: Serialize + ?Sized>(&self, api: &AgentApi, request: &Request, view: &V) -> Response {
         self.with_headers(Response::json(request, api.limits.pretty, view))

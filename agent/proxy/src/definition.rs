@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use agent_api::call::text;
 use agent_api::definition::Proxy;
 use agent_core::mesh::proxy_policy::{inbound_limit, upstream_limit};
 use agent_runtime::dial::joined;
@@ -61,7 +60,11 @@ impl ProxySpec {
     pub fn new(address: &str, port: u16, proxy: &str) -> ProxySpec {
         let proxy = Proxy::from_json(proxy);
         let config = Value::Object(proxy.config.clone().unwrap_or_default());
-        let (bind, own_port) = (text(&config, "bind_address"), text(&config, "bind_port"));
+        let [bind, own_port] = ["bind_address", "bind_port"].map(|name| match &config[name] {
+            Value::Null => String::new(),
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        });
         // A host name may resolve to another host's address.
         let own_address = address.parse::<IpAddr>().map_or(EVERYWHERE, |_| address);
         let listen = joined(or(&bind, own_address), or(&own_port, &port.to_string()));

@@ -1,80 +1,111 @@
-//! Watches a proxy's leaf certificate, the CA roots and the TLS policy.
+//! Keeps a proxy's TLS configuration current, and verifies the certificates of other services.
 
 use std::sync::Arc;
 
-use agent_api::call::{Call, Caller, list, text};
-use agent_compat::go::escape_path;
-use agent_core::mesh::proxy_policy::TlsPolicy;
-use agent_tls::mesh::MeshTls;
+use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::chain::Destination;
+use agent_core::mesh::proxy_policy::ProxySettings;
+use agent_tls::mesh::{MeshTls, claimed_names};
 use rustls::pki_types::CertificateDer;
-use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::elsewhere::FarRoots;
-use super::question::Question;
+use crate::remote_roots::RemoteRoots;
+use crate::source::{LeafCertificate, ProxySource, next_value};
 
-/// What a proxy proves. Cheap to clone.
+/// The TLS configuration, or why there is none.
+type Tls = Result<Arc<MeshTls>, String>;
+
+/// A proxy's certificate and trusted roots. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Identity {
-    own: watch::Receiver<Option<Result<Arc<MeshTls>, String>>>,
-    far: Arc<FarRoots>,
+pub(crate) struct Identity {
+    tls: watch::Receiver<Option<Tls>>,
+    remote: Arc<RemoteRoots>,
+}
+
+/// The verified identity of the other side of a connection.
+pub(crate) struct VerifiedIdentity {
+    pub services: Vec<ServiceName>,
+    /// The peer whose roots verified it; empty for this cluster.
+    pub peer: String,
+}
+
+impl VerifiedIdentity {
+    /// Whether this is an instance of the destination.
+    pub fn matches(&self, destination: &Destination) -> bool {
+        let matches = |name: &ServiceName| {
+            name.service.eq_ignore_ascii_case(&destination.service)
+                && (!self.peer.is_empty() || name.datacenter.eq_ignore_ascii_case(&destination.datacenter))
+        };
+        self.peer == destination.peer && self.services.iter().any(matches)
+    }
 }
 
 impl Identity {
-    /// Asks for it from now on.
-    pub(super) fn follow(tasks: &mut JoinSet<()>, api: Arc<dyn Caller>, service: &str) -> Identity {
-        let (told, heard) = watch::channel(None);
-        let leaf = Question::new(Call::new("GET", format!("/v1/agent/connect/ca/leaf/{}", escape_path(service))));
-        let roots = Question::new(Call::new("GET", "/v1/agent/connect/ca/roots"));
-        let far = Arc::new(FarRoots::new(Arc::clone(&api)));
-        tasks.spawn(follow(api, leaf, roots, told));
-        Identity { own: heard, far }
+    pub fn watch(tasks: &mut JoinSet<()>, source: Arc<dyn ProxySource>, service: &str) -> Identity {
+        let (tx, tls) = watch::channel(None);
+        tasks.spawn(publish(Arc::clone(&source), service.to_owned(), tx));
+        Identity { tls, remote: Arc::new(RemoteRoots::new(source)) }
     }
 
-    /// What holds now; waits for the first.
-    pub(super) async fn now(&self) -> Result<Arc<MeshTls>, String> {
-        let mut heard = self.own.clone();
-        let found = heard.wait_for(Option::is_some).await.map_err(|_| "the proxy is stopping".to_owned())?;
-        found.clone().ok_or_else(|| "the proxy has no leaf certificate".to_owned())?
+    /// The current TLS configuration. Waits until the first one is loaded.
+    pub async fn current(&self) -> Tls {
+        let mut rx = self.tls.clone();
+        let loaded = rx.wait_for(Option::is_some).await.ok().and_then(|tls| tls.clone());
+        loaded.ok_or("the proxy is stopping")?
     }
 
-    /// The names that the other side's certificate is valid for, wherever it is, and its peer; empty for a service of this cluster.
-    pub(super) async fn names(
-        &self,
-        tls: &MeshTls,
-        chain: &[CertificateDer<'_>],
-    ) -> Result<(Vec<String>, String), String> {
-        self.far.names(tls, chain).await
+    /// Verifies a certificate against the local roots, or against those of the mesh that it names.
+    pub async fn verify(&self, tls: &MeshTls, chain: &[CertificateDer<'_>]) -> Result<VerifiedIdentity, String> {
+        let local_error = match tls.names(chain) {
+            Ok(names) => return Ok(VerifiedIdentity { services: services(&names), peer: String::new() }),
+            Err(error) => error,
+        };
+        let Some(claimed) = services(&claimed_names(chain)).into_iter().next() else { return Err(local_error) };
+        let mesh = self.remote.mesh_of(&claimed).await.map_err(|error| format!("{local_error}; {error}"))?;
+        let mut services = services(&mesh.roots.names(chain)?);
+        // A remote CA authenticates only its own services.
+        services.retain(|name| match mesh.peer.as_str() {
+            "" => name.datacenter == claimed.datacenter,
+            _ => name.trust_domain == claimed.trust_domain,
+        });
+        Ok(VerifiedIdentity { services, peer: mesh.peer.clone() })
     }
 }
 
-async fn follow(
-    api: Arc<dyn Caller>,
-    mut leaves: Question,
-    mut roots: Question,
-    told: watch::Sender<Option<Result<Arc<MeshTls>, String>>>,
-) {
-    let mut entries = Question::entry("mesh", "global");
-    let (mut leaf, mut trusted, mut mesh) = tokio::join!(leaves.next(&*api), roots.next(&*api), entries.next(&*api));
+fn services(names: &[String]) -> Vec<ServiceName> {
+    names.iter().filter_map(|name| ServiceName::parse(name)).collect()
+}
+
+async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<Tls>>) {
+    let (mut leaf_query, mut roots_query) = (source.leaf(&service), source.roots());
+    let mut mesh_query = source.settings("mesh", "global");
+    let leaf_name = format!("leaf certificate of {service}");
+    let (mut leaf, mut roots, mut mesh) = tokio::join!(
+        next_value(&mut leaf_query, &leaf_name),
+        next_value(&mut roots_query, "CA roots"),
+        next_value(&mut mesh_query, "mesh config entry"),
+    );
     loop {
         // The previous configuration is not a fallback: it may allow what the `mesh` entry now forbids.
-        let current = tls(&leaf, &trusted, &mesh).map(Arc::new);
+        let current = configure(&leaf, &roots, &mesh);
         if let Err(error) = &current {
             tracing::error!(%error, "the proxy rejects new connections: its certificate or the mesh entry is unusable");
         }
-        told.send_replace(Some(current));
+        tx.send_replace(Some(current));
         tokio::select! {
             biased;
-            next = entries.next(&*api) => mesh = next,
-            next = roots.next(&*api) => trusted = next,
-            next = leaves.next(&*api) => leaf = next,
+            next = next_value(&mut mesh_query, "mesh config entry") => mesh = next,
+            next = next_value(&mut roots_query, "CA roots") => roots = next,
+            next = next_value(&mut leaf_query, &leaf_name) => {
+                leaf = next;
+                // Trust in a replaced root ends without a change of the index, so each renewal reloads the roots.
+                roots_query = source.roots();
+            }
         }
     }
 }
 
-fn tls(leaf: &Value, roots: &Value, mesh: &Value) -> Result<MeshTls, String> {
-    let policy = TlsPolicy::read(&mesh["TLS"])?;
-    let roots: Vec<String> = list(&roots["Roots"]).iter().map(|root| text(root, "RootCert")).collect();
-    MeshTls::new(&text(leaf, "CertPEM"), &text(leaf, "PrivateKeyPEM"), roots.iter().map(String::as_str), &policy)
+fn configure(leaf: &LeafCertificate, roots: &[String], mesh: &ProxySettings) -> Tls {
+    MeshTls::new(&leaf.chain, &leaf.key, roots.iter().map(String::as_str), mesh.tls.as_ref()?).map(Arc::new)
 }

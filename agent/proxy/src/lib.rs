@@ -1,91 +1,126 @@
 //! The built-in service mesh proxy, which forwards TCP connections between services over mTLS.
 //!
 //! ```text
-//! a service ──▶ outbound.rs ══ TLS ══▶ inbound.rs ──▶ another service
-//!                 │    └── destinations.rs: where to       │
-//!                 └────────── identity.rs: who ────────────┘         elsewhere.rs: the same between data centres
+//! service ──▶ outbound ══ mTLS ══▶ inbound ──▶ service
+//!               │ └─ destinations    │ └─ authorizer
+//!               └───── identity ─────┘
 //! ```
 //!
-//! All that one knows it asks of an agent, over HTTP or in process, and goes on with what it heard last while that does not answer.
-//! [`definition`] reads what a proxy is to do off its registration; [`supervisor`] runs those of an agent's own services.
+//! [`run`] serves one [`ProxySpec`]. It reads everything else from a [`ProxySource`]: an agent passes its sidecars an
+//! in-process source, and `connect proxy` uses [`HttpSource`]. While the source fails, a proxy uses its cached data.
+//!
+//! - **Outbound.** The discovery chain selects a destination and its failover destinations. The proxy tries their
+//!   instances and verifies that the certificate names the expected service. It does not parse HTTP.
+//! - **Inbound.** The proxy verifies the client certificate and has the source authorize the connection. It authorizes
+//!   open connections again whenever intentions change, and closes them if its own token is rejected.
+//! - **Other datacenters and peers.** Each has its own CA, whose roots authenticate only its own services. With a
+//!   [`RemoteDialer`], connections are tunneled through the servers, which cannot decrypt them.
 
+mod authorizer;
 mod definition;
 mod destinations;
-mod elsewhere;
+mod http_source;
 mod identity;
 mod inbound;
 mod limits;
 mod outbound;
-mod question;
+mod remote_roots;
+mod source;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::call::Caller;
-use agent_runtime::env::{Env, ListenAddress, Stream};
+use agent_core::wan::target::RemoteTarget;
+use agent_runtime::env::{Env, ListenAddress, Listener, Stream};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::task::JoinSet;
 
+use authorizer::InboundAuthorizer;
 pub use definition::{Inbound, ProxySpec, Upstream};
+use destinations::Destinations;
+pub use http_source::HttpSource;
+use identity::Identity;
+use inbound::InboundProxy;
+use limits::ConnectionLimits;
+use outbound::OutboundProxy;
+pub use source::{Endpoint, LeafCertificate, ProxySource, RemoteDialer};
 
-/// How many bytes are on their way each way of a connection.
+/// The buffer for each direction of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// How long another proxy may take to prove who it is.
-const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
+/// How long a service or another proxy may take to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long open connections may go on when a proxy ends.
+/// How long a TLS handshake may take.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long open connections may continue when a listener stops.
 const DRAIN: Duration = Duration::from_secs(1);
 
-/// Runs a proxy until `stop` resolves.
+/// Why a proxy could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    /// A bind address is malformed.
+    #[error("{0:?} is not a valid listen address: use IP:PORT")]
+    InvalidAddress(String),
+    /// The address could not be bound.
+    #[error("could not listen on {0}: {1}")]
+    Bind(String, std::io::Error),
+}
+
+/// Runs a proxy until `stop` resolves. Without a `dialer`, it connects to remote instances directly.
 ///
 /// # Errors
-/// It can't listen somewhere.
+/// A listener could not be opened.
 pub async fn run(
-    api: Arc<dyn Caller>,
+    source: Arc<dyn ProxySource>,
+    dialer: Option<Arc<dyn RemoteDialer>>,
     env: &Env,
-    what: &ProxySpec,
+    spec: &ProxySpec,
     stop: impl Future<Output = ()>,
-) -> Result<(), String> {
+) -> Result<(), ListenError> {
+    // Dropping the set stops the proxy.
     let mut tasks = JoinSet::new();
-    let identity = identity::Identity::follow(&mut tasks, Arc::clone(&api), &what.service);
-    let limits = limits::ConnectionLimits::watch(&mut tasks, Arc::clone(&api), &what.service);
-    if let Some(inbound) = &what.inbound {
+    let identity = Identity::watch(&mut tasks, Arc::clone(&source), &spec.service);
+    let limits = ConnectionLimits::watch(&mut tasks, &*source, &spec.service);
+    if let Some(inbound) = &spec.inbound {
         let listener = listen(env, &inbound.listen).await?;
-        tracing::info!(service = what.service, address = %listener.local_address(), to = inbound.local, "Proxy is listening for inbound connections");
-        let lets_in =
-            inbound::InboundAuthorizer::new(&mut tasks, Arc::clone(&api), env.clone(), identity.clone(), what);
-        tasks.spawn(inbound::serve(listener, lets_in, inbound.clone(), limits.clone()));
+        tracing::info!(service = spec.service, address = %listener.local_address(), to = inbound.local, "Proxy is listening for inbound connections");
+        let authorizer = InboundAuthorizer::new(&mut tasks, Arc::clone(&source), &spec.service);
+        let proxy = InboundProxy { env: env.clone(), identity: identity.clone(), authorizer, inbound: inbound.clone() };
+        tasks.spawn(Arc::new(proxy).serve(listener, limits.clone()));
     }
-    for upstream in &what.upstreams {
+    for upstream in &spec.upstreams {
         let listener = listen(env, &upstream.listen).await?;
-        tracing::info!(service = what.service, address = %listener.local_address(), to = upstream.service, "Proxy is listening for upstream connections");
-        let destinations = destinations::Destinations::follow(&mut tasks, Arc::clone(&api), upstream);
-        tasks.spawn(outbound::serve(
-            listener,
-            Arc::clone(&api),
-            env.clone(),
-            identity.clone(),
-            destinations,
-            upstream.clone(),
-            limits.clone(),
-        ));
+        tracing::info!(service = spec.service, address = %listener.local_address(), to = upstream.service, "Proxy is listening for upstream connections");
+        let proxy = OutboundProxy {
+            env: env.clone(),
+            identity: identity.clone(),
+            dialer: dialer.clone(),
+            destinations: Destinations::watch(&mut tasks, Arc::clone(&source), upstream),
+            upstream: upstream.clone(),
+        };
+        tasks.spawn(Arc::new(proxy).serve(listener, limits.clone()));
     }
     stop.await;
-    // The tasks end with the set.
     Ok(())
 }
 
-async fn listen(env: &Env, address: &str) -> Result<Box<dyn agent_runtime::env::Listener>, String> {
-    let parsed = address.parse().map_err(|_| format!("{address:?} is not a valid listen address: use IP:PORT"))?;
-    env.network
-        .listen(&ListenAddress::Tcp(parsed))
-        .await
-        .map_err(|error| format!("could not listen on {address}: {error}"))
+async fn listen(env: &Env, address: &str) -> Result<Box<dyn Listener>, ListenError> {
+    let parsed = address.parse().map_err(|_| ListenError::InvalidAddress(address.to_owned()))?;
+    env.network.listen(&ListenAddress::Tcp(parsed)).await.map_err(|error| ListenError::Bind(address.to_owned(), error))
 }
 
-/// Carries what comes on either connection to the other one until both have ended.
-async fn carry(mut one: impl Stream, mut other: impl Stream) {
-    // Who hangs up is nobody's fault.
+/// Copies data in both directions until both sides have closed.
+async fn forward(mut one: impl Stream, mut other: impl Stream) {
+    // A reset is an ordinary way for a connection to end.
     let _ = copy_bidirectional_with_sizes(&mut one, &mut other, BUFFER_BYTES, BUFFER_BYTES).await;
 }
+
+/// The peer, or the datacenter if `peer` is empty.
+fn target<'a>(datacenter: &'a str, peer: &'a str) -> RemoteTarget<'a> {
+    if peer.is_empty() { RemoteTarget::Site(datacenter) } else { RemoteTarget::Peer(peer) }
+}
+
+#[cfg(test)]
+mod tests;

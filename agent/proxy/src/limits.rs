@@ -1,44 +1,35 @@
 //! Connection limits of a proxy. The registration wins over `service-defaults`, which wins over `proxy-defaults`.
 
-use std::sync::Arc;
-
-use agent_api::call::Caller;
-use agent_core::mesh::proxy_policy::{default_upstream_limit, inbound_limit};
-use serde_json::Value;
+use agent_core::mesh::proxy_policy::ProxySettings;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::question::Question;
-use super::{Inbound, Upstream};
+use crate::source::{ProxySource, next_value};
+use crate::{Inbound, Upstream};
 
 /// The most connections that one listener has open, whatever is configured.
 const CONNECTIONS_MAX: usize = 8192;
 
-/// The current limits. Cheap to clone.
+/// The current `service-defaults` and `proxy-defaults`, in that order; empty until both are loaded. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct ConnectionLimits(watch::Receiver<Defaults>);
-
-#[derive(Default)]
-struct Defaults {
-    is_loaded: bool,
-    service: Value,
-    proxy: Value,
-}
+pub(crate) struct ConnectionLimits(watch::Receiver<Vec<ProxySettings>>);
 
 impl ConnectionLimits {
     /// Watches the config entries that apply to a service.
-    pub(super) fn watch(tasks: &mut JoinSet<()>, api: Arc<dyn Caller>, service: &str) -> ConnectionLimits {
-        let (tx, rx) = watch::channel(Defaults::default());
-        let mut service_query = Question::entry("service-defaults", service);
-        let mut proxy_query = Question::entry("proxy-defaults", "global");
+    pub fn watch(tasks: &mut JoinSet<()>, source: &dyn ProxySource, service: &str) -> ConnectionLimits {
+        let (tx, rx) = watch::channel(Vec::new());
+        let mut service_query = source.settings("service-defaults", service);
+        let mut proxy_query = source.settings("proxy-defaults", "global");
+        let name = format!("service-defaults of {service}");
         tasks.spawn(async move {
-            let (service, proxy) = tokio::join!(service_query.next(&*api), proxy_query.next(&*api));
-            tx.send_replace(Defaults { is_loaded: true, service, proxy });
+            let (mut service, mut proxy) =
+                tokio::join!(next_value(&mut service_query, &name), next_value(&mut proxy_query, "proxy-defaults"));
             loop {
+                tx.send_replace(vec![service.clone(), proxy.clone()]);
                 tokio::select! {
                     biased;
-                    entry = service_query.next(&*api) => tx.send_modify(|defaults| defaults.service = entry),
-                    entry = proxy_query.next(&*api) => tx.send_modify(|defaults| defaults.proxy = entry),
+                    next = next_value(&mut service_query, &name) => service = next,
+                    next = next_value(&mut proxy_query, "proxy-defaults") => proxy = next,
                 }
             }
         });
@@ -46,20 +37,21 @@ impl ConnectionLimits {
     }
 
     /// Waits until the limits are known. Returns false if the proxy stops first.
-    pub(super) async fn loaded(&mut self) -> bool {
-        self.0.wait_for(|defaults| defaults.is_loaded).await.is_ok()
+    pub async fn loaded(&mut self) -> bool {
+        self.0.wait_for(|entries| !entries.is_empty()).await.is_ok()
     }
 
     /// The limit for connections from other services.
-    pub(super) fn inbound(&self, inbound: &Inbound) -> usize {
-        let defaults = self.0.borrow();
-        let central = || inbound_limit(&defaults.service).or_else(|| inbound_limit(&defaults.proxy["Config"]));
-        inbound.connections_max.or_else(central).unwrap_or(usize::MAX).min(CONNECTIONS_MAX)
+    pub fn inbound(&self, inbound: &Inbound) -> usize {
+        self.limit(inbound.connections_max, |entry| entry.inbound_limit)
     }
 
     /// The limit for connections to one upstream.
-    pub(super) fn upstream(&self, upstream: &Upstream) -> usize {
-        let central = || default_upstream_limit(&self.0.borrow().service, &upstream.service, &upstream.peer);
-        upstream.connections_max.or_else(central).unwrap_or(usize::MAX).min(CONNECTIONS_MAX)
+    pub fn upstream(&self, upstream: &Upstream) -> usize {
+        self.limit(upstream.connections_max, |entry| entry.upstream_limit(&upstream.service, &upstream.peer))
+    }
+
+    fn limit(&self, registered: Option<usize>, central: impl Fn(&ProxySettings) -> Option<usize>) -> usize {
+        registered.or_else(|| self.0.borrow().iter().find_map(central)).unwrap_or(usize::MAX).min(CONNECTIONS_MAX)
     }
 }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use agent_api::call::Caller;
+use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_proxy::{Inbound, ProxySpec, Upstream};
+use agent_proxy::{HttpSource, Inbound, ProxySpec, Upstream};
 use agent_runtime::env::{Env, SystemClock};
 use agent_runtime::telemetry::{Level, LogOptions, LogStream};
 use serde_json::{Value, json};
 
-use crate::client::{Answer, Call, Client};
+use crate::client::{Call, Client};
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
 use crate::signals::Signals;
@@ -162,23 +162,23 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
     let log = LogStream::install(&options, Arc::new(SystemClock)).map_err(wrong)?;
     // The client's own runtime has one thread, and connections are for all of them.
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(wrong)?;
-    let client = Arc::new(client);
+    let api = client.api();
     let done = runtime.block_on(async {
         let mut signals = Signals::listen()?;
-        let failed = |error: String| Failure::new(format!("Error registering the proxy: {error}"));
+        let failed = |error| Failure::new(format!("Error registering the proxy: {error}"));
         if let Some(service) = &registration {
             let call = Call::new("PUT", "/v1/agent/service/register").body(service.to_string().into_bytes());
-            client.call(call).await.and_then(Answer::ok).map_err(failed)?;
+            api.send(call).await.and_then(RawResponse::ok).map_err(failed)?;
         }
         let stop = async { _ = signals.next().await };
-        let ended = agent_proxy::run(Arc::clone(&client) as _, &Env::real(), &what, stop).await;
+        let ended = agent_proxy::run(Arc::new(HttpSource(api.clone())), None, &Env::real(), &what, stop).await;
         if let Some(service) = &registration {
             let path = format!("/v1/agent/service/deregister/{}", escape_path(&text(service, "ID")));
-            if let Err(error) = client.call(Call::new("PUT", path)).await.and_then(Answer::ok) {
-                tracing::warn!(error, "could not deregister the proxy");
+            if let Err(error) = api.send(Call::new("PUT", path)).await.and_then(RawResponse::ok) {
+                tracing::warn!(%error, "could not deregister the proxy");
             }
         }
-        ended.map_err(Failure::new)
+        ended.map_err(|error| Failure::new(error.to_string()))
     });
     runtime.shutdown_background();
     log.flush();

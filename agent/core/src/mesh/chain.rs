@@ -3,13 +3,21 @@
 //! A router leads to splitters, a splitter to resolvers, and a resolver to a target: the instances of a service in one
 //! datacenter or peer. Nodes and targets have Consul's names and format.
 
+mod graph;
+mod routing;
+
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::changed::Changed;
 use super::entry::{Entry, items, text_in};
-use super::shape::short;
+use super::namespaced::DEFAULT;
+use crate::state::tables::Collection;
+use crate::state::{Answer, State};
+
+pub use graph::{Chain, Failover, MeshGateway, Node, Resolver, Route, Split, Subset, Target};
+pub use routing::Destination;
 
 /// The default connect timeout.
 const CONNECT_TIMEOUT: &str = "5s";
@@ -40,24 +48,9 @@ pub struct Question<'a> {
     pub mesh_gateway: String,
 }
 
-/// A chain.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Chain {
-    /// What proxies speak: `tcp`, or one that they can read.
-    pub protocol: String,
-    /// The node that comes first.
-    pub start: String,
-    /// The nodes by name.
-    pub nodes: BTreeMap<String, Value>,
-    /// Where they lead to, by id.
-    pub targets: BTreeMap<String, Value>,
-    /// What of the question has made a difference.
-    pub changed: Changed,
-}
-
 /// Instances that connections may go to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Target {
+struct TargetKey {
     service: String,
     subset: String,
     datacenter: String,
@@ -65,7 +58,7 @@ struct Target {
     peer: String,
 }
 
-impl Target {
+impl TargetKey {
     fn id(&self) -> String {
         let subset = if self.subset.is_empty() { String::new() } else { format!("{}.", self.subset) };
         match self.peer.as_str() {
@@ -75,8 +68,8 @@ impl Target {
     }
 
     /// The same service as a peer exports it.
-    fn at_peer(self, peer: &str) -> Target {
-        Target { subset: String::new(), datacenter: String::new(), peer: peer.to_owned(), ..self }
+    fn at_peer(self, peer: &str) -> TargetKey {
+        TargetKey { subset: String::new(), datacenter: String::new(), peer: peer.to_owned(), ..self }
     }
 }
 
@@ -112,21 +105,38 @@ pub fn compile(find: &Find<'_>, question: &Question<'_>) -> Result<Chain, String
         false => compiler.resolver(compiler.target(service, ""))?,
     };
     let Compiler { protocol, nodes, targets, changed, .. } = compiler;
-    Ok(Chain { protocol, start, nodes, targets, changed })
+    Ok(Chain {
+        service_name: service.to_owned(),
+        namespace: DEFAULT.to_owned(),
+        datacenter: question.datacenter.to_owned(),
+        protocol,
+        start_node: start,
+        nodes,
+        targets,
+        customization_hash: (changed != Changed::default()).then(|| changed.hash()),
+    })
+}
+
+impl State {
+    /// Compiles a chain from the stored config entries. Topic: the `ConfigEntry` collection.
+    pub fn discovery_chain(&self, question: &Question<'_>) -> Answer<Result<Chain, String>> {
+        let value = compile(&|kind, name| Entry::find(self, kind, name), question);
+        Answer { index: self.documents_changed(Collection::ConfigEntry).max(1), value }
+    }
 }
 
 struct Compiler<'a> {
     find: &'a Find<'a>,
     question: &'a Question<'a>,
     protocol: String,
-    nodes: BTreeMap<String, Value>,
-    targets: BTreeMap<String, Value>,
+    nodes: BTreeMap<String, Node>,
+    targets: BTreeMap<String, Target>,
     changed: Changed,
 }
 
 impl Compiler<'_> {
-    fn target(&self, service: &str, subset: &str) -> Target {
-        Target {
+    fn target(&self, service: &str, subset: &str) -> TargetKey {
+        TargetKey {
             service: service.to_owned(),
             subset: subset.to_owned(),
             datacenter: self.question.datacenter.to_owned(),
@@ -147,7 +157,7 @@ impl Compiler<'_> {
     }
 
     /// Refuses a service that speaks another protocol than the first one.
-    fn check_protocol(&self, target: &Target) -> Result<(), String> {
+    fn check_protocol(&self, target: &TargetKey) -> Result<(), String> {
         // What a peer's speaks is known there.
         if !target.peer.is_empty() {
             return Ok(());
@@ -176,20 +186,20 @@ impl Compiler<'_> {
                 "" => self.splitter(wanted, &mut Vec::new())?,
                 subset => self.resolver(self.target(wanted, subset))?,
             };
-            routes.push(json!({"Definition": route, "NextNode": next}));
+            routes.push(Route { definition: route.clone(), next_node: next });
         }
         // What no route is for goes to the service itself.
         let rest = json!({
             "Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": {"Service": service, "Namespace": "default"},
         });
         let next = self.splitter(service, &mut Vec::new())?;
-        routes.push(json!({"Definition": rest, "NextNode": next}));
-        Ok(self.node("router", &format!("{service}.default"), "Routes", routes.into()))
+        routes.push(Route { definition: rest, next_node: next });
+        Ok(self.add(Node::Router { name: format!("{service}.default"), routes }))
     }
 
-    fn node(&mut self, kind: &str, name: &str, member: &str, value: Value) -> String {
-        let id = format!("{kind}:{name}");
-        self.nodes.insert(id.clone(), json!({"Type": kind, "Name": name, member: value}));
+    fn add(&mut self, node: Node) -> String {
+        let id = node.id();
+        self.nodes.insert(id.clone(), node);
         id
     }
 
@@ -198,9 +208,8 @@ impl Compiler<'_> {
             return self.resolver(self.target(service, ""));
         }
         let splits = self.shares(service, above)?;
-        let shares = splits.into_iter().map(|(weight, next)| json!({"Weight": short(weight), "NextNode": next}));
-        let shares: Vec<Value> = shares.collect();
-        Ok(self.node("splitter", &format!("{service}.default"), "Splits", shares.into()))
+        let splits = splits.into_iter().map(|(weight, next_node)| Split { weight, next_node }).collect();
+        Ok(self.add(Node::Splitter { name: format!("{service}.default"), splits }))
     }
 
     /// The shares of a splitter, with those of other splitters that it leads to in their place.
@@ -231,7 +240,7 @@ impl Compiler<'_> {
     }
 
     /// Where a target leads after all redirects, and the resolver that says so last.
-    fn redirected(&self, mut target: Target) -> Result<(Target, Option<Entry>), String> {
+    fn redirected(&self, mut target: TargetKey) -> Result<(TargetKey, Option<Entry>), String> {
         let mut seen = vec![target.clone()];
         loop {
             if !target.peer.is_empty() {
@@ -243,7 +252,7 @@ impl Compiler<'_> {
             if let Some(redirect) = entry.members.get("Redirect") {
                 let (service, datacenter) = (text_in(redirect, "Service"), text_in(redirect, "Datacenter"));
                 if !service.is_empty() && service != next.service {
-                    next = Target { service: service.to_owned(), subset: String::new(), ..next };
+                    next = TargetKey { service: service.to_owned(), subset: String::new(), ..next };
                 }
                 if !text_in(redirect, "ServiceSubset").is_empty() {
                     text_in(redirect, "ServiceSubset").clone_into(&mut next.subset);
@@ -262,7 +271,7 @@ impl Compiler<'_> {
                 break Ok((target, resolver));
             }
             if seen.contains(&next) {
-                let way: Vec<String> = seen.iter().chain([&next]).map(Target::id).collect();
+                let way: Vec<String> = seen.iter().chain([&next]).map(TargetKey::id).collect();
                 return Err(format!("detected circular resolver redirect: [{}]", way.join(" -> ")));
             }
             seen.push(next.clone());
@@ -270,7 +279,7 @@ impl Compiler<'_> {
         }
     }
 
-    fn resolver(&mut self, target: Target) -> Result<String, String> {
+    fn resolver(&mut self, target: TargetKey) -> Result<String, String> {
         let (target, resolver) = self.redirected(target)?;
         self.check_protocol(&target)?;
         let id = self.lead_to(&target, resolver.as_ref())?;
@@ -281,21 +290,18 @@ impl Compiler<'_> {
             timeout = wanted;
             self.changed.connect_timeout = wanted.to_owned();
         }
-        let mut view = json!({"ConnectTimeout": timeout, "Target": id});
-        if resolver.is_none() {
-            view["Default"] = true.into();
-        }
-        if let Some(resolver) = &resolver {
-            let others = self.failover(&target, resolver)?;
-            if !others.is_empty() {
-                view["Failover"] = json!({"Targets": others});
-            }
-        }
-        Ok(self.node("resolver", &id, "Resolver", view))
+        let targets = resolver.as_ref().map_or(Ok(Vec::new()), |resolver| self.failover(&target, resolver))?;
+        let resolver = Resolver {
+            connect_timeout: timeout.to_owned(),
+            default: resolver.is_none(),
+            target: id.clone(),
+            failover: (!targets.is_empty()).then_some(Failover { targets }),
+        };
+        Ok(self.add(Node::Resolver { name: id, resolver }))
     }
 
     /// The targets to try when a target has no instance.
-    fn failover(&mut self, target: &Target, resolver: &Entry) -> Result<Vec<String>, String> {
+    fn failover(&mut self, target: &TargetKey, resolver: &Entry) -> Result<Vec<String>, String> {
         let failover = resolver.members.get("Failover");
         let Some(to) = failover.and_then(|failover| failover.get(&target.subset).or_else(|| failover.get("*"))) else {
             return Ok(Vec::new());
@@ -304,7 +310,7 @@ impl Compiler<'_> {
             let (service, subset) = (text_in(part, "Service"), text_in(part, "ServiceSubset"));
             let own = if service.is_empty() || service == target.service { &*target.subset } else { "" };
             let or = |text: &str, otherwise: &str| if text.is_empty() { otherwise.to_owned() } else { text.to_owned() };
-            Target {
+            TargetKey {
                 service: or(service, &target.service),
                 subset: or(subset, own),
                 datacenter: or(datacenter, &target.datacenter),
@@ -312,7 +318,7 @@ impl Compiler<'_> {
             }
         };
         let datacenters = items(to.get("Datacenters"));
-        let mut others: Vec<Target> =
+        let mut others: Vec<TargetKey> =
             datacenters.iter().map(|datacenter| other(to, datacenter.as_str().unwrap_or_default())).collect();
         others.extend(items(to.get("Targets")).iter().map(|part| {
             let other = other(part, text_in(part, "Datacenter"));
@@ -333,9 +339,9 @@ impl Compiler<'_> {
     }
 
     /// Notes that the chain leads to a target.
-    fn lead_to(&mut self, target: &Target, resolver: Option<&Entry>) -> Result<String, String> {
+    fn lead_to(&mut self, target: &TargetKey, resolver: Option<&Entry>) -> Result<String, String> {
         let subsets = resolver.and_then(|resolver| resolver.members.get("Subsets"));
-        let subset = subsets.and_then(|subsets| subsets.get(&target.subset)).cloned();
+        let subset = subsets.and_then(|subsets| subsets.get(&target.subset));
         if !target.subset.is_empty() && subset.is_none() {
             return Err(format!("service {:?} does not have a subset named {:?}", target.service, target.subset));
         }
@@ -343,28 +349,31 @@ impl Compiler<'_> {
         let name = format!("{id}.internal.{}", self.question.trust_domain);
         let defaults = (self.find)("service-defaults", &target.service).filter(|_| target.peer.is_empty());
         let external = defaults.as_ref().map_or("", |defaults| defaults.text("ExternalSNI"));
-        let mut view = json!({
-            "ID": id, "Service": target.service, "Namespace": "default", "Datacenter": target.datacenter,
-            "MeshGateway": self.gateway(target, defaults.as_ref()), "Subset": subset.unwrap_or_else(|| json!({})),
-            "SNI": if external.is_empty() { &name } else { external }, "Name": name,
-        });
-        if !external.is_empty() {
-            view["External"] = true.into();
-        }
-        if !target.peer.is_empty() {
-            view["Peer"] = target.peer.as_str().into();
-        }
-        if !target.subset.is_empty() {
-            view["ServiceSubset"] = target.subset.as_str().into();
-        }
-        self.targets.insert(id.clone(), view);
+        let subset = subset.unwrap_or(&Value::Null);
+        let compiled = Target {
+            id: id.clone(),
+            service: target.service.clone(),
+            service_subset: target.subset.clone(),
+            namespace: DEFAULT.to_owned(),
+            datacenter: target.datacenter.clone(),
+            peer: target.peer.clone(),
+            mesh_gateway: self.gateway(target, defaults.as_ref()),
+            subset: Subset {
+                filter: text_in(subset, "Filter").to_owned(),
+                only_passing: subset["OnlyPassing"] == true,
+            },
+            external: !external.is_empty(),
+            sni: if external.is_empty() { name.clone() } else { external.to_owned() },
+            name,
+        };
+        self.targets.insert(id.clone(), compiled);
         Ok(id)
     }
 
     /// How a target in another data centre is reached.
-    fn gateway(&mut self, target: &Target, defaults: Option<&Entry>) -> Value {
+    fn gateway(&mut self, target: &TargetKey, defaults: Option<&Entry>) -> MeshGateway {
         if target.datacenter == self.question.here || !target.peer.is_empty() {
-            return json!({});
+            return MeshGateway::default();
         }
         let global = (self.find)("proxy-defaults", "global");
         let mode = |entry: Option<&Entry>| {
@@ -376,27 +385,9 @@ impl Compiler<'_> {
         let wanted = &self.question.mesh_gateway;
         if !wanted.is_empty() && *wanted != said {
             self.changed.mesh_gateway.clone_from(wanted);
-            return json!({"Mode": wanted});
+            return MeshGateway { mode: wanted.clone() };
         }
-        if said.is_empty() { json!({}) } else { json!({"Mode": said}) }
-    }
-}
-
-impl Chain {
-    /// As the API shows it.
-    #[must_use]
-    pub fn view(&self, question: &Question<'_>) -> Value {
-        let Question { service, datacenter, .. } = question;
-        let (nodes, targets): (Map<_, _>, Map<_, _>) =
-            (self.nodes.clone().into_iter().collect(), self.targets.clone().into_iter().collect());
-        let mut view = json!({
-            "ServiceName": service, "Namespace": "default", "Datacenter": datacenter, "Protocol": self.protocol,
-            "StartNode": self.start, "Nodes": nodes, "Targets": targets,
-        });
-        if self.changed != Changed::default() {
-            view["CustomizationHash"] = self.changed.hash().into();
-        }
-        view
+        MeshGateway { mode: said }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The rules of the service mesh. This module performs no I/O and no cryptography.
 //!
 //! [`entry`] decodes and stores config entries, and [`check`] validates them. [`intention`] authorizes connections.
-//! [`chain`] compiles discovery chains, and [`way`] routes one connection through a chain. [`authority`] holds the
+//! [`chain`] compiles discovery chains and routes connections through them. [`authority`] holds the
 //! state of the mesh CA.
 //!
 //! [`leaf`] and [`rotation`] decide what certificates contain and when they are renewed. [`authorization`] combines
@@ -26,7 +26,6 @@ pub mod rotation;
 mod rules;
 mod shape;
 pub mod unsupported;
-pub mod way;
 
 pub use entry::Entry;
 pub use rules::check;

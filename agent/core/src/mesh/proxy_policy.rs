@@ -93,15 +93,48 @@ pub fn upstream_limit(settings: &Value) -> Option<usize> {
     limit(settings, "Limits.MaxConnections")
 }
 
-/// The connection limit that a `service-defaults` entry sets for one upstream.
-#[must_use]
-pub fn default_upstream_limit(service_defaults: &Value, service: &str, peer: &str) -> Option<usize> {
-    let is = |settings: &Value, field: &str, wanted: &str| {
-        select(settings, field).into_iter().find_map(Value::as_str).unwrap_or_default().eq_ignore_ascii_case(wanted)
-    };
-    let overrides = select(service_defaults, "UpstreamConfig.Overrides").into_iter();
-    let matching = overrides.filter(|settings| is(settings, "Name", service) && is(settings, "Peer", peer));
-    matching.chain(select(service_defaults, "UpstreamConfig.Defaults")).find_map(upstream_limit)
+/// The settings that a proxy takes from one `mesh`, `proxy-defaults` or `service-defaults` entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProxySettings {
+    /// The TLS policy. An entry stored by an earlier version may be invalid: the proxy then rejects connections.
+    pub tls: Result<TlsPolicy, String>,
+    /// The limit on inbound connections.
+    pub inbound_limit: Option<usize>,
+    upstream_default: Option<usize>,
+    upstream_overrides: Vec<UpstreamLimit>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct UpstreamLimit {
+    service: String,
+    peer: String,
+    limit: usize,
+}
+
+impl ProxySettings {
+    /// Reads the fields of an entry. Null stands for an entry that does not exist.
+    #[must_use]
+    pub fn read(entry: &Value) -> ProxySettings {
+        let upstream = |settings: &Value| {
+            let text =
+                |field| select(settings, field).into_iter().find_map(Value::as_str).unwrap_or_default().to_owned();
+            Some(UpstreamLimit { service: text("Name"), peer: text("Peer"), limit: upstream_limit(settings)? })
+        };
+        ProxySettings {
+            tls: TlsPolicy::read(&entry["TLS"]),
+            inbound_limit: inbound_limit(entry).or_else(|| inbound_limit(&entry["Config"])),
+            upstream_default: select(entry, "UpstreamConfig.Defaults").into_iter().find_map(upstream_limit),
+            upstream_overrides: select(entry, "UpstreamConfig.Overrides").into_iter().filter_map(upstream).collect(),
+        }
+    }
+
+    /// The limit on connections to one upstream.
+    #[must_use]
+    pub fn upstream_limit(&self, service: &str, peer: &str) -> Option<usize> {
+        let matches =
+            |one: &&UpstreamLimit| one.service.eq_ignore_ascii_case(service) && one.peer.eq_ignore_ascii_case(peer);
+        self.upstream_overrides.iter().find(matches).map(|one| one.limit).or(self.upstream_default)
+    }
 }
 
 /// Zero means no limit. A malformed limit allows no connections.
@@ -142,9 +175,9 @@ mod tests {
             "defaults": {"limits": {"max_connections": "5"}},
             "Overrides": [{"Name": "DB", "Limits": {"MaxConnections": 9}}],
         }});
-        let limits =
-            [("db", ""), ("db", "east"), ("log", "")].map(|(name, peer)| default_upstream_limit(&entry, name, peer));
+        let limits = [("db", ""), ("db", "east"), ("log", "")]
+            .map(|(name, peer)| ProxySettings::read(&entry).upstream_limit(name, peer));
         assert_eq!(limits, [Some(9), Some(5), Some(5)]);
-        assert_eq!(default_upstream_limit(&Value::Null, "db", ""), None);
+        assert_eq!(ProxySettings::read(&Value::Null).upstream_limit("db", ""), None);
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use agent_core::container::Rules;
 use agent_dns::DnsServer;
 use agent_endpoints::Api;
-use agent_endpoints::own_api::OwnApi;
 use agent_local::container_engine::Engine;
 use agent_local::containers::Source;
 use agent_local::sync::LocalHandle;
@@ -92,8 +91,7 @@ impl Running {
 
     /// Runs the proxies of the agent's own services.
     fn run_sidecars(&mut self, api: &Arc<Api>) {
-        let own = OwnApi::new(Arc::clone(api));
-        self.spawn_until_stopped(supervise(api.local.clone(), own, api.env.clone()));
+        self.spawn_until_stopped(supervise(Arc::clone(api)));
     }
 
     /// Runs something that never ends by itself.

@@ -54,9 +54,7 @@ pub(super) async fn read_ca(api: &ServerApi, options: &ReadOptions) -> Result<Fo
         index: state.documents_changed(Collection::MeshAuthority).max(1),
         value: state.mesh_authority(),
     };
-    let mut found = read(api, options, topics, query).await?;
-    let stored = found.value.take().ok_or(ServerError::Conflict)?;
-    Ok(found.map(|_| stored))
+    read(api, options, topics, query).await?.try_map(|stored| stored.ok_or_else(|| ServerError::Conflict.into()))
 }
 
 async fn roots(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {

@@ -1,18 +1,17 @@
 //! `/v1/discovery-chain`: the compiled routing configuration of a service.
 
 use agent_compat::duration;
-use agent_core::mesh::Entry;
-use agent_core::mesh::chain::{Chain, Question, compile};
+use agent_core::mesh::chain::{Chain, Question};
 use agent_core::state::tables::Collection;
-use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
-use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::decode::{first_value, member_of, text_of};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
+use super::require;
 use crate::ServerApi;
-use crate::read::{ReadOptions, check_namespace, read};
+use crate::read::{Found, ReadOptions, check_namespace, read};
 use crate::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] =
@@ -32,29 +31,34 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     if service.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing chain name"));
     }
-    request.require(Access::Read, Resource::Service(service))?;
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decoding failed: {why}"));
     let body = if request.body.is_empty() { Value::Null } else { first_value(&request.body).map_err(undecoded)? };
-    let datacenter = request.parameter("compile-dc").filter(|datacenter| !datacenter.is_empty());
-    let trust_domain = api.mesh_ca().get_or_create().await?.content.known.trust_domain;
     let gateway = member_of(&body, "OverrideMeshGateway").cloned().unwrap_or_default();
     let question = Question {
         service,
-        datacenter: datacenter.unwrap_or(&api.identity.datacenter),
-        here: &api.identity.datacenter,
-        trust_domain: &trust_domain,
+        datacenter: request.parameter("compile-dc").unwrap_or_default(),
         protocol: text_of(&body, "OverrideProtocol").to_owned(),
         connect_timeout: duration_of(&body, "OverrideConnectTimeout"),
         mesh_gateway: text_of(&gateway, "Mode").to_owned(),
+        ..Question::default()
     };
-    let options = ReadOptions::parse(api, request)?;
+    let found = read_chain(api, &request.authorizer, &ReadOptions::parse(api, request)?, question).await?;
+    Ok(found.json(api, request, &json!({"Chain": found.value})))
+}
+
+/// Authorizes and compiles a chain. Fills in the trust domain and the local datacenter.
+pub(super) async fn read_chain(
+    api: &ServerApi,
+    token: &Authorizer,
+    options: &ReadOptions,
+    question: Question<'_>,
+) -> Result<Found<Chain>, ApiError> {
+    require(token, Access::Read, Resource::Service(question.service))?;
+    let trust_domain = Box::pin(api.mesh_ca().get_or_create()).await?.content.known.trust_domain;
+    let here = api.identity.datacenter.as_str();
+    let datacenter = if question.datacenter.is_empty() { here } else { question.datacenter };
+    let question = Question { datacenter, here, trust_domain: &trust_domain, ..question };
     let topics = || vec![Topic::documents(Collection::ConfigEntry)];
-    let ask = |state: &State| {
-        let find = |kind: &str, name: &str| Entry::find(state, kind, name);
-        let index = state.documents_changed(Collection::ConfigEntry).max(1);
-        Answer { index, value: compile(&find, &question) }
-    };
-    let found = read(api, &options, topics, ask).await?;
-    let chain: &Chain = found.value.as_ref().map_err(|why| ApiError::internal(why.clone()))?;
-    Ok(found.json(api, request, &json!({"Chain": chain.view(&question)})))
+    let found = read(api, options, topics, |state| state.discovery_chain(&question)).await?;
+    found.try_map(|chain| chain.map_err(ApiError::internal))
 }

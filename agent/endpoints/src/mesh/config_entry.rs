@@ -7,6 +7,7 @@ use agent_core::mesh::entry::{Entry, kind};
 use agent_core::state::tables::Collection;
 use agent_core::state::{Answer, State};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::Authorizer;
 use agent_http::message::decode::first_value;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -15,7 +16,7 @@ use serde_json::json;
 use super::{may_read, require_write};
 use crate::ServerApi;
 use crate::kv::uint;
-use crate::read::{ReadOptions, check_namespace, read};
+use crate::read::{Found, ReadOptions, check_namespace, read};
 use crate::routes::{Reach, Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
@@ -48,12 +49,30 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
             value: Entry::list(state, kind),
         };
         let found = read(api, &options, topics, ask).await?;
-        let seen = found.value.iter().filter(|entry| may_read(request, entry.kind, &entry.name));
+        let seen = found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name));
         let views: Vec<_> = seen.map(Entry::view).collect();
         return Ok(found.json(api, request, &views));
     };
-    if !may_read(request, kind, name) {
-        return Err(request.refusal());
+    let found = read_entry(api, &request.authorizer, &options, kind, name).await?;
+    Ok(match &found.value {
+        Some(entry) => found.json(api, request, &entry.view()),
+        None => {
+            let why = format!("Config entry not found for {kind:?} / {name:?}");
+            found.with_headers(Response::text(StatusCode::NOT_FOUND, why))
+        }
+    })
+}
+
+/// Reads one entry. The token needs access to the requested name and to the stored spelling of it.
+pub(super) async fn read_entry(
+    api: &ServerApi,
+    token: &Authorizer,
+    options: &ReadOptions,
+    kind: &str,
+    name: &str,
+) -> Result<Found<Option<Entry>>, ApiError> {
+    if !may_read(token, kind, name) {
+        return Err(ApiError::denied());
     }
     let id = Entry::id(kind, name);
     let topics = || vec![Topic::document(Collection::ConfigEntry, &id)];
@@ -61,15 +80,11 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         let Answer { index, value } = state.document(Collection::ConfigEntry, &id);
         Answer { index, value: value.as_deref().and_then(Entry::of) }
     };
-    let found = read(api, &options, topics, ask).await?;
-    Ok(match &found.value {
-        Some(entry) if !may_read(request, kind, &entry.name) => return Err(request.refusal()),
-        Some(entry) => found.json(api, request, &entry.view()),
-        None => {
-            let why = format!("Config entry not found for {kind:?} / {name:?}");
-            found.with_headers(Response::text(StatusCode::NOT_FOUND, why))
-        }
-    })
+    let found = read(api, options, topics, ask).await?;
+    match &found.value {
+        Some(entry) if !may_read(token, kind, &entry.name) => Err(ApiError::denied()),
+        _ => Ok(found),
+    }
 }
 
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {

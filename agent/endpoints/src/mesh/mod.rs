@@ -11,6 +11,7 @@ mod peering;
 pub mod proxy;
 pub mod replication;
 pub(super) mod settings;
+mod source;
 
 use std::sync::Arc;
 
@@ -21,6 +22,8 @@ use agent_http::message::{ApiError, Request};
 
 use super::ServerApi;
 use super::routes::Route;
+
+pub use source::AgentSource;
 
 pub(super) const ROUTES: &[&[Route]] = &[
     config_entry::ROUTES,
@@ -41,9 +44,9 @@ pub async fn run(api: Arc<ServerApi>, bootstrap_entries: Vec<serde_json::Value>)
     tokio::join!(bootstrap(server, &entries), report_stored(server), api.mesh_ca().maintain());
 }
 
-/// Whether the request's token may read a config entry.
-fn may_read(request: &Request, kind: &str, name: &str) -> bool {
-    permission::may_read(&|access, resource| request.authorizer.allows(access, resource), kind, name)
+/// Whether a token may read a config entry.
+fn may_read(token: &Authorizer, kind: &str, name: &str) -> bool {
+    permission::may_read(&|access, resource| token.allows(access, resource), kind, name)
 }
 
 /// Fails unless the request's token may write or delete a config entry.

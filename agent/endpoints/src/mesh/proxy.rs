@@ -4,64 +4,67 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_cluster::load_shedding::rate::Budget;
 use agent_cluster::rpc::frame::ProxyAddress;
-use agent_compat::go::{encode_query, escape_path};
+use agent_core::mesh::chain::Destination;
+use agent_core::peering::PEERING_DISABLED;
 use agent_core::wan::target::RemoteTarget;
-use agent_http::message::Request;
+use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Authorizer, DENIED, Resource};
-use agent_http::message::response::Content;
 use agent_runtime::dial::{connect, joined};
 use agent_runtime::env::Stream;
-use bytes::Bytes;
-use hyper::{HeaderMap, Method, StatusCode};
-use serde_json::Value;
 
-use crate::{ServerApi, respond_to_agent};
+use super::source::queries::{endpoint, read_instances};
+use crate::ServerApi;
+use crate::identify::authorizer;
+use crate::read::{Consistency, ReadOptions, barrier};
 
-/// How long a proxy may take to accept one.
+/// How long a proxy may take to accept a connection.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 
-/// Opens a connection to a proxy for another data centre or for a peer, if the catalog has it and whoever asks may see it.
+/// Connects a tunnel from another datacenter or a peer to a local mesh instance.
 ///
 /// # Errors
-/// There is no such proxy; or it does not answer.
+/// No instance that the caller may read is registered at that address, or the connection fails.
 pub async fn open(
     api: Arc<ServerApi>,
     peer: Option<Arc<str>>,
     to: &ProxyAddress<'_>,
 ) -> Result<Box<dyn Stream>, String> {
-    let ProxyAddress { service, host, port, token } = to;
-    if host.contains(['"', '\\', '`']) {
-        return Err(format!("{host:?} is not a valid host"));
-    }
-    let at_host = format!(r#"Service.Address == "{host}" or (Service.Address == "" and Node.Address == "{host}")"#);
-    let query =
-        [("stale".to_owned(), String::new()), ("filter".to_owned(), format!("Service.Port == {port} and ({at_host})"))];
-    let uri = format!("/v1/health/connect/{}?{}", escape_path(service).replace('/', "%2F"), encode_query(&query));
-    let uri = uri.parse().map_err(|_| format!("{service:?} is not a valid service name"))?;
-    let request =
-        Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).map_err(|error| error.to_string())?;
-    let authorizer = Authorizer::new(token.clone().into_owned());
-    let request = Request { authorizer, is_remote_origin: true, of_peer: peer, ..request };
-    let env = api.env.clone();
-    let response = respond_to_agent(api, request).await;
-    let Content::Whole(body) = response.body else { return Err("unexpected streaming response".to_owned()) };
-    if response.status != StatusCode::OK {
-        return Err(String::from_utf8_lossy(&body).into_owned());
-    }
-    let found: Value = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-    if found.as_array().is_none_or(Vec::is_empty) {
-        return Err(format!("{service} has no proxy at {host}:{port}"));
-    }
-    connect(&env, &joined(host, port), CONNECT_TIME).await
+    authorize(&api, peer.as_deref(), to).await.map_err(|error| error.to_string())?;
+    connect(&api.env, &joined(&to.host, to.port), CONNECT_TIME).await
 }
 
-/// Opens a connection to a proxy far away.
+/// Only registered addresses are allowed: otherwise a tunnel could reach any host of this network.
+pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAddress<'_>) -> Result<(), ApiError> {
+    let ProxyAddress { service, host, port, token } = to;
+    api.shedding.admit_nonessential()?;
+    api.limits.rates.admit(Budget::Read, api.env.now(), &api.metrics)?;
+    barrier(api, Consistency::Stale).await?;
+    let caller = match peer {
+        None => authorizer(api, token).await?,
+        Some(_) if api.limits.mesh.peering_disabled => return Err(ApiError::bad_request(PEERING_DISABLED)),
+        Some(peer) => {
+            let mut exports = Authorizer::new(String::new());
+            exports.limit(Ok(Some(Arc::new(api.store.read(|state| state.peer_permissions(peer))))));
+            exports
+        }
+    };
+    let options = ReadOptions { consistency: Consistency::Stale, ..ReadOptions::blocking(0, Duration::ZERO) };
+    let destination = Destination { service: service.to_string(), ..Destination::default() };
+    let instances = read_instances(api, &caller, &options, &destination).await?.value;
+    match instances.iter().map(endpoint).any(|registered| registered.host == *host && registered.port == *port) {
+        true => Ok(()),
+        false => Err(ApiError::not_found(format!("{service} has no proxy at {host}:{port}"))),
+    }
+}
+
+/// Opens a tunnel to an instance in another datacenter or a peer.
 ///
-/// Another data centre decides by the token. A peer is sent none: whoever may not see services of that name here is refused here.
+/// Another datacenter checks the token itself. Tokens are never sent to a peer, so `service:read` is checked here.
 ///
 /// # Errors
-/// The token is unknown or does not suffice; or there is no way to the proxy.
+/// The token is rejected, or the instance is unreachable.
 pub async fn open_far(
     api: &ServerApi,
     to: RemoteTarget<'_>,

@@ -23,7 +23,7 @@ async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     let response = news_of(api, request, ENTRIES).await?;
     let reads_all = || {
         let entries = api.store.read(|state| Entry::list(state, None));
-        entries.iter().all(|entry| may_read(request, entry.kind, &entry.name))
+        entries.iter().all(|entry| may_read(&request.authorizer, entry.kind, &entry.name))
     };
     // A token with `acl = "write"`, such as the replication token, can grant itself anything.
     if request.authorizer.allows(Access::Write, Resource::Acl) || reads_all() {

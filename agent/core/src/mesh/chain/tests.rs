@@ -25,15 +25,18 @@ fn defaults(name: &str, protocol: &str) -> Value {
 #[test]
 fn a_service_without_entries_leads_to_itself() {
     let found = chain(&[], "web").expect("there is nothing to fit");
-    assert_eq!((&*found.protocol, &*found.start), ("tcp", "resolver:web.default.dc1"));
+    assert_eq!((&*found.protocol, &*found.start_node), ("tcp", "resolver:web.default.dc1"));
     let resolver = json!({"ConnectTimeout": "5s", "Default": true, "Target": "web.default.dc1"});
-    assert_eq!(found.nodes[&found.start], json!({"Type": "resolver", "Name": "web.default.dc1", "Resolver": resolver}));
+    assert_eq!(
+        json!(found.nodes[&found.start_node]),
+        json!({"Type": "resolver", "Name": "web.default.dc1", "Resolver": resolver})
+    );
     let name = format!("web.default.dc1.internal.{DOMAIN}");
     let target = json!({
         "ID": "web.default.dc1", "Service": "web", "Namespace": "default", "Datacenter": "dc1", "MeshGateway": {},
         "Subset": {}, "SNI": name, "Name": name,
     });
-    assert_eq!(found.targets["web.default.dc1"], target);
+    assert_eq!(json!(found.targets["web.default.dc1"]), target);
 }
 
 #[test]
@@ -49,7 +52,7 @@ fn splitters_that_lead_to_splitters_are_one() {
         {"Weight": 35, "NextNode": "resolver:s2.default.dc1"},
         {"Weight": 50, "NextNode": "resolver:s1.default.dc1"},
     ]);
-    assert_eq!((found.nodes[&found.start]["Splits"].clone(), found.nodes.len()), (shares, 4));
+    assert_eq!((json!(found.nodes[&found.start_node])["Splits"].clone(), found.nodes.len()), (shares, 4));
 
     let circle = splits("s2", json!([{"Weight": 100, "Service": "s1"}]));
     let why = chain(&entries(&[http, s1, circle]), "s1").expect_err("it never ends");
@@ -81,11 +84,11 @@ fn resolvers_lead_to_subsets_other_services_and_spare_targets() {
         ("far", "resolver:db2.default.dc2"),
         ("self", "resolver:self.default.dc1"),
     ] {
-        assert_eq!(chain(&all, service).map(|chain| chain.start), Ok(start.to_owned()));
+        assert_eq!(chain(&all, service).map(|chain| chain.start_node), Ok(start.to_owned()));
     }
     let safe = chain(&all, "safe").expect("it fits");
     let spare = json!({"Targets": ["safe.default.dc2", "safe.default.dc3"]});
-    assert_eq!((safe.nodes[&safe.start]["Resolver"]["Failover"].clone(), safe.targets.len()), (spare, 3));
+    assert_eq!((json!(safe.nodes[&safe.start_node])["Resolver"]["Failover"].clone(), safe.targets.len()), (spare, 3));
     let circle = "detected circular resolver redirect: [loop.default.dc1 -> loop2.default.dc1 -> loop.default.dc1]";
     assert_eq!(chain(&all, "loop"), Err(circle.to_owned()));
 }
@@ -111,10 +114,13 @@ fn a_service_may_be_a_peers_or_fail_over_to_one() {
         resolver("db", "Failover", json!({"*": {"Targets": [{"Peer": "east", "Service": "pg"}]}})),
     ]);
     let web = chain(&all, "web").expect("it fits");
-    let target = &web.targets["web.default.default.external.east"];
+    let target = &json!(web.targets["web.default.default.external.east"]);
     assert_eq!((&target["Peer"], &target["Datacenter"]), (&json!("east"), &json!("")));
     let db = chain(&all, "db").expect("it fits");
-    assert_eq!(db.nodes[&db.start]["Resolver"]["Failover"]["Targets"], json!(["pg.default.default.external.east"]));
+    assert_eq!(
+        json!(db.nodes[&db.start_node])["Resolver"]["Failover"]["Targets"],
+        json!(["pg.default.default.external.east"])
+    );
 }
 
 #[test]
@@ -130,7 +136,7 @@ fn what_the_question_changes_is_named_by_its_hash() {
     };
     let hash = |question: &Question<'_>| {
         let chain = compile(&|_, _| None, question).expect("it fits");
-        chain.view(question)["CustomizationHash"].as_str().map(str::to_owned)
+        json!(chain)["CustomizationHash"].as_str().map(str::to_owned)
     };
     assert_eq!(hash(&question).as_deref(), Some("98809527"));
     let same = Question { protocol: "tcp".to_owned(), connect_timeout: "5s".to_owned(), datacenter: "dc1", ..question };

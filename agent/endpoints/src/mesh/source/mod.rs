@@ -1,0 +1,184 @@
+//! The data source and the dialer of the proxies that run inside this agent.
+//!
+//! Whatever this agent holds reaches the proxy as typed values: leaf certificates on every agent, and the replicated
+//! state on a server. Other queries go to a server, datacenter or peer as forwarded HTTP requests, which are authorized
+//! there. [`HttpSource`] decodes their responses.
+
+pub(super) mod queries;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::{BlockingQuery, Error, Response};
+use agent_cluster::acl::TokenUse;
+use agent_cluster::rpc::frame::ProxyAddress;
+use agent_core::mesh::authorization::Connection;
+use agent_core::mesh::chain::{Chain, Destination};
+use agent_core::mesh::intention::Verdict;
+use agent_core::mesh::proxy_policy::ProxySettings;
+use agent_core::state::tables::Index;
+use agent_core::wan::target::RemoteTarget;
+use agent_http::message::ApiError;
+use agent_http::message::authorize::{Access, Resource};
+use agent_proxy::{Endpoint, HttpSource, LeafCertificate, ProxySource, RemoteDialer};
+use agent_runtime::env::{BoxFuture, Stream};
+
+use self::queries::{ChainQuery, InstancesQuery, IntentionsQuery, Query, SettingsQuery};
+use super::authority::read_ca;
+use super::settings::connection_policy;
+use super::{issuer, require};
+use crate::identify::{authorizer, local_authorizer};
+use crate::own_api::OwnApi;
+use crate::read::{Consistency, ReadOptions, barrier};
+use crate::{Api, ServerApi};
+
+/// This agent as seen by a proxy with one ACL token. Cheap to clone.
+#[derive(Clone)]
+pub struct AgentSource {
+    api: Arc<Api>,
+    token: Arc<str>,
+    forwarded: HttpSource,
+}
+
+impl AgentSource {
+    /// A source for a service's token. An empty token stands for the agent's current default token.
+    pub fn new(api: Arc<Api>, token: &str) -> AgentSource {
+        let forwarded = HttpSource(OwnApi::new(Arc::clone(&api)).with_token(token).client());
+        AgentSource { api, token: token.into(), forwarded }
+    }
+
+    fn token(&self) -> String {
+        if self.token.is_empty() { self.api.access.token(TokenUse::Default) } else { self.token.to_string() }
+    }
+
+    fn server(&self) -> Option<&Arc<ServerApi>> {
+        if let Api::Server(server) = &*self.api { Some(server) } else { None }
+    }
+
+    fn is_local(&self, datacenter: &str) -> bool {
+        datacenter.is_empty() || datacenter == self.api.identity.datacenter
+    }
+
+    /// Watches the replicated state; `None` on a client agent.
+    fn watch<Q: Query>(&self, query: Q) -> Option<BlockingQuery<Q::Value>> {
+        let (source, server, query) = (self.clone(), Arc::clone(self.server()?), Arc::new(query));
+        Some(BlockingQuery::from_fn(move |index, wait| {
+            let (server, query, token) = (Arc::clone(&server), Arc::clone(&query), source.token());
+            Box::pin(async move { Ok(queries::run(&server, &*query, &token, index, wait).await?) })
+        }))
+    }
+
+    async fn read_leaf(
+        self,
+        service: String,
+        index: Index,
+        wait: Duration,
+    ) -> Result<Response<LeafCertificate>, Error> {
+        let token = self.token();
+        Box::pin(self.require_service_write(&token, &service)).await?;
+        let leaf = issuer::leaf(&self.api, &token, &service, index, wait).await?;
+        // The token may have lost the permission while the query was blocked.
+        Box::pin(self.require_service_write(&token, &service)).await?;
+        let value = LeafCertificate { chain: leaf.signed.chain.clone(), key: leaf.key.clone() };
+        Ok(Response { index: leaf.index, value })
+    }
+
+    async fn require_service_write(&self, token: &str, service: &str) -> Result<(), ApiError> {
+        require(&local_authorizer(&self.api, token).await?, Access::Write, Resource::Service(service))
+    }
+}
+
+/// The roots are public and need no token.
+async fn read_roots(server: Arc<ServerApi>, index: Index, wait: Duration) -> Result<Response<Vec<String>>, Error> {
+    let found = read_ca(&server, &ReadOptions::blocking(index, wait)).await?;
+    let trusted = found.value.content.known.trusted(server.env.clock.wall_ms());
+    Ok(Response { index: found.index, value: trusted.map(|root| root.certificate.clone()).collect() })
+}
+
+impl ProxySource for AgentSource {
+    fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate> {
+        let (source, service) = (self.clone(), service.to_owned());
+        BlockingQuery::from_fn(move |index, wait| Box::pin(source.clone().read_leaf(service.clone(), index, wait)))
+    }
+
+    fn roots(&self) -> BlockingQuery<Vec<String>> {
+        let Some(server) = self.server().cloned() else { return self.forwarded.roots() };
+        BlockingQuery::from_fn(move |index, wait| Box::pin(read_roots(Arc::clone(&server), index, wait)))
+    }
+
+    fn settings(&self, kind: &'static str, name: &str) -> BlockingQuery<ProxySettings> {
+        self.watch(SettingsQuery { kind, name: name.to_owned() }).unwrap_or_else(|| self.forwarded.settings(kind, name))
+    }
+
+    fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain> {
+        let query = ChainQuery { service: service.to_owned(), datacenter: datacenter.to_owned() };
+        self.watch(query).unwrap_or_else(|| self.forwarded.chain(service, datacenter))
+    }
+
+    fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
+        let is_local = destination.peer.is_empty() && self.is_local(&destination.datacenter);
+        let local = if is_local { self.watch(InstancesQuery(destination.clone())) } else { None };
+        local.unwrap_or_else(|| self.forwarded.instances(destination))
+    }
+
+    fn intention_changes(&self, service: &str) -> BlockingQuery<()> {
+        self.watch(IntentionsQuery(service.to_owned())).unwrap_or_else(|| self.forwarded.intention_changes(service))
+    }
+
+    fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Verdict, Error>> {
+        let Some(server) = self.server() else { return self.forwarded.authorize(connection) };
+        Box::pin(async move {
+            require(&authorizer(server, &self.token()).await?, Access::Write, Resource::Service(connection.target))?;
+            barrier(server, Consistency::Default).await?;
+            Ok(server.store.read(|state| connection_policy(server).authorize(state, connection)))
+        })
+    }
+
+    fn peer_of<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>> {
+        let Some(server) = self.server() else { return self.forwarded.peer_of(trust_domain) };
+        Box::pin(async move {
+            barrier(server, Consistency::Stale).await?;
+            Ok(server.store.read(|state| state.peer_of(trust_domain)).map(|peer| peer.name))
+        })
+    }
+
+    fn roots_of<'a>(&'a self, target: RemoteTarget<'a>) -> BoxFuture<'a, Result<Vec<String>, Error>> {
+        match (self.server(), target) {
+            (Some(server), RemoteTarget::Site(name)) if self.is_local(name) => {
+                Box::pin(async move { Ok(read_roots(Arc::clone(server), 0, Duration::ZERO).await?.value) })
+            }
+            _ => self.forwarded.roots_of(target),
+        }
+    }
+}
+
+impl RemoteDialer for AgentSource {
+    fn reaches(&self, target: RemoteTarget<'_>) -> bool {
+        match target {
+            RemoteTarget::Site(name) => {
+                !self.is_local(name) && self.server().is_none_or(|server| server.wan.knows(name))
+            }
+            RemoteTarget::Peer(_) => true,
+        }
+    }
+
+    fn dial<'a>(
+        &'a self,
+        target: RemoteTarget<'a>,
+        service: &'a str,
+        endpoint: &'a Endpoint,
+    ) -> BoxFuture<'a, Result<Box<dyn Stream>, String>> {
+        Box::pin(async move {
+            let Endpoint { host, port } = endpoint;
+            let proxy =
+                ProxyAddress { service: service.into(), host: host.into(), port: *port, token: self.token().into() };
+            match &*self.api {
+                Api::Server(server) => super::proxy::open_far(server, target, &proxy).await,
+                Api::Client(client) => client.proxy(target, &proxy).await,
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,165 @@
+//! The reads of the replicated state that a proxy needs, with the ACL checks of the matching HTTP endpoints.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use agent_api::Response;
+use agent_core::filter::{Family, Filter};
+use agent_core::mesh::chain::{Chain, Destination, Question};
+use agent_core::mesh::namespaced::Namespaced;
+use agent_core::mesh::proxy_policy::ProxySettings;
+use agent_core::state::catalog::{HealthInstance, Listing, Near};
+use agent_core::state::tables::{Collection, Index, Status};
+use agent_core::state::{Answer, State};
+use agent_core::watch::Topic;
+use agent_http::message::ApiError;
+use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_proxy::Endpoint;
+use serde_json::Value;
+
+use crate::ServerApi;
+use crate::identify::{authorizer, fingerprint, permissions_changed};
+use crate::mesh::chain::read_chain;
+use crate::mesh::config_entry::read_entry;
+use crate::mesh::require;
+use crate::read::{Found, ReadOptions, read};
+
+/// A read on behalf of a token.
+pub(super) trait Query: Send + Sync + 'static {
+    type Value: Send + 'static;
+
+    /// Checks the token's permissions and reads.
+    fn read(
+        &self,
+        api: &ServerApi,
+        token: &Authorizer,
+        options: &ReadOptions,
+    ) -> impl Future<Output = Result<Found<Self::Value>, ApiError>> + Send;
+}
+
+/// Runs a blocking query. If the token's permissions change meanwhile, it reads again at once with the new ones.
+pub(super) async fn run<Q: Query>(
+    api: &ServerApi,
+    query: &Q,
+    secret: &str,
+    index: Index,
+    wait: Duration,
+) -> Result<Response<Q::Value>, ApiError> {
+    let mut options = ReadOptions::blocking(index, wait);
+    let mut token = Box::pin(authorizer(api, secret)).await?;
+    loop {
+        options.index_min = token.resolved().map_or(0, |resolved| resolved.modify_index);
+        let result = tokio::select! {
+            biased;
+            result = query.read(api, &token, &options) => Some(result),
+            () = permissions_changed(api, &token), if options.index > 0 => None,
+        };
+        let before = fingerprint(&token);
+        if options.index > 0 {
+            token = Box::pin(authorizer(api, secret)).await?;
+        }
+        if let Some(result) = result.filter(|_| fingerprint(&token) == before) {
+            return result.map(|found| Response { index: found.index, value: found.value });
+        }
+        options.index = 0;
+    }
+}
+
+fn config_entries() -> Vec<Topic> {
+    vec![Topic::documents(Collection::ConfigEntry)]
+}
+
+/// As `/v1/config/KIND/NAME`.
+pub(super) struct SettingsQuery {
+    pub kind: &'static str,
+    pub name: String,
+}
+
+impl Query for SettingsQuery {
+    type Value = ProxySettings;
+
+    async fn read(
+        &self,
+        api: &ServerApi,
+        token: &Authorizer,
+        options: &ReadOptions,
+    ) -> Result<Found<ProxySettings>, ApiError> {
+        let found = read_entry(api, token, options, self.kind, &self.name).await?;
+        Ok(found.map(|entry| ProxySettings::read(&entry.map_or(Value::Null, |entry| entry.members.into()))))
+    }
+}
+
+/// As `/v1/discovery-chain/SERVICE?compile-dc=DATACENTER`.
+pub(super) struct ChainQuery {
+    pub service: String,
+    pub datacenter: String,
+}
+
+impl Query for ChainQuery {
+    type Value = Chain;
+
+    async fn read(&self, api: &ServerApi, token: &Authorizer, options: &ReadOptions) -> Result<Found<Chain>, ApiError> {
+        let question = Question { service: &self.service, datacenter: &self.datacenter, ..Question::default() };
+        read_chain(api, token, options, question).await
+    }
+}
+
+/// As `/v1/connect/intentions/match` for a destination, without the intentions themselves.
+pub(super) struct IntentionsQuery(pub String);
+
+impl Query for IntentionsQuery {
+    type Value = ();
+
+    async fn read(&self, api: &ServerApi, token: &Authorizer, options: &ReadOptions) -> Result<Found<()>, ApiError> {
+        let service = Namespaced::parse(&self.0).map_err(ApiError::bad_request)?;
+        require(token, Access::Read, Resource::Intention(&service.name))?;
+        let query = |state: &State| Answer { index: state.documents_changed(Collection::ConfigEntry), value: () };
+        read(api, options, config_entries, query).await
+    }
+}
+
+/// As `/v1/health/connect/SERVICE`, without critical instances.
+pub(super) struct InstancesQuery(pub Destination);
+
+impl Query for InstancesQuery {
+    type Value = Vec<Endpoint>;
+
+    async fn read(
+        &self,
+        api: &ServerApi,
+        token: &Authorizer,
+        options: &ReadOptions,
+    ) -> Result<Found<Vec<Endpoint>>, ApiError> {
+        let is_healthy = |one: &&HealthInstance| one.checks.iter().all(|check| check.status != Status::Critical);
+        let found = read_instances(api, token, options, &self.0).await?;
+        Ok(found.map(|instances| instances.iter().filter(is_healthy).map(endpoint).collect()))
+    }
+}
+
+/// The local mesh instances of a destination that the token may read.
+pub(in crate::mesh) async fn read_instances(
+    api: &ServerApi,
+    token: &Authorizer,
+    options: &ReadOptions,
+    destination: &Destination,
+) -> Result<Found<Vec<HealthInstance>>, ApiError> {
+    let Destination { service, filter, only_passing, .. } = destination;
+    let listing = Listing {
+        datacenter: api.identity.datacenter.clone(),
+        filter: Filter::compile(Family::Health, filter).map_err(|error| ApiError::internal(error.to_string()))?,
+        near: Near::default(),
+        node_meta: BTreeMap::new(),
+        tags: Vec::new(),
+        passing: *only_passing,
+        authorizer: token,
+    };
+    let topics = || api.store.read(|state| state.mesh_topics(service));
+    read(api, options, topics, |state| listing.mesh_health(state, service)).await
+}
+
+/// The address of an instance, which defaults to that of its node.
+pub(in crate::mesh) fn endpoint(instance: &HealthInstance) -> Endpoint {
+    let HealthInstance { node, service, .. } = instance;
+    let host = if service.address.is_empty() { &node.address } else { &service.address };
+    Endpoint { host: host.clone(), port: service.port }
+}

@@ -1,0 +1,177 @@
+//! The in-process source must return what the HTTP API returns to the same token.
+
+use agent_api::{Call, Rejection};
+use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
+use agent_core::acl::Default as DefaultPolicy;
+use agent_core::level::{LEVEL, raise};
+use agent_core::mesh::authority::ServiceName;
+use agent_runtime::env::Env;
+use futures_util::FutureExt;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::tests::api_with;
+
+const ALL: &str = r#"service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }"#;
+
+/// A server that denies by default. `db` has config entries, and a passing, a warning and a critical proxy.
+struct World {
+    api: Arc<Api>,
+    root: String,
+}
+
+impl World {
+    async fn new() -> World {
+        let settings = AccessSettings { enabled: true, default: DefaultPolicy::Deny, ..AccessSettings::default() };
+        let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
+        let api = api_with(Arc::new(access)).await;
+        let Api::Server(server) = &*api else { unreachable!("a server") };
+        server.consensus.write(raise(&server.store.snapshot(), LEVEL)).await.unwrap();
+        let mut world = World { api, root: String::new() };
+        world.root = text(&world.put("acl/bootstrap", json!({})).await["SecretID"]);
+        for (port, status) in [(1, "passing"), (2, "warning"), (3, "critical")] {
+            let proxy = json!({"DestinationServiceName": "db"});
+            let service = json!({"Kind": "connect-proxy", "Service": "db-proxy", "Port": port, "Proxy": proxy});
+            let check = json!({"Name": "check", "Status": status});
+            let body = json!({"Node": status, "Address": "127.0.0.1", "Service": service, "Check": check});
+            world.put("catalog/register", body).await;
+        }
+        for entry in [
+            json!({"Kind": "service-defaults", "Name": "db", "Protocol": "http", "MaxInboundConnections": 7}),
+            json!({"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Datacenters": ["dc2"]}}}),
+            json!({"Kind": "service-splitter", "Name": "db", "Splits": [{"Weight": 100}]}),
+            json!({"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "web", "Action": "allow"}]}),
+            json!({"Kind": "mesh", "TLS": {"Incoming": {"TLSMinVersion": "TLSv1_3"}}}),
+        ] {
+            world.put("config", entry).await;
+        }
+        world
+    }
+
+    fn source(&self, token: &str) -> AgentSource {
+        AgentSource::new(Arc::clone(&self.api), token)
+    }
+
+    async fn put(&self, path: &str, body: Value) -> Value {
+        let call = Call::new("PUT", format!("/v1/{path}")).json(&body);
+        self.source(&self.root).forwarded.0.json::<Value>(call).await.unwrap()
+    }
+
+    /// Creates a token with its own policy. Returns the secret and the policy's ID.
+    async fn token(&self, rules: &str) -> (String, String) {
+        let policy = self.put("acl/policy", json!({"Name": self.api.env.uuid(), "Rules": rules})).await;
+        let token = self.put("acl/token", json!({"Policies": [{"ID": policy["ID"]}]})).await;
+        (text(&token["SecretID"]), text(&policy["ID"]))
+    }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap().to_owned()
+}
+
+fn db() -> Destination {
+    Destination { service: "db".to_owned(), datacenter: "dc1".to_owned(), ..Destination::default() }
+}
+
+/// The result on which both sources agree; `None` if it is an error.
+async fn agreed<T: PartialEq>(source: &AgentSource, query: impl Fn(&dyn ProxySource) -> BlockingQuery<T>) -> Option<T> {
+    let direct = query(source).next().await.map(|response| response.value);
+    let over_http = query(&source.forwarded).next().await.map(|response| response.value);
+    assert_eq!(direct.as_ref().err(), over_http.as_ref().err());
+    assert!(direct == over_http, "{} differs", std::any::type_name::<T>());
+    direct.ok()
+}
+
+/// Whether the token gets the leaf, the chain and the intentions of `db`, and how many instances it sees.
+async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
+    assert!(agreed(source, |source| source.roots()).await.is_some());
+    for (kind, name) in [("service-defaults", "DB"), ("proxy-defaults", "global"), ("mesh", "global")] {
+        agreed(source, |source| source.settings(kind, name)).await;
+    }
+    for (filter, only_passing) in [("", true), ("Service.Port == 2", false), ("invalid ==", false)] {
+        let subset = Destination { filter: filter.to_owned(), only_passing, ..db() };
+        agreed(source, |source| source.instances(&subset)).await;
+    }
+    for (name, peer) in [("web", ""), ("api", ""), ("web", "deleted")] {
+        let client = &ServiceName::parse(&format!("spiffe://a.consul/ns/default/dc/dc1/svc/{name}")).unwrap();
+        let connection = Connection { target: "db", client, peer };
+        assert_eq!(source.authorize(connection).await, source.forwarded.authorize(connection).await);
+    }
+    agreed(source, |source| source.chain("db", "dc3")).await;
+    (
+        agreed(source, |source| source.leaf("db")).await.is_some(),
+        agreed(source, |source| source.chain("db", "")).await.is_some(),
+        agreed(source, |source| source.intention_changes("db")).await.is_some(),
+        agreed(source, |source| source.instances(&db())).await.map(|endpoints| endpoints.len()),
+    )
+}
+
+#[tokio::test]
+async fn every_token_gets_the_same_results_as_over_http() {
+    let world = World::new().await;
+    for (rules, expected) in [
+        (ALL, (true, true, true, Some(2))),
+        (r#"service "db" { policy = "write" intentions = "deny" }"#, (true, true, false, Some(0))),
+        (r#"service_prefix "db" { policy = "read" } node "passing" { policy = "read" }"#, (false, true, true, Some(1))),
+        (
+            r#"service "db-proxy" { policy = "write" } node_prefix "" { policy = "read" }"#,
+            (false, false, false, Some(0)),
+        ),
+    ] {
+        assert_eq!(compare(&world.source(&world.token(rules).await.0)).await, expected, "{rules}");
+    }
+    assert_eq!(compare(&world.source("unknown")).await, (false, false, false, None));
+    let default = world.source("");
+    assert_eq!(compare(&default).await, (false, false, false, Some(0)));
+    world.api.access.set_token(TokenUse::Default, &world.root);
+    assert_eq!(compare(&default).await, (true, true, true, Some(2)));
+}
+
+#[tokio::test]
+async fn blocked_queries_follow_a_change_of_permissions() {
+    let world = World::new().await;
+    let (token, policy) = world.token(ALL).await;
+    let source = world.source(&token);
+    let (mut leaf, mut chain, mut instances) = (source.leaf("db"), source.chain("db", ""), source.instances(&db()));
+    assert!(leaf.next().await.is_ok() && chain.next().await.is_ok() && instances.next().await.is_ok());
+    let mut blocked = Box::pin(async { tokio::join!(leaf.next(), chain.next(), instances.next()) });
+    assert!(blocked.as_mut().now_or_never().is_none());
+
+    world.put(&format!("acl/policy/{policy}"), json!({"Name": "nothing", "Rules": ""})).await;
+    // Another token puts a new certificate into the shared cache.
+    source
+        .server()
+        .unwrap()
+        .mesh_ca()
+        .configure(json!({"LeafCertTTL": "2h"}).as_object().unwrap().clone(), None)
+        .await
+        .unwrap();
+    assert!(world.source(&world.root).leaf("db").next().await.is_ok());
+
+    let (leaf, chain, instances) = blocked.await;
+    for error in [leaf.err(), chain.err()] {
+        assert_eq!(error.unwrap().rejection(), Some(Rejection::PermissionDenied));
+    }
+    assert_eq!(instances.unwrap().value, []);
+}
+
+#[tokio::test]
+async fn a_tunnel_is_authorized_only_for_an_instance_that_the_caller_may_read() {
+    let world = World::new().await;
+    let exports = json!([{"Name": "db", "Consumers": [{"Peer": "east"}]}]);
+    world.put("config", json!({"Kind": "exported-services", "Services": exports})).await;
+    let (source, root) = (world.source(""), world.root.as_str());
+    for (peer, token, host, port, is_allowed) in [
+        (None, root, "127.0.0.1", 1, true),
+        (None, root, "127.0.0.1", 4, false),
+        (None, root, "127.0.0.2", 1, false),
+        (None, "", "127.0.0.1", 1, false),
+        (None, "unknown", "127.0.0.1", 1, false),
+        (Some("east"), "", "127.0.0.1", 1, true),
+        (Some("west"), root, "127.0.0.1", 1, false),
+    ] {
+        let to = ProxyAddress { service: "db".into(), host: host.into(), port, token: token.into() };
+        let result = crate::mesh::proxy::authorize(source.server().unwrap(), peer, &to).await;
+        assert_eq!(result.is_ok(), is_allowed, "{peer:?} {host}:{port}: {result:?}");
+    }
+}

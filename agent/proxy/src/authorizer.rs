@@ -1,0 +1,120 @@
+//! Authorizes inbound connections, and caches the decisions for outages of the servers.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_api::{BlockingQuery, Error, Rejection};
+use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::authorization::Connection;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use crate::source::{ProxySource, log_failure};
+
+/// How long a decision is reused. A peering can be deleted without any change of intentions.
+const DECISION_TTL: Duration = Duration::from_secs(5);
+
+/// How long a connection waits for a cached decision to be refreshed.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The most cached decisions.
+const DECISIONS_MAX: usize = 4_096;
+
+/// Decides which clients a service accepts.
+pub(crate) struct InboundAuthorizer {
+    pub service: String,
+    source: Arc<dyn ProxySource>,
+    /// Counts the changes that invalidate all decisions.
+    generation: watch::Receiver<u64>,
+    /// The last decision for each client and peer. During an outage it applies until the generation changes.
+    decisions: Mutex<BTreeMap<(String, String), CachedDecision>>,
+}
+
+#[derive(Clone, Copy)]
+struct CachedDecision {
+    generation: u64,
+    at: Instant,
+    allowed: bool,
+}
+
+impl InboundAuthorizer {
+    pub fn new(tasks: &mut JoinSet<()>, source: Arc<dyn ProxySource>, service: &str) -> Self {
+        let (tx, generation) = watch::channel(0);
+        tasks.spawn(count_changes(source.intention_changes(service), tx));
+        InboundAuthorizer { service: service.to_owned(), source, generation, decisions: Mutex::default() }
+    }
+
+    /// Authorizes a client. If it is allowed, returns a future that resolves once it no longer is.
+    pub async fn admit(&self, client: &ServiceName, peer: &str) -> Result<Option<impl Future<Output = ()>>, Error> {
+        // Subscribing first covers a change between the decision and the first poll of the future.
+        let mut generation = self.generation.clone();
+        generation.mark_unchanged();
+        let revoked = async move {
+            // An outage closes no connection.
+            while generation.changed().await.is_ok() && self.allows(client, peer).await != Ok(false) {}
+        };
+        Ok(self.allows(client, peer).await?.then_some(revoked))
+    }
+
+    async fn allows(&self, client: &ServiceName, peer: &str) -> Result<bool, Error> {
+        let (key, generation) = ((client.uri(), peer.to_owned()), *self.generation.borrow());
+        let cached = self.decisions().get(&key).copied().filter(|cached| cached.generation == generation);
+        let allowed = match cached {
+            Some(cached) if cached.at.elapsed() < DECISION_TTL => return Ok(cached.allowed),
+            Some(cached) => timeout(REFRESH_TIMEOUT, self.query(client, peer))
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .unwrap_or(cached.allowed),
+            None => self.query(client, peer).await?,
+        };
+        let mut decisions = self.decisions();
+        if decisions.len() >= DECISIONS_MAX {
+            decisions.clear();
+        }
+        decisions.insert(key, CachedDecision { generation, at: Instant::now(), allowed });
+        Ok(allowed)
+    }
+
+    async fn query(&self, client: &ServiceName, peer: &str) -> Result<bool, Error> {
+        let service = self.service.as_str();
+        match self.source.authorize(Connection { target: service, client, peer }).await {
+            Ok(decision) if decision.allowed => return Ok(true),
+            Ok(decision) => {
+                tracing::info!(service, from = client.uri(), reason = decision.reason, "Connection refused")
+            }
+            // Not an outage: a cached decision would outlive every later deny intention.
+            Err(error) if is_denial(&error) => {
+                tracing::warn!(service, "connection rejected: the proxy's token is deleted or lacks service:write");
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(false)
+    }
+
+    fn decisions(&self) -> MutexGuard<'_, BTreeMap<(String, String), CachedDecision>> {
+        self.decisions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Starts a new generation when intentions change or the proxy's token is rejected.
+async fn count_changes(mut query: BlockingQuery<()>, generation: watch::Sender<u64>) {
+    let mut previous = None;
+    loop {
+        let index = match query.next().await.inspect_err(|error| log_failure("intentions", error)) {
+            Ok(response) => Some(response.index),
+            Err(error) if is_denial(&error) => None,
+            Err(_) => continue,
+        };
+        if index != previous {
+            previous = index;
+            generation.send_modify(|generation| *generation += 1);
+        }
+    }
+}
+
+fn is_denial(error: &Error) -> bool {
+    error.rejection().is_some_and(Rejection::is_denial)
+}

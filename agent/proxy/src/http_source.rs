@@ -1,0 +1,138 @@
+//! A [`ProxySource`] over the HTTP API of a lictor or Consul agent.
+
+use agent_api::health::{CheckStatus, ServiceEntry};
+use agent_api::{BlockingQuery, Call, Client, Error, RawResponse, Rejection};
+use agent_compat::go::escape_path;
+use agent_core::mesh::authorization::Connection;
+use agent_core::mesh::chain::{Chain, Destination};
+use agent_core::mesh::intention::Verdict;
+use agent_core::mesh::proxy_policy::ProxySettings;
+use agent_core::wan::target::RemoteTarget;
+use agent_runtime::env::BoxFuture;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{Endpoint, LeafCertificate, ProxySource};
+
+/// Reads a proxy's data with an API client and its token.
+#[derive(Clone)]
+pub struct HttpSource(pub Client);
+
+impl ProxySource for HttpSource {
+    fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate> {
+        self.0.json(get("/v1/agent/connect/ca/leaf", service)).watch()
+    }
+
+    fn roots(&self) -> BlockingQuery<Vec<String>> {
+        self.0.request(Call::get("/v1/agent/connect/ca/roots"), decode_roots).watch()
+    }
+
+    fn settings(&self, kind: &'static str, name: &str) -> BlockingQuery<ProxySettings> {
+        self.0.request(get(&format!("/v1/config/{kind}"), name), decode_settings).watch()
+    }
+
+    fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain> {
+        let mut call = get("/v1/discovery-chain", service);
+        if !datacenter.is_empty() {
+            call = call.with("compile-dc", datacenter);
+        }
+        self.0.request(call, |raw| Ok(raw.json::<ChainBody>()?.chain)).watch()
+    }
+
+    fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
+        let target = crate::target(&destination.datacenter, &destination.peer);
+        let mut call = at(target, get("/v1/health/connect", &destination.service));
+        if destination.only_passing {
+            call = call.with("passing", "");
+        }
+        self.0.request(call, decode_instances).filter(&destination.filter).watch()
+    }
+
+    fn intention_changes(&self, service: &str) -> BlockingQuery<()> {
+        let call = Call::get("/v1/connect/intentions/match").with("by", "destination").with("name", service);
+        self.0.request(call, |raw| raw.ok().map(drop)).watch()
+    }
+
+    fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Verdict, Error>> {
+        let Connection { target, client, peer } = connection;
+        let body = json!({"Target": target, "ClientCertURI": client.uri(), "Peer": peer});
+        let call = Call::new("POST", "/v1/agent/connect/authorize").json(&body);
+        Box::pin(async move {
+            let AuthorizeBody { authorized, reason } = self.0.send(call).await?.json()?;
+            Ok(Verdict { allowed: authorized, reason })
+        })
+    }
+
+    fn peer_of<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>> {
+        Box::pin(async move {
+            let raw = self.0.send(Call::get("/v1/internal/connect/peer").with("trust-domain", trust_domain)).await?;
+            // Consul has no such endpoint, and an agent may block it.
+            Ok(if raw.status == 200 { Some(raw.json::<PeerBody>()?.peer) } else { None })
+        })
+    }
+
+    fn roots_of<'a>(&'a self, target: RemoteTarget<'a>) -> BoxFuture<'a, Result<Vec<String>, Error>> {
+        self.0.request(at(target, Call::get("/v1/connect/ca/roots")), decode_roots).into_future()
+    }
+}
+
+fn get(prefix: &str, name: &str) -> Call {
+    Call::get(format!("{prefix}/{}", escape_path(name)))
+}
+
+fn at(target: RemoteTarget<'_>, call: Call) -> Call {
+    match target {
+        RemoteTarget::Site(datacenter) => call.with("dc", datacenter),
+        RemoteTarget::Peer(peer) => call.with("peer", peer),
+    }
+}
+
+fn decode_roots(raw: RawResponse) -> Result<Vec<String>, Error> {
+    Ok(raw.json::<RootsBody>()?.roots.into_iter().flatten().map(|root| root.root_cert).collect())
+}
+
+fn decode_settings(raw: RawResponse) -> Result<ProxySettings, Error> {
+    let entry = match raw.optional::<Value>() {
+        // Consul before 1.10 has no `mesh` entry.
+        Err(error) if error.rejection() == Some(Rejection::UnknownEntryKind) => None,
+        other => other?,
+    };
+    Ok(ProxySettings::read(&entry.unwrap_or_default()))
+}
+
+fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
+    let entries = raw.json::<Option<Vec<ServiceEntry>>>()?.into_iter().flatten();
+    let healthy = entries.filter(|entry| entry.status() != CheckStatus::Critical);
+    Ok(healthy.map(|entry| Endpoint { host: entry.address().to_owned(), port: entry.service.port }).collect())
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ChainBody {
+    chain: Chain,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct AuthorizeBody {
+    authorized: bool,
+    reason: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct PeerBody {
+    peer: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RootsBody {
+    roots: Option<Vec<RootBody>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RootBody {
+    root_cert: String,
+}

@@ -1,0 +1,66 @@
+//! Fetches and caches the CA roots of other datacenters and peers.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use agent_core::mesh::authority::ServiceName;
+use agent_tls::mesh::MeshRoots;
+use tokio::time::Instant;
+
+use crate::ProxySource;
+
+/// How long roots are reused. A rotation in between is harmless, because the old root cross-signs the new one.
+const ROOTS_TTL: Duration = Duration::from_secs(10);
+
+/// The most cached meshes.
+const MESHES_MAX: usize = 256;
+
+/// The mesh of another datacenter or a peer.
+pub(crate) struct RemoteMesh {
+    pub roots: MeshRoots,
+    /// The name of the peer; empty for a datacenter.
+    pub peer: String,
+    fetched: Instant,
+}
+
+/// Remote meshes, by trust domain and datacenter.
+pub(crate) struct RemoteRoots {
+    source: Arc<dyn ProxySource>,
+    cache: Mutex<BTreeMap<(String, String), Arc<RemoteMesh>>>,
+}
+
+impl RemoteRoots {
+    pub fn new(source: Arc<dyn ProxySource>) -> RemoteRoots {
+        RemoteRoots { source, cache: Mutex::default() }
+    }
+
+    /// The mesh to which an unverified name claims to belong. During an outage, the cached roots apply.
+    pub async fn mesh_of(&self, claimed: &ServiceName) -> Result<Arc<RemoteMesh>, String> {
+        let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
+        let cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
+        if let Some(mesh) = cached.as_ref().filter(|mesh| mesh.fetched.elapsed() < ROOTS_TTL) {
+            return Ok(Arc::clone(mesh));
+        }
+        let mesh = match self.fetch(claimed).await {
+            Ok(mesh) => Arc::new(mesh),
+            Err(error) => {
+                return cached
+                    .ok_or_else(|| format!("could not fetch the CA roots of {}: {error}", claimed.trust_domain));
+            }
+        };
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if cache.len() >= MESHES_MAX {
+            cache.clear();
+        }
+        cache.insert(key, Arc::clone(&mesh));
+        Ok(mesh)
+    }
+
+    /// Peers are identified by their trust domains, and datacenters by their names.
+    async fn fetch(&self, claimed: &ServiceName) -> Result<RemoteMesh, String> {
+        let peer = self.source.peer_of(&claimed.trust_domain).await?.unwrap_or_default();
+        let roots = self.source.roots_of(crate::target(&claimed.datacenter, &peer)).await?;
+        Ok(RemoteMesh { roots: MeshRoots::new(roots.iter().map(String::as_str))?, peer, fetched: Instant::now() })
+    }
+}

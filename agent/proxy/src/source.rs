@@ -1,0 +1,90 @@
+//! The interfaces between a proxy and its agent.
+
+use agent_api::{BlockingQuery, Error};
+use agent_core::mesh::authorization::Connection;
+use agent_core::mesh::chain::{Chain, Destination};
+use agent_core::mesh::intention::Verdict;
+use agent_core::mesh::proxy_policy::ProxySettings;
+use agent_core::wan::target::RemoteTarget;
+use agent_runtime::env::{BoxFuture, Stream};
+use serde::Deserialize;
+
+/// Everything that a proxy reads from its agent.
+///
+/// A source acts for one ACL token, and reports a missing permission or an unknown token with status 403.
+pub trait ProxySource: Send + Sync {
+    /// Watches the leaf certificate of a service. Requires `service:write`.
+    fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate>;
+
+    /// Watches the trusted roots of the local mesh, as PEM.
+    fn roots(&self) -> BlockingQuery<Vec<String>>;
+
+    /// Watches a config entry, which need not exist. Requires read access to the entry.
+    fn settings(&self, kind: &'static str, name: &str) -> BlockingQuery<ProxySettings>;
+
+    /// Watches a discovery chain. An empty `datacenter` is the local one. Requires `service:read`.
+    fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain>;
+
+    /// Watches the healthy mesh instances of a destination that the token may read.
+    fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>>;
+
+    /// Yields a new index whenever the intentions for a service may have changed. Requires `intentions:read`.
+    fn intention_changes(&self, service: &str) -> BlockingQuery<()>;
+
+    /// Authorizes an inbound connection. Requires `service:write` for its target.
+    fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Verdict, Error>>;
+
+    /// The name of the peer that owns a trust domain, if any.
+    fn peer_of<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>>;
+
+    /// The trusted roots of a datacenter or peer, as PEM.
+    fn roots_of<'a>(&'a self, target: RemoteTarget<'a>) -> BoxFuture<'a, Result<Vec<String>, Error>>;
+}
+
+/// Tunnels connections through the servers' WAN connections, which also reach instances behind NAT.
+pub trait RemoteDialer: Send + Sync {
+    /// Whether the target is remote and a tunnel to it is worth trying.
+    fn reaches(&self, target: RemoteTarget<'_>) -> bool;
+
+    /// Opens a tunnel to an instance of a service. TLS runs end to end inside it.
+    fn dial<'a>(
+        &'a self,
+        target: RemoteTarget<'a>,
+        service: &'a str,
+        endpoint: &'a Endpoint,
+    ) -> BoxFuture<'a, Result<Box<dyn Stream>, String>>;
+}
+
+/// A leaf certificate with its key.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+pub struct LeafCertificate {
+    /// The certificate followed by any intermediate, as PEM.
+    #[serde(rename = "CertPEM")]
+    pub chain: String,
+    /// The private key, as PEM.
+    #[serde(rename = "PrivateKeyPEM")]
+    pub key: String,
+}
+
+/// The address at which an instance accepts mesh connections.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// An IP address or host name.
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
+}
+
+/// The next result of a query, after any number of retries. `name` identifies the query in the log.
+pub(crate) async fn next_value<T>(query: &mut BlockingQuery<T>, name: &str) -> T {
+    loop {
+        match query.next().await {
+            Ok(response) => return response.value,
+            Err(error) => log_failure(name, &error),
+        }
+    }
+}
+
+pub(crate) fn log_failure(query: &str, error: &Error) {
+    tracing::warn!(query, %error, "blocking query failed; proxy is using cached data");
+}

@@ -1,0 +1,106 @@
+//! Authorization and trust against a scripted agent, in virtual time.
+
+use std::collections::BTreeMap;
+
+use agent_api::{Call, Client, Error, RawResponse, Transport};
+use agent_core::mesh::authority::ServiceName;
+use agent_runtime::env::BoxFuture;
+use agent_tls::issue::{self, Names, Validity};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::*;
+
+const AUTHORIZE: &str = "/v1/agent/connect/authorize";
+const INTENTIONS: &str = "/v1/connect/intentions/match";
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// The response for each path. A blocking query waits until the index differs.
+#[derive(Clone, Default)]
+struct Agent(watch::Sender<BTreeMap<String, RawResponse>>);
+
+impl Transport for Agent {
+    fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
+        Box::pin(async move {
+            let is_new = |raw: &RawResponse| !call.query.contains(&("index".to_owned(), raw.index().to_string()));
+            let mut rx = self.0.subscribe();
+            let responses = rx.wait_for(|responses| responses.get(&call.path).is_some_and(is_new)).await.unwrap();
+            Ok(responses[&call.path].clone())
+        })
+    }
+}
+
+impl Agent {
+    /// Changes a response, and lets every backoff and cache lifetime pass.
+    async fn set(&self, path: &str, status: u16, index: u64, body: Value) {
+        let mut raw = RawResponse { status, body: body.to_string().into(), ..RawResponse::default() };
+        raw.headers.insert("x-consul-index", index.into());
+        self.0.send_modify(|responses| drop(responses.insert(path.to_owned(), raw)));
+        tokio::time::sleep(MINUTE).await;
+    }
+
+    async fn decide(&self, status: u16, index: u64, allowed: bool) {
+        self.set(AUTHORIZE, status, 0, json!({"Authorized": allowed, "Reason": ""})).await;
+        self.set(INTENTIONS, status, index, json!({})).await;
+    }
+
+    fn source(&self) -> Arc<dyn ProxySource> {
+        Arc::new(HttpSource(Client::new(self.clone())))
+    }
+}
+
+fn service(name: &str) -> ServiceName {
+    ServiceName { trust_domain: "a.consul".to_owned(), datacenter: "dc1".to_owned(), service: name.to_owned() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deny_while_the_local_service_is_dialed_closes_the_connection() {
+    let (agent, mut tasks, web) = (Agent::default(), JoinSet::new(), service("web"));
+    let authorizer = InboundAuthorizer::new(&mut tasks, agent.source(), "db");
+    agent.decide(200, 1, true).await;
+    let revoked = authorizer.admit(&web, "").await.unwrap().expect("allowed");
+    agent.decide(200, 2, false).await;
+    assert!(timeout(MINUTE, revoked).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn cached_decisions_survive_an_outage_but_not_a_token_that_was_deleted_during_it() {
+    let (agent, mut tasks, web) = (Agent::default(), JoinSet::new(), service("web"));
+    let authorizer = InboundAuthorizer::new(&mut tasks, agent.source(), "db");
+    agent.decide(200, 1, true).await;
+    let mut revoked = Box::pin(authorizer.admit(&web, "").await.unwrap().expect("allowed"));
+
+    agent.decide(500, 0, false).await;
+    assert!(timeout(MINUTE, &mut revoked).await.is_err());
+    assert!(authorizer.admit(&web, "").await.unwrap().is_some());
+    assert!(authorizer.admit(&service("api"), "").await.is_err());
+    assert!(authorizer.admit(&web, "east").await.is_err());
+
+    agent.decide(403, 0, true).await;
+    assert!(timeout(MINUTE, revoked).await.is_ok());
+    assert!(authorizer.admit(&web, "").await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replaced_root_is_dropped_although_the_index_of_the_roots_is_unchanged() {
+    let validity = Validity { from_ms: 0, until_ms: Env::real().clock.wall_ms() + 86_400_000 };
+    let [(old_root, old_leaf), (new_root, new_leaf)] = ["old", "new"].map(|name| {
+        let root = issue::mesh::root(name, "a.consul", 1, None, validity).unwrap();
+        let signer = issue::Authority::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
+        let names = Names { common_name: "web".to_owned(), uris: vec![service("web").uri()], ..Names::default() };
+        (json!({"RootCert": root.certificate}), signer.issue(&names, validity).unwrap())
+    });
+    let old_chain = [CertificateDer::from_pem_slice(old_leaf.certificate.as_bytes()).unwrap()];
+    let (agent, mut tasks) = (Agent::default(), JoinSet::new());
+    let identity = Identity::watch(&mut tasks, agent.source(), "web");
+    agent.set("/v1/config/mesh/global", 404, 1, Value::Null).await;
+    for (leaf_index, roots, is_trusted) in [(1, json!([new_root, old_root]), true), (2, json!([new_root]), false)] {
+        agent.set("/v1/agent/connect/ca/roots", 200, 1, json!({"Roots": roots})).await;
+        let leaf = json!({"CertPEM": new_leaf.certificate, "PrivateKeyPEM": new_leaf.key});
+        agent.set("/v1/agent/connect/ca/leaf/web", 200, leaf_index, leaf).await;
+        assert_eq!(identity.current().await.unwrap().names(&old_chain).is_ok(), is_trusted);
+    }
+}
