@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_core::peering::{About, AdmissionError, Admitted, PEERING_DISABLED, Peer, PeerHandshake, Token, put};
+use agent_core::peering::{Admission, AdmissionError, PEERING_DISABLED, Peer, PeerHandshake, PeerInfo, Token, put};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::document::Content;
@@ -117,7 +117,7 @@ pub async fn admit(server: Server<'_>, handshake: &PeerHandshake, disabled: bool
         return Err(PeeringError::Disabled);
     }
     server.barrier().await?;
-    let Admitted { name, change } = server.read(|state| state.admit_peer(handshake))?;
+    let Admission { name, change } = server.read(|state| state.admit_peer(handshake))?;
     if let Some(change) = change {
         server.update_documents(vec![change]).await?;
     }
@@ -128,7 +128,7 @@ pub async fn admit(server: Server<'_>, handshake: &PeerHandshake, disabled: bool
 ///
 /// # Errors
 /// The trust domain belongs to another cluster, or the write failed.
-pub async fn learn(server: Server<'_>, name: &str, info: About) -> Result<(), PeeringError> {
+pub async fn learn(server: Server<'_>, name: &str, info: PeerInfo) -> Result<(), PeeringError> {
     if let Some(change) = server.read(|state| state.update_peer_info(name, info))? {
         // A server that wins the race writes the same values.
         server.write_documents(vec![change]).await?;
@@ -154,8 +154,8 @@ mod tests {
     use super::*;
     use crate::server::tests::TestServer;
 
-    fn info(trust_domain: &str) -> About {
-        About { datacenter: "dc1".to_owned(), trust_domain: trust_domain.to_owned() }
+    fn info(trust_domain: &str) -> PeerInfo {
+        PeerInfo { datacenter: "dc1".to_owned(), trust_domain: trust_domain.to_owned() }
     }
 
     async fn invite(server: Server<'_>, name: &str) -> PeerHandshake {

@@ -15,7 +15,7 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde::{Deserialize, Serialize};
 
-pub use admission::{AdmissionError, Admitted};
+pub use admission::{Admission, AdmissionError};
 pub use disconnect::Disconnect;
 
 use crate::acl::rules::{Grant, Kind, Rule};
@@ -65,7 +65,7 @@ pub struct Peer {
 
 /// A peering with its name and Raft indexes.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Kept {
+pub struct StoredPeering {
     /// The local name of the peer.
     pub name: String,
     /// The stored content.
@@ -90,7 +90,7 @@ pub struct PeerHandshake {
     /// The name in their certificates.
     pub server_name: String,
     /// The dialing cluster's description of itself.
-    pub about: About,
+    pub about: PeerInfo,
 }
 
 impl fmt::Debug for PeerHandshake {
@@ -102,7 +102,7 @@ impl fmt::Debug for PeerHandshake {
 
 /// A cluster's description of itself, exchanged in the handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
+pub struct PeerInfo {
     /// The datacenter.
     pub datacenter: String,
     /// The trust domain of its mesh; empty if it has none.
@@ -198,11 +198,11 @@ pub fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
-impl Kept {
-    fn of(document: &Arc<Document>) -> Option<Kept> {
+impl StoredPeering {
+    fn of(document: &Arc<Document>) -> Option<StoredPeering> {
         let name = document.id.strip_prefix(PEER_PREFIX)?.to_owned();
         let Document { create_index, modify_index, .. } = **document;
-        Some(Kept { name, content: Content::parse(&document.text).ok()?, create_index, modify_index })
+        Some(StoredPeering { name, content: Content::parse(&document.text).ok()?, create_index, modify_index })
     }
 }
 
@@ -225,17 +225,19 @@ pub fn delete(name: &str) -> DocumentOp {
 
 impl State {
     /// The peers, by name.
-    pub fn peers(&self) -> Vec<Kept> {
-        self.document_list(Collection::Authority).value.iter().filter_map(Kept::of).collect()
+    pub fn peers(&self) -> Vec<StoredPeering> {
+        self.document_list(Collection::Authority).value.iter().filter_map(StoredPeering::of).collect()
     }
 
     /// The peer of this name.
-    pub fn peer(&self, name: &str) -> Option<Kept> {
-        Kept::of(&self.document(Collection::Authority, &format!("{PEER_PREFIX}{}", name.to_lowercase())).value?)
+    pub fn peer(&self, name: &str) -> Option<StoredPeering> {
+        StoredPeering::of(
+            &self.document(Collection::Authority, &format!("{PEER_PREFIX}{}", name.to_lowercase())).value?,
+        )
     }
 
     /// The peer whose mesh has this trust domain. The local trust domain never belongs to a peer.
-    pub fn peer_of(&self, trust_domain: &str) -> Option<Kept> {
+    pub fn peer_of(&self, trust_domain: &str) -> Option<StoredPeering> {
         let is_ours = self
             .mesh_authority()
             .is_some_and(|ours| ours.content.known.trust_domain.eq_ignore_ascii_case(trust_domain));

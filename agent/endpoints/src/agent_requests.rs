@@ -11,7 +11,7 @@ use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
 use agent_cluster::rpc::tunnel::Place;
 use agent_cluster::rpc::{CatalogHead, DnsHead, HttpHead, Serve};
 use agent_core::ca::identity::{Asks, Principal, may};
-use agent_core::peering::{About, PeerHandshake};
+use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
 use agent_core::wan::target::RemoteTarget;
 use agent_dns::{DnsResponder, Elsewhere, cache_key};
@@ -161,7 +161,7 @@ impl Serve for AgentRequests {
                 Place::Datacenter(name) => RemoteTarget::Site(name),
                 Place::Peer(name) => RemoteTarget::Peer(name),
             };
-            crate::mesh::proxy::open_far(&api, far, &to).await
+            crate::mesh::proxy::open_remote(&api, far, &to).await
         })
     }
 
@@ -174,7 +174,7 @@ impl Serve for AgentRequests {
         })
     }
 
-    fn peer_updated(&self, name: String, about: About) -> BoxFuture<'static, Result<(), String>> {
+    fn peer_updated(&self, name: String, about: PeerInfo) -> BoxFuture<'static, Result<(), String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move { peering::learn(api.server(), &name, about).await.map_err(|error| error.to_string()) })
     }

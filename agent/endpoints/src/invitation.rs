@@ -83,7 +83,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
             "this datacenter uses certificates from files: create one for the new agent with `lictor tls cert create`";
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
-    let authority = Digest::of(&proving(api).await?);
+    let authority = Digest::of(&server_ca(api).await?);
     let random = || api.env.random.u64();
     let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
@@ -98,7 +98,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     api.write(Command::Documents(vec![invite(id, &Content::new(invited), 0)])).await?;
     let datacenter = api.identity.datacenter.clone();
     let servers = match wanted.wan {
-        true => far_entrances(api),
+        true => wan_endpoints(api),
         false => roster::entrances(&api.gossip.roster(), &datacenter),
     };
     let invitation = Invitation { datacenter, servers, authority, id, secret };
@@ -110,9 +110,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// Where another data centre may come in, in place of gossip's port that of data centres. Siblings that are not linked yet stand there by
-/// the addresses that they have here.
-pub(crate) fn far_entrances(api: &ServerApi) -> Vec<ServerEndpoint> {
+/// The WAN addresses of this datacenter's servers. Until they have connected to each other, LAN addresses are used.
+pub(crate) fn wan_endpoints(api: &ServerApi) -> Vec<ServerEndpoint> {
     let AgentIdentity { datacenter, address, rpc_port, .. } = &api.identity;
     let known = api
         .wan
@@ -134,11 +133,11 @@ pub(crate) fn far_entrances(api: &ServerApi) -> Vec<ServerEndpoint> {
     entrances
 }
 
-/// The authority that proves the servers of this data centre.
+/// The CA certificate that authenticates this datacenter's servers.
 ///
 /// # Errors
-/// There is none and none can be made, or its file can't be read.
-pub(crate) async fn proving(api: &ServerApi) -> Result<CertificateDer<'static>, ApiError> {
+/// The CA could not be created, or its file could not be read.
+pub(crate) async fn server_ca(api: &ServerApi) -> Result<CertificateDer<'static>, ApiError> {
     if let Some(authority) = api.servers.tls().authority_from_file().await.map_err(ApiError::internal)? {
         return Ok(authority);
     }

@@ -3,6 +3,23 @@
 //! [`routes`] is the table of endpoints, [`server`] reads requests from sockets, and [`read`] implements consistency
 //! modes and blocking queries. Each endpoint family has one file or directory. [`handle`] serves a request without a
 //! socket.
+//!
+//! # The path of a request
+//!
+//! 1. [`routes`] finds the endpoint, and applies blocked endpoints, source restrictions and rate limits.
+//! 2. The route's [`routes::Reach`] decides where it is served. A client agent forwards the whole HTTP request to a
+//!    server, and a server forwards it to the leader, another datacenter or a peer, so each handler exists once.
+//! 3. The serving agent resolves the token. A peer has none: its permissions derive from the services exported to it.
+//! 4. The handler decodes, authorizes, calls an operation and encodes. Rules belong in [`agent_core`], and operations
+//!    in [`agent_cluster`] or [`agent_local`].
+//!
+//! A blocking query subscribes before it reads, and is authorized again before it returns. An event stream repeats a
+//! blocking query and sends each result; streams of the same query share one.
+//!
+//! # Callers inside the agent
+//!
+//! Templates, watches and plugins also run as commands, so they use the API client over [`own_api`]. Sidecar proxies
+//! use the typed [`mesh::AgentSource`]. [`agent_requests`] serves the RPCs of other agents.
 
 pub mod acl;
 mod admission;
@@ -20,7 +37,7 @@ pub mod gauges;
 mod health;
 mod identify;
 mod import_id;
-pub mod invitation;
+mod invitation;
 mod keyring;
 pub mod kv;
 mod limits;
@@ -43,7 +60,7 @@ mod stream_tests;
 pub mod txn;
 mod ui;
 mod usage;
-pub mod view;
+mod view;
 #[cfg(test)]
 mod waiting_tests;
 mod wan;

@@ -158,7 +158,7 @@ impl Caller for OwnApi {
             };
             let proxy = ProxyAddress { service: service.into(), host: host.into(), port, token: token.into() };
             match &*self.api {
-                Api::Server(server) => crate::mesh::proxy::open_far(server, to, &proxy).await,
+                Api::Server(server) => crate::mesh::proxy::open_remote(server, to, &proxy).await,
                 Api::Client(client) => client.proxy(to, &proxy).await,
             }
         }))

@@ -23,7 +23,7 @@ use super::{
 };
 
 /// The future that a handler returns.
-pub type Answering<'a> = BoxFuture<'a, Result<Response, ApiError>>;
+pub type HandlerFuture<'a> = BoxFuture<'a, Result<Response, ApiError>>;
 
 /// A handler, by the context that it needs.
 #[derive(Clone, Copy)]
@@ -37,13 +37,13 @@ pub enum Handler {
 }
 
 /// Answers a request about the agent itself.
-pub type LocalHandler = for<'a> fn(&'a Api, &'a Request) -> Answering<'a>;
+pub type LocalHandler = for<'a> fn(&'a Api, &'a Request) -> HandlerFuture<'a>;
 
 /// Answers a request with what every agent has.
-pub type MemberHandler = for<'a> fn(&'a AgentApi, &'a Request) -> Answering<'a>;
+pub type MemberHandler = for<'a> fn(&'a AgentApi, &'a Request) -> HandlerFuture<'a>;
 
 /// Answers a request from the replicated state.
-pub type ServerHandler = for<'a> fn(&'a ServerApi, &'a Request) -> Answering<'a>;
+pub type ServerHandler = for<'a> fn(&'a ServerApi, &'a Request) -> HandlerFuture<'a>;
 
 /// The largest body a route takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_api::{BlockingQuery, Error, Rejection};
-use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::authorization::Connection;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -47,7 +47,7 @@ impl InboundAuthorizer {
     }
 
     /// Authorizes a client. If it is allowed, returns a future that resolves once it no longer is.
-    pub async fn admit(&self, client: &ServiceName, peer: &str) -> Result<Option<impl Future<Output = ()>>, Error> {
+    pub async fn admit(&self, client: &SpiffeId, peer: &str) -> Result<Option<impl Future<Output = ()>>, Error> {
         // Subscribing first covers a change between the decision and the first poll of the future.
         let mut generation = self.generation.clone();
         generation.mark_unchanged();
@@ -58,7 +58,7 @@ impl InboundAuthorizer {
         Ok(self.allows(client, peer).await?.then_some(revoked))
     }
 
-    async fn allows(&self, client: &ServiceName, peer: &str) -> Result<bool, Error> {
+    async fn allows(&self, client: &SpiffeId, peer: &str) -> Result<bool, Error> {
         let (key, generation) = ((client.uri(), peer.to_owned()), *self.generation.borrow());
         let cached = self.decisions().get(&key).copied().filter(|cached| cached.generation == generation);
         let allowed = match cached {
@@ -78,7 +78,7 @@ impl InboundAuthorizer {
         Ok(allowed)
     }
 
-    async fn query(&self, client: &ServiceName, peer: &str) -> Result<bool, Error> {
+    async fn query(&self, client: &SpiffeId, peer: &str) -> Result<bool, Error> {
         let service = self.service.as_str();
         match self.source.authorize(Connection { target: service, client, peer }).await {
             Ok(decision) if decision.allowed => return Ok(true),

@@ -5,7 +5,7 @@ use agent_api::{BlockingQuery, Call, Client, Error, RawResponse, Rejection};
 use agent_compat::go::escape_path;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
-use agent_core::mesh::intention::Verdict;
+use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::wan::target::RemoteTarget;
 use agent_runtime::env::BoxFuture;
@@ -53,13 +53,13 @@ impl ProxySource for HttpSource {
         self.0.request(call, |raw| raw.ok().map(drop)).watch()
     }
 
-    fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Verdict, Error>> {
+    fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Decision, Error>> {
         let Connection { target, client, peer } = connection;
         let body = json!({"Target": target, "ClientCertURI": client.uri(), "Peer": peer});
         let call = Call::new("POST", "/v1/agent/connect/authorize").json(&body);
         Box::pin(async move {
             let AuthorizeBody { authorized, reason } = self.0.send(call).await?.json()?;
-            Ok(Verdict { allowed: authorized, reason })
+            Ok(Decision { allowed: authorized, reason })
         })
     }
 

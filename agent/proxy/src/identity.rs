@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_tls::mesh::{MeshTls, claimed_names};
@@ -25,7 +25,7 @@ pub(crate) struct Identity {
 
 /// The verified identity of the other side of a connection.
 pub(crate) struct VerifiedIdentity {
-    pub services: Vec<ServiceName>,
+    pub services: Vec<SpiffeId>,
     /// The peer whose roots verified it; empty for this cluster.
     pub peer: String,
 }
@@ -33,7 +33,7 @@ pub(crate) struct VerifiedIdentity {
 impl VerifiedIdentity {
     /// Whether this is an instance of the destination.
     pub fn matches(&self, destination: &Destination) -> bool {
-        let matches = |name: &ServiceName| {
+        let matches = |name: &SpiffeId| {
             name.service.eq_ignore_ascii_case(&destination.service)
                 && (!self.peer.is_empty() || name.datacenter.eq_ignore_ascii_case(&destination.datacenter))
         };
@@ -73,8 +73,8 @@ impl Identity {
     }
 }
 
-fn services(names: &[String]) -> Vec<ServiceName> {
-    names.iter().filter_map(|name| ServiceName::parse(name)).collect()
+fn services(names: &[String]) -> Vec<SpiffeId> {
+    names.iter().filter_map(|name| SpiffeId::parse(name)).collect()
 }
 
 async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<Tls>>) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
 use agent_runtime::accept;
 use agent_runtime::dial::{connect, joined};
@@ -91,7 +91,7 @@ impl OutboundProxy {
         let secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
         let verified = self.identity.verify(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
         if !verified.matches(destination) {
-            let uris: Vec<String> = verified.services.iter().map(ServiceName::uri).collect();
+            let uris: Vec<String> = verified.services.iter().map(SpiffeId::uri).collect();
             return Err(format!("the upstream presented a certificate for another service: {}", uris.join(", ")));
         }
         Ok(secured)

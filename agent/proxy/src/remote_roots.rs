@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::authority::SpiffeId;
 use agent_tls::mesh::MeshRoots;
 use tokio::time::Instant;
 
@@ -36,7 +36,7 @@ impl RemoteRoots {
     }
 
     /// The mesh to which an unverified name claims to belong. During an outage, the cached roots apply.
-    pub async fn mesh_of(&self, claimed: &ServiceName) -> Result<Arc<RemoteMesh>, String> {
+    pub async fn mesh_of(&self, claimed: &SpiffeId) -> Result<Arc<RemoteMesh>, String> {
         let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
         let cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
         if let Some(mesh) = cached.as_ref().filter(|mesh| mesh.fetched.elapsed() < ROOTS_TTL) {
@@ -58,7 +58,7 @@ impl RemoteRoots {
     }
 
     /// Peers are identified by their trust domains, and datacenters by their names.
-    async fn fetch(&self, claimed: &ServiceName) -> Result<RemoteMesh, String> {
+    async fn fetch(&self, claimed: &SpiffeId) -> Result<RemoteMesh, String> {
         let peer = self.source.peer_of(&claimed.trust_domain).await?.unwrap_or_default();
         let roots = self.source.roots_of(crate::target(&claimed.datacenter, &peer)).await?;
         Ok(RemoteMesh { roots: MeshRoots::new(roots.iter().map(String::as_str))?, peer, fetched: Instant::now() })

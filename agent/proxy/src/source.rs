@@ -3,7 +3,7 @@
 use agent_api::{BlockingQuery, Error};
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
-use agent_core::mesh::intention::Verdict;
+use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::wan::target::RemoteTarget;
 use agent_runtime::env::{BoxFuture, Stream};
@@ -32,7 +32,7 @@ pub trait ProxySource: Send + Sync {
     fn intention_changes(&self, service: &str) -> BlockingQuery<()>;
 
     /// Authorizes an inbound connection. Requires `service:write` for its target.
-    fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Verdict, Error>>;
+    fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Decision, Error>>;
 
     /// The name of the peer that owns a trust domain, if any.
     fn peer_of<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>>;

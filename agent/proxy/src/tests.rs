@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use agent_api::{Call, Client, Error, RawResponse, Transport};
-use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::authority::SpiffeId;
 use agent_runtime::env::BoxFuture;
 use agent_tls::issue::{self, Names, Validity};
 use rustls::pki_types::CertificateDer;
@@ -52,8 +52,8 @@ impl Agent {
     }
 }
 
-fn service(name: &str) -> ServiceName {
-    ServiceName { trust_domain: "a.consul".to_owned(), datacenter: "dc1".to_owned(), service: name.to_owned() }
+fn service(name: &str) -> SpiffeId {
+    SpiffeId { trust_domain: "a.consul".to_owned(), datacenter: "dc1".to_owned(), service: name.to_owned() }
 }
 
 #[tokio::test(start_paused = true)]

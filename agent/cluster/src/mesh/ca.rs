@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::mesh::authority::{Authority, Kept, put};
+use agent_core::mesh::authority::{Authority, StoredCa, put};
 use agent_core::mesh::ca_config;
 use agent_core::mesh::leaf::{LeafTemplate, SignedLeaf};
 use agent_core::mesh::rotation::{REPLACE_ROOT, RootError, RootSource, timestamp};
@@ -77,7 +77,7 @@ impl MeshCa<'_> {
     ///
     /// # Errors
     /// The mesh is disabled, or the CA could not be created.
-    pub async fn get_or_create(self) -> Result<Kept, CaError> {
+    pub async fn get_or_create(self) -> Result<StoredCa, CaError> {
         if self.disabled {
             return Err(CaError::Disabled);
         }
@@ -95,7 +95,7 @@ impl MeshCa<'_> {
         let cluster_id = config.remove("ClusterID").and_then(|id| Some(id.as_str()?.to_ascii_lowercase()));
         let trust_domain = format!("{}.consul", cluster_id.unwrap_or_else(|| self.server.env.uuid()));
         let mut ca = Authority { trust_domain, ..Authority::default() };
-        ca.begin(new_root(&ca, RootSource::of(&config)?, &config, self.now_ms())?, self.now_ms());
+        ca.activate(new_root(&ca, RootSource::of(&config)?, &config, self.now_ms())?, self.now_ms());
         ca.set_config(config);
         Ok(ca)
     }
@@ -108,7 +108,7 @@ impl MeshCa<'_> {
     pub async fn configure(self, config: Map<String, Value>, cluster_id: Option<String>) -> Result<(), CaError> {
         let invalid = |error: RootError| CaError::Config(error.to_string());
         ca_config::check(&config).map_err(CaError::Config)?;
-        let Kept { mut content, modify_index, .. } = self.get_or_create().await?;
+        let StoredCa { mut content, modify_index, .. } = self.get_or_create().await?;
         let (ca, source) = (&mut content.known, RootSource::of(&config).map_err(invalid)?);
         if source != RootSource::Generated {
             if let Some(cluster_id) = cluster_id {
@@ -138,7 +138,7 @@ impl MeshCa<'_> {
         let (from_ms, until_ms) = (valid_ms.start, valid_ms.end);
         let certificate =
             signer.sign(public_key, &names, Validity { from_ms, until_ms }).map_err(CaError::InvalidRequest)?;
-        let chain = format!("{certificate}{}", root.vouched);
+        let chain = format!("{certificate}{}", root.cross_signed);
         Ok(SignedLeaf { chain, uri, from_ms, until_ms, ca_index: stored.modify_index, signed_ms: now_ms })
     }
 
@@ -157,11 +157,11 @@ impl MeshCa<'_> {
         }
     }
 
-    async fn renew_if_due(self, mut stored: Kept) -> Result<Kept, CaError> {
+    async fn renew_if_due(self, mut stored: StoredCa) -> Result<StoredCa, CaError> {
         let (ca, now_ms) = (&mut stored.content.known, self.now_ms());
         let Some(source) = ca.due_renewal(now_ms, issue::mesh::common_name) else { return Ok(stored) };
         let next = new_root(ca, source, &ca.config, now_ms)?;
-        ca.begin(next, now_ms);
+        ca.activate(next, now_ms);
         // If several servers try at once, the index lets one succeed.
         if self.server.write_documents(vec![put(&stored.content, stored.modify_index)]).await? {
             tracing::info!("renewed the mesh root certificate");
@@ -170,7 +170,7 @@ impl MeshCa<'_> {
     }
 
     /// The CA after a write. Only a concurrent restore can have removed it.
-    fn stored(&self) -> Result<Kept, CaError> {
+    fn stored(&self) -> Result<StoredCa, CaError> {
         self.server.read(State::mesh_authority).ok_or(CaError::Server(ServerError::Conflict))
     }
 

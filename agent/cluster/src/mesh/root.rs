@@ -34,7 +34,7 @@ pub(super) fn new_root(
         cross_sign_root(&previous, &issued, &ca.trust_domain, Validity { until_ms, ..validity })
     });
     Ok(Root {
-        vouched: cross_signed.transpose().map_err(RootError::Unusable)?.unwrap_or_default(),
+        cross_signed: cross_signed.transpose().map_err(RootError::Unusable)?.unwrap_or_default(),
         certificate: issued.certificate,
         private_key: issued.key,
         serial,

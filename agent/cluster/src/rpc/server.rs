@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use agent_core::ca::identity::{Asks, Principal, may};
-use agent_core::peering::{About, PeerHandshake};
+use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_http::message::Response;
 use agent_raft::{Refused, Rpc};
 use agent_runtime::accept::{self, AddressCounts, Slot};
@@ -135,7 +135,7 @@ pub trait Serve: Send + Sync + 'static {
     }
 
     /// Takes what a peer has said of itself.
-    fn peer_updated(&self, _name: String, _about: About) -> BoxFuture<'static, Result<(), String>> {
+    fn peer_updated(&self, _name: String, _about: PeerInfo) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
 

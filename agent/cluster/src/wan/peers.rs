@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
-use agent_core::peering::{About, Disconnect, Kept, PeerHandshake, Token};
+use agent_core::peering::{Disconnect, PeerHandshake, PeerInfo, StoredPeering, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -113,7 +113,7 @@ impl Peers {
     }
 
     /// Ends the links with peers that are no more.
-    fn keep_only(&self, peers: &[Kept]) {
+    fn keep_only(&self, peers: &[StoredPeering]) {
         for (name, links) in self.open().iter() {
             let stays = |open: &&Open| peers.iter().any(|peer| peer.name == *name && peer.content.known.id == open.id);
             links.iter().filter(|open| !stays(open)).for_each(|open| open.uplink.close(Disconnect::Deleted.to_wire()));
@@ -144,7 +144,7 @@ struct Target {
 }
 
 impl Target {
-    fn of(peer: &Kept) -> Vec<Target> {
+    fn of(peer: &StoredPeering) -> Vec<Target> {
         let known = &peer.content.known;
         let authority = STANDARD.decode(&known.authority).unwrap_or_default();
         let target = |address: &String| Target {
@@ -261,10 +261,10 @@ pub(super) fn lost(links: &Links, name: &str, why: Disconnect) {
     }
 }
 
-fn about(links: &Links) -> About {
+fn about(links: &Links) -> PeerInfo {
     let ours = links.deps.store.read(State::mesh_authority);
     let trust_domain = ours.map(|ours| ours.content.known.trust_domain).unwrap_or_default();
-    About { datacenter: links.identity.datacenter.clone(), trust_domain }
+    PeerInfo { datacenter: links.identity.datacenter.clone(), trust_domain }
 }
 
 /// Opens a link to a server of a peer, and says who comes.
@@ -274,7 +274,7 @@ async fn greet(
     tls: &WanTls,
     target: &Target,
     secret: &str,
-) -> Result<(About, Uplink), String> {
+) -> Result<(PeerInfo, Uplink), String> {
     let introduced = async |uplink: Uplink| {
         let introduced = timeout(GREETING_TIMEOUT, introduce(links, &uplink, tls, target, secret)).await;
         introduced.unwrap_or_else(|_| Err("the peering handshake timed out".to_owned()))
@@ -288,7 +288,7 @@ async fn introduce(
     tls: &WanTls,
     target: &Target,
     secret: &str,
-) -> Result<About, String> {
+) -> Result<PeerInfo, String> {
     prove(&target.authority, &uplink.chain, &target.server_name)?;
     let who = PeerHandshake {
         to: target.peer_id.clone(),
@@ -303,7 +303,7 @@ async fn introduce(
     write(&mut stream, &envelope, &[]).await.map_err(|error| error.to_string())?;
     let answer = read_up_to(&mut stream, GREETING_BYTES_MAX).await.map_err(|error| error.to_string())?;
     match taken::<ReplyHead<'_>>(&answer)? {
-        (ReplyHead::Done, said) => Ok(taken::<About>(&said)?.0),
+        (ReplyHead::Done, said) => Ok(taken::<PeerInfo>(&said)?.0),
         (ReplyHead::Refused(why), _) => Err(why.into_owned()),
         _ => Err("the server does not support the peering protocol".to_owned()),
     }
@@ -343,7 +343,7 @@ impl Wan {
     ///
     /// # Errors
     /// No server of the peer responds or accepts the token.
-    pub async fn redeem_peering_token(&self, token: &Token, authority: &[u8], from: &str) -> Result<About, String> {
+    pub async fn redeem_peering_token(&self, token: &Token, authority: &[u8], from: &str) -> Result<PeerInfo, String> {
         if self.port() == 0 {
             return Err(PORT_DISABLED.to_owned());
         }

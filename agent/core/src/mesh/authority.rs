@@ -36,8 +36,8 @@ pub struct Root {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub private_key: String,
     /// The certificate cross-signed by the previous root; empty for the first root.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub vouched: String,
+    #[serde(default, skip_serializing_if = "String::is_empty", rename = "Vouched")]
+    pub cross_signed: String,
     /// The serial number, starting at 1.
     pub serial: u64,
     /// The start of the validity period.
@@ -64,7 +64,7 @@ pub struct Authority {
 
 /// The mesh CA with its Raft indexes.
 #[derive(Clone)]
-pub struct Kept {
+pub struct StoredCa {
     /// The stored content.
     pub content: Content<Authority>,
     /// When it appeared.
@@ -75,10 +75,10 @@ pub struct Kept {
 
 impl State {
     /// The mesh CA, if it has been created.
-    pub fn mesh_authority(&self) -> Option<Kept> {
+    pub fn mesh_authority(&self) -> Option<StoredCa> {
         let document = self.document(Collection::MeshAuthority, ID).value?;
         let content = Content::parse(&document.text).ok()?;
-        Some(Kept { content, create_index: document.create_index, modify_index: document.modify_index })
+        Some(StoredCa { content, create_index: document.create_index, modify_index: document.modify_index })
     }
 }
 
@@ -115,7 +115,7 @@ impl Authority {
 
     /// Activates a root. The previous root stays trusted for one leaf lifetime, so call this before changing
     /// `LeafCertTTL`.
-    pub fn begin(&mut self, root: Root, now_ms: UnixMs) {
+    pub fn activate(&mut self, root: Root, now_ms: UnixMs) {
         let trusted_until_ms = now_ms.saturating_add(self.leaf_ttl_ms());
         self.roots.retain(|root| root.trusted_until_ms == 0 || now_ms < root.trusted_until_ms);
         for before in self.roots.iter_mut().filter(|root| root.trusted_until_ms == 0) {
@@ -158,7 +158,7 @@ pub fn put(content: &Content<Authority>, cas: Index) -> DocumentOp {
 
 /// The SPIFFE ID of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServiceName {
+pub struct SpiffeId {
     /// The trust domain of its mesh.
     pub trust_domain: String,
     /// Where it runs.
@@ -167,11 +167,11 @@ pub struct ServiceName {
     pub service: String,
 }
 
-impl ServiceName {
+impl SpiffeId {
     /// Its URI.
     #[must_use]
     pub fn uri(&self) -> String {
-        let ServiceName { trust_domain, datacenter, service } = self;
+        let SpiffeId { trust_domain, datacenter, service } = self;
         format!(
             "spiffe://{trust_domain}/ns/default/dc/{datacenter}/svc/{}",
             agent_compat::go::escape_path(service).replace('/', "%2F")
@@ -180,13 +180,13 @@ impl ServiceName {
 
     /// Parses a URI; `None` if it does not identify a service.
     #[must_use]
-    pub fn parse(uri: &str) -> Option<ServiceName> {
+    pub fn parse(uri: &str) -> Option<SpiffeId> {
         let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
         let parts: Vec<&str> = path.split('/').collect();
         let ["ns", _, "dc", datacenter, "svc", service] = parts[..] else { return None };
         let (datacenter, service) = (unescape_path(datacenter)?, unescape_path(service)?);
         let is_whole = ![trust_domain, &*datacenter, &*service].contains(&"");
-        is_whole.then(|| ServiceName { trust_domain: trust_domain.to_owned(), datacenter, service })
+        is_whole.then(|| SpiffeId { trust_domain: trust_domain.to_owned(), datacenter, service })
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
         Root {
             certificate,
             private_key,
-            vouched: String::new(),
+            cross_signed: String::new(),
             serial,
             from_ms: 0,
             until_ms: ROOT_TTL_MS,
@@ -214,12 +214,12 @@ mod tests {
         let mut authority = Authority::default();
         authority.config.insert("LeafCertTTL".to_owned(), "2h".into());
         let hour = 3_600_000;
-        authority.begin(root(1), 0);
-        authority.begin(root(2), hour);
+        authority.activate(root(1), 0);
+        authority.activate(root(2), hour);
         let trusted = |authority: &Authority, at| authority.trusted(at).map(|root| root.serial).collect::<Vec<_>>();
         assert_eq!([trusted(&authority, hour), trusted(&authority, 3 * hour)], [vec![2, 1], vec![2]]);
         assert!(authority.roots[1].private_key.is_empty(), "it signs no more");
-        authority.begin(root(3), 4 * hour);
+        authority.activate(root(3), 4 * hour);
         assert_eq!(authority.roots.len(), 2, "the first one is gone");
     }
 
@@ -237,8 +237,8 @@ mod tests {
     #[test]
     fn a_service_is_known_by_its_uri() {
         let [trust_domain, datacenter, service] = ["a.consul", "dc1", "web/ü"].map(str::to_owned);
-        let name = ServiceName { trust_domain, datacenter, service };
-        assert_eq!(ServiceName::parse(&name.uri()), Some(name));
+        let name = SpiffeId { trust_domain, datacenter, service };
+        assert_eq!(SpiffeId::parse(&name.uri()), Some(name));
         for uri in [
             "",
             "x",
@@ -246,14 +246,14 @@ mod tests {
             "spiffe://a/agent/client/dc/dc1/id/n1",
             "https://a/ns/default/dc/d/svc/s",
         ] {
-            assert_eq!(ServiceName::parse(uri), None, "{uri}");
+            assert_eq!(SpiffeId::parse(uri), None, "{uri}");
         }
     }
 
     #[test]
     fn a_root_is_due_before_it_shortens_leaves_but_never_when_new() {
         let (mut authority, day) = (Authority::default(), 24 * 3_600_000);
-        authority.begin(root(1), 0);
+        authority.activate(root(1), 0);
         assert_eq!([34, 33, 0].map(|days| authority.root_needs_renewal(ROOT_TTL_MS - days * day)), [false, true, true]);
         authority.config.insert("RootCertTTL".to_owned(), "96h".into());
         assert_eq!([4, 2].map(|days| authority.root_needs_renewal(ROOT_TTL_MS - days * day)), [false, true]);

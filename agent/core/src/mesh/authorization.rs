@@ -1,7 +1,7 @@
 //! Authorizes an inbound mesh connection by peering, exports, intentions and the default policy, in that order.
 
-use super::authority::ServiceName;
-use super::intention::{Verdict, decide};
+use super::authority::SpiffeId;
+use super::intention::{Decision, decide};
 use super::namespaced::Namespaced;
 use crate::acl::Default as DefaultPolicy;
 use crate::peering::PEERING_DISABLED;
@@ -13,7 +13,7 @@ pub struct Connection<'a> {
     /// The destination service.
     pub target: &'a str,
     /// The identity in the client certificate.
-    pub client: &'a ServiceName,
+    pub client: &'a SpiffeId,
     /// The peer whose roots verified the certificate; empty for none.
     pub peer: &'a str,
 }
@@ -31,19 +31,19 @@ pub struct ConnectionPolicy {
 
 impl ConnectionPolicy {
     /// The decision for a connection that matches no intention.
-    pub fn default_decision(&self) -> Verdict {
+    pub fn default_decision(&self) -> Decision {
         let (policy, reason) = match (self.intention_default, self.acl_default) {
             (Some(policy), _) => (policy, "Default intention policy"),
             (None, Some(policy)) => (policy, "Default behavior configured by ACLs"),
             (None, None) => (DefaultPolicy::Allow, "ACLs disabled, access is allowed by default"),
         };
-        Verdict { allowed: policy == DefaultPolicy::Allow, reason: reason.to_owned() }
+        Decision { allowed: policy == DefaultPolicy::Allow, reason: reason.to_owned() }
     }
 
     /// Decides whether the destination accepts a connection.
-    pub fn authorize(&self, state: &State, connection: Connection<'_>) -> Verdict {
+    pub fn authorize(&self, state: &State, connection: Connection<'_>) -> Decision {
         let Connection { target, client, peer: verified_peer } = connection;
-        let denied = |reason| Verdict { allowed: false, reason };
+        let denied = |reason| Decision { allowed: false, reason };
         let peer = state.peer_of(&client.trust_domain).map(|peer| peer.name).unwrap_or_default();
         // Without this check, the services of a deleted peer would count as local services with the same names.
         if !verified_peer.is_empty() && peer != verified_peer {
@@ -79,7 +79,7 @@ mod tests {
         ops.extend([exports, allow].map(|entry| Entry::read(&entry).unwrap().put(None)));
         let mut state = State::default();
         apply(&mut state, 1, &Proposal { id: 1, now_ms: 1, command: Command::Documents(ops) });
-        let client = &ServiceName::parse(&format!("spiffe://{trust_domain}/ns/default/dc/dc1/svc/web")).unwrap();
+        let client = &SpiffeId::parse(&format!("spiffe://{trust_domain}/ns/default/dc/dc1/svc/web")).unwrap();
         policy.authorize(&state, Connection { target, client, peer }).allowed
     }
 

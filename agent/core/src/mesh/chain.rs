@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::changed::Changed;
 use super::entry::{Entry, items, text_in};
 use super::namespaced::DEFAULT;
+use super::overrides::Overrides;
 use crate::state::tables::Collection;
 use crate::state::{Answer, State};
 
@@ -31,7 +31,7 @@ pub type Find<'a> = dyn Fn(&str, &str) -> Option<Entry> + 'a;
 
 /// The parameters of a compilation.
 #[derive(Clone, Debug, Default)]
-pub struct Question<'a> {
+pub struct ChainRequest<'a> {
     /// The service.
     pub service: &'a str,
     /// The datacenter in which the service is resolved.
@@ -77,14 +77,14 @@ impl TargetKey {
 ///
 /// # Errors
 /// The entries are inconsistent.
-pub fn compile(find: &Find<'_>, question: &Question<'_>) -> Result<Chain, String> {
+pub fn compile(find: &Find<'_>, question: &ChainRequest<'_>) -> Result<Chain, String> {
     let mut compiler = Compiler {
         find,
         question,
         protocol: String::new(),
         nodes: BTreeMap::new(),
         targets: BTreeMap::new(),
-        changed: Changed::default(),
+        changed: Overrides::default(),
     };
     let own = compiler.protocol_of(question.service);
     compiler.protocol = if question.protocol.is_empty() { own.clone() } else { question.protocol.to_lowercase() };
@@ -113,13 +113,13 @@ pub fn compile(find: &Find<'_>, question: &Question<'_>) -> Result<Chain, String
         start_node: start,
         nodes,
         targets,
-        customization_hash: (changed != Changed::default()).then(|| changed.hash()),
+        customization_hash: (changed != Overrides::default()).then(|| changed.hash()),
     })
 }
 
 impl State {
     /// Compiles a chain from the stored config entries. Topic: the `ConfigEntry` collection.
-    pub fn discovery_chain(&self, question: &Question<'_>) -> Answer<Result<Chain, String>> {
+    pub fn discovery_chain(&self, question: &ChainRequest<'_>) -> Answer<Result<Chain, String>> {
         let value = compile(&|kind, name| Entry::find(self, kind, name), question);
         Answer { index: self.documents_changed(Collection::ConfigEntry).max(1), value }
     }
@@ -127,11 +127,11 @@ impl State {
 
 struct Compiler<'a> {
     find: &'a Find<'a>,
-    question: &'a Question<'a>,
+    question: &'a ChainRequest<'a>,
     protocol: String,
     nodes: BTreeMap<String, Node>,
     targets: BTreeMap<String, Target>,
-    changed: Changed,
+    changed: Overrides,
 }
 
 impl Compiler<'_> {
@@ -402,7 +402,7 @@ pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter
     let (before, after) = (book(before), book(after));
     let holds = |book: &BTreeMap<(&str, String), &Entry>, service: &str| {
         let find = |kind: &str, name: &str| book.get(&(kind, name.to_lowercase())).map(|entry| (*entry).clone());
-        compile(&find, &Question { service, datacenter, here: datacenter, ..Question::default() })
+        compile(&find, &ChainRequest { service, datacenter, here: datacenter, ..ChainRequest::default() })
     };
     let services = after.iter().chain(&before).filter(|((kind, _), _)| *kind != "proxy-defaults");
     let services: std::collections::BTreeSet<&str> = services.map(|(_, entry)| entry.name.as_str()).collect();

@@ -264,7 +264,7 @@ fn in_order(mut sources: Vec<Value>) -> Vec<Value> {
 
 /// The authorization decision for a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct Decision {
     /// Whether the connection is allowed.
     pub allowed: bool,
     /// The reason, in Consul's words; empty if no intention matches.
@@ -273,10 +273,10 @@ pub struct Verdict {
 
 /// Authorizes a connection. `otherwise` applies if no intention matches.
 #[must_use]
-pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Namespaced, otherwise: bool) -> Verdict {
+pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Namespaced, otherwise: bool) -> Decision {
     let of_namespace = Namespaced::new(&destination.namespace, ALL);
     let names = [destination.entry(), of_namespace.entry(), Namespaced::new(ALL, ALL).entry()];
-    let denied = |field: &str, place: &str| Verdict {
+    let denied = |field: &str, place: &str| Decision {
         allowed: false,
         reason: format!("Denied because {place} uses {field}, which is not supported"),
     };
@@ -293,10 +293,10 @@ pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Name
         let Some(one) = best_match(&entry, source, peer) else { continue };
         return match one.unsupported {
             Some(field) => denied(field, one.line().trim_start()),
-            None => Verdict { allowed: one.action == "allow", reason: format!("Matched intention: {}", one.line()) },
+            None => Decision { allowed: one.action == "allow", reason: format!("Matched intention: {}", one.line()) },
         };
     }
-    Verdict { allowed: otherwise, reason: String::new() }
+    Decision { allowed: otherwise, reason: String::new() }
 }
 
 /// The matching intention of an entry with the highest precedence. A deny wins a tie.

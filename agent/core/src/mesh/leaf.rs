@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::authority::{Authority, Root, ServiceName};
+use super::authority::{Authority, Root, SpiffeId};
 use super::rotation::RootError;
 use crate::state::tables::{Index, UnixMs};
 
@@ -50,7 +50,7 @@ impl Authority {
             return Err(RootError::Expired(root.until_ms));
         }
         let common_name = format!("{service}.svc.default.{}.consul", self.short_id());
-        let name = ServiceName {
+        let name = SpiffeId {
             trust_domain: self.trust_domain.clone(),
             datacenter: datacenter.to_owned(),
             service: service.to_owned(),

@@ -123,7 +123,7 @@ impl Authority {
             RootSource::Generated | RootSource::Key(_) => active.private_key.trim() == next.private_key.trim(),
         });
         if !is_active {
-            self.begin(next, now_ms);
+            self.activate(next, now_ms);
         }
     }
 

@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{About, Disconnect, Kept, Peer, PeerHandshake, put};
+use super::{Disconnect, Peer, PeerHandshake, PeerInfo, StoredPeering, put};
 use crate::plugin::digest::Digest;
 use crate::state::State;
 use crate::state::document::Content;
@@ -25,14 +25,14 @@ pub enum AdmissionError {
 
 /// An accepted peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admitted {
+pub struct Admission {
     /// The local name of the peer.
     pub name: String,
     /// The write that must succeed first, if anything changed.
     pub change: Option<DocumentOp>,
 }
 
-impl Kept {
+impl StoredPeering {
     /// The write that stores `now`, unless it is already stored.
     fn change_to(&self, now: Peer) -> Option<DocumentOp> {
         let is_news = now != self.content.known;
@@ -47,7 +47,7 @@ impl State {
     ///
     /// # Errors
     /// The peering does not exist, the token is invalid, or the trust domain is in use.
-    pub fn admit_peer(&self, who: &PeerHandshake) -> Result<Admitted, AdmissionError> {
+    pub fn admit_peer(&self, who: &PeerHandshake) -> Result<Admission, AdmissionError> {
         let peer =
             self.peers().into_iter().find(|peer| peer.content.known.id == who.to).ok_or(AdmissionError::Deleted)?;
         let known = &peer.content.known;
@@ -70,7 +70,7 @@ impl State {
             ..known.clone()
         };
         let change = peer.change_to(now);
-        Ok(Admitted { name: peer.name, change })
+        Ok(Admission { name: peer.name, change })
     }
 
     /// Validates a peer's description of itself. Trust domains must be unique, or one cluster could impersonate the
@@ -78,13 +78,14 @@ impl State {
     ///
     /// # Errors
     /// Another cluster has that trust domain.
-    pub fn validate_peer_info(&self, name: &str, about: About) -> Result<Peer, AdmissionError> {
-        let About { datacenter, trust_domain } = about;
+    pub fn validate_peer_info(&self, name: &str, about: PeerInfo) -> Result<Peer, AdmissionError> {
+        let PeerInfo { datacenter, trust_domain } = about;
         let is_ours = self
             .mesh_authority()
             .is_some_and(|ours| ours.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain));
-        let is_its =
-            |peer: &Kept| peer.name != name && peer.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain);
+        let is_its = |peer: &StoredPeering| {
+            peer.name != name && peer.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain)
+        };
         if !trust_domain.is_empty() && (is_ours || self.peers().iter().any(is_its)) {
             return Err(AdmissionError::TrustDomainInUse(trust_domain));
         }
@@ -95,7 +96,7 @@ impl State {
     ///
     /// # Errors
     /// As [`State::validate_peer_info`].
-    pub fn update_peer_info(&self, name: &str, about: About) -> Result<Option<DocumentOp>, AdmissionError> {
+    pub fn update_peer_info(&self, name: &str, about: PeerInfo) -> Result<Option<DocumentOp>, AdmissionError> {
         let Some(peer) = self.peer(name) else { return Ok(None) };
         let Peer { datacenter, trust_domain, .. } = self.validate_peer_info(name, about)?;
         Ok(peer.change_to(Peer { datacenter, trust_domain, ..peer.content.known.clone() }))
@@ -118,8 +119,8 @@ mod tests {
         write(state, put(name, &Content::new(known), index));
     }
 
-    fn about(trust_domain: &str) -> About {
-        About { datacenter: "dc1".to_owned(), trust_domain: trust_domain.to_owned() }
+    fn about(trust_domain: &str) -> PeerInfo {
+        PeerInfo { datacenter: "dc1".to_owned(), trust_domain: trust_domain.to_owned() }
     }
 
     fn come(secret: &str, authority: &[u8]) -> PeerHandshake {
@@ -155,7 +156,7 @@ mod tests {
         assert_eq!((known.trust_domain.as_str(), known.secret), ("east.consul", None));
 
         assert!(refused(&state, come("secret", b"b")).contains("used already"));
-        let again = Admitted { name: "east".to_owned(), change: None };
+        let again = Admission { name: "east".to_owned(), change: None };
         assert_eq!(state.admit_peer(&come("", b"a")), Ok(again), "nothing is new");
         write(&mut state, super::super::delete("east"));
         assert_eq!(refused(&state, come("", b"a")), Disconnect::Deleted.to_wire());

@@ -267,7 +267,7 @@ async fn who_waits_is_answered_by_the_rights_of_that_moment() {
 
 #[tokio::test]
 async fn a_connection_to_a_peers_proxy_needs_the_right_to_see_the_service() {
-    use crate::mesh::proxy::open_far;
+    use crate::mesh::proxy::open_remote;
     use agent_cluster::rpc::frame::ProxyAddress;
     use agent_core::wan::target::RemoteTarget;
     use agent_http::message::authorize::DENIED;
@@ -277,7 +277,7 @@ async fn a_connection_to_a_peers_proxy_needs_the_right_to_see_the_service() {
     let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
     let open = async |service: &str, token: &str| {
         let proxy = ProxyAddress { service: service.into(), host: "10.0.0.1".into(), port: 1, token: token.into() };
-        open_far(server, RemoteTarget::Peer("west"), &proxy).await.map(|_| ()).expect_err("there is no peer")
+        open_remote(server, RemoteTarget::Peer("west"), &proxy).await.map(|_| ()).expect_err("there is no peer")
     };
     assert_eq!(open("db", &reader).await, "No path to datacenter", "it may, and has nobody to ask");
     for (service, token) in [("web", reader.as_str()), ("db", "")] {

@@ -192,7 +192,7 @@ async fn sign_for_https(
         // A replaced root stays trusted for one leaf TTL.
         let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
         let signer = Authority::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
-        return Ok(signer.sign(public_key, &names, validity(now_ms, lifetime))? + root.vouched.as_str());
+        return Ok(signer.sign(public_key, &names, validity(now_ms, lifetime))? + root.cross_signed.as_str());
     }
     agent_ca.sign(public_key, &names, validity(now_ms, lifetime))
 }

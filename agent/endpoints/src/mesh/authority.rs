@@ -1,7 +1,7 @@
 //! `/v1/connect/ca`: the roots and configuration of the mesh CA, which is created on first use.
 
 use agent_cluster::ServerError;
-use agent_core::mesh::authority::{Kept, Root};
+use agent_core::mesh::authority::{Root, StoredCa};
 use agent_core::mesh::ca_config;
 use agent_core::mesh::rotation::{PRIVATE_KEY, timestamp};
 use agent_core::state::tables::Collection;
@@ -30,24 +30,24 @@ pub(super) const ROUTES: &[Route] = &[
 const STATE: &str = "test_state";
 
 /// A root as Consul shows it.
-fn view(root: &Root, stored: &Kept) -> Value {
+fn view(root: &Root, stored: &StoredCa) -> Value {
     let marks = marks(&root.certificate).ok();
     let of = |part: fn(&agent_tls::issue::mesh::CertificateIds) -> &String| {
         marks.as_ref().map_or("", |marks| part(marks).as_str())
     };
-    let vouched = if root.vouched.is_empty() { Value::Null } else { json!([root.vouched]) };
+    let cross_signed = if root.cross_signed.is_empty() { Value::Null } else { json!([root.cross_signed]) };
     json!({
         "ID": of(|marks| &marks.id), "Name": "Consul CA Root Cert", "SerialNumber": root.serial,
         "SigningKeyID": of(|marks| &marks.key_id),
         "ExternalTrustDomain": stored.content.known.trust_domain.trim_end_matches(".consul"),
         "NotBefore": timestamp(root.from_ms), "NotAfter": timestamp(root.until_ms), "RootCert": root.certificate,
-        "IntermediateCerts": vouched, "Active": root.trusted_until_ms == 0, "PrivateKeyType": "ec", "PrivateKeyBits": 256,
+        "IntermediateCerts": cross_signed, "Active": root.trusted_until_ms == 0, "PrivateKeyType": "ec", "PrivateKeyBits": 256,
         "CreateIndex": stored.create_index, "ModifyIndex": stored.modify_index,
     })
 }
 
 /// Reads the CA, creating it if necessary. The result contains the root's private key.
-pub(super) async fn read_ca(api: &ServerApi, options: &ReadOptions) -> Result<Found<Kept>, ApiError> {
+pub(super) async fn read_ca(api: &ServerApi, options: &ReadOptions) -> Result<Found<StoredCa>, ApiError> {
     Box::pin(api.mesh_ca().get_or_create()).await?;
     let topics = || vec![Topic::documents(Collection::MeshAuthority)];
     let query = |state: &State| Answer {

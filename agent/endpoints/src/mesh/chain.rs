@@ -1,7 +1,7 @@
 //! `/v1/discovery-chain`: the compiled routing configuration of a service.
 
 use agent_compat::duration;
-use agent_core::mesh::chain::{Chain, Question};
+use agent_core::mesh::chain::{Chain, ChainRequest};
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
@@ -34,13 +34,13 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decoding failed: {why}"));
     let body = if request.body.is_empty() { Value::Null } else { first_value(&request.body).map_err(undecoded)? };
     let gateway = member_of(&body, "OverrideMeshGateway").cloned().unwrap_or_default();
-    let question = Question {
+    let question = ChainRequest {
         service,
         datacenter: request.parameter("compile-dc").unwrap_or_default(),
         protocol: text_of(&body, "OverrideProtocol").to_owned(),
         connect_timeout: duration_of(&body, "OverrideConnectTimeout"),
         mesh_gateway: text_of(&gateway, "Mode").to_owned(),
-        ..Question::default()
+        ..ChainRequest::default()
     };
     let found = read_chain(api, &request.authorizer, &ReadOptions::parse(api, request)?, question).await?;
     Ok(found.json(api, request, &json!({"Chain": found.value})))
@@ -51,13 +51,13 @@ pub(super) async fn read_chain(
     api: &ServerApi,
     token: &Authorizer,
     options: &ReadOptions,
-    question: Question<'_>,
+    question: ChainRequest<'_>,
 ) -> Result<Found<Chain>, ApiError> {
     require(token, Access::Read, Resource::Service(question.service))?;
     let trust_domain = Box::pin(api.mesh_ca().get_or_create()).await?.content.known.trust_domain;
     let here = api.identity.datacenter.as_str();
     let datacenter = if question.datacenter.is_empty() { here } else { question.datacenter };
-    let question = Question { datacenter, here, trust_domain: &trust_domain, ..question };
+    let question = ChainRequest { datacenter, here, trust_domain: &trust_domain, ..question };
     let topics = || vec![Topic::documents(Collection::ConfigEntry)];
     let found = read(api, options, topics, |state| state.discovery_chain(&question)).await?;
     found.try_map(|chain| chain.map_err(ApiError::internal))

@@ -3,7 +3,7 @@
 //! The agent generates the key and a server signs the public key. The agent caches a certificate for half of its
 //! lifetime, or until the root changes.
 
-use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::authorization::Connection;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{first_value, text_of};
@@ -69,7 +69,7 @@ async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     if target.is_empty() {
         return Err(bad("Target service must be specified"));
     }
-    let client = ServiceName::parse(text_of(&body, "ClientCertURI"));
+    let client = SpiffeId::parse(text_of(&body, "ClientCertURI"));
     let client = client.ok_or_else(|| bad("ClientCertURI not a valid Connect identifier"))?;
     request.require(Access::Write, Resource::Service(target))?;
     barrier(api, Consistency::Default).await?;

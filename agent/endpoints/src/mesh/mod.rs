@@ -8,8 +8,8 @@ mod intention;
 mod issuer;
 mod leaf;
 mod peering;
-pub mod proxy;
-pub mod replication;
+pub(crate) mod proxy;
+pub(crate) mod replication;
 pub(super) mod settings;
 mod source;
 

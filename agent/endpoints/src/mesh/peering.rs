@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_cluster::peering;
 use agent_cluster::wan::PORT_DISABLED;
-use agent_core::peering::{Disconnect, Kept, PROTOCOL, Remote, Token, check_name, delete};
+use agent_core::peering::{Disconnect, PROTOCOL, Remote, StoredPeering, Token, check_name, delete};
 use agent_core::state::tables::Collection;
 use agent_core::state::{Answer, State};
 use agent_core::wan::target::RemoteTarget;
@@ -20,7 +20,7 @@ use hyper::{HeaderMap, Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::ServerApi;
-use crate::invitation::{far_entrances, proving};
+use crate::invitation::{server_ca, wan_endpoints};
 use crate::read::{ReadOptions, check_namespace, read};
 use crate::routes::{Reach, Route, route};
 
@@ -89,11 +89,11 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
         .map_err(|_| refused("ServerExternalAddresses must be a list of strings"))?
         .unwrap_or_default();
     let meta = meta(&body)?;
-    let authority = proving(api).await?;
+    let authority = server_ca(api).await?;
     create_mesh_ca(api).await;
     let (peer_id, secret) = peering::create_secret(api.server(), &name, meta).await?;
     api.wan.want();
-    let servers = far_entrances(api);
+    let servers = wan_endpoints(api);
     let own = servers.iter().map(|server| joined(&server.address.to_string(), server.gossip_port)).collect();
     let token = Token {
         authorities: vec![certificate_text(&authority)],
@@ -124,7 +124,7 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
 }
 
 /// The state of a peering, under Consul's name.
-fn state_of(api: &ServerApi, peer: &Kept) -> &'static str {
+fn state_of(api: &ServerApi, peer: &StoredPeering) -> &'static str {
     let links = api.wan.peer_links(&peer.name);
     match &peer.content.known {
         _ if links.open > 0 => "ACTIVE",
@@ -135,7 +135,7 @@ fn state_of(api: &ServerApi, peer: &Kept) -> &'static str {
     }
 }
 
-fn view(api: &ServerApi, peer: &Kept, imported: &[String]) -> Value {
+fn view(api: &ServerApi, peer: &StoredPeering, imported: &[String]) -> Value {
     let known = &peer.content.known;
     let exported = api.store.read(|state| state.exported(&peer.name));
     let mut view = json!({

@@ -65,7 +65,7 @@ pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAdd
 ///
 /// # Errors
 /// The token is rejected, or the instance is unreachable.
-pub async fn open_far(
+pub async fn open_remote(
     api: &ServerApi,
     to: RemoteTarget<'_>,
     proxy: &ProxyAddress<'_>,

@@ -15,7 +15,10 @@ fn entries(written: &[Value]) -> Vec<Entry> {
 
 fn chain(entries: &[Entry], service: &str) -> Result<Chain, String> {
     let find = |kind: &str, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
-    compile(&find, &Question { service, datacenter: "dc1", here: "dc1", trust_domain: DOMAIN, ..Question::default() })
+    compile(
+        &find,
+        &ChainRequest { service, datacenter: "dc1", here: "dc1", trust_domain: DOMAIN, ..ChainRequest::default() },
+    )
 }
 
 fn defaults(name: &str, protocol: &str) -> Value {
@@ -125,20 +128,21 @@ fn a_service_may_be_a_peers_or_fail_over_to_one() {
 
 #[test]
 fn what_the_question_changes_is_named_by_its_hash() {
-    let question = Question {
+    let question = ChainRequest {
         service: "web",
         datacenter: "dc2",
         here: "dc1",
         protocol: "grpc".to_owned(),
         connect_timeout: "22s".to_owned(),
         mesh_gateway: "local".to_owned(),
-        ..Question::default()
+        ..ChainRequest::default()
     };
-    let hash = |question: &Question<'_>| {
+    let hash = |question: &ChainRequest<'_>| {
         let chain = compile(&|_, _| None, question).expect("it fits");
         json!(chain)["CustomizationHash"].as_str().map(str::to_owned)
     };
     assert_eq!(hash(&question).as_deref(), Some("98809527"));
-    let same = Question { protocol: "tcp".to_owned(), connect_timeout: "5s".to_owned(), datacenter: "dc1", ..question };
+    let same =
+        ChainRequest { protocol: "tcp".to_owned(), connect_timeout: "5s".to_owned(), datacenter: "dc1", ..question };
     assert_eq!(hash(&same), None, "it is so anyway");
 }

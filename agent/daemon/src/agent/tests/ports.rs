@@ -9,7 +9,7 @@ use agent_cluster::rpc::wire::{Kind, PREAMBLE, header};
 use agent_cluster::rpc::{CallError, CatalogHead, DnsHead, Head, HttpHead, Lane, PeerIdentity, Pool, enrol};
 use agent_cluster::wan::exchange::Asks;
 use agent_compat::cidr::Cidr;
-use agent_core::peering::{About, PeerHandshake, Token};
+use agent_core::peering::{PeerHandshake, PeerInfo, Token};
 use agent_core::state::Command;
 use agent_raft::Rpc;
 use agent_tls::AgentTlsSettings;
@@ -256,7 +256,7 @@ async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &st
             secret: token.establishment_secret.clone(),
             authority: caller.authority.clone(),
             server_name: format!("server.{datacenter}.consul"),
-            about: About::default(),
+            about: PeerInfo::default(),
         })),
         other => panic!("add a sample of {other}"),
     };

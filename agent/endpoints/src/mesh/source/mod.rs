@@ -14,7 +14,7 @@ use agent_cluster::acl::TokenUse;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
-use agent_core::mesh::intention::Verdict;
+use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::state::tables::Index;
 use agent_core::wan::target::RemoteTarget;
@@ -125,7 +125,7 @@ impl ProxySource for AgentSource {
         self.watch(IntentionsQuery(service.to_owned())).unwrap_or_else(|| self.forwarded.intention_changes(service))
     }
 
-    fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Verdict, Error>> {
+    fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Decision, Error>> {
         let Some(server) = self.server() else { return self.forwarded.authorize(connection) };
         Box::pin(async move {
             require(&authorizer(server, &self.token()).await?, Access::Write, Resource::Service(connection.target))?;
@@ -173,7 +173,7 @@ impl RemoteDialer for AgentSource {
             let proxy =
                 ProxyAddress { service: service.into(), host: host.into(), port: *port, token: self.token().into() };
             match &*self.api {
-                Api::Server(server) => super::proxy::open_far(server, target, &proxy).await,
+                Api::Server(server) => super::proxy::open_remote(server, target, &proxy).await,
                 Api::Client(client) => client.proxy(target, &proxy).await,
             }
         })

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_api::Response;
 use agent_core::filter::{Family, Filter};
-use agent_core::mesh::chain::{Chain, Destination, Question};
+use agent_core::mesh::chain::{Chain, ChainRequest, Destination};
 use agent_core::mesh::namespaced::Namespaced;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::state::catalog::{HealthInstance, Listing, Near};
@@ -99,7 +99,7 @@ impl Query for ChainQuery {
     type Value = Chain;
 
     async fn read(&self, api: &ServerApi, token: &Authorizer, options: &ReadOptions) -> Result<Found<Chain>, ApiError> {
-        let question = Question { service: &self.service, datacenter: &self.datacenter, ..Question::default() };
+        let question = ChainRequest { service: &self.service, datacenter: &self.datacenter, ..ChainRequest::default() };
         read_chain(api, token, options, question).await
     }
 }

@@ -4,7 +4,7 @@ use agent_api::{Call, Rejection};
 use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
 use agent_core::acl::Default as DefaultPolicy;
 use agent_core::level::{LEVEL, raise};
-use agent_core::mesh::authority::ServiceName;
+use agent_core::mesh::authority::SpiffeId;
 use agent_runtime::env::Env;
 use futures_util::FutureExt;
 use serde_json::{Value, json};
@@ -93,7 +93,7 @@ async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
         agreed(source, |source| source.instances(&subset)).await;
     }
     for (name, peer) in [("web", ""), ("api", ""), ("web", "deleted")] {
-        let client = &ServiceName::parse(&format!("spiffe://a.consul/ns/default/dc/dc1/svc/{name}")).unwrap();
+        let client = &SpiffeId::parse(&format!("spiffe://a.consul/ns/default/dc/dc1/svc/{name}")).unwrap();
         let connection = Connection { target: "db", client, peer };
         assert_eq!(source.authorize(connection).await, source.forwarded.authorize(connection).await);
     }

@@ -4,7 +4,7 @@ use agent_compat::duration;
 
 /// The overrides that affected a chain. The other fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changed {
+pub struct Overrides {
     /// The mesh gateway mode.
     pub mesh_gateway: String,
     /// The protocol.
@@ -13,7 +13,7 @@ pub struct Changed {
     pub connect_timeout: String,
 }
 
-impl Changed {
+impl Overrides {
     /// The first digits of what Go's package `hashstructure` makes of it.
     #[must_use]
     pub fn hash(&self) -> String {
@@ -54,7 +54,7 @@ mod tests {
         ] {
             let [mesh_gateway, protocol, connect_timeout] =
                 [mesh_gateway, protocol, connect_timeout].map(str::to_owned);
-            assert_eq!(Changed { mesh_gateway, protocol, connect_timeout }.hash(), expected);
+            assert_eq!(Overrides { mesh_gateway, protocol, connect_timeout }.hash(), expected);
         }
     }
 }
