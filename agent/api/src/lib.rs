@@ -37,7 +37,6 @@
 //! [`snapshot`] (the archive format).
 
 mod blocking;
-pub mod call;
 mod client;
 pub mod definition;
 mod error;

@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use agent_api::Call;
-pub use agent_api::call::Answer;
-use agent_api::call::Caller;
 use agent_api::{Config, Error, Events, HttpTransport, RawResponse, Transport};
 use agent_compat::go;
 use agent_runtime::env::BoxFuture;
@@ -49,15 +47,6 @@ pub struct Client {
     http: HttpTransport,
     reachability: Reachability,
     runtime: tokio::runtime::Runtime,
-}
-
-impl Caller for Client {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, String>> {
-        Box::pin(async {
-            let raw = self.api.send(call).await?;
-            Ok(Answer { status: raw.status, index: raw.index(), last_contact: raw.last_contact(), body: raw.body })
-        })
-    }
 }
 
 impl Client {

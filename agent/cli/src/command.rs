@@ -4,8 +4,8 @@ use std::io::Write;
 
 use super::client::{Client, Reachability};
 use super::options::{self, Http};
-pub use agent_api::call::{list, text};
 use agent_compat::goflag::{FlagSpec, Parsed};
+use serde_json::Value;
 
 /// A row of the command table. A row without `run` only groups others.
 pub struct Command {
@@ -133,4 +133,18 @@ impl Invocation<'_> {
 /// The error for surplus arguments.
 pub fn too_many(expected: usize, got: usize) -> Failure {
     Failure::new(format!("Too many arguments (expected {expected}, got {got})"))
+}
+
+/// A field of a JSON object as text; empty when it is absent or null.
+pub fn text(object: &Value, field: &str) -> String {
+    match object.get(field) {
+        None | Some(Value::Null) => String::new(),
+        Some(Value::String(text)) => text.clone(),
+        Some(other) => other.to_string(),
+    }
+}
+
+/// The elements of a JSON list; none for null.
+pub fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }

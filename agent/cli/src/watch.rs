@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_api::call::text;
 use agent_api::watch::{Fields, Kind, Plan, Script, ScriptResult, WatchState, feed};
 use agent_api::{BlockingQuery, Event, Events};
 use agent_compat::duration;
@@ -16,7 +15,7 @@ use agent_runtime::telemetry::{Level, log};
 use serde_json::Value;
 
 use super::client::Client;
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{BASE, Command, Failure, Invocation, text};
 use super::options::Http;
 use super::process_tree;
 use super::signals::{Signals, pass_on};

@@ -5,23 +5,19 @@
 mod transport;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use agent_api::call::{Answer, Call, Caller};
+use agent_api::Call;
 use agent_api::template_state::TemplateStates;
 use agent_cluster::acl::TokenUse;
-use agent_cluster::rpc::frame::ProxyAddress;
 use agent_core::store::Watch;
-use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::response::{Content, names};
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::plugin::Plugins;
-use agent_runtime::env::{BoxFuture, Stream};
+use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
 use hyper::Method;
-use hyper::header::{HeaderMap, HeaderName};
+use hyper::header::HeaderMap;
 
 use crate::{Api, respond_to_agent};
 
@@ -122,46 +118,6 @@ impl OwnApi {
                 self.as_agent(request(method, &target, &token, Bytes::from(call.body))?).await
             }
         }
-    }
-}
-
-impl Caller for OwnApi {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, String>> {
-        Box::pin(async move {
-            let response = self.respond(call).await.map_err(|error| error.to_string())?;
-            let number = |name: &HeaderName| -> u64 {
-                response.headers.get(name).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0)
-            };
-            let (index, last_contact) = (number(&names::INDEX), Duration::from_millis(number(&names::LAST_CONTACT)));
-            let status = response.status.as_u16();
-            let Content::Whole(body) = response.body else { return Err("unexpected streaming response".to_owned()) };
-            Ok(Answer { status, index, last_contact, body })
-        })
-    }
-
-    fn proxy_elsewhere<'a>(
-        &'a self,
-        to: RemoteTarget<'a>,
-        service: &'a str,
-        (host, port): (&'a str, u16),
-    ) -> Option<BoxFuture<'a, Result<Box<dyn Stream>, String>>> {
-        if matches!(to, RemoteTarget::Site(name) if name == self.api.identity.datacenter) {
-            return None;
-        }
-        if matches!((&*self.api, to), (Api::Server(server), RemoteTarget::Site(name)) if !server.wan.knows(name)) {
-            return None;
-        }
-        Some(Box::pin(async move {
-            let token = match self.token.as_str() {
-                "" => self.api.access.token(TokenUse::Default),
-                token => token.to_owned(),
-            };
-            let proxy = ProxyAddress { service: service.into(), host: host.into(), port, token: token.into() };
-            match &*self.api {
-                Api::Server(server) => crate::mesh::proxy::open_remote(server, to, &proxy).await,
-                Api::Client(client) => client.proxy(to, &proxy).await,
-            }
-        }))
     }
 }
 

@@ -16,8 +16,6 @@ pub const DENIED: &str = "Permission denied";
 #[error("ACL not found")]
 pub struct UnknownToken;
 
-
-
 /// The permissions of a token; `None` if unrestricted.
 pub type Rights = Option<Arc<Resolved>>;
 
