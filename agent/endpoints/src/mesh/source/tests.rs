@@ -158,6 +158,9 @@ async fn blocked_queries_follow_a_change_of_permissions() {
 #[tokio::test]
 async fn a_tunnel_is_authorized_only_for_an_instance_that_the_caller_may_read() {
     let world = World::new().await;
+    world
+        .put("catalog/register", json!({"Node": "db", "Address": "127.0.0.1", "Service": {"Service": "db", "Port": 4}}))
+        .await;
     let exports = json!([{"Name": "db", "Consumers": [{"Peer": "east"}]}]);
     world.put("config", json!({"Kind": "exported-services", "Services": exports})).await;
     let (source, root) = (world.source(""), world.root.as_str());
