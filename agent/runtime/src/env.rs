@@ -67,6 +67,14 @@ pub trait Datagrams: Send + Sync {
     fn local_address(&self) -> SocketAddr;
 }
 
+/// A UDP socket for a QUIC endpoint.
+pub struct QuicSocket {
+    /// The socket.
+    pub socket: Arc<dyn quinn::AsyncUdpSocket>,
+    /// The largest UDP payload that all paths carry, if it is known. Otherwise QUIC discovers it for each path.
+    pub path_mtu: Option<u16>,
+}
+
 /// Opens listeners, streams and datagram sockets.
 pub trait Network: Send + Sync {
     /// Listens on `address`.
@@ -86,6 +94,14 @@ pub trait Network: Send + Sync {
     /// # Errors
     /// As [`Network::listen`].
     fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>>;
+
+    /// Binds a UDP socket for QUIC.
+    ///
+    /// # Errors
+    /// As [`Network::listen`], or this network does not support QUIC.
+    fn quic_socket(&self, _address: SocketAddr) -> io::Result<QuicSocket> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// The addresses of the host with this name, with `port`.
     ///
@@ -200,6 +216,11 @@ impl Network for SystemNetwork {
             let socket = tokio::net::UdpSocket::bind(address).await?;
             Ok(Box::new(UdpSocket(socket)) as Box<dyn Datagrams>)
         })
+    }
+
+    fn quic_socket(&self, address: SocketAddr) -> io::Result<QuicSocket> {
+        let socket = quinn::Runtime::wrap_udp_socket(&quinn::TokioRuntime, std::net::UdpSocket::bind(address)?)?;
+        Ok(QuicSocket { socket, path_mtu: None })
     }
 
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {

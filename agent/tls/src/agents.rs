@@ -13,11 +13,12 @@ use std::sync::Arc;
 
 use agent_core::ca::identity::{Name, Principal, is_never_server};
 use agent_core::health::spec::TlsOptions;
-use agent_runtime::env::{Network, Stream};
+use agent_runtime::env::{Clock, Network, Stream, SystemClock};
 use rustls::pki_types::CertificateDer;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Notify, watch};
 
 use super::accepted::{Accepted, PlainText, VerifiedNames};
+use super::clock::TlsClock;
 use super::connector::handshake;
 use super::explain::HandshakeError;
 use super::{Defect, Expiry, TlsConnector, WanTls};
@@ -70,6 +71,8 @@ impl fmt::Debug for IssuedCertificate {
 #[derive(Debug, Default)]
 pub struct AgentTls {
     in_use: watch::Sender<Arc<InUse>>,
+    /// Wakes subscribers in a fixed order, which the simulator needs. `watch` wakes them in random order.
+    changed: Arc<Notify>,
     /// Locked during a change, so that a reload and a renewal cannot undo each other.
     changing: Mutex<()>,
 }
@@ -80,11 +83,23 @@ impl AgentTls {
     /// # Errors
     /// The file that can't be used, and why; or what is missing.
     pub async fn open(settings: AgentTlsSettings, issued: Option<IssuedCertificate>) -> Result<AgentTls, String> {
-        let in_use = build(Sources { settings, issued }).await?;
+        AgentTls::open_with_clock(settings, issued, Arc::new(SystemClock)).await
+    }
+
+    /// As [`AgentTls::open`], but verifies other agents' certificates against `clock`.
+    ///
+    /// # Errors
+    /// As [`AgentTls::open`].
+    pub async fn open_with_clock(
+        settings: AgentTlsSettings,
+        issued: Option<IssuedCertificate>,
+        clock: Arc<dyn Clock>,
+    ) -> Result<AgentTls, String> {
+        let in_use = build(Sources { settings, issued, clock: TlsClock(clock) }).await?;
         if let Some(defect) = &in_use.defect {
             tracing::warn!("other agents may reject this agent: {defect}");
         }
-        Ok(AgentTls { in_use: watch::Sender::new(Arc::new(in_use)), changing: Mutex::default() })
+        Ok(AgentTls { in_use: watch::Sender::new(Arc::new(in_use)), ..AgentTls::default() })
     }
 
     /// Reads the files again, for new connections.
@@ -111,13 +126,13 @@ impl AgentTls {
     /// It can't be used. Nothing has changed then.
     pub async fn hold(&self, issued: IssuedCertificate) -> Result<(), String> {
         let _changing = self.changing.lock().await;
-        self.publish(build(Sources { settings: self.settings(), issued: Some(issued) }).await?);
+        self.publish(build(Sources { issued: Some(issued), ..self.current().sources.clone() }).await?);
         Ok(())
     }
 
     async fn rebuild(&self, settings: &AgentTlsSettings) -> Result<InUse, String> {
         let old = self.current();
-        let new = build(Sources { settings: settings.clone(), issued: old.sources.issued.clone() }).await?;
+        let new = build(Sources { settings: settings.clone(), ..old.sources.clone() }).await?;
         match &new.defect {
             // A defect that the agent was started with may be intended, such as separate CAs for clients and servers.
             Some(defect) if defect.is_about_dates() || new.defect != old.defect => Err(defect.to_string()),
@@ -127,10 +142,13 @@ impl AgentTls {
 
     fn publish(&self, new: InUse) {
         self.in_use.send_if_modified(|in_use| {
-            let is_changed = in_use.digest != new.digest || in_use.sources != new.sources;
+            let is_changed = in_use.digest != new.digest
+                || in_use.sources.settings != new.sources.settings
+                || in_use.sources.issued != new.sources.issued;
             *in_use = Arc::new(new);
             is_changed
         });
+        self.changed.notify_waiters();
     }
 
     fn current(&self) -> Arc<InUse> {
@@ -207,7 +225,7 @@ impl AgentTls {
 
     /// Marked as changed whenever new connections differ from those that are open.
     pub fn changes(&self) -> Changes {
-        Changes(self.in_use.subscribe())
+        Changes(self.in_use.subscribe(), Arc::clone(&self.changed))
     }
 
     /// Wraps an incoming connection, with or without TLS. The proof is known after the first read.
@@ -240,7 +258,7 @@ impl AgentTls {
 
 /// Reads the files and returns the defect of the certificate, if any. Blocks.
 pub(super) fn inspect(settings: &AgentTlsSettings) -> Result<Option<Defect>, String> {
-    Sources { settings: settings.clone(), issued: None }.build().map(|built| built.defect)
+    Sources { settings: settings.clone(), ..Sources::default() }.build().map(|built| built.defect)
 }
 
 async fn build(sources: Sources) -> Result<InUse, String> {
@@ -273,7 +291,7 @@ async fn connect(
 
 /// Tells when connections should be opened anew.
 #[derive(Clone, Debug)]
-pub struct Changes(watch::Receiver<Arc<InUse>>);
+pub struct Changes(watch::Receiver<Arc<InUse>>, Arc<Notify>);
 
 impl Changes {
     /// Whether that is so.
@@ -284,8 +302,12 @@ impl Changes {
 
     /// Resolves when it is.
     pub async fn next(&mut self) {
-        if self.0.changed().await.is_err() {
-            std::future::pending::<()>().await;
+        loop {
+            let changed = self.1.notified();
+            if self.0.borrow_and_update().has_changed() {
+                return;
+            }
+            changed.await;
         }
     }
 }

@@ -8,6 +8,7 @@ mod agents;
 mod any_server;
 mod begun;
 mod certificate;
+mod clock;
 mod connector;
 mod defect;
 mod explain;

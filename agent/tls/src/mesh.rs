@@ -50,7 +50,7 @@ impl MeshRoots {
         let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
         let mut verified = Err("every root certificate of the mesh has expired".to_owned());
         for (root, _) in current {
-            verified = verified.or_else(|_| names_by(root, chain));
+            verified = verified.or_else(|_| names_by(root, chain, UnixTime::now()));
         }
         verified
     }

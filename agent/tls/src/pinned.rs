@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use agent_core::health::spec::TlsOptions;
 use agent_core::plugin::digest::Digest;
-use agent_runtime::env::Stream;
+use agent_runtime::env::{Clock, Stream};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, Error};
 
+use super::clock::TlsClock;
 use super::connector::handshake;
 use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
@@ -23,16 +24,18 @@ pub async fn connect_with_pinned_ca(
     stream: Box<dyn Stream>,
     authority: Digest,
     server_name: &str,
+    clock: Arc<dyn Clock>,
 ) -> Result<Box<dyn Stream>, String> {
     let provider = Arc::new(ring::default_provider());
     let verifier = PinnedServer { authority, algorithms: provider.signature_verification_algorithms };
-    let config = ClientConfig::builder_with_provider(provider)
+    let mut config = ClientConfig::builder_with_provider(provider)
         // Every server supports TLS 1.3, which satisfies any `tls_min_version` and `tls_cipher_suites`.
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
+    config.time_provider = Arc::new(TlsClock(clock));
     Ok(Box::new(handshake(Arc::new(config), stream, server_name, &TlsOptions::default()).await?))
 }
 

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use agent_runtime::env::Clock;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -10,6 +11,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, DistinguishedName, Error, ServerConfig, SupportedProtocolVersion};
 
+use super::clock::now;
 use super::signatures::verifies_signatures;
 use super::{OwnCertificate, TrustedRoots};
 
@@ -58,8 +60,8 @@ impl WanTls {
     ///
     /// # Errors
     /// None has; or it has expired.
-    pub fn names(&self, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
-        names_by(&self.roots, chain)
+    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
+        names_by(&self.roots, chain, now(clock))
     }
 }
 
@@ -95,15 +97,23 @@ pub(super) fn outgoing(
 ///
 /// # Errors
 /// It has not signed the certificate; or that has expired.
-pub fn verify_with_ca(authority: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
+pub fn verify_with_ca(
+    authority: &CertificateDer<'_>,
+    chain: &[CertificateDer<'_>],
+    clock: &dyn Clock,
+) -> Result<Vec<String>, String> {
     let mut roots = TrustedRoots::none();
     roots.add(authority).map_err(|error| error.to_string())?;
-    names_by(&roots, chain)
+    names_by(&roots, chain, now(clock))
 }
 
-pub(super) fn names_by(roots: &TrustedRoots, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
+pub(super) fn names_by(
+    roots: &TrustedRoots,
+    chain: &[CertificateDer<'_>],
+    now: UnixTime,
+) -> Result<Vec<String>, String> {
     let (first, intermediates) = chain.split_first().ok_or("no certificate was presented")?;
-    roots.verify_server(first, intermediates, UnixTime::now()).map_err(|error| error.to_string())?;
+    roots.verify_server(first, intermediates, now).map_err(|error| error.to_string())?;
     names_on(first)
 }
 

@@ -138,7 +138,7 @@ async fn ask_each(
                 Trust::Authority(authority) => authority,
             };
             let stream = env.network.connect(server).await.map_err(|error| error.to_string())?;
-            connect_with_pinned_ca(stream, authority, &applicant.server_name).await
+            connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone()).await
         };
         let stream = timeout(CONNECT_TIMEOUT, connecting)
             .await

@@ -75,8 +75,8 @@ pub(super) async fn greet(
     invitation: Option<&Invitation>,
 ) -> Result<Server, String> {
     let proven = match invitation {
-        Some(invitation) => identify_by_digest(&uplink.chain, invitation.authority, &links.identity)?,
-        None => identify(&uplink.chain, tls, &links.deps.sites, &links.identity)?,
+        Some(invitation) => identify_by_digest(&uplink.chain, invitation.authority, links)?,
+        None => identify(&uplink.chain, tls, links)?,
     };
     if let Some(invitation) =
         invitation.filter(|invitation| !invitation.datacenter.eq_ignore_ascii_case(&proven.datacenter))
@@ -127,7 +127,7 @@ pub(super) enum Come {
 pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<Come, String> {
     let welcoming = async {
         let mut stream = uplink.next().await?;
-        let who = identify(&uplink.chain, tls, &links.deps.sites, &links.identity);
+        let who = identify(&uplink.chain, tls, links);
         let bytes_max = if who.is_ok() { GREETING_BYTES_MAX } else { UNTRUSTED_BYTES_MAX };
         let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
         let (Envelope { asks, .. }, known) = taken(&message)?;
@@ -182,7 +182,7 @@ async fn admit(
 ) -> Result<VerifiedServer, String> {
     let (Err(_), Some(Invited { id, secret, authority })) = (&who, &greeting.invitation) else { return who };
     let digest = agent_core::plugin::digest::Digest::of(authority);
-    let proven = identify_by_digest(&uplink.chain, digest, &links.identity)?;
+    let proven = identify_by_digest(&uplink.chain, digest, links)?;
     links.deps.serve.site(proven.datacenter.clone(), *id, *secret, authority.clone()).await?;
     Ok(proven)
 }

@@ -107,7 +107,7 @@ impl Keeper {
         let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
         let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
         let key = key.await.map_err(|error| error.to_string())??;
-        let quic = Quic::listen(settings.bind, &settings.allowed, &tls, &key)
+        let quic = Quic::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| format!("could not listen for WAN connections on {}: {error}", settings.bind))?;
         tracing::info!(address = %settings.bind, "Started WAN server");
         let links = Links::new(wan.env.clone(), wan.identity.clone(), wan.me(), deps);

@@ -289,7 +289,7 @@ async fn introduce(
     target: &Target,
     secret: &str,
 ) -> Result<PeerInfo, String> {
-    prove(&target.authority, &uplink.chain, &target.server_name)?;
+    prove(&target.authority, &uplink.chain, &target.server_name, &*links.env.clock)?;
     let who = PeerHandshake {
         to: target.peer_id.clone(),
         from: target.id.clone(),
@@ -320,7 +320,7 @@ pub(super) async fn welcome(
     who: PeerHandshake,
 ) -> Result<(String, String), String> {
     let id = who.to.clone();
-    let judged = match prove(&who.authority, &uplink.chain, &who.server_name) {
+    let judged = match prove(&who.authority, &uplink.chain, &who.server_name, &*links.env.clock) {
         Ok(()) => links.deps.serve.peer(who).await,
         Err(why) => Err(why),
     };

@@ -1,19 +1,18 @@
 //! The QUIC endpoint and its connections. Hides quinn from the rest of the WAN code.
 
 use std::convert::Infallible;
-use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use agent_compat::cidr::Cidr;
-use agent_runtime::env::Stream;
+use agent_runtime::env::{Env, QuicSocket, Random, Stream};
 use agent_tls::WanTls;
 use bytes::Bytes;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
     ClientConfig, Connection, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, IdleTimeout, Incoming,
-    ServerConfig, TokioRuntime, TransportConfig, VarInt,
+    ServerConfig, TimeSource, TokioRuntime, TransportConfig, VarInt,
 };
 use ring::hmac;
 use rustls::pki_types::CertificateDer;
@@ -43,7 +42,7 @@ const SPOKEN_BYTES: usize = 1 << 10;
 pub(super) const STREAMS_FIRST: u32 = 64;
 
 /// The length of a connection's id.
-const ID_BYTES: usize = 8;
+const ID_BYTES: usize = size_of::<u64>();
 
 /// Handshakes that wait for their turn.
 const HANDSHAKES_MAX: usize = 64;
@@ -53,7 +52,12 @@ const STREAM_WINDOW: u32 = 256 << 10;
 const LINK_WINDOW: u32 = 4 << 20;
 
 /// Opens links and takes them in, on one port.
-pub(super) struct Quic(Endpoint, Allowed);
+pub(super) struct Quic {
+    endpoint: Endpoint,
+    allowed: Allowed,
+    env: Env,
+    path_mtu: Option<u16>,
+}
 
 /// `serf_wan_allowed_cidrs`; empty allows every address.
 #[derive(Clone)]
@@ -89,7 +93,7 @@ pub(super) struct Uplink {
     pub chain: Arc<[CertificateDer<'static>]>,
 }
 
-fn transport() -> Arc<TransportConfig> {
+fn transport(path_mtu: Option<u16>) -> Arc<TransportConfig> {
     let mut transport = TransportConfig::default();
     transport
         .max_idle_timeout(Some(IdleTimeout::try_from(IDLE).expect("half a minute fits")))
@@ -101,58 +105,73 @@ fn transport() -> Arc<TransportConfig> {
         .send_window(u64::from(LINK_WINDOW))
         .datagram_receive_buffer_size(Some(SPOKEN_BYTES))
         .congestion_controller_factory(Arc::new(Rooms::default()));
+    if let Some(mtu) = path_mtu {
+        transport.initial_mtu(mtu).min_mtu(mtu).mtu_discovery_config(None);
+    }
     Arc::new(transport)
 }
 
-fn configs(tls: &WanTls) -> Result<(ServerConfig, ClientConfig), String> {
+fn configs(tls: &WanTls, env: &Env, path_mtu: Option<u16>) -> Result<(ServerConfig, ClientConfig), String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
     let incoming = tls.incoming().map_err(|error| words(&error))?;
     let incoming = QuicServerConfig::try_from(incoming).map_err(|error| words(&error))?;
     let outgoing = tls.outgoing().map_err(|error| words(&error))?;
     let outgoing = QuicClientConfig::try_from(outgoing).map_err(|error| words(&error))?;
     let mut server = ServerConfig::with_crypto(Arc::new(incoming));
-    server.transport_config(transport()).max_incoming(HANDSHAKES_MAX);
+    server.transport_config(transport(path_mtu)).max_incoming(HANDSHAKES_MAX);
+    server.time_source(Arc::new(SteadyClock(env.clone())));
     let mut client = ClientConfig::new(Arc::new(outgoing));
-    client.transport_config(transport());
+    client.transport_config(transport(path_mtu));
     Ok((server, client))
 }
 
 impl Quic {
     /// Listens on `address` with these certificates. By `reset_key` others learn that a link is from before a restart.
-    pub fn listen(address: SocketAddr, allowed: &[Cidr], tls: &WanTls, reset_key: &ResetKey) -> Result<Quic, String> {
-        let (server, client) = configs(tls)?;
-        let mut endpoint = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
-        endpoint.cid_generator(|| Box::new(RandomIds));
-        let opened = UdpSocket::bind(address)
-            .and_then(|socket| Endpoint::new(endpoint, Some(server), socket, Arc::new(TokioRuntime)));
-        let mut endpoint = opened.map_err(|error: io::Error| error.to_string())?;
+    pub fn listen(
+        env: &Env,
+        address: SocketAddr,
+        allowed: &[Cidr],
+        tls: &WanTls,
+        reset_key: &ResetKey,
+    ) -> Result<Quic, String> {
+        let QuicSocket { socket, path_mtu } = env.network.quic_socket(address).map_err(|error| error.to_string())?;
+        let (server, client) = configs(tls, env, path_mtu)?;
+        let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
+        let random = Arc::clone(&env.random);
+        config.rng_seed(Some(std::array::from_fn(|_| random.u64() as u8)));
+        config.cid_generator(move || Box::new(RandomIds(Arc::clone(&random))));
+        if let Some(mtu) = path_mtu {
+            config.max_udp_payload_size(mtu).map_err(|error| error.to_string())?;
+        }
+        let opened = Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(TokioRuntime));
+        let mut endpoint = opened.map_err(|error| error.to_string())?;
         endpoint.set_default_client_config(client);
-        Ok(Quic(endpoint, Allowed(allowed.into())))
+        Ok(Quic { endpoint, allowed: Allowed(allowed.into()), env: env.clone(), path_mtu })
     }
 
     /// Shows other certificates from now on. Links that are open stay.
     pub fn renew(&mut self, tls: &WanTls) -> Result<(), String> {
-        let (server, client) = configs(tls)?;
-        self.0.set_server_config(Some(server));
-        self.0.set_default_client_config(client);
+        let (server, client) = configs(tls, &self.env, self.path_mtu)?;
+        self.endpoint.set_server_config(Some(server));
+        self.endpoint.set_default_client_config(client);
         Ok(())
     }
 
     /// What opens links.
     pub fn dialer(&self) -> Dialer {
-        Dialer(self.0.clone(), self.1.clone())
+        Dialer(self.endpoint.clone(), self.allowed.clone())
     }
 
     /// The next connection attempt from an allowed and validated address; `None` at the end.
     pub async fn next(&self) -> Option<IncomingConnection> {
         loop {
             tokio::task::coop::consume_budget().await;
-            let incoming = self.0.accept().await?;
-            if let Err(cause) = self.1.check(incoming.remote_address()) {
+            let incoming = self.endpoint.accept().await?;
+            if let Err(cause) = self.allowed.check(incoming.remote_address()) {
                 tracing::debug!("rejected a WAN connection: {cause}");
                 incoming.refuse();
             } else if incoming.remote_address_validated() {
-                return Some(IncomingConnection(incoming, self.1.clone()));
+                return Some(IncomingConnection(incoming, self.allowed.clone()));
             } else {
                 // A Retry packet keeps no state, so a spoofed address costs no handshake. It fails only if validated.
                 let _ = incoming.retry();
@@ -161,13 +180,22 @@ impl Quic {
     }
 }
 
+/// Dates Retry tokens, so that a clock step during a handshake does not expire them.
+struct SteadyClock(Env);
+
+impl TimeSource for SteadyClock {
+    fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.steady_ms())
+    }
+}
+
 /// Ids of connections that say nothing. quinn's own are marked by a key that is new with every start, and packets with other marks
 /// are dropped without a word: whoever sent them would never learn of the restart.
-struct RandomIds;
+struct RandomIds(Arc<dyn Random>);
 
 impl ConnectionIdGenerator for RandomIds {
     fn generate_cid(&mut self) -> ConnectionId {
-        ConnectionId::new(&rand::random::<[u8; ID_BYTES]>())
+        ConnectionId::new(&self.0.u64().to_be_bytes())
     }
 
     fn cid_len(&self) -> usize {

@@ -2,13 +2,15 @@
 
 use agent_core::ca::identity::{Name, Principal};
 use agent_core::plugin::digest::Digest;
+use agent_runtime::env::Clock;
 use agent_tls::WanTls;
 use agent_tls::sites::verify_with_ca;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
 
-use super::{Identity, Sites};
+use super::Identity;
+use super::links::Links;
 
 /// Who proves to be a server: its data centre, and its node if the certificate is for that one alone.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,17 +37,13 @@ fn server(names: &[String], ours: &Identity) -> Result<VerifiedServer, String> {
 
 /// Who shows this certificate: by an authority that all data centres share, or by that of a site that was let in, which is believed
 /// in the name of that site alone.
-pub(super) fn identify(
-    chain: &[CertificateDer<'_>],
-    tls: &WanTls,
-    sites: &Sites,
-    ours: &Identity,
-) -> Result<VerifiedServer, String> {
-    let by_ours = tls.names(chain).and_then(|names| server(&names, ours));
+pub(super) fn identify(chain: &[CertificateDer<'_>], tls: &WanTls, links: &Links) -> Result<VerifiedServer, String> {
+    let (ours, clock) = (&links.identity, &*links.env.clock);
+    let by_ours = tls.names(chain, clock).and_then(|names| server(&names, ours));
     let Err(why) = by_ours else { return by_ours };
-    for (datacenter, authority) in sites() {
+    for (datacenter, authority) in (links.deps.sites)() {
         let Ok(authority) = STANDARD.decode(authority) else { continue };
-        let proven = verify_with_ca(&authority.into(), chain).and_then(|names| server(&names, ours));
+        let proven = verify_with_ca(&authority.into(), chain, clock).and_then(|names| server(&names, ours));
         if let Ok(proven) = proven
             && proven.datacenter == datacenter
         {
@@ -56,8 +54,13 @@ pub(super) fn identify(
 }
 
 /// Whether this certificate is a server's by this authority, which proves a peer's servers and nobody else. Those are called `server_name`.
-pub(super) fn prove(authority: &[u8], chain: &[CertificateDer<'_>], server_name: &str) -> Result<(), String> {
-    let names = verify_with_ca(&CertificateDer::from(authority), chain)?;
+pub(super) fn prove(
+    authority: &[u8],
+    chain: &[CertificateDer<'_>],
+    server_name: &str,
+    clock: &dyn Clock,
+) -> Result<(), String> {
+    let names = verify_with_ca(&CertificateDer::from(authority), chain, clock)?;
     let below = format!(".{server_name}");
     let wildcard = server_name.replacen("server.", "*.", 1);
     let is_it = |name: &String| {
@@ -75,9 +78,9 @@ pub(super) fn prove(authority: &[u8], chain: &[CertificateDer<'_>], server_name:
 pub(super) fn identify_by_digest(
     chain: &[CertificateDer<'_>],
     authority: Digest,
-    ours: &Identity,
+    links: &Links,
 ) -> Result<VerifiedServer, String> {
     let sent = chain.iter().find(|certificate| Digest::of(certificate) == authority);
     let sent = sent.ok_or("the server's certificate is not signed by the CA in the invitation")?;
-    server(&verify_with_ca(sent, chain)?, ours)
+    server(&verify_with_ca(sent, chain, &*links.env.clock)?, &links.identity)
 }

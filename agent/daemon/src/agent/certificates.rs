@@ -2,14 +2,43 @@
 
 use std::sync::Arc;
 
+use agent_cluster::ca::joining;
+use agent_cluster::ca::kept::CertificateFile;
+use agent_cluster::gossip;
+use agent_runtime::env::Env;
 use agent_tls::{AgentTls, AgentTlsSettings, PortTls, PortTlsSettings};
 
 use super::{Agent, AgentError, Settings};
 
+impl Settings {
+    /// Loads the agent's stored certificate. If there is none, redeems the invitation. Call before [`Agent::start`].
+    ///
+    /// # Errors
+    /// The data directory is unusable, or no server accepted the invitation.
+    pub async fn enroll(&mut self, env: &Env) -> Result<(), String> {
+        let Some(data_dir) = &self.data_dir else {
+            let error = "joining with an invitation requires -data-dir: the invitation is single-use, so the \
+                certificate must be stored";
+            return if self.invitation.is_some() { Err(error.to_owned()) } else { Ok(()) };
+        };
+        let file = CertificateFile::below(data_dir);
+        self.issued = file.load()?;
+        let (None, Some(invitation)) = (&self.issued, &self.invitation) else { return Ok(()) };
+        let accepted = joining::accept(env, &self.applicant(), invitation).await;
+        let credentials = accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
+        gossip::save_keyring(data_dir, &credentials.gossip_keys)?;
+        file.store(&credentials.agent)?;
+        tracing::info!(datacenter = invitation.datacenter, "obtained an agent certificate");
+        self.issued = Some(credentials.agent);
+        Ok(())
+    }
+}
+
 /// The certificates for other agents.
-pub(super) async fn for_agents(settings: &Settings) -> Result<Arc<AgentTls>, AgentError> {
+pub(super) async fn for_agents(settings: &Settings, env: &Env) -> Result<Arc<AgentTls>, AgentError> {
     let configured = &settings.agent_tls;
-    let opened = match AgentTls::open(configured.clone(), settings.issued.clone()).await {
+    let open = |tls| AgentTls::open_with_clock(tls, settings.issued.clone(), Arc::clone(&env.clock));
+    let opened = match open(configured.clone()).await {
         // Nothing is verified, so unusable files are no reason to leave this host without its agent.
         Err(error) if !configured.verifies() => {
             tracing::error!(%error, "could not read the agent TLS certificates; continuing without them");
@@ -22,7 +51,7 @@ pub(super) async fn for_agents(settings: &Settings) -> Result<Arc<AgentTls>, Age
                 gives_certificates: false,
                 ..configured.clone()
             };
-            AgentTls::open(without, settings.issued.clone()).await
+            open(without).await
         }
         opened => opened,
     };

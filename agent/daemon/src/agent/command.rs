@@ -9,9 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use agent_cluster::ca::joining;
-use agent_cluster::ca::kept::CertificateFile;
-use agent_cluster::gossip::{self, GossipHandle, RetryJoin, retry_join};
+use agent_cluster::gossip::{GossipHandle, RetryJoin, retry_join};
 use agent_compat::goflag::Parsed;
 use agent_local::checks::SystemProber;
 use agent_local::persist::Persist;
@@ -22,7 +20,6 @@ use agent_runtime::env::{Env, ListenAddress, SystemClock};
 use agent_runtime::notify::{ServiceManager, State};
 use agent_runtime::reexec;
 use agent_runtime::telemetry::LogStream;
-use agent_tls::IssuedCertificate;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Interval;
@@ -137,7 +134,7 @@ async fn run_agent(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -
     }
     let signals = Signals::listen().map_err(|error| format!("could not listen for signals: {error}"))?;
     let mut settings = Settings::of(&config, node_id, definitions, env.random.u64());
-    settings.issued = certificate(&config, &settings, &env).await?;
+    settings.enroll(&env).await?;
     settings.adjustable.summary = config.summary(&ignored, &[]);
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
     let plugins = Plugins::new(settings::plugin_host(&config), config.plugins.declared.clone());
@@ -228,30 +225,6 @@ fn announce(agent: &Agent) {
     for (network, address) in agent.dns().encrypted_addresses() {
         tracing::info!(%address, network, "Started DNS server");
     }
-}
-
-/// The certificate that this agent was given, now if it comes with an invitation for the first time.
-async fn certificate(config: &Config, settings: &Settings, env: &Env) -> Result<Option<IssuedCertificate>, String> {
-    let Some(data_dir) = &config.data_dir else {
-        return match config.gossip.invitation {
-            Some(_) => {
-                Err("joining with an invitation requires -data-dir: the invitation is single-use, so the certificate \
-                must be stored"
-                    .to_owned())
-            }
-            None => Ok(None),
-        };
-    };
-    let kept = CertificateFile::below(data_dir);
-    let (held, invitation) = (kept.load()?, &config.gossip.invitation);
-    let (None, Some(invitation)) = (&held, invitation) else { return Ok(held) };
-    let accepted = joining::accept(env, &settings.applicant(), invitation).await;
-    let joining::Credentials { agent: issued, gossip_keys, .. } =
-        accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
-    gossip::save_keyring(data_dir, &gossip_keys)?;
-    kept.store(&issued)?;
-    tracing::info!(datacenter = invitation.datacenter, "obtained an agent certificate");
-    Ok(Some(issued))
 }
 
 /// What the main loop remembers.

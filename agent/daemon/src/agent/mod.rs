@@ -188,7 +188,7 @@ impl Agent {
         let bound = gossip::bind(&env, settings.gossip.bind).await.map_err(AgentError::Gossip)?;
         let naming = settings.metrics.clone();
         let metrics = Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::names()));
-        let agent_tls = certificates::for_agents(&settings).await?;
+        let agent_tls = certificates::for_agents(&settings, &env).await?;
         let access = access_control(&settings, &env).await;
         give_token(&access, &mut settings.definitions);
         let prepared = Prepared::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;

@@ -10,6 +10,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, Error, ServerConfig};
 
 use super::{AgentTlsSettings, Demand, Holders, IssuedCertificate};
+use crate::clock::TlsClock;
 use crate::files::{certificates, unusable};
 use crate::sites::verify_with_ca;
 use crate::trusted_client::TrustedClient;
@@ -20,10 +21,11 @@ pub(super) const NO_SERVER_CA: &str =
     "verify_outgoing needs a CA to verify servers: set ca_file or ca_path, or join with an invitation";
 
 /// Where certificates come from. Files take precedence.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Sources {
     pub settings: AgentTlsSettings,
     pub issued: Option<IssuedCertificate>,
+    pub clock: TlsClock,
 }
 
 /// How to connect to servers.
@@ -65,7 +67,9 @@ impl Sources {
             return Ok(None);
         }
         let own = certificates(cert_file)?;
-        let signer = certificates(ca_file)?.into_iter().find(|authority| verify_with_ca(authority, &own).is_ok());
+        let signer = certificates(ca_file)?
+            .into_iter()
+            .find(|authority| verify_with_ca(authority, &own, &*self.clock.0).is_ok());
         signer.map(Some).ok_or_else(|| format!("no CA in {ca_file} has signed the certificate in {cert_file}"))
     }
 
@@ -176,7 +180,9 @@ impl Sources {
             Some(roots) => builder.with_client_cert_verifier(Arc::new(TrustedClient::optional(Arc::clone(roots)))),
             None => builder.with_no_client_auth(),
         };
-        Ok(Arc::new(builder.with_cert_resolver(own.resolver()?)))
+        let mut config = builder.with_cert_resolver(own.resolver()?);
+        config.time_provider = Arc::new(self.clock.clone());
+        Ok(Arc::new(config))
     }
 
     fn outgoing(&self, own: Option<&OwnCertificate>, roots: &Arc<TrustedRoots>) -> Result<Arc<ClientConfig>, Error> {
@@ -189,6 +195,7 @@ impl Sources {
         };
         // Connections are opened for hours; tickets would take memory for each server.
         config.resumption = Resumption::disabled();
+        config.time_provider = Arc::new(self.clock.clone());
         Ok(Arc::new(config))
     }
 }
