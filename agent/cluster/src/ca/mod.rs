@@ -14,18 +14,18 @@ pub mod creation;
 pub mod joining;
 pub mod kept;
 pub mod renewal;
+mod timer;
 
 use std::time::Duration;
 
 use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::identity::Principal;
+use agent_core::ca::renewal::BACKDATING_MS;
 use agent_core::state::tables::UnixMs;
-use agent_runtime::env::Env;
 use agent_tls::issue::{Names, Validity};
 use serde::{Deserialize, Serialize};
 
-/// Certificates hold from this long before they were made: clocks of small hosts are slow sometimes.
-const EARLIER_MS: UnixMs = 60 * 60 * 1000;
+pub use timer::RenewalTimer;
 
 /// A request for a certificate. It has no `Debug`, because it contains secrets.
 #[derive(Default, Serialize, Deserialize)]
@@ -112,11 +112,5 @@ pub fn names(node: &str, is_server: bool, datacenter: &str, domain: &str) -> Nam
 /// A certificate that is made now holds for so long.
 pub fn validity(now_ms: UnixMs, lifetime: Duration) -> Validity {
     let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
-    Validity { from_ms: now_ms.saturating_sub(EARLIER_MS), until_ms: now_ms.saturating_add(lifetime_ms) }
-}
-
-/// Half of a certificate's life, give or take a tenth, so that agents that began together don't come together.
-pub fn half_of(lifetime: Duration, env: &Env) -> Duration {
-    let share = 0.45 + 0.1 * (env.random.u64() >> 32) as f64 / f64::from(u32::MAX);
-    lifetime.mul_f64(share)
+    Validity { from_ms: now_ms.saturating_sub(BACKDATING_MS), until_ms: now_ms.saturating_add(lifetime_ms) }
 }

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::ca::invitation::Invitation;
+use agent_core::ca::renewal::ValidityPeriod;
 use agent_core::leader::reconcile::Presence;
 use agent_runtime::env::Env;
 use agent_tls::{AgentTls, IssuedCertificate, PortTls, validity_of};
 
+use super::RenewalTimer;
 use super::joining::{Applicant, Credentials, accept, ask, renew};
 use super::kept::CertificateFile;
-use super::{EARLIER_MS, half_of};
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
 
@@ -49,7 +50,10 @@ pub struct Deps {
 
 /// Renews `held` again and again, after asking for it if there is none.
 pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
-    let mut wait = held.as_ref().map_or(Duration::ZERO, |held| due_in(held, &deps.env));
+    let env = &deps.env;
+    let mut timer = RenewalTimer::start(env);
+    let mut wait =
+        held.as_ref().map(period).unwrap_or_default().delay_at_startup(env.clock.wall_ms(), env.random.u64());
     if let Some(https) = &deps.https {
         // The stored certificate serves until a server answers. The configured names may have changed since.
         wait = Duration::ZERO;
@@ -61,11 +65,13 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
     }
     let mut pause = PAUSE;
     loop {
-        tokio::time::sleep(wait).await;
-        match request(&deps, held.as_ref()).await {
+        timer.wait(wait).await;
+        timer = RenewalTimer::start(env);
+        match request(&deps, held.as_ref()).await.and_then(|issued| check_dates(issued, env)) {
             Ok(issued) => {
                 install(&deps, &issued).await;
-                let due = issued.https.iter().chain([&issued.agent]).map(|certificate| due_in(certificate, &deps.env));
+                let periods = issued.https.iter().chain([&issued.agent]).map(period);
+                let due = periods.map(|period| period.delay_after_renewal(env.clock.wall_ms(), env.random.u64()));
                 (wait, pause) = (due.min().unwrap_or_default().max(PAUSE), PAUSE);
                 if deps.https.is_some() && issued.https.is_none() {
                     tracing::warn!("the server issued no HTTPS certificate: upgrade it, or check its log");
@@ -121,13 +127,21 @@ async fn alive_servers(deps: &Deps) -> Vec<SocketAddr> {
     }
 }
 
-/// When half of a certificate's life is over.
-fn due_in(held: &IssuedCertificate, env: &Env) -> Duration {
-    let Some((from_ms, until_ms)) = validity_of(&held.chain) else { return Duration::ZERO };
-    let issued_ms = from_ms + EARLIER_MS;
-    let life = Duration::from_millis(until_ms.saturating_sub(issued_ms));
-    let spent = Duration::from_millis(env.clock.wall_ms().saturating_sub(issued_ms));
-    half_of(life, env).saturating_sub(spent)
+/// Empty if the certificate cannot be parsed.
+fn period(certificate: &IssuedCertificate) -> ValidityPeriod {
+    let (from_ms, until_ms) = validity_of(&certificate.chain).unwrap_or_default();
+    ValidityPeriod { from_ms, until_ms }
+}
+
+/// Rejects a certificate from a server whose clock is wrong, so that it does not replace one that works.
+fn check_dates(issued: Credentials, env: &Env) -> Result<Credentials, String> {
+    match period(&issued.agent).contains(env.clock.wall_ms()) {
+        true => Ok(issued),
+        false => {
+            Err("the new certificate has expired or is not yet valid: check the clocks of this host and the servers"
+                .to_owned())
+        }
+    }
 }
 
 /// Stores the certificates, and presents them from now on.

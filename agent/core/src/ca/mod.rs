@@ -3,3 +3,4 @@
 pub mod enrollment;
 pub mod identity;
 pub mod invitation;
+pub mod renewal;

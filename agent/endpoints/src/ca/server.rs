@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use agent_cluster::ca::creation::agent_ca;
 use agent_cluster::ca::kept::CertificateFile;
-use agent_cluster::ca::{half_of, names, validity};
+use agent_cluster::ca::{RenewalTimer, names, validity};
 use agent_core::ca::enrollment::{AUTHORITY_ID, Authority};
+use agent_core::ca::renewal::jittered_half;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -54,6 +55,7 @@ pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<Authori
     }
     loop {
         let changed = api.store.watch(&[Topic::document(Collection::Authority, AUTHORITY_ID)]);
+        let timer = RenewalTimer::start(&api.env);
         let replicated = api.store.read(State::authority);
         let known = replicated.as_ref().or(logged.as_ref());
         if let Some(authority) = known
@@ -61,12 +63,12 @@ pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<Authori
         {
             tracing::error!(%error, "this server could not issue a certificate for itself");
         }
-        let renewal = known.map(|_| half_of(api.limits.certificate_lifetime, &api.env));
+        let renewal = known.map(|_| jittered_half(api.limits.certificate_lifetime, api.env.random.u64()));
         tokio::select! {
             biased;
             () = changed => {}
             () = create_when_needed(&api, &tls), if replicated.is_none() => {}
-            () = sleep(renewal.unwrap_or_default()), if renewal.is_some() => {}
+            () = timer.wait(renewal.unwrap_or_default()), if renewal.is_some() => {}
         }
     }
 }

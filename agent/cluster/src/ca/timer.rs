@@ -1,0 +1,45 @@
+//! Waits for the next certificate renewal, or for a step of the wall clock.
+
+use std::time::Duration;
+
+use agent_core::ca::renewal::step_tolerance;
+use agent_core::state::tables::UnixMs;
+use agent_runtime::env::Env;
+use tokio::time::{Instant, sleep_until};
+
+/// How often the wall clock is compared with the monotonic clock.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A reading of both clocks. Take it before the certificate is issued, so that no step goes unnoticed.
+pub struct RenewalTimer<'a> {
+    env: &'a Env,
+    started: Instant,
+    started_wall_ms: UnixMs,
+}
+
+impl<'a> RenewalTimer<'a> {
+    /// Reads the clocks.
+    pub fn start(env: &'a Env) -> Self {
+        RenewalTimer { env, started: Instant::now(), started_wall_ms: env.clock.wall_ms() }
+    }
+
+    /// Sleeps for `delay`. Returns early if the wall clock has stepped, or the host was suspended.
+    pub async fn wait(&self, delay: Duration) {
+        let deadline = Instant::now() + delay;
+        loop {
+            sleep_until(deadline.min(Instant::now() + CHECK_INTERVAL)).await;
+            if Instant::now() >= deadline {
+                return;
+            }
+            let expected = Duration::from_millis(self.started_wall_ms) + self.started.elapsed();
+            let step = expected.abs_diff(Duration::from_millis(self.env.clock.wall_ms()));
+            if step > step_tolerance(delay) {
+                tracing::info!(
+                    seconds = step.as_secs(),
+                    "the system clock has changed; renewing the agent certificate"
+                );
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Decides when an agent renews its certificate.
+//!
+//! Timers run on the monotonic clock, but validity is in wall time. An agent therefore also renews when its wall clock
+//! steps: a host without a real-time clock boots in 1970, and NTP corrects it later.
+
+use std::time::Duration;
+
+use crate::state::tables::UnixMs;
+
+/// Certificates are valid from this long before they are issued, to allow for clock skew.
+pub const BACKDATING_MS: u64 = 60 * 60 * 1000;
+
+/// The validity of a certificate from the built-in CA.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ValidityPeriod {
+    /// The start, including the backdating.
+    pub from_ms: UnixMs,
+    /// The expiry.
+    pub until_ms: UnixMs,
+}
+
+impl ValidityPeriod {
+    /// Whether the certificate is valid at this time.
+    pub fn contains(self, now_ms: UnixMs) -> bool {
+        (self.from_ms..self.until_ms).contains(&now_ms)
+    }
+
+    /// The time until a stored certificate has reached half its lifetime; zero if it is not valid.
+    pub fn delay_at_startup(self, now_ms: UnixMs, random: u64) -> Duration {
+        let age = self.lifetime().saturating_sub(self.remaining(now_ms));
+        jittered_half(self.lifetime(), random).saturating_sub(age)
+    }
+
+    /// The time until a certificate that was just issued is due. It is based on the remaining validity, because a
+    /// client whose clock is ahead of the server's would otherwise find every new certificate due at once.
+    pub fn delay_after_renewal(self, now_ms: UnixMs, random: u64) -> Duration {
+        jittered_half(self.lifetime().min(self.remaining(now_ms)), random)
+    }
+
+    fn lifetime(self) -> Duration {
+        // Backdating stops at the epoch.
+        let issued_ms = if self.from_ms == 0 { 0 } else { self.from_ms.saturating_add(BACKDATING_MS) };
+        Duration::from_millis(self.until_ms.saturating_sub(issued_ms))
+    }
+
+    fn remaining(self, now_ms: UnixMs) -> Duration {
+        if self.contains(now_ms) { Duration::from_millis(self.until_ms - now_ms) } else { Duration::ZERO }
+    }
+}
+
+/// Between 45% and 55% of a lifetime, so that agents that started together do not renew together.
+pub fn jittered_half(lifetime: Duration, random: u64) -> Duration {
+    lifetime.mul_f64(0.45 + 0.1 * (random >> 32) as f64 / f64::from(u32::MAX))
+}
+
+/// The largest step of the wall clock after which a certificate stays valid until its renewal, with a margin. `delay`
+/// is the scheduled time until that renewal.
+pub fn step_tolerance(delay: Duration) -> Duration {
+    (delay / 4).min(Duration::from_millis(BACKDATING_MS / 2))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    /// Issued at hour 1000, for 100 hours.
+    const PERIOD: ValidityPeriod = ValidityPeriod { from_ms: 999 * HOUR_MS, until_ms: 1100 * HOUR_MS };
+
+    fn hours(delay: Duration) -> f64 {
+        (delay.as_secs_f64() / 3600.0).round()
+    }
+
+    #[test]
+    fn a_stored_certificate_is_due_at_half_its_lifetime_or_when_it_is_not_valid() {
+        let delays = [0, 999, 1000, 1040, 1060, 2000].map(|hour| hours(PERIOD.delay_at_startup(hour * HOUR_MS, 0)));
+        assert_eq!(delays, [0.0, 45.0, 45.0, 5.0, 0.0, 0.0]);
+    }
+
+    #[test]
+    fn a_wrong_clock_causes_no_renewal_loop() {
+        assert_eq!(hours(PERIOD.delay_after_renewal(1000 * HOUR_MS, u64::MAX)), 55.0);
+        assert_eq!(hours(PERIOD.delay_after_renewal(1080 * HOUR_MS, 0)), 9.0);
+        let in_1970 = ValidityPeriod { from_ms: 0, until_ms: 70_000 };
+        assert!(in_1970.delay_after_renewal(10_000, 0) > Duration::from_secs(26));
+    }
+}
