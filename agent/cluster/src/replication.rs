@@ -3,6 +3,7 @@
 //! Each source has a task that watches it with a blocking query and writes the changes that `agent_core::replication`
 //! plans. The replicated index is held only in memory, so a new leader starts with a full comparison.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -91,6 +92,8 @@ enum What {
 struct Progress {
     /// The index of the other data centre up to which everything is here.
     index: u64,
+    /// The node IDs of the source's servers when it returned `index`.
+    servers: BTreeSet<Arc<str>>,
     /// Since when something may be missing here; `None` while everything is known to be here.
     behind_since: Option<Instant>,
     /// Whether ACLs have hidden keys since the last full comparison.
@@ -227,8 +230,7 @@ impl Replication {
 
 impl Copy {
     fn view(&self) -> ProgressView {
-        let Progress { index, behind_since, filtered, error, failures: _, succeeded_ms, failed_ms } =
-            self.progress().clone();
+        let Progress { index, behind_since, filtered, error, succeeded_ms, failed_ms, .. } = self.progress().clone();
         let behind = behind_since.map_or(Duration::ZERO, |since| since.elapsed());
         let (kind, source, destination) = match &self.what {
             What::Keys(rule) => ("keys", rule.source.clone(), rule.destination().to_owned()),
@@ -297,8 +299,15 @@ impl Copy {
 
     /// Waits for the next change, and copies it.
     async fn step(&self, deps: &Deps) -> Result<(), String> {
-        let from = self.progress().index;
-        let (index, news, is_partial) = self.ask(deps, from).await?;
+        let Progress { index: from, servers: known, failures, .. } = self.progress().clone();
+        // A blocking query would report the last failure until the source changes again.
+        let (index, news, is_partial) = self.ask(deps, from, failures == 0).await?;
+        let servers = deps.wan.server_ids(self.what.datacenter());
+        if from > 0 && !servers.is_subset(&known) {
+            // New servers may be a new cluster, in which the index means something else.
+            self.progress().index = 0;
+            return Ok(());
+        }
         if index != from {
             self.progress().behind_since.get_or_insert_with(Instant::now);
             // What earlier leaders wrote is to be seen first.
@@ -316,14 +325,15 @@ impl Copy {
         if filtered && !progress.filtered {
             tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.path(), "some keys are not replicated because acl.tokens.replication may not read them");
         }
-        *progress = Progress { index, filtered, succeeded_ms, failed_ms: progress.failed_ms, ..Progress::default() };
+        *progress =
+            Progress { index, filtered, servers, succeeded_ms, failed_ms: progress.failed_ms, ..Progress::default() };
         Ok(())
     }
 
     /// What has changed there after an index: the new index, the answer, and whether that leaves out what the token may not see.
-    /// Waits for a change, unless the index is zero.
-    async fn ask(&self, deps: &Deps, from: u64) -> Result<(u64, Bytes, bool), String> {
-        let wait = if from > 0 { format!("&index={from}&wait={WAIT}") } else { String::new() };
+    /// Waits for a change if it `blocks`, unless the index is zero.
+    async fn ask(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
+        let wait = if from > 0 && blocks { format!("&index={from}&wait={WAIT}") } else { String::new() };
         let path = format!("{}&since={from}{wait}", self.what.path());
         let uri = path.parse().map_err(|_| format!("invalid replication path {path:?}"))?;
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);

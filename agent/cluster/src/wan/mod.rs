@@ -32,7 +32,7 @@ mod room;
 mod serving;
 mod trust;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -293,6 +293,12 @@ impl Wan {
     /// The servers of all data centres that are known, this one first.
     pub fn members(&self) -> Vec<(Server, Status)> {
         self.links.get().map_or_else(|| vec![(self.me(), Status::Alive)], |links| links.members())
+    }
+
+    /// The node IDs of a datacenter's known servers, including failed ones.
+    pub(crate) fn server_ids(&self, datacenter: &str) -> BTreeSet<Arc<str>> {
+        let servers = self.members().into_iter().map(|(server, _)| server);
+        servers.filter(|server| *server.datacenter == *datacenter).map(|server| server.id).collect()
     }
 
     /// The other data centres, the nearest first, each with its round trip in microseconds if a way leads there.
