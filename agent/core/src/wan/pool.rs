@@ -107,7 +107,7 @@ pub enum Output {
     Changed(Server),
     /// It has failed or left.
     Gone(Server),
-    /// Others took us for failed: exchange what is known with whoever we are linked with.
+    /// This server has a new incarnation. The caller announces its connections again and syncs state over them.
     Rejoined,
 }
 
@@ -246,7 +246,8 @@ impl Pool {
 
     /// All others.
     pub fn members(&self) -> impl Iterator<Item = (&Server, Status)> {
-        self.foca.iter_membership_state().map(|member| {
+        // foca also lists this server's previous incarnation.
+        self.foca.iter_membership_state().filter(|member| member.id().name != self.me().name).map(|member| {
             let status = match (member.state(), member.id().leaves) {
                 (State::Alive | State::Suspect, _) => Status::Alive,
                 (State::Down, true) => Status::Left,
@@ -340,7 +341,11 @@ impl Pool {
         let me = self.foca.identity().clone();
         let before = members.iter().map(Member::id).filter(|member| member.name == me.name && **member != me);
         match before.map(|member| member.life).max() {
-            Some(life) if life >= me.life => self.foca.change_identity(Server { life: life + 1, ..me }, out),
+            Some(life) if life >= me.life => {
+                // Other servers have ignored the connection lists of the lower incarnation.
+                out.outputs.push(Output::Rejoined);
+                self.foca.change_identity(Server { life: life + 1, ..me }, out)
+            }
             _ => Ok(()),
         }
     }

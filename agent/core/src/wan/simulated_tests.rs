@@ -411,3 +411,14 @@ fn who_leaves_stays_away_whatever_others_say() {
     let status = world.pools[&other].members().find(|(server, _)| server.name == gone).map(|(_, status)| status);
     assert_eq!(status, Some(Status::Left));
 }
+
+#[test]
+fn a_server_that_restarts_with_an_earlier_clock_rejoins_and_is_listed_once() {
+    let me = server(&name(0, 0), Instant::START);
+    let previous = Pool::new(Server { life: 1_000, ..me.clone() }, 0);
+    let mut pool = Pool::new(me, 0);
+    let (outputs, _) = pool.step(Instant::START, Input::Exchange(previous.exchange()));
+    assert!(outputs.contains(&Output::Rejoined));
+    assert_eq!(pool.exchange().members.iter().map(|member| member.id().life).collect::<Vec<_>>(), [1_000, 1_001]);
+    assert_eq!(pool.members().count(), 0);
+}
