@@ -1,6 +1,7 @@
 //! The handshake on the first stream of a WAN connection. Each side verifies the other's identity against its
 //! certificate.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,38 +28,62 @@ const GREETING_BYTES_MAX: usize = 4 << 20;
 /// The largest greeting with a certificate that is not trusted yet: from a newly invited datacenter, or a peer.
 const UNTRUSTED_BYTES_MAX: usize = 256 << 10;
 
-/// The reason where a server has reached itself.
-pub(super) const ITSELF: &str = "the address is this server's own";
-
 /// How long a greeting may take: an invitation is written down first.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a WAN connection was not established.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectError {
+    /// The server has dialed itself, as happens when all servers have the same join list.
+    #[error("the address is this server's own")]
+    OwnAddress,
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl ConnectError {
+    /// Decodes a rejection, which the wire format carries as a string.
+    fn from_wire(reason: &str) -> ConnectError {
+        match reason == ConnectError::OwnAddress.to_string() {
+            true => ConnectError::OwnAddress,
+            false => ConnectError::Failed(reason.to_owned()),
+        }
+    }
+}
+
+impl From<String> for ConnectError {
+    fn from(cause: String) -> Self {
+        ConnectError::Failed(cause)
+    }
+}
 
 /// Links with a server by its address. Where that is a name, each address behind it is tried until somebody there has been `greeted`.
 ///
 /// # Errors
 /// Why the last one failed.
-pub(super) async fn link<T, F>(
+pub(super) async fn link<T, E, F>(
     links: &Links,
     dialer: &Dialer,
     address: &str,
     greeted: impl Fn(Uplink) -> F,
-) -> Result<(T, Uplink), String>
+) -> Result<(T, Uplink), E>
 where
-    F: Future<Output = Result<T, String>>,
+    E: From<String> + Display,
+    F: Future<Output = Result<T, E>>,
 {
     let (found, reasons) = resolve(&*links.env.network, &[address.to_owned()], PORT).await;
-    let mut failure = reasons.into_iter().next().unwrap_or_default();
+    let mut failure = E::from(reasons.into_iter().next().unwrap_or_default());
     for address in found {
         let dialled = timeout(DIAL_TIMEOUT, dialer.dial(address)).await;
         match dialled.unwrap_or_else(|_| Err("the connection attempt timed out".to_owned())) {
             Ok(uplink) => match greeted(uplink.clone()).await {
                 Ok(by) => return Ok((by, uplink)),
                 Err(why) => {
-                    uplink.close(&why);
+                    uplink.close(&why.to_string());
                     failure = why;
                 }
             },
-            Err(why) => failure = why,
+            Err(why) => failure = why.into(),
         }
     }
     Err(failure)
@@ -73,7 +98,7 @@ pub(super) async fn greet(
     uplink: &Uplink,
     tls: &WanTls,
     invitation: Option<&Invitation>,
-) -> Result<Server, String> {
+) -> Result<Server, ConnectError> {
     let proven = match invitation {
         Some(invitation) => identify_by_digest(&uplink.chain, invitation.authority, links)?,
         None => identify(&uplink.chain, tls, links)?,
@@ -84,7 +109,8 @@ pub(super) async fn greet(
         return Err(format!(
             "the invitation is from {}, but the server is in {}",
             invitation.datacenter, proven.datacenter
-        ));
+        )
+        .into());
     }
     let greeting = Greeting {
         server: links.me(),
@@ -101,11 +127,12 @@ pub(super) async fn greet(
         write(&mut stream, &envelope, &links.known()).await.map_err(|error| error.to_string())?;
         read(&mut stream).await.map_err(|error| error.to_string())
     };
-    let answer = timeout(GREETING_TIMEOUT, greeting).await.map_err(|_| "the server did not answer in time")??;
+    let answer =
+        timeout(GREETING_TIMEOUT, greeting).await.map_err(|_| "the server did not answer in time".to_owned())??;
     let (server, known) = match taken::<ReplyHead<'_>>(&answer)? {
         (ReplyHead::Done, said) => taken::<Server>(&said)?,
-        (ReplyHead::Refused(why), _) => return Err(why.into_owned()),
-        _ => return Err("unexpected response to the WAN handshake".to_owned()),
+        (ReplyHead::Refused(why), _) => return Err(ConnectError::from_wire(&why)),
+        _ => return Err("unexpected response to the WAN handshake".to_owned().into()),
     };
     judge(links, &proven, &server)?;
     links.learn(&known)?;
@@ -124,7 +151,7 @@ pub(super) enum Come {
 ///
 /// # Errors
 /// Why it was turned away.
-pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<Come, String> {
+pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<Come, ConnectError> {
     let welcoming = async {
         let mut stream = uplink.next().await?;
         let who = identify(&uplink.chain, tls, links);
@@ -137,7 +164,7 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -
                 let (name, id) = super::peers::welcome(links, uplink, stream, *who).await?;
                 return Ok(Come::Peer(name, id));
             }
-            _ => return Err("the connection did not start with a WAN handshake".to_owned()),
+            _ => return Err("the connection did not start with a WAN handshake".to_owned().into()),
         };
         let ours = (links.deps.cluster)();
         if greeting.server.datacenter == links.me().datacenter
@@ -148,11 +175,11 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -
                 greeting.server.datacenter
             );
             write(&mut stream, &refusal(why.clone()), &[]).await.map_err(|error| error.to_string())?;
-            return Err(why);
+            return Err(why.into());
         }
         let judged = match admit(links, uplink, who, &greeting).await {
-            Ok(proven) => judge(links, &proven, &greeting.server).and_then(|()| links.learn(&known)),
-            Err(why) => Err(why),
+            Ok(proven) => judge(links, &proven, &greeting.server).and_then(|()| Ok(links.learn(&known)?)),
+            Err(why) => Err(why.into()),
         };
         let written = match &judged {
             Ok(()) => {
@@ -160,7 +187,7 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -
                 said.extend(links.known());
                 write(&mut stream, &ReplyHead::Done, &said).await
             }
-            Err(why) => write(&mut stream, &refusal(why.clone()), &[]).await,
+            Err(why) => write(&mut stream, &refusal(why.to_string()), &[]).await,
         };
         written.map_err(|error| error.to_string())?;
         // The answer has to leave before the link is closed.
@@ -170,7 +197,7 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -
     };
     timeout(GREETING_TIMEOUT, welcoming)
         .await
-        .unwrap_or_else(|_| Err("timed out waiting for the WAN handshake".to_owned()))
+        .unwrap_or_else(|_| Err("timed out waiting for the WAN handshake".to_owned().into()))
 }
 
 /// Who has come, after its data centre was let in if it was invited.
@@ -188,19 +215,21 @@ async fn admit(
 }
 
 /// Whether a server may be who it says.
-fn judge(links: &Links, proven: &VerifiedServer, server: &Server) -> Result<(), String> {
+fn judge(links: &Links, proven: &VerifiedServer, server: &Server) -> Result<(), ConnectError> {
     if !proven.is(&server.name, &server.datacenter) {
-        return Err(format!("the remote server's certificate is not valid for {}", server.name));
+        return Err(format!("the remote server's certificate is not valid for {}", server.name).into());
     }
     let me = links.me();
     if server.id == me.id {
-        return Err(ITSELF.to_owned());
+        return Err(ConnectError::OwnAddress);
     }
     let is_twin = |(known, status): &(Server, Status)| {
         known.name == server.name && known.id != server.id && *status == Status::Alive
     };
     if links.members().iter().any(is_twin) {
-        return Err(format!("another server named {} is already in the WAN pool: rename one of them", server.name));
+        return Err(
+            format!("another server named {} is already in the WAN pool: rename one of them", server.name).into()
+        );
     }
     Ok(())
 }

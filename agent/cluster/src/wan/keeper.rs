@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::greeting::{Come, DIAL_TIMEOUT, ITSELF, greet, link, welcome};
+use super::greeting::{Come, ConnectError, DIAL_TIMEOUT, greet, link, welcome};
 use super::links::Links;
 use super::quic::{Dialer, IncomingConnection, Quic, Uplink};
 use super::serving::serve;
@@ -44,7 +44,7 @@ struct Joining {
 }
 
 /// The address of an attempt, and what it came to.
-type Dialled = (String, Result<(Server, Uplink), String>);
+type Dialled = (String, Result<(Server, Uplink), ConnectError>);
 
 /// The state of the loop.
 struct Keeper {
@@ -153,8 +153,8 @@ impl Keeper {
     fn settle(&mut self, (address, dialled): Dialled) {
         let outcome = match &dialled {
             Ok((server, _)) => Outcome::Linked(Arc::clone(&server.name)),
-            Err(why) if why == ITSELF => Outcome::Ourselves,
-            Err(why) => Outcome::Failed(why.clone()),
+            Err(ConnectError::OwnAddress) => Outcome::Ourselves,
+            Err(ConnectError::Failed(why)) => Outcome::Failed(why.clone()),
         };
         let is_news = self.dialling.ended(self.links.env.now(), &address, outcome);
         for mut joining in std::mem::take(&mut self.joining) {
@@ -273,10 +273,10 @@ async fn receive(
     match welcome(&links, &uplink, &tls).await {
         Ok(come) => Some((come, uplink)),
         Err(why) => {
-            if why != ITSELF {
+            if let ConnectError::Failed(why) = &why {
                 tracing::warn!(address = %uplink.address(), "rejected a WAN connection: {why}");
             }
-            uplink.close(&why);
+            uplink.close(&why.to_string());
             None
         }
     }
