@@ -19,6 +19,7 @@ pub struct Client {
     to: SocketAddr,
     network: Arc<dyn Network>,
     trace: Trace,
+    token: String,
     connection: Option<SendRequest<Full<Bytes>>>,
 }
 
@@ -43,7 +44,13 @@ impl Response {
 impl Client {
     /// A client called `name` of the agent that listens at `to`.
     pub fn new(name: &str, to: SocketAddr, network: Arc<dyn Network>, trace: &Trace) -> Self {
-        Client { name: name.to_owned(), to, network, trace: trace.clone(), connection: None }
+        Client { name: name.to_owned(), to, network, trace: trace.clone(), token: String::new(), connection: None }
+    }
+
+    /// Sends this ACL token with every request.
+    #[must_use]
+    pub fn with_token(self, token: &str) -> Self {
+        Client { token: token.to_owned(), ..self }
     }
 
     /// Sends a request. An error means the outcome is unknown: the connection was refused or broke.
@@ -78,7 +85,8 @@ impl Client {
             self.connection = Some(self.open().await?);
         }
         let connection = self.connection.as_mut().expect("it was just opened");
-        let request = Request::builder().method(method).uri(path).header("Host", "agent").body(Full::new(body));
+        let request = Request::builder().method(method).uri(path).header("Host", "agent");
+        let request = request.header("X-Consul-Token", &self.token).body(Full::new(body));
         let response = connection.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
         let status = response.status().as_u16();
         let index = response.headers().get("X-Consul-Index").and_then(|index| index.to_str().ok()?.parse().ok());

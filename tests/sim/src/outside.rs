@@ -43,6 +43,11 @@ impl SimRandom {
         self.u64() % end
     }
 
+    /// One of `choices`, which must not be empty.
+    pub fn pick<T: Copy>(&self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
+    }
+
     /// Whether something that happens `per_mille` times in a thousand happens now.
     pub fn happens(&self, per_mille: u64) -> bool {
         self.below(1000) < per_mille

@@ -1,6 +1,19 @@
-//! Running seeds: one runtime each, and what to type to see one again.
+//! Selects the seeds of a test, and runs them on virtual time.
 
 use std::future::Future;
+use std::ops::Range;
+
+/// The first `subset` seeds, or the first `all` with `SIM_SEEDS=all`.
+///
+/// # Panics
+/// `SIM_SEEDS` has another value.
+pub fn selected(subset: u64, all: u64) -> Range<u64> {
+    match std::env::var("SIM_SEEDS").unwrap_or_default().as_str() {
+        "" => 0..subset,
+        "all" => 0..all,
+        other => panic!("SIM_SEEDS must be unset or \"all\", not {other:?}"),
+    }
+}
 
 /// Runs `world` on one thread with a paused clock that jumps to the next timer when nothing else can run.
 ///

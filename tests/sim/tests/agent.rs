@@ -1,4 +1,4 @@
-//! Whole agents under five hundred seeds, in four tests so that two cores share them.
+//! One agent with its HTTP API, under crashes.
 
 use sim::seeds;
 use sim::world::{Plan, Report, run};
@@ -18,23 +18,13 @@ fn world(seed: u64, plan: Plan) -> Report {
 }
 
 #[test]
-fn seeds_000_to_124() {
-    (0..125).for_each(|seed| drop(check(seed)));
+fn even_seeds() {
+    seeds::selected(60, 500).step_by(2).for_each(|seed| drop(check(seed)));
 }
 
 #[test]
-fn seeds_125_to_249() {
-    (125..250).for_each(|seed| drop(check(seed)));
-}
-
-#[test]
-fn seeds_250_to_374() {
-    (250..375).for_each(|seed| drop(check(seed)));
-}
-
-#[test]
-fn seeds_375_to_499() {
-    (375..500).for_each(|seed| drop(check(seed)));
+fn odd_seeds() {
+    seeds::selected(60, 500).skip(1).step_by(2).for_each(|seed| drop(check(seed)));
 }
 
 /// The seed in the variable `SEED`; without it a fixed one.

@@ -1,6 +1,7 @@
-//! Clusters of whole agents under eighty seeds, in parts so that cores share them.
+//! One datacenter of whole agents: seeded faults, upgrades, restores and planted bugs.
 
 use sim::agents::{Bugs, Plan, access, run, snapshot, upgrade};
+use sim::seeds;
 use sim::world::Report;
 
 fn world(seed: u64, bugs: Bugs) -> Report {
@@ -18,23 +19,13 @@ fn check(seed: u64) -> Report {
 }
 
 #[test]
-fn worlds_00_to_19() {
-    (0..20).for_each(|seed| drop(check(seed)));
+fn even_seeds() {
+    seeds::selected(12, 80).step_by(2).for_each(|seed| drop(check(seed)));
 }
 
 #[test]
-fn worlds_20_to_39() {
-    (20..40).for_each(|seed| drop(check(seed)));
-}
-
-#[test]
-fn worlds_40_to_59() {
-    (40..60).for_each(|seed| drop(check(seed)));
-}
-
-#[test]
-fn worlds_60_to_79() {
-    (60..80).for_each(|seed| drop(check(seed)));
+fn odd_seeds() {
+    seeds::selected(12, 80).skip(1).step_by(2).for_each(|seed| drop(check(seed)));
 }
 
 /// The seeds from `SEED`, as many as `SEEDS` says; without them a single fixed one.
@@ -52,7 +43,7 @@ fn one_world() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    for seed in 0..4 {
+    for seed in seeds::selected(2, 4) {
         let (first, second) = (world(seed, Bugs::default()), world(seed, Bugs::default()));
         assert_eq!(first.digest, second.digest, "seed {seed}:\n{}\n---\n{}", first.tail, second.tail);
     }
@@ -60,7 +51,7 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn what_a_release_brings_waits_for_the_last_old_server() {
-    for seed in 0..5 {
+    for seed in seeds::selected(2, 5) {
         let report = upgrade::run(seed);
         assert!(report.broken.is_empty(), "seed {seed}: {:#?}\n{}", report.broken, report.tail);
     }
@@ -69,7 +60,7 @@ fn what_a_release_brings_waits_for_the_last_old_server() {
 /// As many seeds as `SEEDS` says; without it a few.
 #[test]
 fn a_leader_that_dies_leaves_one_first_token() {
-    let count = std::env::var("SEEDS").map_or(10, |text| text.parse().expect("a number"));
+    let count = std::env::var("SEEDS").map_or(seeds::selected(4, 10).end, |text| text.parse().expect("a number"));
     for seed in 0..count {
         let report = access::bootstrap(seed);
         assert!(report.broken.is_empty(), "seed {seed}: {:#?}\n{}", report.broken, report.tail);
@@ -79,7 +70,7 @@ fn a_leader_that_dies_leaves_one_first_token() {
 /// As many seeds as `SEEDS` says; without it a few.
 #[test]
 fn a_snapshot_is_restored_whole_or_not_at_all() {
-    let count = std::env::var("SEEDS").map_or(5, |text| text.parse().expect("a number"));
+    let count = std::env::var("SEEDS").map_or(seeds::selected(2, 5).end, |text| text.parse().expect("a number"));
     for seed in 0..count {
         let report = snapshot::restore(seed);
         assert!(report.broken.is_empty(), "seed {seed}: {:#?}\n{}", report.broken, report.tail);
@@ -88,7 +79,7 @@ fn a_snapshot_is_restored_whole_or_not_at_all() {
 
 #[test]
 fn access_control_waits_for_the_last_old_server() {
-    for seed in 0..3 {
+    for seed in seeds::selected(1, 3) {
         let report = access::upgrade(seed);
         assert!(report.broken.is_empty(), "seed {seed}: {:#?}\n{}", report.broken, report.tail);
     }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use super::observe::WAKES_WITHIN_MS;
 use super::scene::Scene;
 use crate::client::{Client, Response};
 use crate::clients::kv::value;
@@ -218,6 +219,18 @@ pub async fn changer(scene: Scene) {
     }
 }
 
+/// Changes the watched key in consecutive log entries, and then leaves it alone, so that no later change hides a lost
+/// wake-up. Runs after the other writers have stopped.
+pub async fn last_changes(scene: Scene) {
+    let (_, mut client) = scene.any("changer");
+    // The first pause lets the other writers finish. The last key moves the log past the watched key.
+    for (key, pause_ms) in [("unwatched", 800), (WATCHED, 50), (WATCHED, 0), ("unwatched", 0)] {
+        while put(&mut client, &format!("/v1/kv/{key}"), &scene.next_value().to_string()).await.is_none() {}
+        scene.pause(pause_ms, pause_ms).await;
+    }
+    tokio::time::sleep(Duration::from_millis(WAKES_WITHIN_MS * 11 / 10)).await;
+}
+
 /// Waits for changes of the watched key on an agent for a while, then on another.
 pub async fn watcher(scene: Scene, number: u64) {
     while scene.running.load(Ordering::Relaxed) {
@@ -227,7 +240,7 @@ pub async fn watcher(scene: Scene, number: u64) {
         let mut seen = 0;
         for _ in 0..1 + scene.below(20) {
             // What is asked for is what the agent itself has seen: whether that is the newest is another question.
-            let past = if scene.plan.bugs.late_subscriptions { later(&scene, &mut client).await } else { seen };
+            let past = if scene.plan.bugs.late_subscriptions { seen + 2 } else { seen };
             let path = format!("/v1/kv/{WATCHED}?stale&wait=60s&index={past}");
             let asleep = scene.sleeps(door, seen);
             let answer = ask(&mut client, "GET", &path, String::new(), WATCHER_PATIENCE).await;
@@ -239,11 +252,4 @@ pub async fn watcher(scene: Scene, number: u64) {
         }
         scene.pause(10, 200).await;
     }
-}
-
-/// The planted bug: what changes between an answer and the next question is lost, since only the new index is waited for.
-async fn later(scene: &Scene, client: &mut Client) -> u64 {
-    scene.pause(300, 900).await;
-    let answer = ask(client, "GET", &format!("/v1/kv/{WATCHED}?stale"), String::new(), WATCHER_PATIENCE).await;
-    answer.and_then(|answer| answer.index).unwrap_or(0)
 }

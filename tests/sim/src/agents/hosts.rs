@@ -189,7 +189,7 @@ fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Sett
 }
 
 /// Every check passes: what they probe is not part of the world.
-struct AlwaysPassing;
+pub(crate) struct AlwaysPassing;
 
 impl Prober for AlwaysPassing {
     fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, Outcome> {

@@ -19,6 +19,7 @@ use agent_raft::Consensus;
 use agent_runtime::env::Env;
 use tokio::runtime::{Builder, Runtime};
 
+use super::blocking::BlockingGate;
 use super::clock::WallClock;
 use super::sockets::HostNetwork;
 use crate::disk::SimDisks;
@@ -40,6 +41,8 @@ pub struct Outside {
 
 /// One life of an agent's process.
 pub struct Life {
+    /// Declared first, so that it is dropped before the runtime.
+    gate: BlockingGate,
     runtime: Runtime,
     seat: Seat,
     /// Which life of the world it is.
@@ -68,8 +71,10 @@ impl Life {
     ///
     /// # Panics
     /// When the runtime cannot be built.
-    pub fn start(number: u64, settings: Settings, outside: Outside, peers: RetryJoin) -> Life {
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
+    pub fn start(number: u64, mut settings: Settings, outside: Outside, peers: RetryJoin) -> Life {
+        let mut builder = Builder::new_current_thread();
+        let gate = BlockingGate::install(&mut builder);
+        let runtime = builder.enable_time().start_paused(true).build();
         let runtime = runtime.expect("a runtime without I/O asks nothing of the system");
         let seat = Seat::default();
         let taken = seat.clone();
@@ -78,6 +83,9 @@ impl Life {
             let env = Env::new(Arc::new(wall), Arc::new(random), Arc::new(network));
             let parts = Parts { disks: Arc::new(disks), prober, plugins: None, log: None };
             let put = |started| *taken.lock().unwrap_or_else(PoisonError::into_inner) = started;
+            if let Err(error) = settings.enroll(&env).await {
+                return put(Started::Failed(format!("does not start: {error}")));
+            }
             let agent = match Agent::start(settings, env.clone(), parts).await {
                 Ok(agent) => agent,
                 Err(error) => return put(Started::Failed(format!("does not start on what a crash left: {error}"))),
@@ -90,7 +98,7 @@ impl Life {
             let why = broken.await;
             put(Started::Failed(format!("stopped: {why}")));
         });
-        Life { runtime, seat, number, ran_ms: 0 }
+        Life { gate, runtime, seat, number, ran_ms: 0 }
     }
 
     /// Lets the process run for so many milliseconds.
@@ -165,7 +173,8 @@ impl Life {
 
     /// Ends the process with everything it was doing.
     pub fn end(self) {
-        let Life { runtime, seat, .. } = self;
+        let Life { gate, runtime, seat, .. } = self;
+        drop(gate);
         // The runtime goes first: its tasks hold the seat, too.
         drop(runtime);
         drop(seat);

@@ -6,6 +6,7 @@
 //! randomness are simulated.
 
 pub mod access;
+mod blocking;
 pub mod chaos;
 pub mod clients;
 pub mod clock;
@@ -15,6 +16,7 @@ pub mod life;
 pub mod moves;
 pub mod net;
 pub mod observe;
+mod quic;
 pub mod scene;
 pub mod snapshot;
 pub mod sockets;
@@ -250,6 +252,9 @@ impl World {
     fn finish(&mut self, clients: &mut JoinSet<()>) {
         self.run_for(Duration::from_millis(1_000));
         self.scene.writing.store(false, Ordering::Relaxed);
+        let last_changes = self.people.spawn(clients::last_changes(self.scene.clone()));
+        self.run_until(FINISH, |_| last_changes.is_finished());
+        last_changes.abort();
         self.scene.running.store(false, Ordering::Relaxed);
         let mut panicked = false;
         let all_ended = self.run_until(FINISH, |_| {

@@ -130,6 +130,8 @@ pub struct Net {
 pub(super) struct Inner {
     weather: Weather,
     pub(super) patience_us: (u64, u64),
+    /// See [`Net::forbid_reconnects`].
+    pub(super) forbids_reconnects: bool,
     /// Ways that are cut, as (from, to).
     cut: BTreeSet<(IpAddr, IpAddr)>,
     /// Who is up, in which life.
@@ -169,6 +171,7 @@ impl Net {
         let inner = Inner {
             weather: Weather::CALM,
             patience_us: PATIENCE_US,
+            forbids_reconnects: false,
             cut: BTreeSet::new(),
             up: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -277,6 +280,11 @@ impl Net {
     /// Sends a datagram.
     pub(super) fn post(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         self.trace.count(bytes.len() as u64);
+        self.post_untraced(from, to, bytes);
+    }
+
+    /// Sends a datagram whose length does not depend on the seed alone.
+    pub(super) fn post_untraced(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         let weather = self.inner().weather;
         let copies = match (self.random.happens(weather.lost), self.random.happens(weather.twice)) {
             (true, _) => 0,

@@ -10,7 +10,7 @@ use super::life::Life;
 use crate::invariants::prefix::digest;
 
 /// How long after the agent itself knows of a change a blocking query may go on, in milliseconds of the agent's.
-const WAKES_WITHIN_MS: u64 = 2_000;
+pub(super) const WAKES_WITHIN_MS: u64 = 2_000;
 
 impl World {
     /// Looks at every agent.

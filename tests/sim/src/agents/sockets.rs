@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use agent_runtime::env::{Accepted, BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
+use agent_runtime::env::{Accepted, BoxFuture, Datagrams, ListenAddress, Listener, Network, QuicSocket, Stream};
 use tokio::sync::{Mutex, mpsc};
 
 use super::net::{Arriving, Letter, Net};
@@ -55,6 +55,19 @@ pub struct HostNetwork {
     pub host: HostAddress,
 }
 
+impl HostNetwork {
+    fn bind_udp(&self, address: SocketAddr) -> io::Result<mpsc::Receiver<Letter>> {
+        let reached_at = self.host.reached_at(address)?;
+        let mut inner = self.net.inner();
+        if inner.sockets.get(&reached_at).is_some_and(|socket| !socket.is_closed()) {
+            return Err(io::ErrorKind::AddrInUse.into());
+        }
+        let (sender, letters) = mpsc::channel(SOCKET_LETTERS);
+        inner.sockets.insert(reached_at, sender);
+        Ok(letters)
+    }
+}
+
 impl Network for HostNetwork {
     fn listen<'a>(&'a self, address: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
@@ -80,17 +93,14 @@ impl Network for HostNetwork {
 
     fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
         Box::pin(async move {
-            let reached_at = self.host.reached_at(address)?;
-            let mut inner = self.net.inner();
-            if inner.sockets.get(&reached_at).is_some_and(|socket| !socket.is_closed()) {
-                return Err(io::ErrorKind::AddrInUse.into());
-            }
-            let (sender, letters) = mpsc::channel(SOCKET_LETTERS);
-            inner.sockets.insert(reached_at, sender);
-            drop(inner);
+            let letters = self.bind_udp(address)?;
             let (net, host) = (self.net.clone(), self.host.clone());
             Ok(Box::new(SimSocket { net, host, address, letters: Mutex::new(letters) }) as Box<dyn Datagrams>)
         })
+    }
+
+    fn quic_socket(&self, address: SocketAddr) -> io::Result<QuicSocket> {
+        Ok(super::quic::socket(self.net.clone(), self.host.reached_at(address)?, self.bind_udp(address)?))
     }
 
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {

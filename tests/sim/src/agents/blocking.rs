@@ -1,0 +1,78 @@
+//! Makes `spawn_blocking` deterministic.
+//!
+//! Blocking work runs on a real thread, so its result would arrive at an arbitrary point between the runtime's tasks.
+//! Here that thread starts only when the runtime is idle, and the runtime waits until the thread has exited. Blocking
+//! work that waits for a task would deadlock.
+
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::runtime::Builder;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Worker {
+    #[default]
+    Absent,
+    Waiting,
+    Running,
+    /// The runtime is shutting down and will not be idle again.
+    Released,
+}
+
+#[derive(Default)]
+struct Shared {
+    worker: Mutex<Worker>,
+    changed: Condvar,
+}
+
+/// Lets a runtime and its blocking thread take turns. Must be dropped before the runtime, which joins the thread.
+pub(super) struct BlockingGate(Arc<Shared>);
+
+impl BlockingGate {
+    pub(super) fn install(builder: &mut Builder) -> BlockingGate {
+        let shared = Arc::<Shared>::default();
+        let [spawn, start, stop, park] = std::array::from_fn(|_| Arc::clone(&shared));
+        builder
+            .max_blocking_threads(1)
+            .thread_keep_alive(Duration::ZERO)
+            // This is the only hook that runs on the spawning thread.
+            .thread_name_fn(move || {
+                spawn.change(Worker::Absent, Worker::Waiting);
+                "blocking".to_owned()
+            })
+            .on_thread_start(move || start.wait_while(Worker::Waiting))
+            .on_thread_stop(move || stop.change(Worker::Running, Worker::Absent))
+            .on_thread_park(move || park.run_worker());
+        BlockingGate(shared)
+    }
+}
+
+impl Drop for BlockingGate {
+    fn drop(&mut self) {
+        self.0.run_worker();
+        self.0.change(Worker::Absent, Worker::Released);
+    }
+}
+
+impl Shared {
+    fn worker(&self) -> MutexGuard<'_, Worker> {
+        self.worker.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change(&self, from: Worker, to: Worker) {
+        let mut worker = self.worker();
+        if *worker == from {
+            *worker = to;
+            self.changed.notify_all();
+        }
+    }
+
+    fn wait_while(&self, state: Worker) {
+        drop(self.changed.wait_while(self.worker(), |worker| *worker == state));
+    }
+
+    fn run_worker(&self) {
+        self.change(Worker::Waiting, Worker::Running);
+        self.wait_while(Worker::Running);
+    }
+}

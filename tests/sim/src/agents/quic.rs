@@ -1,0 +1,99 @@
+//! A QUIC socket on the simulated network.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use agent_runtime::env::QuicSocket;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::sync::mpsc;
+
+use super::net::{Letter, Net};
+
+/// ECDSA signatures vary in length, and their randomness cannot be seeded. With jumbo frames a whole handshake flight
+/// fits one datagram, so that the number of datagrams depends only on the seed.
+const MTU: u16 = 9_000;
+
+/// With the planted bug, handshakes with an address stop this long after the first one, in microseconds.
+const FIRST_CONNECTION_US: u64 = 10_000_000;
+
+struct Socket {
+    net: Net,
+    address: SocketAddr,
+    rx: Mutex<mpsc::Receiver<Letter>>,
+    /// When each address first sent a datagram.
+    first_contact_us: Mutex<BTreeMap<SocketAddr, u64>>,
+}
+
+pub(super) fn socket(net: Net, address: SocketAddr, rx: mpsc::Receiver<Letter>) -> QuicSocket {
+    let socket = Socket { net, address, rx: Mutex::new(rx), first_contact_us: Mutex::default() };
+    QuicSocket { socket: Arc::new(socket), path_mtu: Some(MTU) }
+}
+
+impl Net {
+    /// Plants a bug: a process never opens a second QUIC connection to the same address.
+    pub fn forbid_reconnects(&self) {
+        self.inner().forbids_reconnects = true;
+    }
+}
+
+impl Socket {
+    fn is_reconnect(&self, transmit: &Transmit<'_>) -> bool {
+        let is_handshake = transmit.contents.first().is_some_and(|flags| flags & 0x80 != 0);
+        let contacts = self.first_contact_us.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_old = |first_us: &u64| self.net.clock.us() > first_us + FIRST_CONNECTION_US;
+        is_handshake && contacts.get(&transmit.destination).is_some_and(is_old)
+    }
+}
+
+impl fmt::Debug for Socket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.address.fmt(f)
+    }
+}
+
+impl AsyncUdpSocket for Socket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(AlwaysWritable)
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if !(self.net.inner().forbids_reconnects && self.is_reconnect(transmit)) {
+            self.net.post_untraced(self.address, transmit.destination, transmit.contents);
+        }
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let received = ready!(self.rx.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context));
+        let (bytes, from) = received.ok_or(io::ErrorKind::BrokenPipe)?;
+        self.first_contact_us.lock().unwrap_or_else(PoisonError::into_inner).entry(from).or_insert(self.net.clock.us());
+        let len = bytes.len().min(buffers[0].len());
+        buffers[0][..len].copy_from_slice(&bytes[..len]);
+        meta[0] = RecvMeta { addr: from, len, stride: len, ..RecvMeta::default() };
+        Poll::Ready(Ok(1))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.address)
+    }
+}
+
+#[derive(Debug)]
+struct AlwaysWritable;
+
+impl UdpPoller for AlwaysWritable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}

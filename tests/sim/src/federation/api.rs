@@ -1,0 +1,94 @@
+//! The HTTP API of all agents, as an operator or an application uses it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use super::plan::Node;
+use crate::agents::clients::ask;
+use crate::agents::hosts::Ground;
+use crate::agents::scene::CLIENTS;
+use crate::agents::sockets::HostNetwork;
+use crate::client::{Client, Response};
+use crate::trace::Trace;
+
+/// The management token of the hub and of the peer.
+pub(super) const ROOT_TOKEN: &str = "00000000-0000-4000-8000-100000000001";
+/// The management token of replacement servers in a secondary datacenter, which cannot reach the hub before the restore.
+pub(super) const RESCUE_TOKEN: &str = "00000000-0000-4000-8000-100000000002";
+pub(super) const AGENT_TOKEN: &str = "00000000-0000-4000-8000-100000000003";
+pub(super) const REPLICATION_TOKEN: &str = "00000000-0000-4000-8000-100000000004";
+
+/// How long the federation may take to recover after a fault has ended.
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY: Duration = Duration::from_secs(2);
+
+/// A UUID for a number of up to 48 bits.
+pub(super) fn uuid(number: u64) -> String {
+    format!("00000000-0000-4000-8000-{number:012x}")
+}
+
+/// Sends requests with one token. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Api {
+    network: Arc<HostNetwork>,
+    /// Separate from the run's trace, because bodies contain keys that do not depend on the seed.
+    trace: Trace,
+    token: String,
+}
+
+impl Api {
+    pub fn new(ground: &Ground) -> Api {
+        let network = Arc::new(HostNetwork { net: ground.net.clone(), host: CLIENTS.into() });
+        Api { network, trace: Trace::of_world(&ground.clock), token: ROOT_TOKEN.to_owned() }
+    }
+
+    pub fn with_token(&self, token: &str) -> Api {
+        Api { token: token.to_owned(), ..self.clone() }
+    }
+
+    /// Sends a request such as `GET kv/a`. Fails if there is no response.
+    pub async fn send(&self, node: Node, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+        let (method, path) = request.split_once(' ').expect("a method and a path");
+        let client = Client::new("user", SocketAddr::new(node.ip(), 8500), self.network.clone(), &self.trace);
+        let response =
+            ask(&mut client.with_token(&self.token), method, &format!("/v1/{path}"), body, REQUEST_TIMEOUT).await;
+        response.ok_or_else(|| format!("{}: {request}: no response", node.name()))
+    }
+
+    /// As [`Api::send`], but also fails unless the status is 200.
+    pub async fn ok(&self, node: Node, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+        let response = self.send(node, request, body).await?;
+        match response.status {
+            200 => Ok(response),
+            status => Err(format!("{}: {request}: {status} {}", node.name(), String::from_utf8_lossy(&response.body))),
+        }
+    }
+
+    /// Reads a JSON array. `pointer` locates it in the response.
+    pub async fn list(&self, node: Node, path: &str, pointer: &str) -> Result<Vec<Value>, String> {
+        let body = self.ok(node, &format!("GET {path}"), "").await?.json();
+        let list = body.pointer(pointer).and_then(Value::as_array).cloned();
+        list.ok_or_else(|| format!("{}: GET {path}: unexpected response {body}", node.name()))
+    }
+}
+
+/// Retries until the deadline, and then returns the last error under the name of the check.
+pub(super) async fn retry<T, F>(name: &str, deadline: Instant, attempt: impl Fn() -> F) -> Result<T, String>
+where
+    F: Future<Output = Result<T, String>>,
+{
+    loop {
+        match attempt().await {
+            Ok(value) => return Ok(value),
+            Err(error) if Instant::now() >= deadline => return Err(format!("{name}: {error}")),
+            Err(_) => sleep(RETRY).await,
+        }
+    }
+}

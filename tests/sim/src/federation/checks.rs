@@ -1,0 +1,172 @@
+//! What must be true after recovery from a fault. The checks use only the HTTP API.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::api::{Api, RECOVERY_TIMEOUT, retry, uuid};
+use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
+use super::plan::{Node, Plan};
+use super::workload::{READERS, Workload};
+
+/// Certificates are valid from this many seconds before they are issued.
+const BACKDATING: f64 = 3600.0;
+
+pub(super) struct Checks {
+    pub api: Api,
+    pub plan: Plan,
+    pub workload: Workload,
+}
+
+impl Checks {
+    /// Waits for each check in turn, with one deadline for all. An error starts with the name of the check.
+    pub async fn run(self) -> Result<(), String> {
+        if let Some(node) = self.workload.ledger().unauthorized {
+            return Err(format!("acl: {} accepted an unauthorized write", node.name()));
+        }
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        // Only the hub can authorize requests without the WAN.
+        retry("renewal", deadline, || self.certificates(&[Hub])).await?;
+        retry("federation", deadline, || self.members()).await?;
+        retry("renewal", deadline, || self.certificates(&[Replica, Edge, Peer])).await?;
+        retry("federation", deadline, || self.routes()).await?;
+        retry("raft", deadline, || self.voters()).await?;
+        retry("replication", deadline, || self.replicas()).await?;
+        retry("replication", deadline, || self.replication_status()).await?;
+        retry("acl", deadline, || self.tokens()).await?;
+        retry("peering", deadline, || self.exported_service()).await?;
+        retry("durability", deadline, || self.ledger()).await
+    }
+
+    fn nodes(&self, datacenters: &[Datacenter]) -> Vec<Node> {
+        self.plan.nodes.iter().copied().filter(|node| datacenters.contains(&node.datacenter)).collect()
+    }
+
+    fn servers(&self, datacenters: &[Datacenter]) -> Vec<Node> {
+        self.nodes(datacenters).into_iter().filter(|node| node.is_server).collect()
+    }
+
+    /// Every agent presents a certificate that is valid now.
+    async fn certificates(&self, datacenters: &[Datacenter]) -> Result<(), String> {
+        let valid = 1.0..=self.plan.certificate_lifetime.as_secs_f64() + BACKDATING;
+        for node in self.nodes(datacenters) {
+            let gauges = self.api.list(node, "agent/metrics", "/Gauges").await?;
+            let gauge = gauges.iter().find(|gauge| text(&gauge["Name"]).ends_with("agent.tls.cert.expiry"));
+            let seconds = gauge.and_then(|gauge| gauge["Value"].as_f64());
+            if !seconds.is_some_and(|seconds| valid.contains(&seconds)) {
+                return Err(format!("the certificate of {} expires in {seconds:?} seconds", node.name()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Every server lists exactly the federated servers as alive.
+    async fn members(&self) -> Result<(), String> {
+        let servers = self.servers(&Datacenter::FEDERATED);
+        let expected: BTreeSet<_> =
+            servers.iter().map(|node| format!("{}.{}", node.name(), node.datacenter.name())).collect();
+        for node in servers {
+            let members = self.api.list(node, "agent/members?wan=1", "").await?;
+            let alive = members.iter().filter(|member| member["Status"] == 1).map(|member| text(&member["Name"]));
+            equal(node, "WAN members", &alive.collect(), &expected)?;
+            equal(node, "number of WAN members", &members.len(), &expected.len())?;
+        }
+        Ok(())
+    }
+
+    /// Every agent reaches the leader of every datacenter.
+    async fn routes(&self) -> Result<(), String> {
+        for node in self.nodes(&Datacenter::FEDERATED) {
+            for dc in Datacenter::FEDERATED.map(Datacenter::name) {
+                self.api.ok(node, &format!("GET kv/ledger/{dc}/first?consistent&dc={dc}"), "").await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Every server is a voter, so that the next fault may hit any of them.
+    async fn voters(&self) -> Result<(), String> {
+        for datacenter in Datacenter::ALL {
+            let node = datacenter.first_server();
+            let servers = self.api.list(node, "operator/raft/configuration", "/Servers").await?;
+            let voters = servers.iter().filter(|server| server["Voter"] == true).count();
+            equal(node, "voters", &voters, &self.servers(&[datacenter]).len())?;
+        }
+        Ok(())
+    }
+
+    /// Replicated keys and config entries equal those of the hub.
+    async fn replicas(&self) -> Result<(), String> {
+        for (replica, path, [name, value]) in [
+            (Replica, "kv/app/?recurse", ["Key", "Value"]),
+            (Edge, "kv/app/?recurse", ["Key", "Value"]),
+            (Replica, "config/service-defaults", ["Name", "Meta"]),
+        ] {
+            let contents = |records: Vec<Value>| -> Vec<String> {
+                records.iter().map(|record| format!("{}={}", text(&record[name]), text(&record[value]))).collect()
+            };
+            let expected = contents(self.api.list(Hub.first_server(), path, "").await?);
+            let node = replica.first_server();
+            equal(node, path, &contents(self.api.list(node, path, "").await?), &expected)?;
+        }
+        Ok(())
+    }
+
+    /// No server reports a replication error or lag.
+    async fn replication_status(&self) -> Result<(), String> {
+        for node in self.servers(&[Replica, Edge]) {
+            let sources = self.api.list(node, "operator/replication", "").await?;
+            if let Some(status) = sources.iter().find(|status| status["Error"] != "" || status["BehindMs"] != 0) {
+                return Err(format!("{} reports {status}", node.name()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Every agent accepts the tokens that the hub has, and rejects those that it has deleted.
+    async fn tokens(&self) -> Result<(), String> {
+        let tokens = self.api.list(Hub.first_server(), "acl/tokens", "").await?;
+        for reader in READERS {
+            let exists = tokens.iter().any(|token| token["AccessorID"] == uuid(reader << 8));
+            for node in self.nodes(&Datacenter::FEDERATED) {
+                let response = self.api.with_token(&uuid(reader)).send(node, "GET kv/app/first", "").await?;
+                equal(node, "status for a token", &response.status, &if exists { 200 } else { 403 })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The peer sees the healthy service of the hub's client.
+    async fn exported_service(&self) -> Result<(), String> {
+        let node = Peer.first_server();
+        let instances = self.api.list(node, "health/service/web?peer=hub&passing&consistent", "").await?;
+        equal(node, "imported instances", &instances.len(), &1)
+    }
+
+    /// Each datacenter has all writes that it acknowledged, and none that was addressed to another.
+    async fn ledger(&self) -> Result<(), String> {
+        for datacenter in Datacenter::FEDERATED {
+            let (node, prefix) = (datacenter.first_server(), format!("ledger/{}/", datacenter.name()));
+            let keys: BTreeSet<_> = self.api.list(node, "kv/ledger/?keys", "").await?.iter().map(text).collect();
+            equal(node, "misrouted write", &keys.iter().find(|key| !key.starts_with(&prefix)), &None)?;
+            let ledger = self.workload.ledger();
+            let lost = ledger.acknowledged.iter().find(|(target, key)| *target == datacenter && !keys.contains(key));
+            equal(node, "lost write", &lost, &None)?;
+        }
+        Ok(())
+    }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+fn equal<T: PartialEq + Debug>(node: Node, what: &str, found: &T, expected: &T) -> Result<(), String> {
+    if found == expected {
+        Ok(())
+    } else {
+        Err(format!("{}: {what}: found {found:?}, expected {expected:?}", node.name()))
+    }
+}

@@ -1,0 +1,150 @@
+//! Injects each kind of fault, and ends it.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use agent_runtime::env::{Clock, Random};
+use serde_json::json;
+
+use super::Federation;
+use super::api::{RESCUE_TOKEN, ROOT_TOKEN};
+use super::host::Host;
+use super::plan::{Datacenter, Fault, Node, Scope};
+use crate::agents::net::Weather;
+
+/// Longer than the default certificate lifetime, and than servers remember an invitation.
+const LONG_OUTAGE_MS: u64 = 10 * 24 * 3600 * 1000;
+
+/// The time between a backup and its restore. The restore undoes the writes of this period.
+const BACKUP_AGE: Duration = Duration::from_secs(8);
+
+impl Federation {
+    /// Returns when the fault is over.
+    pub(super) fn inject(&mut self, fault: Fault) -> Result<(), String> {
+        match fault {
+            Fault::PowerCut(scope, time) => {
+                self.cut_power(scope);
+                self.run_for(time)?;
+                self.boot(scope)
+            }
+            Fault::BootIn1970(scope, time) => {
+                self.cut_power(scope);
+                self.set_clocks(scope, -self.hosts[0].wall.wall_ms().cast_signed())?;
+                self.boot(scope)?;
+                self.run_for(time)?;
+                self.set_clocks(scope, 0)
+            }
+            Fault::LongOutage => {
+                self.cut_power(Scope::All);
+                self.ground.clock.advance(LONG_OUTAGE_MS);
+                self.boot(Scope::All)
+            }
+            Fault::ClockStep(scope, seconds, time) => {
+                self.set_clocks(scope, seconds * 1000)?;
+                self.run_for(time)?;
+                self.set_clocks(scope, 0)
+            }
+            Fault::Partition(scope, time) => {
+                self.partition(Some(scope));
+                self.run_for(time).map(|()| self.partition(None))
+            }
+            Fault::PacketLoss(time) => {
+                self.ground.net.set_weather(Weather { lost: 100, ..Weather::ROUGH });
+                self.run_for(time).map(|()| self.ground.net.set_weather(Weather::CALM))
+            }
+            Fault::Restore(datacenter) => self.restore(datacenter, |_| Ok(ROOT_TOKEN)),
+            Fault::Rebuild(datacenter) => self.restore(datacenter, |world| world.replace_servers(datacenter)),
+            Fault::RebuildOffline(datacenter) => self.rebuild_offline(datacenter),
+        }
+    }
+
+    /// Boots hosts in random order, within a few seconds.
+    pub(super) fn boot(&mut self, scope: Scope) -> Result<(), String> {
+        self.stagger(scope, |world, position| world.hosts[position].boot(&world.ground))
+    }
+
+    fn set_clocks(&mut self, scope: Scope, error_ms: i64) -> Result<(), String> {
+        self.stagger(scope, |world, position| world.hosts[position].wall.set(error_ms))
+    }
+
+    fn stagger(&mut self, scope: Scope, action: impl Fn(&mut Self, usize)) -> Result<(), String> {
+        let mut positions: Vec<_> = (0..self.hosts.len()).filter(|at| scope.contains(self.hosts[*at].node)).collect();
+        positions.sort_by_cached_key(|_| self.random.u64());
+        positions.into_iter().try_for_each(|position| {
+            action(self, position);
+            self.run_for(Duration::from_millis(self.random.below(800)))
+        })
+    }
+
+    pub(super) fn cut_power(&mut self, scope: Scope) {
+        self.hosts.iter_mut().filter(|host| scope.contains(host.node)).for_each(|host| host.cut_power(&self.ground));
+    }
+
+    /// Disconnects these hosts and reconnects all others. Two spokes never reach each other directly.
+    pub(super) fn partition(&self, isolated: Option<Scope>) {
+        let nodes = &self.plan.nodes;
+        let node = |ip: IpAddr| *nodes.iter().find(|node| node.ip() == ip).expect("a known address");
+        let is_cut = |from: Node, to: Node| match isolated {
+            Some(Scope::All) => true,
+            Some(scope) if scope.contains(from) != scope.contains(to) => true,
+            _ => from.datacenter != to.datacenter && ![from.datacenter, to.datacenter].contains(&Datacenter::Hub),
+        };
+        let addresses: Vec<_> = nodes.iter().map(|node| node.ip()).collect();
+        self.ground.net.cut(&addresses, |from, to| is_cut(node(from), node(to)));
+    }
+
+    /// Saves a backup, and restores it after `disaster`, which returns the token to restore with.
+    fn restore(
+        &mut self,
+        datacenter: Datacenter,
+        disaster: impl FnOnce(&mut Self) -> Result<&'static str, String>,
+    ) -> Result<(), String> {
+        let server = self.random.pick(&self.servers(datacenter));
+        let saved = self.workload.ledger().acknowledged.clone();
+        let backup = self.request(server, ROOT_TOKEN, "GET snapshot", "")?.body;
+        self.run_for(BACKUP_AGE)?;
+        let token = disaster(self)?;
+        self.request(server, token, "PUT snapshot", backup)?;
+        // A write from before the restore must not be acknowledged after the ledger is rolled back.
+        self.stop_workload();
+        self.workload.ledger().acknowledged.retain(|write| write.0 != datacenter || saved.contains(write));
+        Ok(())
+    }
+
+    /// Installs a new cluster with the same names and addresses. Returns its management token.
+    fn replace_servers(&mut self, datacenter: Datacenter) -> Result<&'static str, String> {
+        for node in self.servers(datacenter) {
+            self.cut_power(Scope::Node(node));
+            let mut new = Host::new(node, &self.plan, self.random.u64(), &self.ground);
+            if let Some(invitation) = self.host(node).config.get("retry_join_wan") {
+                new.config["retry_join_wan"] = invitation.clone();
+            }
+            *self.host(node) = new;
+        }
+        let token = if matches!(datacenter, Datacenter::Hub | Datacenter::Peer) { ROOT_TOKEN } else { RESCUE_TOKEN };
+        self.host(datacenter.first_server()).config["acl"]["tokens"]["initial_management"] = json!(token);
+        self.start(datacenter.first_server())?;
+        self.invite_members(datacenter, token).map(|()| token)
+    }
+
+    fn rebuild_offline(&mut self, datacenter: Datacenter) -> Result<(), String> {
+        let (server, mut old_index) = (datacenter.first_server(), 0);
+        self.restore(datacenter, |world| {
+            old_index = world.raft_index(server);
+            world.partition(Some(Scope::Datacenter(datacenter)));
+            world.replace_servers(datacenter)
+        })?;
+        // The edge's backup has no tokens, so its restore keeps the rescue token.
+        let token = if datacenter == Datacenter::Edge { RESCUE_TOKEN } else { ROOT_TOKEN };
+        while self.raft_index(server) <= old_index {
+            self.request(server, token, "PUT kv/filler", self.random.u64().to_string())?;
+        }
+        self.partition(None);
+        Ok(())
+    }
+
+    fn raft_index(&mut self, server: Node) -> u64 {
+        let store = self.host(server).life.as_ref().and_then(|life| life.store());
+        store.map_or(0, |store| store.read(|state| state.index))
+    }
+}

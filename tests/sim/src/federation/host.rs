@@ -1,0 +1,134 @@
+//! One host: its configuration file, data directory, Raft disk, wall clock and agent.
+
+use std::fs;
+use std::sync::Arc;
+
+use agent_daemon::agent::Settings;
+use agent_daemon::config::{self, Loaded};
+use agent_runtime::env::Random;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::api::{AGENT_TOKEN, REPLICATION_TOKEN, uuid};
+use super::plan::{Bug, Datacenter, Node, Plan};
+use crate::agents::clock::WallClock;
+use crate::agents::hosts::{AlwaysPassing, Ground};
+use crate::agents::life::{Life, Outside};
+use crate::agents::sockets::HostNetwork;
+use crate::disk::SimDisks;
+use crate::outside::SimRandom;
+
+pub(super) struct Host {
+    pub node: Node,
+    pub name: String,
+    pub wall: WallClock,
+    pub life: Option<Life>,
+    /// The configuration file for the next boot.
+    pub config: Value,
+    id: String,
+    /// Holds certificates and other small files. The Raft log is in `disks`.
+    directory: TempDir,
+    disks: SimDisks,
+    random: SimRandom,
+    bug: Option<Bug>,
+}
+
+impl Host {
+    /// A new machine that is switched off.
+    pub fn new(node: Node, plan: &Plan, seed: u64, ground: &Ground) -> Host {
+        // A RAM disk makes fsync free.
+        let directory = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).expect("a temporary directory");
+        let (mut config, random) = (configuration(node, plan), SimRandom::new(seed));
+        config["data_dir"] = json!(directory.path());
+        Host {
+            node,
+            name: node.name(),
+            wall: WallClock::new(&ground.clock, 0),
+            life: None,
+            config,
+            id: uuid(seed >> 16),
+            directory,
+            disks: SimDisks::new(random.clone()),
+            random,
+            bug: plan.bug,
+        }
+    }
+
+    pub fn boot(&mut self, ground: &Ground) {
+        ground.trace.note(format_args!("{} boots", self.name));
+        ground.net.boot(self.node.ip());
+        let outside = Outside {
+            wall: self.wall.clone(),
+            random: self.random.clone(),
+            network: HostNetwork { net: ground.net.clone(), host: self.node.ip().into() },
+            disks: self.disks.clone(),
+            prober: Arc::new(AlwaysPassing),
+        };
+        let settings = self.settings();
+        let retry_join = settings.gossip.retry_join.clone();
+        self.life = Some(Life::start(0, settings, outside, retry_join));
+    }
+
+    pub fn cut_power(&mut self, ground: &Ground) {
+        let Some(life) = self.life.take() else { return };
+        ground.net.crash(self.node.ip(), true);
+        self.disks.crash();
+        life.end();
+    }
+
+    fn settings(&self) -> Settings {
+        let path = |name| self.directory.path().join(name);
+        fs::write(path("config.json"), self.config.to_string()).expect("a writable directory");
+        let Loaded { config, definitions, .. } =
+            config::validate(&[path("config.json")], None).expect("a valid configuration");
+        let mut settings = Settings::of(&config, self.id.clone(), definitions, self.random.u64());
+        if self.bug == Some(Bug::StaleCertificate)
+            && !self.node.is_server
+            && fs::copy(path("tls/agent.pem"), path("stale.pem")).is_ok()
+        {
+            let stale = path("stale.pem").display().to_string();
+            (settings.agent_tls.cert_file, settings.agent_tls.key_file) = (stale.clone(), stale);
+        }
+        settings
+    }
+}
+
+/// Everything except the data directory, invitations and the management token.
+fn configuration(node: Node, plan: &Plan) -> Value {
+    let mut config = json!({
+        "node_name": node.name(),
+        "datacenter": node.datacenter.name(),
+        "server": node.is_server,
+        "bootstrap": node.number == 0,
+        "advertise_addr": node.ip(),
+        "client_addr": "0.0.0.0",
+        "ports": { "dns": -1 },
+        "encrypt": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=",
+        "verify_incoming": true,
+        "verify_outgoing": true,
+        "certificate_lifetime": format!("{}s", plan.certificate_lifetime.as_secs()),
+        "performance": { "raft_multiplier": 10 },
+        "telemetry": { "disable_hostname": true },
+        "connect": { "enabled": true },
+        "acl": { "enabled": true, "default_policy": "deny", "token_ttl": "5s", "tokens": { "agent": AGENT_TOKEN } },
+    });
+    if node.datacenter != Datacenter::Peer {
+        config["primary_datacenter"] = json!(Datacenter::Hub.name());
+    }
+    if !node.is_server {
+        config["service"] = json!({ "name": "web", "port": 80, "token": AGENT_TOKEN });
+        return config;
+    }
+    config["advertise_addr_wan"] = json!(node.ip());
+    let source = match node.datacenter {
+        Datacenter::Hub | Datacenter::Peer => return config,
+        Datacenter::Replica => Datacenter::Hub,
+        Datacenter::Edge => Datacenter::Replica,
+    };
+    config["acl"]["tokens"]["replication"] = json!(REPLICATION_TOKEN);
+    config["acl"]["enable_token_replication"] = json!(node.datacenter == Datacenter::Replica);
+    if node.number == 0 || plan.bug != Some(Bug::NoReplicationFailover) {
+        config["replicate"] = json!([{ "datacenter": source.name(), "source": "app/" }]);
+    }
+    config
+}

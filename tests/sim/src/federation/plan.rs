@@ -1,0 +1,165 @@
+//! The topology and the faults of a run, derived from its seed.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::outside::SimRandom;
+
+/// Faults in a seeded run.
+const FAULTS: usize = 3;
+
+/// A day, in seconds.
+pub const DAY: i64 = 24 * 3600;
+
+/// A cluster, named after its role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Datacenter {
+    /// The primary datacenter. The others can reach each other only through it.
+    Hub,
+    /// Replicates ACLs, config entries and keys from the hub.
+    Replica,
+    /// Resolves tokens at the hub, and replicates keys from the replica.
+    Edge,
+    /// A cluster peer of the hub, outside the federation.
+    Peer,
+}
+
+impl Datacenter {
+    pub(super) const FEDERATED: [Datacenter; 3] = [Self::Hub, Self::Replica, Self::Edge];
+    pub(super) const ALL: [Datacenter; 4] = [Self::Hub, Self::Replica, Self::Edge, Self::Peer];
+
+    pub(super) fn name(self) -> &'static str {
+        ["hub", "replica", "edge", "peer"][self as usize]
+    }
+
+    pub(super) fn first_server(self) -> Node {
+        Node { datacenter: self, is_server: true, number: 0 }
+    }
+}
+
+/// One agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Node {
+    /// Its datacenter.
+    pub datacenter: Datacenter,
+    /// Whether it is a server.
+    pub is_server: bool,
+    /// Its position in the datacenter. Servers come first.
+    pub number: u8,
+}
+
+impl Node {
+    pub(super) fn name(self) -> String {
+        format!("{}-{}{}", self.datacenter.name(), if self.is_server { 's' } else { 'c' }, self.number)
+    }
+
+    pub(super) fn ip(self) -> IpAddr {
+        IpAddr::from([10, self.datacenter as u8 + 1, 0, self.number + 1])
+    }
+}
+
+/// The hosts that a fault affects.
+#[derive(Clone, Copy, Debug)]
+pub enum Scope {
+    /// One host.
+    Node(Node),
+    /// All hosts of a datacenter.
+    Datacenter(Datacenter),
+    /// All hosts.
+    All,
+}
+
+impl Scope {
+    pub(super) fn contains(self, node: Node) -> bool {
+        match self {
+            Scope::Node(only) => node == only,
+            Scope::Datacenter(datacenter) => node.datacenter == datacenter,
+            Scope::All => true,
+        }
+    }
+}
+
+/// A fault that the federation must recover from without an operator.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// Hosts lose power for this long.
+    PowerCut(Scope, Duration),
+    /// Hosts lose power and boot in 1970. NTP corrects their clocks after this long.
+    BootIn1970(Scope, Duration),
+    /// All hosts are off until every certificate has expired.
+    LongOutage,
+    /// Clocks are wrong by this many seconds, for this long.
+    ClockStep(Scope, i64, Duration),
+    /// Hosts are disconnected from all others for this long. [`Scope::All`] disconnects each host.
+    Partition(Scope, Duration),
+    /// The network loses, delays and duplicates packets for this long.
+    PacketLoss(Duration),
+    /// A datacenter restores its own backup.
+    Restore(Datacenter),
+    /// All servers of a datacenter are destroyed. New ones restore the backup.
+    Rebuild(Datacenter),
+    /// The same without WAN connectivity, which returns once the new Raft index has passed the old one.
+    RebuildOffline(Datacenter),
+}
+
+/// A planted bug that the checks must detect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// Servers never reopen a lost WAN connection.
+    NoReconnect,
+    /// A restarted client renews its certificate, but keeps presenting the one that it started with.
+    StaleCertificate,
+    /// Key replication does not resume on a new leader.
+    NoReplicationFailover,
+}
+
+/// One run.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// All agents.
+    pub nodes: Vec<Node>,
+    /// `certificate_lifetime`.
+    pub certificate_lifetime: Duration,
+    /// The faults, in order.
+    pub faults: Vec<Fault>,
+    /// The planted bug, if any.
+    pub bug: Option<Bug>,
+}
+
+impl Plan {
+    /// The plan of a seed. Odd seeds renew certificates every 30 seconds. Even seeds have the default lifetime, so that
+    /// a routine renewal cannot hide a bad certificate.
+    pub fn of(seed: u64) -> Plan {
+        let (hub, replica) = [(3, 1), (1, 3), (3, 3)][(seed % 3) as usize];
+        let sizes = Datacenter::ALL.into_iter().zip([(hub, 1), (replica, 1), (1, 0), (1, 0)]);
+        let nodes = sizes.flat_map(|(datacenter, (servers, clients))| {
+            (0..servers + clients).map(move |number| Node { datacenter, is_server: number < servers, number })
+        });
+        let (nodes, random) = (nodes.collect::<Vec<_>>(), SimRandom::new(!seed));
+        Plan {
+            certificate_lifetime: Duration::from_secs(if seed % 2 == 1 { 60 } else { 72 * 3600 }),
+            faults: (0..FAULTS).map(|_| random_fault(&random, &nodes)).collect(),
+            nodes,
+            bug: None,
+        }
+    }
+}
+
+fn random_fault(random: &SimRandom, nodes: &[Node]) -> Fault {
+    let node = random.pick(nodes);
+    let (one, datacenter) = (Scope::Node(node), Scope::Datacenter(node.datacenter));
+    let scope = random.pick(&[one, one, datacenter, datacenter, Scope::All]);
+    // The longer range exceeds the QUIC idle timeout and the WAN failure detection time.
+    let time = Duration::from_secs(1 + random.below(random.pick(&[15, 90])));
+    match random.below(16) {
+        0..3 => Fault::PowerCut(scope, time),
+        3..5 => Fault::BootIn1970(scope, time),
+        5 => Fault::LongOutage,
+        6..9 => Fault::ClockStep(scope, random.pick(&[-1, 1]) * random.pick(&[600, 7200, 2 * DAY, 30 * DAY]), time),
+        9..11 => Fault::Partition(scope, time),
+        11 => Fault::PacketLoss(time),
+        12..14 => Fault::Restore(node.datacenter),
+        14 => Fault::Rebuild(node.datacenter),
+        _ => Fault::RebuildOffline(node.datacenter),
+    }
+}

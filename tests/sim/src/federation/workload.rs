@@ -1,0 +1,96 @@
+//! The writes that run during a fault. Each goes through a random agent of the federation.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::task::JoinSet;
+
+use super::api::{Api, uuid};
+use super::plan::{Datacenter, Node};
+use crate::outside::SimRandom;
+
+/// The read-only tokens that are created and deleted. Token `n` has the secret `uuid(n)`.
+pub(super) const READERS: Range<u64> = 100..103;
+
+/// Enough keys that a later write rarely hides one that was not replicated.
+const KEYS: u64 = 16;
+
+/// What the workload has observed.
+#[derive(Default)]
+pub(super) struct Ledger {
+    /// The keys whose writes were acknowledged. Each is written once.
+    pub acknowledged: BTreeSet<(Datacenter, String)>,
+    /// An agent that accepted a write without the permission.
+    pub unauthorized: Option<Node>,
+}
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Workload {
+    api: Api,
+    nodes: Arc<[Node]>,
+    random: SimRandom,
+    ledger: Arc<Mutex<Ledger>>,
+}
+
+impl Workload {
+    pub fn new(api: Api, nodes: &[Node], random: SimRandom) -> Workload {
+        let nodes = nodes.iter().copied().filter(|node| node.datacenter != Datacenter::Peer).collect();
+        Workload { api, nodes, random, ledger: Arc::default() }
+    }
+
+    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes until it is aborted. A request that hangs does not delay the next one.
+    pub async fn run(self) {
+        let mut in_flight = JoinSet::new();
+        loop {
+            in_flight.spawn(self.clone().write());
+            tokio::time::sleep(Duration::from_millis(self.random.below(1_000))).await;
+        }
+    }
+
+    async fn write(self) {
+        let Workload { api, random, .. } = &self;
+        let (node, target) = (random.pick(&self.nodes), random.pick(&Datacenter::FEDERATED));
+        let (dc, value, key) = (target.name(), random.below(1 << 40), random.below(KEYS));
+        let reader = READERS.start + random.below(READERS.end - READERS.start);
+        let (secret, accessor, service) = (uuid(reader), uuid(reader << 8), format!("service{}", key % 3));
+        let (request, body) = match random.below(12) {
+            0..2 => {
+                let key = format!("ledger/{dc}/{value}");
+                if api.ok(node, &format!("PUT kv/{key}?dc={dc}"), "").await.is_ok() {
+                    self.ledger().acknowledged.insert((target, key));
+                }
+                return;
+            }
+            2 => {
+                let api = api.with_token(random.pick(&["", secret.as_str()]));
+                if api.ok(node, &format!("PUT kv/forbidden?dc={dc}"), "").await.is_ok() {
+                    self.ledger().unauthorized = Some(node);
+                }
+                return;
+            }
+            3..6 => (format!("PUT kv/app/{key}"), Some(json!(value))),
+            6..8 => (format!("DELETE kv/app/{key}"), None),
+            8 => {
+                let token = json!({ "AccessorID": accessor, "SecretID": secret, "Policies": [{ "Name": "reader" }] });
+                ("PUT acl/token".to_owned(), Some(token))
+            }
+            9 => (format!("DELETE acl/token/{accessor}"), None),
+            10 => {
+                let entry = json!({ "Kind": "service-defaults", "Name": service, "Meta": { "v": value.to_string() } });
+                ("PUT config".to_owned(), Some(entry))
+            }
+            _ => (format!("DELETE config/service-defaults/{service}"), None),
+        };
+        // The outcome does not matter: the checks compare the replicas with the hub.
+        let _ =
+            api.send(node, &format!("{request}?dc=hub"), body.map(|body| body.to_string()).unwrap_or_default()).await;
+    }
+}
