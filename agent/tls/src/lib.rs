@@ -1,7 +1,24 @@
-//! TLS in both directions: [`TlsConnector`] opens it to servers, [`PortTls`] takes clients in, [`AgentTls`] does both
-//! between agents.
+//! TLS configuration, certificate verification and issuance, on rustls and ring.
 //!
-//! Nothing here dials or listens, and nothing knows what is said inside a session.
+//! | Item | Used for |
+//! |---|---|
+//! | [`TlsConnector`] | outbound connections of checks and commands |
+//! | [`PortTls`] | the HTTPS and encrypted DNS ports |
+//! | [`AgentTls`] | RPC between the agents of one datacenter |
+//! | [`WanTls`] | QUIC between datacenters and peers |
+//! | [`mesh`] | mTLS between services |
+//! | [`issue`] | creating CAs and signing certificates |
+//!
+//! # Design
+//!
+//! - The RPC handshake does not require a client certificate, because an invited agent has none yet. Requests are
+//!   authorized against [`VerifiedNames`] instead.
+//! - WAN certificates are verified after the handshake, because an invited datacenter is unknown until it presents its
+//!   invitation.
+//! - webpki builds certificate paths, and `x509-parser` reads fields. webpki rejects X.509 version 1, so such a
+//!   certificate is verified directly against a trusted CA.
+//! - RPC and WAN certificates are verified against the agent's clock, which the simulator replaces.
+//! - A reload that fails changes nothing. Open connections keep their configuration.
 
 mod accepted;
 mod agents;
@@ -28,7 +45,7 @@ pub mod sites;
 pub mod test_files;
 mod trusted_client;
 mod trusted_server;
-pub mod validate;
+mod validate;
 mod version1;
 
 pub use accepted::VerifiedNames;

@@ -1,34 +1,39 @@
 //! WAN federation over QUIC. Servers are addressed by name, and only one side needs to accept inbound connections.
 //!
 //! ```text
-//! keeper.rs     dials and accepts connections
+//! connector.rs  dials and accepts connections
 //! greeting.rs   the handshake
 //! trust.rs      which CA is trusted for which datacenter
 //! quic.rs       the QUIC endpoint
-//! room.rs       congestion control
+//! congestion.rs congestion control
 //! reset_key.rs  the stateless reset key
 //! links.rs      open connections and the WAN gossip pool
 //! exchange.rs   the wire format
-//! far.rs        requests to a datacenter or a peer
+//! remote.rs     requests to a datacenter or a peer
 //! failover.rs   prepared query failover
 //! serving.rs    serves or relays incoming requests
 //! peers.rs      connections to cluster peers
 //! ```
 //!
+//! A request lists its whole route of at most four hops, so it cannot loop. Each gossip message has its own stream, so
+//! packet loss delays a probe but does not fail it. On a lossy connection, a read is sent again after one round trip. A
+//! write that may have been applied is never retried. The dialing side sends a packet every second while a connection
+//! is in use, because a NAT with a new address admits nothing before that.
+//!
 //! The rules are in [`agent_core::wan`]. The port stays closed, and almost no memory is used, until federation or
 //! peering is configured.
 
+mod congestion;
+mod connector;
 pub mod exchange;
 mod failover;
-mod far;
 mod greeting;
-mod keeper;
 mod links;
 mod names;
 mod peers;
 mod quic;
+mod remote;
 mod reset_key;
-mod room;
 mod serving;
 mod trust;
 
@@ -51,12 +56,12 @@ use crate::client::{StaleDnsAnswers, StaleResponses};
 use crate::gossip::{GossipHandle, JoinError};
 use crate::rpc::Serve;
 
-pub use far::RemoteError;
-use keeper::Join;
+use connector::Join;
 use links::Links;
 pub use links::{FailureView, LinkView};
 pub use names::Found;
 pub use peers::PEER_PARAMETERS;
+pub use remote::RemoteError;
 
 /// What is kept of other data centres' answers, in bytes.
 const SEEN_BYTES_MAX: usize = 1 << 20;
@@ -287,7 +292,7 @@ impl Wan {
         self.wanted().await;
         let joins = self.to_join.lock().unwrap_or_else(PoisonError::into_inner).take();
         let joins = joins.ok_or("the WAN connector is already running")?;
-        keeper::run(&self, deps, joins).await
+        connector::run(&self, deps, joins).await
     }
 
     /// The servers of all data centres that are known, this one first.

@@ -20,8 +20,8 @@ use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use super::congestion::MinimumWindowFactory;
 use super::reset_key::ResetKey;
-use super::room::Rooms;
 
 /// A link that is silent for so long is gone.
 const IDLE: Duration = Duration::from_secs(30);
@@ -104,7 +104,7 @@ fn transport(path_mtu: Option<u16>) -> Arc<TransportConfig> {
         .receive_window(VarInt::from_u32(STREAM_WINDOW))
         .send_window(u64::from(LINK_WINDOW))
         .datagram_receive_buffer_size(Some(SPOKEN_BYTES))
-        .congestion_controller_factory(Arc::new(Rooms::default()));
+        .congestion_controller_factory(Arc::new(MinimumWindowFactory::default()));
     if let Some(mtu) = path_mtu {
         transport.initial_mtu(mtu).min_mtu(mtu).mtu_discovery_config(None);
     }

@@ -13,22 +13,22 @@ use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicC
 use quinn_proto::RttEstimator;
 
 /// The room that is always there, in bytes. A line of 256 kbit/s carries that in a second.
-const ROOM_MIN: u64 = 32 << 10;
+const WINDOW_MIN: u64 = 32 << 10;
 
-/// Makes a [`Room`] for each link.
+/// Makes a [`MinimumWindow`] for each link.
 #[derive(Default)]
-pub(super) struct Rooms(Arc<CubicConfig>);
+pub(super) struct MinimumWindowFactory(Arc<CubicConfig>);
 
-impl ControllerFactory for Rooms {
+impl ControllerFactory for MinimumWindowFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(Room(Arc::clone(&self.0).build(now, mtu)))
+        Box::new(MinimumWindow(Arc::clone(&self.0).build(now, mtu)))
     }
 }
 
 /// CUBIC, with a least window.
-struct Room(Box<dyn Controller>);
+struct MinimumWindow(Box<dyn Controller>);
 
-impl Controller for Room {
+impl Controller for MinimumWindow {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.0.on_sent(now, bytes, last_packet_number);
     }
@@ -50,7 +50,7 @@ impl Controller for Room {
     }
 
     fn window(&self) -> u64 {
-        self.0.window().max(ROOM_MIN)
+        self.0.window().max(WINDOW_MIN)
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -58,11 +58,11 @@ impl Controller for Room {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Room(self.0.clone_box()))
+        Box::new(MinimumWindow(self.0.clone_box()))
     }
 
     fn initial_window(&self) -> u64 {
-        self.0.initial_window().max(ROOM_MIN)
+        self.0.initial_window().max(WINDOW_MIN)
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {

@@ -47,7 +47,7 @@ struct Joining {
 type Dialled = (String, Result<(Server, Uplink), ConnectError>);
 
 /// The state of the loop.
-struct Keeper {
+struct Connector {
     links: Arc<Links>,
     quic: Quic,
     tls: Arc<WanTls>,
@@ -65,37 +65,37 @@ struct Keeper {
 /// Opens the port, and keeps links until it is dropped.
 pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Join>) -> Result<(), String> {
     let mut certificates = deps.tls.changes();
-    let mut keeper = Keeper::start(wan, deps).await?;
-    let mut changed = keeper.links.changed.subscribe();
+    let mut connector = Connector::start(wan, deps).await?;
+    let mut changed = connector.links.changed.subscribe();
     let mut exchange_at = Instant::now() + EXCHANGE_EVERY;
     loop {
-        while keeper.tasks.try_join_next().is_some() {}
-        let heard = keeper.links.deps.gossip.roster().version;
-        let next = keeper.dial_due().map_or(exchange_at, |due| due.min(exchange_at));
+        while connector.tasks.try_join_next().is_some() {}
+        let heard = connector.links.deps.gossip.roster().version;
+        let next = connector.dial_due().map_or(exchange_at, |due| due.min(exchange_at));
         tokio::select! {
             biased;
-            Some(Ok(dialled)) = keeper.dials.join_next() => keeper.settle(dialled),
-            Some(come) = keeper.greeted.join_next() => if let Ok(Some((come, uplink))) = come {
-                keeper.take_in(come, uplink);
+            Some(Ok(dialled)) = connector.dials.join_next() => connector.settle(dialled),
+            Some(come) = connector.greeted.join_next() => if let Ok(Some((come, uplink))) = come {
+                connector.take_in(come, uplink);
             },
-            Some(newcomer) = keeper.quic.next() => keeper.receive(newcomer),
-            Some(join) = joins.recv() => keeper.join(join),
+            Some(newcomer) = connector.quic.next() => connector.receive(newcomer),
+            Some(join) = joins.recv() => connector.join(join),
             // An error is impossible: links have the other end.
             _ = changed.changed() => {}
             // Siblings are members of the LAN.
-            _ = keeper.links.deps.gossip.roster_changed(heard) => {}
-            () = certificates.next() => keeper.renew().await,
+            _ = connector.links.deps.gossip.roster_changed(heard) => {}
+            () = certificates.next() => connector.renew().await,
             () = sleep_until(next) => if Instant::now() >= exchange_at {
                 exchange_at = Instant::now() + EXCHANGE_EVERY;
-                keeper.exchange();
+                connector.exchange();
             },
         }
     }
 }
 
-impl Keeper {
+impl Connector {
     /// Waits for a certificate, and opens the port.
-    async fn start(wan: &Arc<Wan>, deps: Deps) -> Result<Keeper, String> {
+    async fn start(wan: &Arc<Wan>, deps: Deps) -> Result<Connector, String> {
         let mut certificates = deps.tls.changes();
         let tls = loop {
             match deps.tls.for_wan().await? {
@@ -125,7 +125,7 @@ impl Keeper {
             tasks.spawn(super::peers::keep(Arc::clone(&links)));
         }
         let (dials, greeted) = (JoinSet::new(), JoinSet::new());
-        Ok(Keeper {
+        Ok(Connector {
             links,
             quic,
             tls,
