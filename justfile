@@ -90,6 +90,17 @@ acl-cases CASES="10000" SEED="0":
 sim *ARGS:
     cargo nextest run --workspace -E 'package(sim)' {{ARGS}}
 
+# The simulator with every seed. Run it before a release.
+sim-all:
+    SIM_SEEDS=all cargo test --workspace --config profile.dev.opt-level=1 --no-fail-fast \
+        --test agent --test agents --test cluster --test federation --test gossip --test raft --test week
+
+# Simulated federations of three datacenters and a peer: COUNT seeds starting at FIRST, on all cores.
+federations COUNT="300" FIRST="0":
+    cargo test --workspace --test federation --no-run --quiet --config profile.dev.opt-level=1
+    program="$(cargo test --workspace --test federation --no-run --config profile.dev.opt-level=1 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
+        seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_federation --nocapture
+
 # Pools of MEMBERS that only gossip, with figures; five thousand take minutes and 8 GB.
 gossip MEMBERS="1000":
     GOSSIP_MEMBERS={{MEMBERS}} cargo test --release -p sim --test gossip -- --nocapture --test-threads 1
