@@ -15,6 +15,12 @@ pub struct Files {
     pub ca: Issued,
 }
 
+impl Default for Files {
+    fn default() -> Files {
+        Files::new()
+    }
+}
+
 impl Files {
     pub fn new() -> Files {
         let ca = authority("test", &[], Files::validity()).expect("an authority");
