@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::store::Readiness;
 use hyper::Method;
 
+use super::Api;
 use super::tests::{World, get, index_of, leaderless_api, put, send, world};
 
 #[tokio::test(start_paused = true)]
@@ -148,7 +150,15 @@ async fn an_index_from_before_is_answered_soon_but_not_all_the_time() {
 #[tokio::test(start_paused = true)]
 async fn a_server_that_may_lag_behind_does_not_call_an_index_old() {
     let api = leaderless_api().await;
+    let Api::Server(server) = &*api else { unreachable!("the fixture is a server") };
+    server.store.advance_readiness(Readiness::Ready);
     let started = tokio::time::Instant::now();
     get(Arc::clone(&api), "/v1/kv/a?stale&wait=40s&index=7".to_owned()).await;
     assert!((40..=42).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_without_data_rejects_stale_reads() {
+    let response = get(leaderless_api().await, "/v1/kv/a?stale".to_owned()).await;
+    assert_eq!(response.status.as_u16(), 500);
 }
