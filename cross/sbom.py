@@ -83,7 +83,7 @@ def toolchain(target):
 def vendored(workspace, roots):
     """The libraries of the web UI, which are in the tree and no crates: by the package that has them in its binary."""
     for package in roots:
-        if package[0] == "agent-endpoints":
+        if package[0] == "lictor":
             with open(f"{workspace}/agent/endpoints/ui/vendor/libraries.json") as file:
                 for library in json.load(file):
                     yield package, part("npm", library["name"], library["version"], licenses=[{"expression": library["licence"]}])
