@@ -19,6 +19,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::bool("detailed", "Show the tags."),
         FlagSpec::value("segment", "string", "Only members of this segment."),
         FlagSpec::value("status", "string", "Only members whose status matches this regular expression."),
+        FlagSpec::bool("versions", "Show the lictor version of each member, as during a rolling upgrade."),
         FlagSpec::bool("wan", "List the servers of all datacenters."),
     ],
     run: Some(run),
@@ -44,14 +45,15 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure { message: String::new(), code: 2 });
     }
     members.sort_by_cached_key(|member| text(member, "Name"));
-    let detailed = run.flags.bool("detailed");
-    let titles: &[&str] = if detailed {
-        &["Node", "Address", "Status", "Tags"]
+    let (titles, cells): (&[&str], fn(&Value) -> Vec<String>) = if run.flags.bool("detailed") {
+        (&["Node", "Address", "Status", "Tags"], detailed_row)
+    } else if run.flags.bool("versions") {
+        (&["Node", "Address", "Status", "Version"], version_row)
     } else {
-        &["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]
+        (&["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"], row)
     };
     let mut rows = vec![titles.iter().map(|&title| title.to_owned()).collect()];
-    rows.extend(members.into_iter().map(|member| if detailed { detailed_row(member) } else { row(member) }));
+    rows.extend(members.into_iter().map(cells));
     run.line(&table::columns(&rows));
     Ok(())
 }
@@ -90,6 +92,12 @@ fn row(member: &Value) -> Vec<String> {
     };
     let (name, status) = (text(member, "Name"), status(member).to_owned());
     vec![name, address(member), status, kind.to_owned(), build, tag(member, "vsn"), tag(member, "dc"), segment(member)]
+}
+
+/// The default table keeps Consul's columns, in which `Build` is the API version.
+fn version_row(member: &Value) -> Vec<String> {
+    let version = Some(tag(member, "lictor")).filter(|version| !version.is_empty());
+    vec![text(member, "Name"), address(member), status(member).to_owned(), version.unwrap_or_else(|| "<0.7".to_owned())]
 }
 
 fn detailed_row(member: &Value) -> Vec<String> {

@@ -59,6 +59,7 @@ impl MemberIdentity {
         set("build", format!("{API_VERSION}:"));
         set("dc", self.datacenter.clone());
         set("id", self.id.clone());
+        set("lictor", env!("CARGO_PKG_VERSION").to_owned());
         set("segment", String::new());
         set("vsn", "2".to_owned());
         set("vsn_max", "3".to_owned());

@@ -88,6 +88,15 @@ fn members_are_a_table() {
 }
 
 #[test]
+fn members_show_their_versions_during_an_upgrade() {
+    let tags = agent_cluster::gossip::MemberIdentity::default().tags();
+    let body = serde_json::json!([{"Name": "new", "Tags": tags}, {"Name": "old", "Tags": {"build": "1.8.7:"}}]);
+    let (_, out, _, _) = against(&["members", "-versions"], 200, &body.to_string());
+    let versions: Vec<_> = out.lines().filter_map(|line| line.split_whitespace().last()).collect();
+    assert_eq!(versions, ["Version", env!("CARGO_PKG_VERSION"), "<0.7"]);
+}
+
+#[test]
 fn members_without_a_match_exit_two() {
     assert_eq!(against(&["members"], 200, "[]").0, 2);
 }
