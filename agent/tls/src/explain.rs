@@ -67,8 +67,8 @@ fn refused(error: &CertificateError, name: &ServerName<'_>) -> String {
         NotValidForName | NotValidForNameContext { .. } => {
             format!("x509: certificate is not valid for {}", name.to_str())
         }
-        // As `openssl req -x509 -CA` makes those of servers.
-        Other(reason) if reason.0.to_string() == "CaUsedAsEndEntity" => {
+        // `openssl req -x509 -CA` issues such server certificates.
+        Other(reason) if matches!(reason.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) => {
             "x509: the server presented a CA certificate as its own: add it to the trusted CAs, or reissue it with CA:FALSE"
                 .to_owned()
         }
