@@ -95,7 +95,7 @@ fn nodes(run: &mut Invocation) -> Result<(), Failure> {
     let request = with_node_meta(run, request).near(flag("near")).filter(flag("filter"));
     let nodes = client.wait_for(request).map_err(|error| Failure::new(format!("Error listing nodes: {error}")))?;
     if nodes.is_empty() {
-        run.remark("No nodes match the given query - try expanding your search.");
+        run.eprint_line("No nodes match the given query - try expanding your search.");
         return Ok(());
     }
     let detailed = run.flags.bool("detailed");
@@ -132,7 +132,7 @@ fn services(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let services = tags_by_service(run)?;
     if services.is_empty() {
-        run.remark("No services match the given query - try expanding your search.");
+        run.eprint_line("No services match the given query - try expanding your search.");
         return Ok(());
     }
     if run.flags.bool("tags") {

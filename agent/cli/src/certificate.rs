@@ -9,7 +9,7 @@ use std::path::Path;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_runtime::env::{Clock, SystemClock};
-use agent_tls::issue::{self, Authority, Issued, Names, Validity};
+use agent_tls::issue::{self, CertificateWithKey, Names, SigningCa, Validity};
 
 use super::command::{BASE, Command, Failure, GROUP, Invocation};
 use super::options::Http;
@@ -151,7 +151,7 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
         fs::read(file)
             .map_err(|error| Failure::new(format!("Error reading {what}: open {file}: {}", go::io_error(&error))))
     };
-    let authority = Authority::read(&read("CA", &ca)?, &read("CA key", &ca_key)?);
+    let authority = SigningCa::read(&read("CA", &ca)?, &read("CA key", &ca_key)?);
     let names = Names { common_name, dns_names, addresses, uris: Vec::new() };
     let made = authority.and_then(|authority| authority.issue(&names, validity));
     let made = made.map_err(|why| Failure::new(format!("{why} ({ca}, {ca_key})")))?;
@@ -184,7 +184,7 @@ fn validity(run: &Invocation, default_days: u64) -> Result<Validity, Failure> {
 }
 
 /// Writes both files, neither of them over another. The key is for its owner alone.
-fn save(run: &mut Invocation, made: &Issued, certificate: &str, key: &str) -> Result<(), Failure> {
+fn save(run: &mut Invocation, made: &CertificateWithKey, certificate: &str, key: &str) -> Result<(), Failure> {
     for (file, text, mode) in [(certificate, &made.certificate, 0o644), (key, &made.key, 0o600)] {
         let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
         let written = opened.and_then(|mut opened| opened.write_all(text.as_bytes()).and_then(|()| opened.sync_all()));

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use super::client::{Client, Reachability};
 use super::options::{self, Http};
-use agent_compat::goflag::{FlagSpec, Parsed};
+use agent_compat::goflag::{FlagSpec, ParsedFlags};
 use serde_json::Value;
 
 /// A row of the command table. A row without `run` only groups others.
@@ -76,7 +76,7 @@ pub struct Invocation<'a> {
     /// The name the program was called by.
     pub program: &'a str,
     /// The flags and words given.
-    pub flags: Parsed,
+    pub flags: ParsedFlags,
     /// Standard output.
     pub out: &'a mut dyn Write,
     /// Standard error, for remarks of commands that succeed.
@@ -117,7 +117,7 @@ impl Invocation<'_> {
     }
 
     /// Writes a line to standard error.
-    pub fn remark(&mut self, line: &str) {
+    pub fn eprint_line(&mut self, line: &str) {
         let _ = writeln!(self.err, "{line}");
     }
 

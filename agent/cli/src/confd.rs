@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_compat::goflag::{FlagSpec, Parsed, Takes};
+use agent_compat::goflag::{FlagArgument, FlagSpec, ParsedFlags};
 use agent_runtime::sockaddr::host_addresses;
 use agent_runtime::telemetry::{CommandLog, Level, LogOptions};
 use agent_template::SystemHost;
@@ -79,10 +79,10 @@ const FLAGS: &[FlagSpec] = &[
 ];
 
 /// The settings that flags stand for: they have the same names.
-fn keys(flags: &Parsed) -> Map<String, Value> {
+fn keys(flags: &ParsedFlags) -> Map<String, Value> {
     let named = FLAGS.iter().filter(|spec| !matches!(spec.name, "config-file" | "version") && flags.is_set(spec.name));
     let value = |spec: &FlagSpec| match (spec.takes, spec.repeatable) {
-        (Takes::Bool, _) => Value::Bool(flags.bool(spec.name)),
+        (FlagArgument::Bool, _) => Value::Bool(flags.bool(spec.name)),
         (_, true) => json!(flags.all(spec.name)),
         _ => json!(flags.last(spec.name)),
     };
@@ -99,7 +99,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     let file = invocation.flags.last("config-file").unwrap_or(USUAL_FILE).to_owned();
     let settings = load(&file, &keys(&invocation.flags)).map_err(Failure::new)?;
     for warning in &settings.warnings {
-        invocation.remark(warning);
+        invocation.eprint_line(warning);
     }
     let client = client_settings(&consul(&settings), invocation.variable).map_err(Failure::new)?;
     let client = Client::new(client, invocation.reachability).map_err(Failure::new)?;

@@ -43,9 +43,9 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     drop(line);
     for (reason, names) in &saved.skipped {
         let names: BTreeSet<&String> = names.iter().filter(|name| !name.is_empty()).collect();
-        names.iter().for_each(|name| run.remark(&format!("Skipped ({reason}): {name:?}")));
+        names.iter().for_each(|name| run.eprint_line(&format!("Skipped ({reason}): {name:?}")));
     }
-    report.remarks.iter().chain(&report.rejected).for_each(|remark| run.remark(remark));
+    report.remarks.iter().chain(&report.rejected).for_each(|remark| run.eprint_line(remark));
     run.line(&summary(&saved));
     if !report.rejected.is_empty() {
         let count = report.rejected.len();

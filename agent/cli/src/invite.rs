@@ -53,7 +53,7 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
     run.line(&line);
     let is_local = |server: &ServerEndpoint| server.address.is_loopback();
     if Invitation::parse(&line).is_ok_and(|invitation| invitation.servers.iter().all(is_local)) {
-        run.remark(
+        run.eprint_line(
             "The servers listen only on loopback, so only agents on this host can use the invitation. Start \
             the servers with -bind.",
         );
@@ -75,7 +75,9 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     // One that was lost long ago is in no list, and is revoked all the same.
     let known = client.json(Call::new("GET", format!("/v1/catalog/node/{}", escape_path(&node))));
     if known.is_ok_and(|known| known.is_null()) {
-        run.remark(&format!("No node named {node:?} is registered. Run `lictor catalog nodes` to list the nodes."));
+        run.eprint_line(&format!(
+            "No node named {node:?} is registered. Run `lictor catalog nodes` to list the nodes."
+        ));
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ fn join(run: &mut Invocation) -> Result<(), Failure> {
         }
         match client.execute(call) {
             Ok(_) => joined += 1,
-            Err(error) => run.remark(&format!("Error joining address '{address}': {error}")),
+            Err(error) => run.eprint_line(&format!("Error joining address '{address}': {error}")),
         }
     }
     if joined == 0 {

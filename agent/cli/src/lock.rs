@@ -182,12 +182,12 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     let mut child = match command.spawn() {
         Ok(child) => child,
         Err(error) => {
-            run.remark(&format!("Error starting handler: {}", wish.script.explain(&error)));
+            run.eprint_line(&format!("Error starting handler: {}", wish.script.explain(&error)));
             return true;
         }
     };
     if let (Some(guard), Some(tree)) = (&mut guard, ProcessTree::of(&child)) {
-        guard.stand_for(&tree);
+        guard.set_child(&tree);
     }
     let event = tokio::select! {
         biased;
@@ -219,7 +219,7 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
         Err(error) => Some(error.to_string()),
     };
     if let Some(error) = &error {
-        run.remark(&format!("Error running handler: {error}"));
+        run.eprint_line(&format!("Error running handler: {error}"));
     }
     has_ended && error.is_some()
 }

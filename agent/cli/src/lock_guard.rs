@@ -43,7 +43,7 @@ impl Guard {
     }
 
     /// Tells it which program has started. Only one in the foreground of a terminal, which stays in our group, is news.
-    pub fn stand_for(&mut self, tree: &ProcessTree) {
+    pub fn set_child(&mut self, tree: &ProcessTree) {
         if let Some(program) = tree.in_our_group() {
             self.tell(&format!("{program}\n"));
         }
@@ -73,7 +73,7 @@ mod tests {
         let mut guard = Guard::start(program.arg("1000")).expect("there is a shell");
         let mut child = program.spawn().expect("it can be started");
         // Says something only in the foreground of a terminal.
-        guard.stand_for(&ProcessTree::of(&child).expect("it runs"));
+        guard.set_child(&ProcessTree::of(&child).expect("it runs"));
         // As if we were killed.
         drop(guard);
         assert!(!child.wait().await.expect("our own child can be waited for").success());

@@ -3,7 +3,7 @@
 //! Converts them to client settings. Reads token files and sends nothing.
 
 use agent_api::Config;
-use agent_compat::goflag::{FlagSpec, Parsed};
+use agent_compat::goflag::{FlagSpec, ParsedFlags};
 
 /// Which requests a command makes, and so which shared flags it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ const OVERRIDES: [(&str, &str); 10] = [
 ///
 /// # Errors
 /// As [`Config::from_env`].
-pub fn settings(flags: &Parsed, variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, String> {
+pub fn settings(flags: &ParsedFlags, variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, String> {
     let config = Config::from_variables(&|name| {
         let flag = OVERRIDES.iter().find(|(_, overridden)| *overridden == name).and_then(|(flag, _)| flags.last(flag));
         flag.filter(|value| !value.is_empty()).map(str::to_owned).or_else(|| variable(name))

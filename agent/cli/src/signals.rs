@@ -57,7 +57,7 @@ impl Signals {
 }
 
 /// Sends a signal to a program and to all that it has started; who has ended does not hear it.
-pub fn pass_on(program: &Child, signal: Signal) {
+pub fn forward(program: &Child, signal: Signal) {
     if let Some(mut tree) = ProcessTree::of(program) {
         tree.signal(signal);
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use agent_api::{Address, Config};
-use agent_compat::goflag::{FlagSpec, Parsed, Takes};
+use agent_compat::goflag::{FlagArgument, FlagSpec, ParsedFlags};
 use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::host_addresses;
 use agent_runtime::telemetry::CommandLog;
@@ -216,14 +216,14 @@ const KEYS: &[(&str, &[&str])] = &[
 ];
 
 /// The configuration that flags stand for.
-fn keys(flags: &Parsed) -> Result<Map<String, Value>, String> {
+fn keys(flags: &ParsedFlags) -> Result<Map<String, Value>, String> {
     let mut keys = Map::new();
     for (flag, path) in KEYS {
         let values = flags.all(flag);
         let Some(last) = values.last() else { continue };
         let spec = FLAGS.iter().find(|spec| spec.name == *flag);
         let value = match spec.map(|spec| (spec.takes, spec.repeatable)) {
-            Some((Takes::Bool, _)) => Value::Bool(last == "true"),
+            Some((FlagArgument::Bool, _)) => Value::Bool(last == "true"),
             Some((_, true)) => json!(values),
             _ => json!(last),
         };
@@ -271,11 +271,11 @@ fn template(run: &mut Invocation) -> Result<(), Failure> {
             return Err(wrong(reason, WRONG_CONFIGURATION));
         }
         for warning in &settings.warnings {
-            run.remark(warning);
+            run.eprint_line(warning);
         }
         let _pid_file = PidFile::write(settings.pid_file.as_deref()).map_err(|reason| wrong(reason, FAILED))?;
-        match carry_out(run, settings)? {
-            Next::Reload => run.remark("Reloading configuration..."),
+        match execute(run, settings)? {
+            Next::Reload => run.eprint_line("Reloading configuration..."),
             Next::End => return Ok(()),
         }
     }
@@ -287,7 +287,7 @@ enum Next {
     End,
 }
 
-fn carry_out(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
+fn execute(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
     let failed = |reason: String| Failure { message: reason, code: FAILED };
     let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
     let variables = variables(&client);

@@ -18,7 +18,7 @@ use super::client::Client;
 use super::command::{BASE, Command, Failure, Invocation, text};
 use super::options::Http;
 use super::process_tree;
-use super::signals::{Signals, pass_on};
+use super::signals::{Signals, forward};
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
@@ -111,7 +111,7 @@ async fn follow(
     loop {
         let Ok(answer) = signals.until_shutdown(source.next(progress.index())).await else { return Ok(()) };
         if std::mem::take(&mut source.is_unable) {
-            run.remark("This server does not support streaming; using blocking queries instead.");
+            run.eprint_line("This server does not support streaming; using blocking queries instead.");
         }
         match answer {
             Ok((index, value)) => {
@@ -126,7 +126,7 @@ async fn follow(
             }
             Err(error) => {
                 let retry = progress.failed();
-                run.remark(errored(&kind, error, retry).trim_end());
+                run.eprint_line(errored(&kind, error, retry).trim_end());
                 if signals.until_shutdown(tokio::time::sleep(retry)).await.is_err() {
                     return Ok(());
                 }
@@ -221,7 +221,7 @@ async fn hand_over(script: &Script, index: u64, news: &Value, signals: &mut Sign
     let status = match signals.until_shutdown(feed(&mut child, input.as_bytes())).await {
         Ok(status) => status,
         Err(signal) => {
-            pass_on(&child, signal);
+            forward(&child, signal);
             return Ok(false);
         }
     };

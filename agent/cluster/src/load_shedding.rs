@@ -106,7 +106,7 @@ impl LoadShedding {
     pub fn admit(&self, request: &Request) -> Result<(), ApiError> {
         let Some(limited) = &self.limited else { return Ok(()) };
         let level = *limited.level.borrow();
-        if level >= Level::Waiting && waits(request) {
+        if level >= Level::BlockingQueries && waits(request) {
             return Err(short("blocking queries are refused"));
         }
         if is_needed(request) { Ok(()) } else { self.admit_nonessential() }
@@ -128,7 +128,7 @@ impl LoadShedding {
     ///
     /// # Errors
     /// 503: other bodies have it.
-    pub fn room_for(&self, bytes: u64) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
+    pub fn reserve_body(&self, bytes: u64) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
         let Some(limited) = &self.limited else { return Ok(None) };
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limited.bodies_bytes_max);
         self.record_input(bytes.into());
@@ -164,7 +164,7 @@ impl LoadShedding {
             biased;
             response = answer => response,
             // The sender is ours: there is always a next level.
-            _ = level.wait_for(|level| *level >= Level::Waiting) => {
+            _ = level.wait_for(|level| *level >= Level::BlockingQueries) => {
                 short("blocking queries are ended early").last_response()
             }
         }
@@ -215,7 +215,9 @@ mod tests {
             (Method::GET, "/v1/status/leader"),
         ];
         let requests = requests.map(|(method, uri)| request(method, uri));
-        for (level, refused) in [(Level::None, 0), (Level::Kept, 0), (Level::Waiting, 2), (Level::Requests, 4)] {
+        for (level, refused) in
+            [(Level::None, 0), (Level::Caches, 0), (Level::BlockingQueries, 2), (Level::Requests, 4)]
+        {
             shedding.set(level);
             for (place, request) in requests.iter().enumerate() {
                 assert_eq!(shedding.admit(request).is_err(), place < refused, "{level:?} {request:?}");
@@ -229,16 +231,16 @@ mod tests {
     #[test]
     fn bodies_share_a_quarter_of_the_limit() {
         let shedding = LoadShedding::below(4000);
-        let first = shedding.room_for(600).unwrap();
-        assert!(shedding.room_for(401).is_err());
-        let second = shedding.room_for(400).unwrap();
+        let first = shedding.reserve_body(600).unwrap();
+        assert!(shedding.reserve_body(401).is_err());
+        let second = shedding.reserve_body(400).unwrap();
         drop(first);
-        assert!(shedding.room_for(5000).is_err(), "one is left");
+        assert!(shedding.reserve_body(5000).is_err(), "one is left");
         drop(second);
-        let all = shedding.room_for(5000).unwrap();
-        assert!(shedding.room_for(1).is_err());
+        let all = shedding.reserve_body(5000).unwrap();
+        assert!(shedding.reserve_body(1).is_err());
         drop(all);
-        assert!(LoadShedding::default().room_for(u64::MAX).unwrap().is_none());
+        assert!(LoadShedding::default().reserve_body(u64::MAX).unwrap().is_none());
     }
 
     #[tokio::test]
@@ -251,7 +253,7 @@ mod tests {
                 () = std::future::ready(()) => false,
             }
         };
-        drop(shedding.room_for(60).unwrap());
+        drop(shedding.reserve_body(60).unwrap());
         assert!(!asks().await);
         shedding.record_input(41);
         assert!(asks().await);
@@ -268,9 +270,9 @@ mod tests {
         let mut never = pin!(std::future::pending());
         let waiting = shedding.run_sheddable(never.as_mut());
         let others = async {
-            shedding.set(Level::Kept);
+            shedding.set(Level::Caches);
             tokio::task::yield_now().await;
-            shedding.set(Level::Waiting);
+            shedding.set(Level::BlockingQueries);
         };
         let (response, ()) = tokio::join!(waiting, others);
 

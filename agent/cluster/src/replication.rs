@@ -8,8 +8,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use agent_api::Call;
 use agent_compat::go::escape_path;
-use agent_core::replication::keys::{News, Rule};
+use agent_core::replication::keys::{KeyChanges, Rule};
 use agent_core::replication::records;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::state::{Command, Refusal, Reply, State};
@@ -30,12 +31,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::acl::{AccessControl, TokenUse};
-use crate::leader::levels::Levels;
+use crate::leader::levels::FeatureLevels;
 use crate::leader::propose::propose;
 use crate::wan::Wan;
 
 /// How long a question waits for a change.
-const WAIT: &str = "10m";
+const WAIT: Duration = Duration::from_secs(600);
 
 /// The largest answer that is taken, in bytes.
 const BYTES_MAX: usize = 64 << 20;
@@ -58,7 +59,7 @@ pub struct Deps {
     /// How it is changed.
     pub consensus: Consensus,
     /// What the agents of the data centre understand.
-    pub levels: Arc<Levels>,
+    pub levels: Arc<FeatureLevels>,
     /// Where it is counted.
     pub metrics: Arc<Metrics>,
     /// The agent's tokens: other data centres are asked by that for replication.
@@ -144,12 +145,12 @@ impl What {
         }
     }
 
-    /// What there is to ask for.
-    fn path(&self) -> String {
+    /// The request for all replicated data.
+    fn call(&self) -> Call {
         match self {
-            What::Keys(rule) => format!("/v1/kv/{}?recurse", escape_path(&rule.source)),
-            What::Acl(_) => "/v1/internal/acl/records?".to_owned(),
-            What::Entries(_) => "/v1/internal/config/records?".to_owned(),
+            What::Keys(rule) => Call::get(format!("/v1/kv/{}", escape_path(&rule.source))).with("recurse", ""),
+            What::Acl(_) => Call::get("/v1/internal/acl/records"),
+            What::Entries(_) => Call::get("/v1/internal/config/records"),
         }
     }
 
@@ -157,7 +158,7 @@ impl What {
     fn plan(&self, (news, is_partial): (&[u8], bool), state: &State) -> Result<Vec<Command>, String> {
         match self {
             What::Keys(rule) => {
-                let mut news = serde_json::from_slice::<News>(news).map_err(|_| UNREAD)?;
+                let mut news = serde_json::from_slice::<KeyChanges>(news).map_err(|_| UNREAD)?;
                 news.is_partial = is_partial;
                 rule.plan(news, state)
             }
@@ -289,7 +290,7 @@ impl Copy {
         progress.failures += 1;
         // A link that is being opened or has just ended is there again in a moment.
         if progress.failures == FAILURES_TOLD {
-            let (datacenter, path) = (self.what.datacenter(), self.what.path());
+            let (datacenter, path) = (self.what.datacenter(), self.what.call().path);
             tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");
         }
         progress.failed_ms = Some(now_ms);
@@ -318,12 +319,12 @@ impl Copy {
         }
         let mut progress = self.progress();
         if progress.failures >= FAILURES_TOLD {
-            tracing::info!(datacenter = %self.what.datacenter(), path = %self.what.path(), "replication from another datacenter has resumed");
+            tracing::info!(datacenter = %self.what.datacenter(), path = %self.what.call().path, "replication from another datacenter has resumed");
         }
         let succeeded_ms = Some(deps.env.clock.wall_ms());
-        let filtered = is_partial || progress.filtered && !News::is_reset(&news);
+        let filtered = is_partial || progress.filtered && !KeyChanges::is_reset(&news);
         if filtered && !progress.filtered {
-            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.path(), "some keys are not replicated because acl.tokens.replication may not read them");
+            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.call().path, "some keys are not replicated because acl.tokens.replication may not read them");
         }
         *progress =
             Progress { index, filtered, servers, succeeded_ms, failed_ms: progress.failed_ms, ..Progress::default() };
@@ -333,15 +334,15 @@ impl Copy {
     /// What has changed there after an index: the new index, the answer, and whether that leaves out what the token may not see.
     /// Waits for a change if it `blocks`, unless the index is zero.
     async fn ask(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
-        let wait = if from > 0 && blocks { format!("&index={from}&wait={WAIT}") } else { String::new() };
-        let path = format!("{}&since={from}{wait}", self.what.path());
+        let call = self.what.call().with("since", from.to_string());
+        let path = if blocks { call.blocking(from, WAIT) } else { call }.target();
         let uri = path.parse().map_err(|_| format!("invalid replication path {path:?}"))?;
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);
         let request = request.map_err(|error| error.to_string())?;
         let request = Request { authorizer: Authorizer::new(deps.access.token(TokenUse::Replication)), ..request };
         let response = deps
             .wan
-            .http(RemoteTarget::Site(self.what.datacenter()), &request, false)
+            .http(RemoteTarget::Datacenter(self.what.datacenter()), &request, false)
             .await
             .map_err(|error| error.to_string())?;
         let index = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());

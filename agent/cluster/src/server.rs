@@ -1,7 +1,7 @@
 //! [`Server`]: what an operation needs in order to read and change the replicated state.
 
 use agent_core::state::tables::DocumentOp;
-use agent_core::state::{Applied, Command, Refusal, Reply, State};
+use agent_core::state::{ApplyResult, Command, Refusal, Reply, State};
 use agent_core::store::Store;
 use agent_http::message::ApiError;
 use agent_raft::consensus::WriteError;
@@ -10,7 +10,7 @@ use agent_runtime::env::Env;
 use agent_runtime::telemetry::Metrics;
 use hyper::StatusCode;
 
-use crate::leader::levels::Levels;
+use crate::leader::levels::FeatureLevels;
 use crate::leader::propose::propose;
 
 /// A server's access to the replicated state. It checks no ACLs: callers authorize first.
@@ -25,7 +25,7 @@ pub struct Server<'a> {
     /// The Raft node.
     pub consensus: &'a Consensus,
     /// The feature level, which holds back commands that older agents do not support.
-    pub levels: &'a Levels,
+    pub levels: &'a FeatureLevels,
     /// Counts and times writes.
     pub metrics: &'a Metrics,
 }
@@ -74,7 +74,7 @@ impl Server<'_> {
     ///
     /// # Errors
     /// The command was rejected or not acknowledged.
-    pub async fn write(&self, command: Command) -> Result<Applied, ServerError> {
+    pub async fn write(&self, command: Command) -> Result<ApplyResult, ServerError> {
         let applied = propose(self.consensus, self.levels, self.metrics, command).await?;
         match applied.reply {
             Reply::Refused(refusal) => Err(ServerError::Refused(refusal)),

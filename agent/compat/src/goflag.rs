@@ -12,7 +12,7 @@ const HELP_WIDTH: usize = 67;
 
 /// What a flag expects behind its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Takes {
+pub enum FlagArgument {
     /// Nothing, or `=true`, `=false` and their short forms.
     Bool,
     /// Any text.
@@ -31,7 +31,7 @@ pub struct FlagSpec {
     /// The name, without dashes.
     pub name: &'static str,
     /// What follows the name.
-    pub takes: Takes,
+    pub takes: FlagArgument,
     /// Whether every occurrence counts; otherwise the last one wins.
     pub repeatable: bool,
     /// What the help calls the value, such as `value` or `string`; unused for booleans.
@@ -43,27 +43,27 @@ pub struct FlagSpec {
 impl FlagSpec {
     /// A boolean.
     pub const fn bool(name: &'static str, help: &'static str) -> Self {
-        FlagSpec { name, takes: Takes::Bool, repeatable: false, value_name: "", help }
+        FlagSpec { name, takes: FlagArgument::Bool, repeatable: false, value_name: "", help }
     }
 
     /// A flag with a text behind it.
     pub const fn value(name: &'static str, value_name: &'static str, help: &'static str) -> Self {
-        FlagSpec { name, takes: Takes::Value, repeatable: false, value_name, help }
+        FlagSpec { name, takes: FlagArgument::Value, repeatable: false, value_name, help }
     }
 
     /// A flag with an unsigned number behind it.
     pub const fn uint(name: &'static str, help: &'static str) -> Self {
-        FlagSpec { name, takes: Takes::Uint, repeatable: false, value_name: "uint", help }
+        FlagSpec { name, takes: FlagArgument::Uint, repeatable: false, value_name: "uint", help }
     }
 
     /// A flag with a number behind it.
     pub const fn int(name: &'static str, help: &'static str) -> Self {
-        FlagSpec { name, takes: Takes::Int, repeatable: false, value_name: "int", help }
+        FlagSpec { name, takes: FlagArgument::Int, repeatable: false, value_name: "int", help }
     }
 
     /// A flag with `key=value` behind it.
     pub const fn pair(name: &'static str, help: &'static str) -> Self {
-        FlagSpec { name, takes: Takes::Pair, repeatable: false, value_name: "key=value", help }
+        FlagSpec { name, takes: FlagArgument::Pair, repeatable: false, value_name: "key=value", help }
     }
 
     /// The same flag, given any number of times.
@@ -109,13 +109,13 @@ pub enum FlagError {
 
 /// What a command line said.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Parsed {
+pub struct ParsedFlags {
     flags: BTreeMap<&'static str, Vec<String>>,
     /// The words after the flags.
     pub positional: Vec<String>,
 }
 
-impl Parsed {
+impl ParsedFlags {
     /// The value given last; booleans read `true` or `false`. `None` when the flag is absent.
     pub fn last(&self, name: &str) -> Option<&str> {
         self.all(name).last().map(String::as_str)
@@ -131,17 +131,17 @@ impl Parsed {
         self.last(name) == Some("true")
     }
 
-    /// The number behind a [`Takes::Uint`] flag; absent means zero.
+    /// The number behind a [`FlagArgument::Uint`] flag; absent means zero.
     pub fn uint(&self, name: &str) -> u64 {
         self.last(name).and_then(|value| uint_literal(value).ok()).unwrap_or(0)
     }
 
-    /// The number behind a [`Takes::Int`] flag; absent means zero.
+    /// The number behind a [`FlagArgument::Int`] flag; absent means zero.
     pub fn int(&self, name: &str) -> i64 {
         self.last(name).and_then(|value| int_literal(value).ok()).unwrap_or(0)
     }
 
-    /// The halves of every value of a [`Takes::Pair`] flag, in the order given.
+    /// The halves of every value of a [`FlagArgument::Pair`] flag, in the order given.
     pub fn pairs(&self, name: &str) -> impl Iterator<Item = (&str, &str)> {
         self.all(name).iter().filter_map(|pair| pair.split_once('='))
     }
@@ -156,7 +156,7 @@ impl Parsed {
 ///
 /// # Errors
 /// The first mistake from the left.
-pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<Parsed, FlagError> {
+pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagError> {
     split(specs, args, false)
 }
 
@@ -164,12 +164,12 @@ pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<Parsed, FlagError> {
 ///
 /// # Errors
 /// As [`parse`].
-pub fn parse_anywhere(specs: &[FlagSpec], args: &[String]) -> Result<Parsed, FlagError> {
+pub fn parse_anywhere(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagError> {
     split(specs, args, true)
 }
 
-fn split(specs: &[FlagSpec], args: &[String], anywhere: bool) -> Result<Parsed, FlagError> {
-    let mut parsed = Parsed::default();
+fn split(specs: &[FlagSpec], args: &[String], anywhere: bool) -> Result<ParsedFlags, FlagError> {
+    let mut parsed = ParsedFlags::default();
     let mut rest = args;
     while let [word, after @ ..] = rest {
         if word == "--" {
@@ -188,9 +188,9 @@ fn split(specs: &[FlagSpec], args: &[String], anywhere: bool) -> Result<Parsed, 
         let (name, inline) = split_flag(word)?;
         let spec = find(specs, name)?;
         let value = match (spec.takes, inline) {
-            (Takes::Bool, None) => "true",
+            (FlagArgument::Bool, None) => "true",
             (_, Some(value)) => value,
-            (Takes::Value | Takes::Uint | Takes::Int | Takes::Pair, None) => {
+            (FlagArgument::Value | FlagArgument::Uint | FlagArgument::Int | FlagArgument::Pair, None) => {
                 let (value, after) =
                     rest.split_first().ok_or_else(|| FlagError::NeedsArgument(spec.name.to_owned()))?;
                 rest = after;
@@ -231,21 +231,21 @@ fn find<'a>(specs: &'a [FlagSpec], name: &str) -> Result<&'a FlagSpec, FlagError
 fn check(spec: &FlagSpec, value: &str) -> Result<String, FlagError> {
     let (value, name) = (value.to_owned(), spec.name.to_owned());
     match spec.takes {
-        Takes::Value => Ok(value),
-        Takes::Bool => match parse_bool(&value) {
+        FlagArgument::Value => Ok(value),
+        FlagArgument::Bool => match parse_bool(&value) {
             Some(on) => Ok(on.to_string()),
             None => Err(FlagError::InvalidBool { value, name }),
         },
-        Takes::Uint => match uint_literal(&value) {
+        FlagArgument::Uint => match uint_literal(&value) {
             Ok(_) => Ok(value),
             Err(fault) => Err(FlagError::InvalidValue { value, name, reason: reason(fault) }),
         },
-        Takes::Int => match int_literal(&value) {
+        FlagArgument::Int => match int_literal(&value) {
             Ok(_) => Ok(value),
             Err(fault) => Err(FlagError::InvalidValue { value, name, reason: reason(fault) }),
         },
-        Takes::Pair if value.contains('=') => Ok(value),
-        Takes::Pair => {
+        FlagArgument::Pair if value.contains('=') => Ok(value),
+        FlagArgument::Pair => {
             let reason = format!("Missing \"=\" value in argument: {value}");
             Err(FlagError::InvalidValue { value, name, reason })
         }
@@ -270,8 +270,8 @@ pub fn help_section(title: &str, specs: &[FlagSpec]) -> String {
     let mut text = format!("{title}\n\n");
     for spec in sorted(specs) {
         match spec.takes {
-            Takes::Bool => text.push_str(&format!("  -{}\n", spec.name)),
-            Takes::Value | Takes::Uint | Takes::Int | Takes::Pair => {
+            FlagArgument::Bool => text.push_str(&format!("  -{}\n", spec.name)),
+            FlagArgument::Value | FlagArgument::Uint | FlagArgument::Int | FlagArgument::Pair => {
                 text.push_str(&format!("  -{}=<{}>\n", spec.name, spec.value_name))
             }
         }
@@ -288,8 +288,10 @@ pub fn usage_after_error(specs: &[FlagSpec]) -> String {
     let mut text = String::from("Usage:\n");
     for spec in sorted(specs) {
         let head = match spec.takes {
-            Takes::Bool => format!("  -{}", spec.name),
-            Takes::Value | Takes::Uint | Takes::Int | Takes::Pair => format!("  -{} {}", spec.name, spec.value_name),
+            FlagArgument::Bool => format!("  -{}", spec.name),
+            FlagArgument::Value | FlagArgument::Uint | FlagArgument::Int | FlagArgument::Pair => {
+                format!("  -{} {}", spec.name, spec.value_name)
+            }
         };
         // Go puts the text of a one-letter boolean on the same line.
         let gap = if head.len() <= 4 { "\t" } else { "\n    \t" };

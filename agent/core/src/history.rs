@@ -20,7 +20,7 @@ pub type Change = (UnixMs, Option<Status>);
 
 /// A check that came, changed its status or went.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Turn {
+pub struct Transition {
     /// Its node, folded.
     pub node: NodeName,
     /// Its id.
@@ -41,12 +41,12 @@ pub struct History {
 
 impl History {
     /// Notes what changed at a time.
-    pub fn note(&mut self, now_ms: UnixMs, turns: Vec<Turn>) {
+    pub fn note(&mut self, now_ms: UnixMs, turns: Vec<Transition>) {
         if self.since_ms == 0 {
             self.since_ms = now_ms;
         }
         self.latest_ms = now_ms;
-        for Turn { node, check, before, after } in turns {
+        for Transition { node, check, before, after } in turns {
             let key = (node, check);
             if after.is_none() {
                 self.checks.remove(&key);
@@ -105,8 +105,8 @@ mod tests {
     use super::*;
     use Status::{Critical, Passing};
 
-    fn turn(check: &str, before: Option<Status>, after: Option<Status>) -> Vec<Turn> {
-        vec![Turn { node: "n1".to_owned(), check: check.to_owned(), before, after }]
+    fn turn(check: &str, before: Option<Status>, after: Option<Status>) -> Vec<Transition> {
+        vec![Transition { node: "n1".to_owned(), check: check.to_owned(), before, after }]
     }
 
     fn check(id: &str) -> Check {

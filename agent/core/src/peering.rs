@@ -19,7 +19,7 @@ pub use admission::{Admission, AdmissionError};
 pub use disconnect::Disconnect;
 
 use crate::acl::rules::{Grant, Kind, Rule};
-use crate::acl::{Default as ByDefault, Resolved};
+use crate::acl::{Default as ByDefault, ResolvedToken};
 use crate::leader::reconcile::SERVER_SERVICE;
 use crate::mesh::Entry;
 use crate::plugin::digest::Digest;
@@ -239,7 +239,7 @@ impl State {
     /// The peer whose mesh has this trust domain. The local trust domain never belongs to a peer.
     pub fn peer_of(&self, trust_domain: &str) -> Option<StoredPeering> {
         let is_ours = self
-            .mesh_authority()
+            .mesh_ca_record()
             .is_some_and(|ours| ours.content.known.trust_domain.eq_ignore_ascii_case(trust_domain));
         let found =
             self.peers().into_iter().find(|peer| peer.content.known.trust_domain.eq_ignore_ascii_case(trust_domain));
@@ -283,14 +283,14 @@ impl State {
     }
 
     /// A peer's permissions: read access to the exported services, their proxies and their nodes.
-    pub fn peer_permissions(&self, peer: &str) -> Resolved {
+    pub fn peer_permissions(&self, peer: &str) -> ResolvedToken {
         let mut rules = vec![Rule::all(Kind::Node, Grant::Read)];
         let mut see = |name: &str| rules.push(Rule::exact(Kind::Service, name, Grant::Read));
         for name in self.exported(peer) {
             see(&name);
             self.mesh_instances(&name).iter().for_each(|speaker| see(&speaker.service.name));
         }
-        Resolved::new(rules, ByDefault::Deny, "")
+        ResolvedToken::new(rules, ByDefault::Deny, "")
     }
 }
 

@@ -10,15 +10,15 @@ pub enum Level {
     #[default]
     None,
     /// Answers that are kept to be quicker, or for the time without servers: all can be made or asked for again.
-    Kept,
+    Caches,
     /// Blocking queries: they are what thousands of idle connections cost. Clients ask again.
-    Waiting,
+    BlockingQueries,
     /// Every request that is not about this agent itself. Checks, DNS, gossip and Raft go on.
     Requests,
 }
 
 /// The levels, and at what share of the limit each begins, in percent.
-const MARKS: [(Level, u64); 3] = [(Level::Kept, 75), (Level::Waiting, 85), (Level::Requests, 95)];
+const MARKS: [(Level, u64); 3] = [(Level::Caches, 75), (Level::BlockingQueries, 85), (Level::Requests, 95)];
 
 /// How far below its mark memory must be for a level to end, in percent of the limit.
 const RELIEF: u64 = 5;
@@ -62,18 +62,18 @@ mod tests {
         let mut pressure = Pressure::new(1000);
         let told: Vec<Option<Level>> =
             [100, 749, 750, 710, 860, 955, 905, 899, 860, 799, 702, 699].map(|bytes| pressure.step(bytes)).into();
-        use Level::{Kept, None as Nothing, Requests, Waiting};
+        use Level::{BlockingQueries, Caches, None as Nothing, Requests};
         let expected = [
             None,
             None,
-            Some(Kept),
+            Some(Caches),
             None,
-            Some(Waiting),
+            Some(BlockingQueries),
             Some(Requests),
             None,
-            Some(Waiting),
+            Some(BlockingQueries),
             None,
-            Some(Kept),
+            Some(Caches),
             None,
             Some(Nothing),
         ];

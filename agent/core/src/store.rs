@@ -24,7 +24,7 @@ use std::task::{Context, Poll, Waker};
 
 use arc_swap::ArcSwap;
 
-use crate::history::{History, Turn};
+use crate::history::{History, Transition};
 use crate::state::State;
 use crate::state::tables::UnixMs;
 use crate::watch::{Ticket, Topic, Watches};
@@ -100,7 +100,7 @@ impl Store {
     }
 
     /// Notes what became of checks. To be published afterwards: who is woken finds it here.
-    pub fn note(&self, now_ms: UnixMs, turns: Vec<Turn>) {
+    pub fn note(&self, now_ms: UnixMs, turns: Vec<Transition>) {
         lock(&self.history).note(now_ms, turns);
     }
 

@@ -13,8 +13,8 @@ use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::{PublicKey, Signature};
 use agent_core::state::command::{CatalogVerb, KvOp, KvWrite, Register, TxnOp};
 use agent_core::state::tables::{
-    AutopilotConfig, Check, CheckDefinition, Collection, Document, DocumentOp, Node, PluginVersion, RestoreDraft,
-    RestorePiece, Service, ServiceAddress, Session, SessionBehavior, Status, Weights,
+    AutopilotConfig, Check, CheckDefinition, Collection, Document, DocumentOp, Node, PluginVersion, RestoreChunk,
+    RestoreDraft, Service, ServiceAddress, Session, SessionBehavior, Status, Weights,
 };
 use agent_core::state::{Command, Proposal, State, apply, snapshot};
 
@@ -85,14 +85,14 @@ fn commands() -> Vec<(&'static str, Command)> {
     all.push(("documents-of-access-control", access_control()));
     all.push((
         "restore",
-        Command::Restore(RestorePiece { id: 7, size: 5, offset: 0, bytes: b"piece".as_slice().into() }),
+        Command::Restore(RestoreChunk { id: 7, size: 5, offset: 0, bytes: b"piece".as_slice().into() }),
     ));
     all.push(("prepared query", Command::Documents(vec![put(Collection::Query, "q1", None)])));
     let of_mesh = [(Collection::ConfigEntry, "service-defaults/web"), (Collection::MeshAuthority, "current")];
     all.push(("mesh", Command::Documents(of_mesh.map(|(collection, id)| put(collection, id, None)).to_vec())));
     all.push((
         "recover",
-        Command::Recover(RestorePiece { id: 7, size: 5, offset: 0, bytes: b"chunk".as_slice().into() }),
+        Command::Recover(RestoreChunk { id: 7, size: 5, offset: 0, bytes: b"chunk".as_slice().into() }),
     ));
     all
 }

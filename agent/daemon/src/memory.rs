@@ -43,12 +43,12 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
             api.shedding.set(level);
             match level {
                 Level::None => tracing::info!(resident_bytes, limit_bytes, "memory below its limit again"),
-                Level::Kept | Level::Waiting | Level::Requests => {
+                Level::Caches | Level::BlockingQueries | Level::Requests => {
                     tracing::warn!(resident_bytes, limit_bytes, given_up = ?level, "memory near its limit, shedding load");
                 }
             }
         }
-        if pressure.level() >= Level::Kept {
+        if pressure.level() >= Level::Caches {
             api.forget();
             forget_dns();
         }

@@ -13,14 +13,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::dns::trim::{RECORD_BYTES_MIN, Room};
+use agent_core::dns::trim::{RECORD_BYTES_MIN, SizeLimit};
 use agent_core::dns::{Answer, Code, Data, DnsConfig, Share, Shares, View, shares};
 use agent_core::plugin::digest::Digest;
 use agent_core::split_mix::SplitMix64;
 use agent_core::state::State;
 use agent_core::state::tables::{Index, ServiceName};
 
-use super::fragment::Piece;
+use super::fragment::RecordGroup;
 use super::packet::{self, Encoding, HEADER_BYTES, Request};
 
 /// What a cache may hold, in bytes, with what each entry costs besides its contents. A service of more than about ten
@@ -59,10 +59,10 @@ struct Kept {
     head: [u8; HEADER_BYTES],
     /// What follows in a packet without pieces.
     tail: Vec<u8>,
-    pieces: Vec<Piece>,
+    pieces: Vec<RecordGroup>,
     /// How many pieces a client may see: what differs, up to the limit of the policy.
     had: usize,
-    room: Room,
+    room: SizeLimit,
     /// Some pieces look the same to a client.
     repeats: bool,
     enable_truncate: bool,
@@ -130,7 +130,7 @@ impl Kept {
     fn new(view: &View<'_>, bytes: &[u8]) -> Option<Kept> {
         let config = view.config;
         let request = packet::decode(bytes).ok().filter(|_| !config.disable_compression)?;
-        let room = Room::udp(config, request.edns.as_ref().map(|edns| edns.payload_bytes));
+        let room = SizeLimit::udp(config, request.edns.as_ref().map(|edns| edns.payload_bytes));
         if room.bytes_max > PACKET_BYTES_MAX {
             return None;
         }
@@ -161,7 +161,7 @@ impl Kept {
     }
 
     fn size_bytes(&self) -> usize {
-        let pieces: usize = self.pieces.iter().map(Piece::size_bytes).sum();
+        let pieces: usize = self.pieces.iter().map(RecordGroup::size_bytes).sum();
         ENTRY_BYTES + self.service.len() + self.tail.len() + pieces + size_of_val(&self.order[..])
     }
 
@@ -247,7 +247,7 @@ impl Kept {
 }
 
 /// The shares, encoded; `None` if one can't be.
-fn pieces(bytes: &[u8], request: &Request, list: Vec<Share>) -> Option<Vec<Piece>> {
+fn pieces(bytes: &[u8], request: &Request, list: Vec<Share>) -> Option<Vec<RecordGroup>> {
     let mut names = BTreeMap::new();
     let mut pieces = Vec::with_capacity(list.len());
     let mut packet = Vec::new();
@@ -261,7 +261,7 @@ fn pieces(bytes: &[u8], request: &Request, list: Vec<Share>) -> Option<Vec<Piece
         let name = *names.entry(name).or_insert(next);
         let alone = Answer { answers: vec![share.answer], additionals: share.behind, ..Answer::empty(Code::NoError) };
         packet::encode(bytes, request, &alone, encoding, &mut packet);
-        let piece = Piece::read(&packet, request.question_end, share.same, name)?;
+        let piece = RecordGroup::read(&packet, request.question_end, share.same, name)?;
         if piece.behind != alone.additionals.len() {
             return None;
         }

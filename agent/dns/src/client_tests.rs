@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, Resolved};
+use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, RecursorResponses};
 use agent_core::dns::{DnsConfig, MESSAGE_BYTES_MAX, View};
 use agent_core::state::State;
 use agent_runtime::env::BoxFuture;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use super::respond::{Next, Transport, relay};
-use super::tests::{World, ask_udp, config, recursor};
+use super::tests::{World, config, query_udp, recursor};
 use super::*;
 
 /// Servers with this catalog.
@@ -62,12 +62,12 @@ async fn client(servers: impl ServerResolver + 'static, config: DnsConfig) -> (D
 async fn ask(address: SocketAddr, question: &str) -> Vec<String> {
     let packet = packet(question);
     let reply =
-        if question.contains(" tcp") { ask_tcp(address, &packet).await } else { ask_udp(address, &packet).await };
+        if question.contains(" tcp") { query_tcp(address, &packet).await } else { query_udp(address, &packet).await };
     assert_eq!(reply[..2], packet[..2], "{question}");
     describe(&reply, question.ends_with(" count"))
 }
 
-async fn ask_tcp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
+async fn query_tcp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).await.expect("the client listens");
     stream.write_u16(question.len() as u16).await.expect("the connection is open");
     stream.write_all(question).await.expect("the connection is open");
@@ -92,7 +92,7 @@ impl cases::dns::World for Behind {
         let mut reply = Vec::new();
         let transport = if tcp { Transport::Tcp } else { Transport::Udp };
         match relay(view, packet, transport, &mut reply).next {
-            Next::Ask { .. } => {
+            Next::QueryServers { .. } => {
                 let head = DnsHead { tcp, policy: policy::encode(config), resolved: None };
                 desk(&self.0).answer("", &head, packet, false).expect("it makes sense").packet.to_vec()
             }
@@ -314,7 +314,10 @@ fn a_server_refuses_what_no_client_sends_and_bounds_what_one_does() {
         DnsReply::Resolve { names, .. } => assert_eq!(names.len(), 16),
         other => panic!("{other:?}"),
     }
-    let junk = Resolved { seed: 1, replies: (0..99).map(|at| (format!("db{at}.example.com"), vec![at; 99])).collect() };
+    let junk = RecursorResponses {
+        seed: 1,
+        replies: (0..99).map(|at| (format!("db{at}.example.com"), vec![at; 99])).collect(),
+    };
     let answer = desk.answer("", &DnsHead { resolved: Some(junk), ..head }, &question, false).expect("it makes sense");
     assert_eq!((answer.head, describe(&answer.packet, true)[1].as_str()), (DnsReply::Whole, "20 answer SRV"));
 }

@@ -13,8 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, Resolved};
-use agent_cluster::wan::Found;
+use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, RecursorResponses};
+use agent_cluster::wan::RemoteQueryResult;
 use agent_core::dns::DnsConfig;
 use agent_core::query::Query;
 use agent_core::state::State;
@@ -51,11 +51,11 @@ pub trait RemoteResolver: Send + Sync {
     fn servers(&self, datacenter: &str) -> Option<Arc<dyn ServerResolver>>;
 
     /// What others have for a prepared query that found nothing here.
-    fn carry_out(&self, query: Query, token: String) -> BoxFuture<'static, Option<Found>>;
+    fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>>;
 }
 
 /// What a client has instead of a catalog.
-pub(super) struct Asking {
+pub(super) struct Forwarder {
     servers: Arc<dyn ServerResolver>,
     places: Arc<Semaphore>,
     /// The policy that was encoded last.
@@ -64,11 +64,11 @@ pub(super) struct Asking {
     pub(super) nothing: State,
 }
 
-impl Asking {
+impl Forwarder {
     pub(super) fn new(servers: Arc<dyn ServerResolver>) -> Self {
         let config = Arc::<DnsConfig>::default();
         let encoded = policy::encode(&config);
-        Asking {
+        Forwarder {
             servers,
             places: Arc::new(Semaphore::new(QUESTIONS_MAX)),
             policy: ArcSwap::from_pointee((config, encoded)),
@@ -115,7 +115,7 @@ impl Asking {
             Some((DnsReply::Whole, packet)) => put(&packet, request, reply),
             Some((DnsReply::Resolve { names, seed }, packet)) => {
                 put(&packet, request, reply);
-                let resolved = Resolved { seed, replies: resolve(recursors, config, request, names).await };
+                let resolved = RecursorResponses { seed, replies: resolve(recursors, config, request, names).await };
                 let head = DnsHead { resolved: Some(resolved), ..question.head };
                 if let Some(DnsAnswer { head: DnsReply::Whole, packet }) =
                     self.ask(DnsQuestion { head, ..question }).await

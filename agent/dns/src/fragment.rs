@@ -4,7 +4,7 @@
 //! when it is copied, and never points into another fragment.
 
 /// A record of an answer with the additional records behind it.
-pub(super) struct Piece {
+pub(super) struct RecordGroup {
     /// The answer, then what is behind it.
     bytes: Vec<u8>,
     answer_end: usize,
@@ -20,10 +20,10 @@ pub(super) struct Piece {
     pub(super) name: usize,
 }
 
-impl Piece {
+impl RecordGroup {
     /// Takes a packet apart whose question ends at `start` and that holds one answer and what is behind it. Pointers
     /// must only be at the ends of owners' names. `None` if there is no answer.
-    pub(super) fn read(packet: &[u8], start: usize, same: usize, name: usize) -> Option<Piece> {
+    pub(super) fn read(packet: &[u8], start: usize, same: usize, name: usize) -> Option<RecordGroup> {
         let bytes = packet.get(start..)?.to_vec();
         let (mut ends, mut pointers) = (Vec::new(), Vec::new());
         let mut at = 0;
@@ -46,12 +46,12 @@ impl Piece {
         }
         let answer_end = *ends.first()?;
         let first_end = *ends.get(1).unwrap_or(&answer_end);
-        Some(Piece { bytes, answer_end, first_end, pointers, behind: ends.len() - 1, same, name })
+        Some(RecordGroup { bytes, answer_end, first_end, pointers, behind: ends.len() - 1, same, name })
     }
 
     /// What it takes in memory besides itself, in bytes.
     pub(super) fn size_bytes(&self) -> usize {
-        size_of::<Piece>() + self.bytes.len() + size_of_val(&self.pointers[..])
+        size_of::<RecordGroup>() + self.bytes.len() + size_of_val(&self.pointers[..])
     }
 
     /// The bytes of the answer.

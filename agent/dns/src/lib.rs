@@ -53,12 +53,12 @@ use tokio::task::JoinSet;
 use recursor::Recursors;
 use respond::Responder;
 use socket::Socket;
-use stream::Answers;
+use stream::StreamHandler;
 
 pub use encrypted::{EncryptedAddresses, EncryptedDns};
 pub use forward::{RemoteResolver, ServerResolver};
 pub use remote::{ServersDns, WanDns, cache_key};
-pub use responder::{DnsResponder, Elsewhere};
+pub use responder::{DnsResponder, RemoteLookup};
 
 /// How often a port that is free for TCP may turn out to be taken for UDP, when the system chooses it.
 const PORT_TRIES: usize = 16;
@@ -163,7 +163,7 @@ pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
     recursors.reconfigure(&config);
     let config = Arc::new(ArcSwap::from_pointee(config));
     let responder = Arc::new(Responder::new(source, Arc::clone(&config), datacenter, env, metrics, access));
-    let answers = Answers { responder: Arc::clone(&responder), recursors: Arc::clone(&recursors) };
+    let answers = StreamHandler { responder: Arc::clone(&responder), recursors: Arc::clone(&recursors) };
     let mut loops = JoinSet::new();
     for (_, listener, sockets) in bound {
         for socket in sockets {

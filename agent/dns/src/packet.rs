@@ -49,7 +49,7 @@ pub struct Edns {
 
 /// Why a packet is not answered like a question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unreadable {
+pub enum PacketError {
     /// Too short for a header, or an answer itself: there is nobody to reply to.
     Drop,
     /// Reply with this code (1 format error, 4 not implemented) and nothing else.
@@ -59,27 +59,27 @@ pub enum Unreadable {
 /// Reads a request.
 ///
 /// # Errors
-/// It is no question that could be answered; see [`Unreadable`].
-pub fn decode(bytes: &[u8]) -> Result<Request, Unreadable> {
-    let header = bytes.first_chunk::<HEADER_BYTES>().ok_or(Unreadable::Drop)?;
+/// It is no question that could be answered; see [`PacketError`].
+pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
+    let header = bytes.first_chunk::<HEADER_BYTES>().ok_or(PacketError::Drop)?;
     let word = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
     let flags = word(2);
     if flags & RESPONSE != 0 {
-        return Err(Unreadable::Drop);
+        return Err(PacketError::Drop);
     }
     if flags & OPCODE != 0 && flags & OPCODE != OPCODE_NOTIFY {
-        return Err(Unreadable::Reply(4));
+        return Err(PacketError::Reply(4));
     }
     // One question, and no more other records than a question can have.
     if word(4) != 1 || word(6) > 1 || word(8) > 1 || word(10) > 2 {
-        return Err(Unreadable::Reply(1));
+        return Err(PacketError::Reply(1));
     }
-    let question_end = question_end(bytes).ok_or(Unreadable::Reply(1))?;
+    let question_end = question_end(bytes).ok_or(PacketError::Reply(1))?;
     if bytes.len() == question_end && [word(6), word(8), word(10)] == [0; 3] {
         return Ok(plain(bytes, flags, question_end));
     }
-    let message = Message::from_vec(bytes).map_err(|_| Unreadable::Reply(1))?;
-    let query = message.queries.first().ok_or(Unreadable::Reply(1))?;
+    let message = Message::from_vec(bytes).map_err(|_| PacketError::Reply(1))?;
+    let query = message.queries.first().ok_or(PacketError::Reply(1))?;
     let edns = message.edns.as_ref().map(|edns| Edns {
         payload_bytes: edns.max_payload(),
         subnet: edns.option(EdnsCode::Subnet).and_then(|option| match option {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use agent_core::dns::config::RecursorStrategy;
 use agent_core::dns::{Data, DnsConfig, Kind, Owner, Record, Recursor};
-use agent_runtime::dns_exchange::{ask_tcp, ask_udp, is_truncated};
+use agent_runtime::dns_exchange::{is_truncated, query_tcp, query_udp};
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::RequestId;
 use hickory_proto::op::{Message, Query, ResponseCode};
@@ -20,10 +20,10 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::forward::Asking;
+use super::forward::Forwarder;
 use super::packet;
 use super::recursor_addresses::RecursorAddresses;
-use super::respond::{Asked, Next, Responder, Transport, fail};
+use super::respond::{Next, QueryKind, Responder, Transport, fail};
 
 /// Recursions that run at a time.
 const RECURSIONS_MAX: usize = 512;
@@ -115,8 +115,8 @@ impl Recursors {
         let mut question = request.to_vec();
         question[..2].copy_from_slice(&(self.env.random.u64() as u16).to_be_bytes());
         match transport {
-            Transport::Udp => ask_udp(address, &question).await,
-            Transport::Tcp => ask_tcp(address, &question).await,
+            Transport::Udp => query_udp(address, &question).await,
+            Transport::Tcp => query_tcp(address, &question).await,
         }
     }
 
@@ -166,7 +166,7 @@ fn address_type(request: &[u8]) -> RecordType {
 /// The right to do what `next` says, unless too many do.
 pub(super) fn permit(recursors: &Recursors, responder: &Responder, next: &Next) -> Option<OwnedSemaphorePermit> {
     match next {
-        Next::Ask { .. } => responder.asking()?.permit(),
+        Next::QueryServers { .. } => responder.asking()?.permit(),
         _ => recursors.permit(),
     }
 }
@@ -207,19 +207,19 @@ async fn run_step(
                 *reply = answer;
             }
         }
-        Next::Elsewhere { datacenter } => {
+        Next::Remote { datacenter } => {
             if let Some(servers) = responder.site(&datacenter) {
                 // The data centre is known: that nobody there answers does not mean that there is no such name.
                 fail(request, reply);
-                Asking::new(servers).finish(recursors, &config, request, transport, false, reply).await;
+                Forwarder::new(servers).finish(recursors, &config, request, transport, false, reply).await;
             }
         }
         Next::Failover(query) => responder.fail_over(query, request, transport, reply).await,
-        Next::Ask { reverse } => {
+        Next::QueryServers { reverse } => {
             if let Some(asking) = responder.asking() {
                 let asked = Instant::now();
                 asking.finish(recursors, &config, request, transport, reverse, reply).await;
-                responder.time(if reverse { Asked::Reverse } else { Asked::Domain }, asked);
+                responder.time(if reverse { QueryKind::Reverse } else { QueryKind::Domain }, asked);
             }
         }
         Next::Resolve { names, seed } => {

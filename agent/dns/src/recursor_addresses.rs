@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::dns::Recursor;
-use agent_core::dns::recursor::{KnownAddresses, leads_to};
+use agent_core::dns::recursor::{KnownAddresses, reaches_listener};
 use agent_runtime::env::Env;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -53,7 +53,7 @@ impl RecursorAddresses {
     pub(super) async fn addresses(&self, recursor: &Recursor, limit: Duration) -> Vec<SocketAddr> {
         let place = self.place(recursor);
         self.refresh(recursor, &place);
-        let patience = lock(&place.known).patience(limit);
+        let patience = lock(&place.known).lookup_timeout(limit);
         if !patience.is_zero() {
             let _ = timeout(patience, place.lookup.acquire()).await;
         }
@@ -121,7 +121,8 @@ impl RecursorAddresses {
         // Mostly the ports differ, and this host's addresses don't matter.
         let in_question = all.iter().any(|found| self.own.iter().any(|own| own.port() == found.port()));
         let host = if in_question { host_addresses().await } else { Vec::new() };
-        let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|found| leads_to(*found, &self.own, &host));
+        let (own, others): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|found| reaches_listener(*found, &self.own, &host));
         let problem = own
             .first()
             .map(|own| format!("recursor {recursor} is this agent itself ({own}): ignored, since queries would loop"));

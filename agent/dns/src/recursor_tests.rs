@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
 use super::recursor_addresses::RecursorAddresses;
-use super::tests::{World, ask_udp};
+use super::tests::{World, query_udp};
 use super::*;
 
 /// A chain of aliases as in front of a content network, longer than the three answers that go without EDNS.
@@ -158,7 +158,7 @@ async fn agent(world: &World, env: Env, recursors: Vec<Recursor>) -> (DnsServer,
 }
 
 async fn ask(address: SocketAddr, question: &str) -> Vec<String> {
-    describe(&ask_udp(address, &packet(question)).await, false)
+    describe(&query_udp(address, &packet(question)).await, false)
 }
 
 /// Lets time pass, as far as timers see.

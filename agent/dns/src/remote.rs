@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_cluster::acl::{AccessControl, TokenUse};
 use agent_cluster::client::Servers;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion};
-use agent_cluster::wan::{Found, Wan};
+use agent_cluster::wan::{RemoteQueryResult, Wan};
 use agent_core::query::Query;
 use agent_runtime::env::BoxFuture;
 
@@ -32,7 +32,7 @@ impl RemoteResolver for WanDns {
         self.0.knows(datacenter).then(|| Arc::new(site()) as Arc<dyn ServerResolver>)
     }
 
-    fn carry_out(&self, query: Query, token: String) -> BoxFuture<'static, Option<Found>> {
+    fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>> {
         let wan = Arc::clone(&self.0);
         Box::pin(async move { wan.found_for(&query, &token).await })
     }

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_cluster::acl::{AccessControl, Rights, TokenUse};
-use agent_cluster::wan::Found;
-use agent_core::acl::Resolved;
+use agent_cluster::acl::{AccessControl, TokenPermissions, TokenUse};
+use agent_cluster::wan::RemoteQueryResult;
+use agent_core::acl::ResolvedToken;
 use agent_core::dns::name::{Question, parse};
-use agent_core::dns::trim::{self, Room, trim};
-use agent_core::dns::{self, Answer, Code, DnsConfig, Kind, MESSAGE_BYTES_MAX, Record, Verdict, View};
+use agent_core::dns::trim::{self, SizeLimit, trim};
+use agent_core::dns::{self, Answer, Code, Decision, DnsConfig, Kind, MESSAGE_BYTES_MAX, Record, View};
 use agent_core::query::Query;
 use agent_core::state::State;
 use agent_core::store::Store;
@@ -21,8 +21,8 @@ use arc_swap::ArcSwap;
 
 use super::Source;
 use super::cache::Cache;
-use super::forward::{Asking, RemoteResolver, ServerResolver};
-use super::packet::{self, Encoding, Request, Unreadable};
+use super::forward::{Forwarder, RemoteResolver, ServerResolver};
+use super::packet::{self, Encoding, PacketError, Request};
 use super::trace;
 
 /// The transport that a question arrived on.
@@ -52,7 +52,7 @@ pub enum Next {
         seed: u64,
     },
     /// Ask another data centre. The buffer holds what to send if it is not known.
-    Elsewhere {
+    Remote {
         /// Its name.
         datacenter: String,
     },
@@ -61,7 +61,7 @@ pub enum Next {
     /// Resolve the DNS token at the primary datacenter, then respond again. The buffer holds SERVFAIL.
     Authorize,
     /// Ask servers, who have the catalog. The buffer holds what to send if none can be reached.
-    Ask {
+    QueryServers {
         /// It is about the name of an address: what servers do not know, recursors may.
         reverse: bool,
     },
@@ -69,7 +69,7 @@ pub enum Next {
 
 /// What a question was about, for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum QueryKind {
     /// Names of the domain.
     Domain,
     /// The name of an address.
@@ -84,7 +84,7 @@ pub struct ResponseOutcome {
     /// What to do now.
     pub next: Next,
     /// What was asked.
-    pub asked: Asked,
+    pub asked: QueryKind,
 }
 
 /// Responds to the packet `bytes` with what is left in `out`. Pure, and takes any bytes: the fuzzer's way in.
@@ -114,17 +114,17 @@ pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u
             false
         }
     };
-    ResponseOutcome { next: Next::Ask { reverse }, ..responded }
+    ResponseOutcome { next: Next::QueryServers { reverse }, ..responded }
 }
 
 /// Responds on a server whose catalog is not usable yet: SERVFAIL for questions that need it. `view` is of an empty state.
 fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
     let responded = relay(view, bytes, transport, out);
     match responded.next {
-        Next::Ask { reverse: true } if !view.config.recursors.is_empty() => {
+        Next::QueryServers { reverse: true } if !view.config.recursors.is_empty() => {
             ResponseOutcome { next: Next::Forward, ..responded }
         }
-        Next::Ask { .. } => {
+        Next::QueryServers { .. } => {
             fail(bytes, out);
             ResponseOutcome { next: Next::Send, ..responded }
         }
@@ -140,11 +140,11 @@ pub(super) fn respond_as(
     transport: Transport,
     out: &mut Vec<u8>,
 ) -> ResponseOutcome {
-    let other = |next| ResponseOutcome { next, asked: Asked::Other };
+    let other = |next| ResponseOutcome { next, asked: QueryKind::Other };
     let request = match packet::decode(bytes) {
         Ok(request) => request,
-        Err(Unreadable::Drop) => return other(Next::Drop),
-        Err(Unreadable::Reply(code)) => {
+        Err(PacketError::Drop) => return other(Next::Drop),
+        Err(PacketError::Reply(code)) => {
             packet::encode_refusal(bytes, code, out);
             return other(Next::Send);
         }
@@ -155,7 +155,7 @@ pub(super) fn respond_as(
     let verdict = dns::answer(&view, &request.name, request.kind);
     let asked = asked(&verdict, &request);
     let next = match verdict {
-        Verdict::Answer(mut answer) => {
+        Decision::Answer(mut answer) => {
             let encoding = Encoding { recursion_available: !alone, compress: !config.disable_compression, edns: true };
             let (names, failover) = (std::mem::take(&mut answer.unresolved), answer.failover.take());
             write(bytes, &request, answer, encoding, config, transport, out);
@@ -165,17 +165,17 @@ pub(super) fn respond_as(
                 None => Next::Resolve { names, seed },
             }
         }
-        Verdict::Elsewhere { datacenter, otherwise } => {
+        Decision::Remote { datacenter, otherwise } => {
             let encoding = Encoding { recursion_available: !alone, compress: !config.disable_compression, edns: true };
             write(bytes, &request, otherwise, encoding, config, transport, out);
-            Next::Elsewhere { datacenter }
+            Next::Remote { datacenter }
         }
-        Verdict::Recurse if alone => {
+        Decision::Recurse if alone => {
             let encoding = Encoding { recursion_available: false, compress: true, edns: false };
             packet::encode(bytes, &request, &failed(Code::Refused), encoding, out);
             Next::Send
         }
-        Verdict::Recurse | Verdict::RecurseReverse => {
+        Decision::Recurse | Decision::RecurseReverse => {
             let encoding = Encoding { recursion_available: true, compress: true, edns: true };
             packet::encode(bytes, &request, &failed(Code::ServFail), encoding, out);
             if alone { Next::Send } else { Next::Forward }
@@ -190,7 +190,7 @@ pub(super) fn respond_found(
     recursion: bool,
     bytes: &[u8],
     transport: Transport,
-    (query, found): (&Query, Found),
+    (query, found): (&Query, RemoteQueryResult),
     out: &mut Vec<u8>,
 ) {
     let Ok(request) = packet::decode(bytes) else { return };
@@ -202,12 +202,12 @@ pub(super) fn respond_found(
     write(bytes, &request, answer, encoding, &config, transport, out);
 }
 
-fn asked(verdict: &Verdict, request: &Request) -> Asked {
+fn asked(verdict: &Decision, request: &Request) -> QueryKind {
     match verdict {
-        Verdict::Recurse => Asked::Other,
-        Verdict::RecurseReverse => Asked::Reverse,
-        Verdict::Answer(_) if request.name.ends_with(".arpa") => Asked::Reverse,
-        Verdict::Answer(_) | Verdict::Elsewhere { .. } => Asked::Domain,
+        Decision::Recurse => QueryKind::Other,
+        Decision::RecurseReverse => QueryKind::Reverse,
+        Decision::Answer(_) if request.name.ends_with(".arpa") => QueryKind::Reverse,
+        Decision::Answer(_) | Decision::Remote { .. } => QueryKind::Domain,
     }
 }
 
@@ -221,8 +221,8 @@ fn write(
     out: &mut Vec<u8>,
 ) {
     let room = match transport {
-        Transport::Udp => Room::udp(config, request.edns.as_ref().map(|edns| edns.payload_bytes)),
-        Transport::Tcp => Room::tcp(),
+        Transport::Udp => SizeLimit::udp(config, request.edns.as_ref().map(|edns| edns.payload_bytes)),
+        Transport::Tcp => SizeLimit::tcp(),
     };
     // The last packet measured is mostly the one to send.
     let mut written = None;
@@ -260,7 +260,7 @@ pub(super) fn fail(bytes: &[u8], out: &mut Vec<u8>) {
 
 enum Catalog {
     Here(Arc<Store>),
-    AtServers(Box<Asking>),
+    AtServers(Box<Forwarder>),
 }
 
 /// Responds for the running agent.
@@ -286,7 +286,7 @@ impl Responder {
     ) -> Self {
         let (catalog, sites) = match source {
             Source::Here(store, sites) => (Catalog::Here(store), sites),
-            Source::Servers(servers) => (Catalog::AtServers(Box::new(Asking::new(servers))), None),
+            Source::Servers(servers) => (Catalog::AtServers(Box::new(Forwarder::new(servers))), None),
         };
         Responder { catalog, sites, config, datacenter, env, metrics, access, nothing_resolved: BTreeMap::new() }
     }
@@ -349,7 +349,7 @@ impl Responder {
                 self.with_view(&store.snapshot(), rights, seed, &self.nothing_resolved, |view, config| {
                     let mark = rights.map(|resolved| resolved.mark);
                     match cache.is_some_and(|cache| cache.answer(&view, config, mark, bytes, out)) {
-                        true => ResponseOutcome { next: Next::Send, asked: Asked::Domain },
+                        true => ResponseOutcome { next: Next::Send, asked: QueryKind::Domain },
                         false => respond(view, bytes, transport, out),
                     }
                 })
@@ -361,11 +361,11 @@ impl Responder {
             }
         };
         // What servers are asked is timed when they have answered.
-        if !matches!(responded.next, Next::Ask { .. }) {
+        if !matches!(responded.next, Next::QueryServers { .. }) {
             self.time(responded.asked, started);
         }
         match responded.next {
-            Next::Elsewhere { datacenter } if self.site(&datacenter).is_none() => Next::Send,
+            Next::Remote { datacenter } if self.site(&datacenter).is_none() => Next::Send,
             Next::Failover(_) if self.sites.is_none() => Next::Send,
             next => next,
         }
@@ -380,26 +380,26 @@ impl Responder {
     pub(super) async fn fail_over(&self, query: Box<Query>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) {
         let (Catalog::Here(store), Some(sites)) = (&self.catalog, &self.sites) else { return };
         let token = self.access.token(TokenUse::Dns);
-        let Some(found) = sites.carry_out(Query::clone(&query), token.to_string()).await else { return };
+        let Some(found) = sites.execute(Query::clone(&query), token.to_string()).await else { return };
         let seed = self.env.random.u64();
         self.with_view(&store.snapshot(), None, seed, &self.nothing_resolved, |view, config| {
             respond_found(view, !config.recursors.is_empty(), bytes, transport, (&query, found), out);
-            ResponseOutcome { next: Next::Send, asked: Asked::Domain }
+            ResponseOutcome { next: Next::Send, asked: QueryKind::Domain }
         });
     }
 
     /// Times an answer from `started` until now.
-    pub(super) fn time(&self, asked: Asked, started: tokio::time::Instant) {
+    pub(super) fn time(&self, asked: QueryKind, started: tokio::time::Instant) {
         let timer = match asked {
-            Asked::Domain => Timer::DnsDomainQuery,
-            Asked::Reverse => Timer::DnsPtrQuery,
-            Asked::Other => return,
+            QueryKind::Domain => Timer::DnsDomainQuery,
+            QueryKind::Reverse => Timer::DnsPtrQuery,
+            QueryKind::Other => return,
         };
         self.metrics.time(timer, started.elapsed().as_secs_f64() * 1000.0);
     }
 
     /// Where the catalog is asked for, if it is not here.
-    pub(super) fn asking(&self) -> Option<&Asking> {
+    pub(super) fn asking(&self) -> Option<&Forwarder> {
         match &self.catalog {
             Catalog::Here(_) => None,
             Catalog::AtServers(asking) => Some(asking),
@@ -425,7 +425,7 @@ impl Responder {
     }
 
     /// What may be told to whoever asks: questions have no token, so the agent's own counts.
-    fn rights(&self, store: &Store) -> Rights {
+    fn rights(&self, store: &Store) -> TokenPermissions {
         if !self.access.settings.enabled {
             return None;
         }
@@ -435,7 +435,7 @@ impl Responder {
     fn with_view(
         &self,
         state: &State,
-        rights: Option<&Resolved>,
+        rights: Option<&ResolvedToken>,
         seed: u64,
         resolved: &BTreeMap<String, Vec<Record>>,
         act: impl FnOnce(View<'_>, &Arc<DnsConfig>) -> ResponseOutcome,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use agent_cluster::acl::AccessControl;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsReply};
-use agent_cluster::wan::Found;
+use agent_cluster::wan::RemoteQueryResult;
 use agent_core::dns::name::{Question, parse};
 use agent_core::dns::{MESSAGE_BYTES_MAX, View};
 use agent_core::query::Query;
@@ -22,9 +22,9 @@ use super::respond::{Next, Transport, respond_as, respond_found};
 use super::trace;
 
 /// The remote target of a question that the local catalog cannot answer.
-pub enum Elsewhere {
+pub enum RemoteLookup {
     /// Another data centre.
-    Site(String),
+    Datacenter(String),
     /// Those that a prepared query names.
     Query(Box<Query>),
 }
@@ -45,7 +45,7 @@ impl DnsResponder {
     }
 
     /// The remote target of a question, if it has one.
-    pub fn elsewhere(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Option<Elsewhere> {
+    pub fn elsewhere(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Option<RemoteLookup> {
         let Policy { config, .. } = policy::decode(&head.policy).ok()?;
         let request = super::packet::decode(packet).ok()?;
         match parse(&request.name, request.kind, &config) {
@@ -55,10 +55,10 @@ impl DnsResponder {
             | Question::Query { datacenter: Some(named), .. }
                 if !named.eq_ignore_ascii_case(&self.datacenter) =>
             {
-                Some(Elsewhere::Site(named.to_owned()))
+                Some(RemoteLookup::Datacenter(named.to_owned()))
             }
             Question::Query { .. } | Question::OfPeer { .. } => match self.next(token, head, packet, false).ok()?.0 {
-                Next::Failover(query) => Some(Elsewhere::Query(query)),
+                Next::Failover(query) => Some(RemoteLookup::Query(query)),
                 _ => None,
             },
             _ => None,
@@ -94,7 +94,7 @@ impl DnsResponder {
         head: &DnsHead,
         packet: &[u8],
         query: &Query,
-        found: Found,
+        found: RemoteQueryResult,
     ) -> Result<DnsAnswer, String> {
         let Policy { config, recursion } = policy::decode(&head.policy)?;
         let (state, resolved) = (self.store.snapshot(), BTreeMap::new());

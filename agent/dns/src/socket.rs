@@ -23,7 +23,7 @@ pub(super) struct Socket {
 
 /// Whom to answer, and from where.
 #[derive(Clone, Copy)]
-pub(super) struct Asker {
+pub(super) struct ReplyAddress {
     client: SocketAddr,
     asked: Option<Asked>,
 }
@@ -62,15 +62,15 @@ impl Socket {
     }
 
     /// Takes a question, if there is one: its length in `buffer`, and who asks.
-    pub(super) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Asker)> {
+    pub(super) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, ReplyAddress)> {
         if self.on_all_addresses {
             return self.udp.try_io(Interest::READABLE, || receive(&self.udp, buffer));
         }
-        self.udp.try_recv_from(buffer).map(|(length, client)| (length, Asker { client, asked: None }))
+        self.udp.try_recv_from(buffer).map(|(length, client)| (length, ReplyAddress { client, asked: None }))
     }
 
     /// Answers. A reply that can't be sent is lost, as any datagram may be.
-    pub(super) async fn send(&self, reply: &[u8], to: Asker) {
+    pub(super) async fn send(&self, reply: &[u8], to: ReplyAddress) {
         let Some(asked) = to.asked else {
             if is_busy(&self.udp.try_send_to(reply, to.client)) {
                 let _ = self.udp.send_to(reply, to.client).await;
@@ -89,7 +89,7 @@ fn is_busy(sent: &io::Result<usize>) -> bool {
     sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
-fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, Asker)> {
+fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, ReplyAddress)> {
     let mut control = Control([0; 64]);
     let mut parts = [IoSliceMut::new(buffer)];
     let received = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control.0), MsgFlags::empty())?;
@@ -100,7 +100,7 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, Asker)> 
         ControlMessageOwned::Ipv6PacketInfo(info) if !ip(&info).is_multicast() => Some(Asked::V6(info)),
         _ => None,
     });
-    Ok((received.bytes, Asker { client, asked }))
+    Ok((received.bytes, ReplyAddress { client, asked }))
 }
 
 fn send(socket: &UdpSocket, reply: &[u8], client: SocketAddr, from: &Asked) -> io::Result<usize> {

@@ -15,16 +15,16 @@ pub(super) const IDLE: Duration = Duration::from_secs(8);
 
 /// Whoever answers such questions. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Answers {
+pub(super) struct StreamHandler {
     pub responder: Arc<Responder>,
     pub recursors: Arc<Recursors>,
 }
 
-impl Answers {
+impl StreamHandler {
     /// Leaves the answer to `request` in `reply`, however long it takes to find. Returns whether there is one: what is no question
     /// gets none.
     pub async fn answer(&self, request: &[u8], reply: &mut Vec<u8>) -> bool {
-        let Answers { responder, recursors } = self;
+        let StreamHandler { responder, recursors } = self;
         let next = responder.first(request, Transport::Tcp, None, reply);
         match next {
             Next::Drop => return false,

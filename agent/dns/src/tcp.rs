@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::stream::{Answers, IDLE, read, write};
+use super::stream::{IDLE, StreamHandler, read, write};
 
 /// Connections open at a time on one address; more wait to be accepted.
 const CONNECTIONS_MAX: usize = 256;
@@ -17,7 +17,7 @@ const CONNECTIONS_MAX: usize = 256;
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 /// Accepts connections, for as long as the task lives.
-pub(super) async fn serve(listener: TcpListener, answers: Answers) {
+pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     // Dropped with this task, so connections end when the server does.
     let mut connections = tokio::task::JoinSet::new();
@@ -38,7 +38,7 @@ pub(super) async fn serve(listener: TcpListener, answers: Answers) {
     }
 }
 
-async fn converse(mut stream: TcpStream, answers: &Answers) -> io::Result<()> {
+async fn converse(mut stream: TcpStream, answers: &StreamHandler) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut request = Vec::new();
     let mut reply = Vec::new();

@@ -158,7 +158,7 @@ async fn udp_and_tcp_are_served_on_the_same_port() {
     let address = server.addresses()[0];
     let question = packet("n1.node.consul A");
     assert_eq!(
-        describe(&ask_udp(address, &question).await, false),
+        describe(&query_udp(address, &question).await, false),
         ["NOERROR aa", "answer n1.node.consul. 0 A 10.1.0.1"]
     );
 
@@ -222,11 +222,11 @@ async fn foreign_names_and_aliases_are_asked_of_the_first_recursor_that_answers(
     let server = world.start().await;
     let address = server.addresses()[0];
     assert_eq!(
-        describe(&ask_udp(address, &packet("example.org A")).await, false),
+        describe(&query_udp(address, &packet("example.org A")).await, false),
         ["NOERROR ra", "answer example.org. 60 A 5.6.7.8"]
     );
     assert_eq!(
-        describe(&ask_udp(address, &packet("db.service.consul A")).await, false),
+        describe(&query_udp(address, &packet("db.service.consul A")).await, false),
         ["NOERROR aa ra", "answer db.example.com. 0 A 5.6.7.8", "answer db.service.consul. 0 CNAME db.example.com.",]
     );
 }
@@ -236,7 +236,7 @@ async fn a_question_no_recursor_answers_fails() {
     let mut world = World::default();
     world.config.recursors = vec![recursor(2).await];
     let server = world.start().await;
-    let reply = ask_udp(server.addresses()[0], &packet("example.org A")).await;
+    let reply = query_udp(server.addresses()[0], &packet("example.org A")).await;
     assert_eq!(describe(&reply, false), ["SERVFAIL ra"]);
 }
 
@@ -246,7 +246,7 @@ async fn a_changed_policy_counts_at_once() {
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
     let server = world.start().await;
     server.reconfigure(DnsConfig { node_ttl_s: 30, ..DnsConfig::default() });
-    let reply = ask_udp(server.addresses()[0], &packet("n1.node.consul A")).await;
+    let reply = query_udp(server.addresses()[0], &packet("n1.node.consul A")).await;
     assert_eq!(describe(&reply, false), ["NOERROR aa", "answer n1.node.consul. 30 A 10.1.0.1"]);
 }
 
@@ -281,7 +281,7 @@ pub(super) async fn recursor(code: u8) -> Recursor {
     address.into()
 }
 
-pub(super) async fn ask_udp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
+pub(super) async fn query_udp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     socket.send_to(question, address).await.expect("the server is there");
     let mut reply = vec![0; 4096];

@@ -8,16 +8,16 @@ use crate::ca;
 use agent_cluster::load_shedding::rate::Budget;
 use agent_cluster::peering;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
-use agent_cluster::rpc::tunnel::Place;
-use agent_cluster::rpc::{CatalogHead, DnsHead, HttpHead, Serve};
-use agent_core::ca::identity::{Asks, Principal, may};
+use agent_cluster::rpc::tunnel::TunnelTarget;
+use agent_cluster::rpc::{CatalogHead, DnsHead, HttpHead, RpcHandlers};
+use agent_core::ca::identity::{Principal, RpcOperation, may};
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
 use agent_core::wan::target::RemoteTarget;
-use agent_dns::{DnsResponder, Elsewhere, cache_key};
+use agent_dns::{DnsResponder, RemoteLookup, cache_key};
 use agent_http::message::{Request, Response};
 use agent_local::sync::RaftCatalog;
-use agent_raft::{Consensus, Refused, Rpc};
+use agent_raft::{Consensus, Rpc, RpcRejection};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::{Counter, RequestId};
 use bytes::Bytes;
@@ -44,12 +44,12 @@ impl AgentRequests {
     }
 }
 
-impl Serve for AgentRequests {
+impl RpcHandlers for AgentRequests {
     fn counted(&self, counter: Counter) {
         self.api.agent.metrics.count(counter);
     }
 
-    fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, Refused>> {
+    fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>> {
         let consensus = self.consensus.clone();
         Box::pin(async move { consensus.handle(rpc, &message).await })
     }
@@ -93,7 +93,7 @@ impl Serve for AgentRequests {
         Box::pin(async move { answer_agent(&catalog, who.as_ref(), &token, &datacenter, head, &payload).await })
     }
 
-    fn enrol(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+    fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move { ca::answer::answer(&api, &request).await })
     }
@@ -129,14 +129,14 @@ impl Serve for AgentRequests {
                     return dns.answer(&token, &question.head, &question.packet, false);
                 };
                 match elsewhere {
-                    Elsewhere::Site(datacenter) => {
+                    RemoteLookup::Datacenter(datacenter) => {
                         let answer = api
                             .wan
                             .dns_or_stale(&datacenter, &question, &cache_key(&question), &token, &api.access.settings)
                             .await;
                         answer.ok_or_else(|| format!("datacenter {datacenter} did not respond"))
                     }
-                    Elsewhere::Query(query) => match api.wan.found_for(&query, &token).await {
+                    RemoteLookup::Query(query) => match api.wan.found_for(&query, &token).await {
                         Some(found) => dns.answer_found(&question.head, &question.packet, &query, found),
                         None => dns.answer(&token, &question.head, &question.packet, false),
                     },
@@ -154,12 +154,12 @@ impl Serve for AgentRequests {
         Box::pin(async move { crate::mesh::proxy::open(api, peer, &to).await })
     }
 
-    fn tunnel(&self, place: Place, to: ProxyAddress<'_>) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
+    fn tunnel(&self, place: TunnelTarget, to: ProxyAddress<'_>) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
         let (api, to) = (Arc::clone(&self.api), to.into_owned());
         Box::pin(async move {
             let far = match &place {
-                Place::Datacenter(name) => RemoteTarget::Site(name),
-                Place::Peer(name) => RemoteTarget::Peer(name),
+                TunnelTarget::Datacenter(name) => RemoteTarget::Datacenter(name),
+                TunnelTarget::Peer(name) => RemoteTarget::Peer(name),
             };
             crate::mesh::proxy::open_remote(&api, far, &to).await
         })
@@ -206,9 +206,16 @@ fn traced<T: 'static>(id: Option<RequestId>, work: BoxFuture<'static, T>) -> Box
 }
 
 /// Where a DNS query must be forwarded, if the local catalog cannot answer it.
-fn remote_target(api: &ServerApi, dns: &DnsResponder, token: &str, head: &DnsHead, packet: &[u8]) -> Option<Elsewhere> {
+fn remote_target(
+    api: &ServerApi,
+    dns: &DnsResponder,
+    token: &str,
+    head: &DnsHead,
+    packet: &[u8],
+) -> Option<RemoteLookup> {
     let elsewhere = api.wan.is_open().then(|| dns.elsewhere(token, head, packet))?;
-    elsewhere.filter(|elsewhere| !matches!(elsewhere, Elsewhere::Site(datacenter) if !api.wan.knows(datacenter)))
+    elsewhere
+        .filter(|elsewhere| !matches!(elsewhere, RemoteLookup::Datacenter(datacenter) if !api.wan.knows(datacenter)))
 }
 
 /// Reads or writes the catalog for another agent.
@@ -226,7 +233,7 @@ async fn answer_agent(
     // The certificate of one node proves that its agent asks, which needs no token for its own.
     let own_node = who.and_then(|who| match who {
         Principal::Client { node, .. } | Principal::Server { node, .. } => node.as_deref(),
-        Principal::Nobody => None,
+        Principal::Anonymous => None,
     });
     let answer = match head {
         CatalogHead::Write => {
@@ -241,7 +248,7 @@ async fn answer_agent(
                     );
                 }
             };
-            if !who.is_none_or(|who| may(who, Asks::Records { node }, datacenter)) {
+            if !who.is_none_or(|who| may(who, RpcOperation::Records { node }, datacenter)) {
                 return Err(format!("the calling agent's certificate is not valid for node {node}"));
             }
             postcard::to_allocvec(&catalog.write_as(command, token, own_node).await)

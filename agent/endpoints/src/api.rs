@@ -9,16 +9,16 @@ use agent_cluster::Server;
 use agent_cluster::acl::{AccessControl, Secret};
 use agent_cluster::client::Servers;
 use agent_cluster::gossip::GossipHandle;
-use agent_cluster::leader::levels::Levels;
+use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::servers::ServerHealth;
 use agent_cluster::load_shedding::LoadShedding;
-use agent_cluster::mesh::{Leaves, MeshCa};
+use agent_cluster::mesh::{LeafCertificates, MeshCa};
 use agent_cluster::replication::Replication;
 use agent_cluster::rpc::Pool;
 use agent_cluster::wan::Wan;
 use agent_core::doctor::ConfigSummary;
 use agent_core::state::tables::SessionId;
-use agent_core::state::{Applied, Command};
+use agent_core::state::{ApplyResult, Command};
 use agent_core::store::Store;
 use agent_http::message::ApiError;
 use agent_local::plugin::Plugins;
@@ -34,7 +34,7 @@ use tokio::sync::mpsc;
 use super::snapshot::status::BackupStatus;
 use super::stream::shared::NextEvents;
 use super::ui::sessions::Sessions;
-use super::{Encoded, Limits};
+use super::{BodyCache, Limits};
 
 /// The names, addresses and role of this agent.
 #[derive(Clone, Debug, Default)]
@@ -117,7 +117,7 @@ pub struct AgentApi {
     /// The outcome of scheduled backups, if they are configured.
     pub backup: ArcSwapOption<BackupStatus>,
     /// The cached leaf certificates.
-    pub leaves: Leaves,
+    pub leaves: LeafCertificates,
 }
 
 /// The handler context of a server.
@@ -131,13 +131,13 @@ pub struct ServerApi {
     /// Connections to the other servers.
     pub servers: Pool,
     /// The cache of encoded responses.
-    pub encoded: Encoded,
+    pub encoded: BodyCache,
     /// Notifies the leader's timers that a session was renewed.
     pub renewed: mpsc::Sender<SessionId>,
     /// Autopilot's view of the servers.
     pub server_health: Arc<ServerHealth>,
     /// The feature level of the datacenter.
-    pub levels: Arc<Levels>,
+    pub levels: Arc<FeatureLevels>,
     /// Connections to other datacenters and peers.
     pub wan: Arc<Wan>,
     /// Replication from other datacenters.
@@ -223,7 +223,7 @@ impl ServerApi {
     ///
     /// # Errors
     /// No leader, Raft has stopped, or the command was refused; only the last promises that nothing was written.
-    pub async fn write(&self, command: Command) -> Result<Applied, ApiError> {
+    pub async fn write(&self, command: Command) -> Result<ApplyResult, ApiError> {
         Ok(self.server().write(command).await?)
     }
 }

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::Rejection;
-use agent_cluster::acl::{Lookup, Rights, UnknownToken};
-use agent_cluster::client::{RetryPolicy, Servers, Unanswered};
+use agent_cluster::acl::{Lookup, TokenPermissions, UnknownToken};
+use agent_cluster::client::{ForwardError, RetryPolicy, Servers};
 use agent_cluster::rpc::frame::ProxyAddress;
-use agent_cluster::rpc::tunnel::Place;
+use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::{CallError, Head, HttpHead};
 use agent_cluster::wan::RemoteError;
-use agent_core::acl::Resolved;
+use agent_core::acl::ResolvedToken;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
@@ -94,8 +94,8 @@ impl ClientApi {
     /// None could.
     pub async fn proxy(&self, to: RemoteTarget<'_>, proxy: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, String> {
         let place = &match to {
-            RemoteTarget::Site(name) => Place::Datacenter(name.to_owned()),
-            RemoteTarget::Peer(name) => Place::Peer(name.to_owned()),
+            RemoteTarget::Datacenter(name) => TunnelTarget::Datacenter(name.to_owned()),
+            RemoteTarget::Peer(name) => TunnelTarget::Peer(name.to_owned()),
         };
         let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
         let open = |server| async move {
@@ -117,7 +117,7 @@ impl ClientApi {
     ///
     /// # Errors
     /// There is no such token.
-    pub async fn rights(&self, secret: &str) -> Result<Rights, UnknownToken> {
+    pub async fn permissions(&self, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         let last = match self.access.fresh_or_last(secret) {
             Ok(fresh) => return self.access.permissions(fresh),
             Err(last) => last,
@@ -134,7 +134,7 @@ impl ClientApi {
         let answered = self.servers.ask(patience, |to| self.servers.pool.forward_http(to, &head, Bytes::new())).await;
         let lookup = match answered {
             Ok(response) if response.status == StatusCode::OK => {
-                match postcard::from_bytes::<Option<Resolved>>(response.whole()) {
+                match postcard::from_bytes::<Option<ResolvedToken>>(response.whole()) {
                     Ok(None) => return Ok(None),
                     Ok(Some(token)) if token.is_by_down_policy() => Lookup::Unreachable,
                     Ok(Some(token)) => Lookup::Found(Arc::new(token)),
@@ -179,7 +179,7 @@ impl ServerApi {
     /// # Errors
     /// It is not known, or can't be reached; 500 in Consul's words.
     pub async fn forward_to_datacenter(&self, datacenter: &str, request: &Request) -> Result<Response, ApiError> {
-        self.forward_to_remote(RemoteTarget::Site(datacenter), request).await
+        self.forward_to_remote(RemoteTarget::Datacenter(datacenter), request).await
     }
 
     /// Forwards a request to another datacenter or a peer.
@@ -192,8 +192,8 @@ impl ServerApi {
             _ => None,
         };
         // A request for a peer was authorized here; one for another datacenter is authorized there.
-        let is_cached =
-            may_be_kept(request) && (!matches!(to, RemoteTarget::Site(_)) || self.access.settings.serves_cached());
+        let is_cached = may_be_kept(request)
+            && (!matches!(to, RemoteTarget::Datacenter(_)) || self.access.settings.serves_cached());
         let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
         let may_be_old = may_be_old(options.as_ref());
         let has_older =
@@ -208,7 +208,7 @@ impl ServerApi {
                 }
                 Ok(response)
             }
-            (Err(failure @ RemoteError::Unanswered(_)), Some(question)) if may_be_old => {
+            (Err(failure @ RemoteError::NoResponse(_)), Some(question)) if may_be_old => {
                 let seen = self.wan.seen.recall(&question);
                 seen.map(|(seen, age_ms)| seen.response(age_ms)).ok_or_else(|| ApiError::internal(failure.to_string()))
             }
@@ -229,7 +229,7 @@ impl ServerApi {
     }
 }
 
-fn refused(failure: &Unanswered) -> ApiError {
+fn refused(failure: &ForwardError) -> ApiError {
     ApiError::internal(failure.to_string())
 }
 

@@ -25,7 +25,7 @@ const TIMING: [&str; 5] = ["index", "wait", "stale", "consistent", "cached"];
 
 /// Kept bodies. Shared; every call holds a lock for a lookup.
 #[derive(Debug, Default)]
-pub struct Encoded {
+pub struct BodyCache {
     kept: Mutex<Kept>,
 }
 
@@ -36,7 +36,7 @@ struct Kept {
     bytes: usize,
 }
 
-impl Encoded {
+impl BodyCache {
     /// The body for `key` at `index`: the kept one, or what `encode` makes by the rights of `authorizer`.
     pub fn get_or_encode(
         &self,
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_body_is_made_once_for_each_index() {
-        let encoded = Encoded::default();
+        let encoded = BodyCache::default();
         encoded.get_or_encode("a", 7, &anybody(), || body(1));
         assert_eq!(encoded.get_or_encode("a", 7, &anybody(), || unreachable!("it is kept")), body(1));
         assert_eq!(encoded.get_or_encode("a", 8, &anybody(), || body(2)), body(2));
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn what_is_kept_is_bounded() {
-        let encoded = Encoded::default();
+        let encoded = BodyCache::default();
         for number in 0..100 {
             encoded.get_or_encode(&number.to_string(), 1, &anybody(), || body(1));
         }

@@ -6,7 +6,7 @@ use agent_cluster::gossip::ReceivedEvents;
 use agent_compat::go::{self, error_list};
 use agent_core::gossip::config::EVENT_BYTES_DEFAULT;
 use agent_core::gossip::user_event::index_of;
-use agent_core::gossip::{Fired, UserEvent};
+use agent_core::gossip::{BoundedEvent, UserEvent};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
@@ -40,8 +40,8 @@ struct EventView<'a> {
 }
 
 impl<'a> EventView<'a> {
-    fn new(fired: &'a Fired, time: u64) -> Self {
-        let Fired { id, name, payload, node_filter, service_filter, tag_filter } = fired;
+    fn new(fired: &'a BoundedEvent, time: u64) -> Self {
+        let BoundedEvent { id, name, payload, node_filter, service_filter, tag_filter } = fired;
         EventView {
             id: uuid::Uuid::from_u128(*id).to_string(),
             name,
@@ -64,7 +64,7 @@ async fn fire(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Event(name))?;
     let filter = |name: &str| request.parameter(name).unwrap_or_default().to_owned();
     let id = (u128::from(api.env.random.u64()) << 64) | u128::from(api.env.random.u64());
-    let fired = Fired {
+    let fired = BoundedEvent {
         // A UUID of random bits, as its version and variant say.
         id: uuid::Builder::from_random_bytes(id.to_be_bytes()).into_uuid().as_u128(),
         name: name.to_owned(),
@@ -81,7 +81,7 @@ async fn fire(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &EventView::new(&fired, 0)))
 }
 
-fn check_filters(fired: &Fired) -> Result<(), ApiError> {
+fn check_filters(fired: &BoundedEvent) -> Result<(), ApiError> {
     if !fired.tag_filter.is_empty() && fired.service_filter.is_empty() {
         return Err(ApiError::internal("Cannot provide tag filter without service filter"));
     }
@@ -104,7 +104,7 @@ async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
         events
     };
     let index = |events: &[Arc<UserEvent>]| events.last().map_or(1, |last| index_of(last.fired.id));
-    let mut heard = api.gossip.heard();
+    let mut heard = api.gossip.received_events();
     let mut events = visible(&heard);
     let deadline = tokio::time::Instant::now() + wait;
     // The index is no number that grows: any other one is news.

@@ -31,7 +31,7 @@ pub fn of_state(state: &State, datacenter: &str) -> Vec<Gauge> {
 /// once because too many were open.
 pub fn of_pool(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<Gauge> {
     let Stats { members, failed, left, health_score, intent_queue, event_queue, query_queue, .. } = *stats;
-    let labelled = |name: &'static str, label: &'static str, values: &[(&str, u64)]| -> Vec<Gauge> {
+    let labeled = |name: &'static str, label: &'static str, values: &[(&str, u64)]| -> Vec<Gauge> {
         let gauge = |(value, count): &(&str, u64)| Gauge {
             name: name.into(),
             labels: vec![(label.into(), (*value).to_owned())],
@@ -39,12 +39,12 @@ pub fn of_pool(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<
         };
         values.iter().map(gauge).collect()
     };
-    let mut gauges = labelled(
+    let mut gauges = labeled(
         "memberlist.node.instances",
         "node_state",
         &[("alive", (members - failed - left) as u64), ("failed", failed as u64), ("left", left as u64)],
     );
-    gauges.extend(labelled(
+    gauges.extend(labeled(
         "memberlist.refused",
         "reason",
         &[
@@ -122,7 +122,7 @@ pub fn of_certificates(api: &Api) -> Vec<Gauge> {
     let (agent, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
     let mesh_root_ms = match api {
         Api::Server(server) => {
-            server.store.read(State::mesh_authority).and_then(|stored| Some(stored.content.known.active()?.until_ms))
+            server.store.read(State::mesh_ca_record).and_then(|stored| Some(stored.content.known.active()?.until_ms))
         }
         _ => None,
     };

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use agent_core::filter::Family;
 use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Check, fold};
-use agent_core::state::{Answer, State};
+use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
 
 use super::ServerApi;
 use super::catalog::listing;
 use super::catalog::{answer, mark_cached, named};
-use super::read::{Found, ReadOptions, read, read_shared};
+use super::read::{ReadOptions, ReadResult, read, read_shared};
 use super::routes::{Reach, Route, route};
 use super::view::{CheckView, HealthView};
 
@@ -25,12 +25,12 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/health/ingress/" => ingress),
 ];
 
-fn list_checks(api: &ServerApi, request: &Request, found: &Found<Vec<Arc<Check>>>) -> Response {
+fn list_checks(api: &ServerApi, request: &Request, found: &ReadResult<Vec<Arc<Check>>>) -> Response {
     let views: Vec<_> = found.value.iter().map(|check| CheckView::new(check)).collect();
     answer(api, request, found, &views)
 }
 
-fn list_instances(api: &ServerApi, request: &Request, found: &Found<Vec<HealthInstance>>) -> Response {
+fn list_instances(api: &ServerApi, request: &Request, found: &ReadResult<Vec<HealthInstance>>) -> Response {
     let views: Vec<_> = found.value.iter().map(|one| HealthView::new(one, &api.identity.datacenter)).collect();
     mark_cached(request, answer(api, request, found, &views))
 }
@@ -98,6 +98,6 @@ async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     let options = ReadOptions::parse(api, request)?;
     named(request, "service name")?;
     listing::parse(api, request, &options, Family::Health).await?;
-    let found = read(api, &options, Vec::new, |_| Answer { index: 1, value: Vec::new() }).await?;
+    let found = read(api, &options, Vec::new, |_| QueryResult { index: 1, value: Vec::new() }).await?;
     Ok(list_instances(api, request, &found))
 }

@@ -1,6 +1,6 @@
 //! Resolves the token of a request before its handler runs. A blocking query is authorized again before it returns.
 
-use agent_cluster::acl::{DENIED, Rights, UnknownToken};
+use agent_cluster::acl::{DENIED, TokenPermissions, UnknownToken};
 use agent_core::acl::resolve::topics;
 use agent_core::plugin::digest::Digest;
 use agent_http::message::authorize::Authorizer;
@@ -8,7 +8,7 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 
 use super::read::{Consistency, barrier};
-use super::routes::{Handler, LocalHandler, Reach, Right, Route, ServerHandler, check, elsewhere};
+use super::routes::{Handler, LocalHandler, Reach, Route, RoutePermission, ServerHandler, check, elsewhere};
 use super::{Api, ServerApi};
 
 /// The parameters that make a read wait for a change.
@@ -22,7 +22,7 @@ pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Rout
     let found = match (api.access.recovery(request.authorizer.token()), api) {
         (Some(recovery), _) => Ok(Some(recovery)),
         (None, Api::Server(server)) => return identify(server, request, route).await,
-        (None, Api::Client(client)) => Box::pin(client.rights(request.authorizer.token())).await,
+        (None, Api::Client(client)) => Box::pin(client.permissions(request.authorizer.token())).await,
     };
     limit(request, route, found)
 }
@@ -40,7 +40,7 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
         // Health probes need no permission and must not wait for the primary datacenter.
         return limit(request, route, Err(UnknownToken));
     }
-    let is_required = route.right != Right::Nothing;
+    let is_required = route.right != RoutePermission::Nothing;
     let found = resolve(api, request.authorizer.token(), is_required || request.method == Method::PUT).await?;
     if is_required {
         reject_unresolved(api, &found)?;
@@ -69,14 +69,18 @@ pub(super) async fn local_authorizer(api: &Api, token: &str) -> Result<Authorize
         local.limit(Ok(match (api.access.recovery(token), api) {
             (Some(recovery), _) => Some(recovery),
             (None, Api::Server(server)) => return authorizer(server, token).await,
-            (None, Api::Client(client)) => client.rights(token).await?,
+            (None, Api::Client(client)) => client.permissions(token).await?,
         }));
     }
     Ok(local)
 }
 
 /// Looks up a token. With `retry`, an unknown token is looked up again once this server has caught up.
-async fn resolve(api: &ServerApi, token: &str, retry: bool) -> Result<Result<Rights, UnknownToken>, ApiError> {
+async fn resolve(
+    api: &ServerApi,
+    token: &str,
+    retry: bool,
+) -> Result<Result<TokenPermissions, UnknownToken>, ApiError> {
     let mut found = api.access.resolve(&api.store, token).await;
     if found.is_err() && retry {
         // The token may be newer than this server's state.
@@ -90,7 +94,7 @@ async fn resolve(api: &ServerApi, token: &str, retry: bool) -> Result<Result<Rig
     Ok(found)
 }
 
-fn reject_unresolved(api: &ServerApi, found: &Result<Rights, UnknownToken>) -> Result<(), ApiError> {
+fn reject_unresolved(api: &ServerApi, found: &Result<TokenPermissions, UnknownToken>) -> Result<(), ApiError> {
     let is_unresolved = matches!(found, Ok(Some(token)) if token.is_unresolved());
     if is_unresolved {
         // An error, because a filtered list would look as if every service were gone.
@@ -105,12 +109,12 @@ fn reject_unresolved(api: &ServerApi, found: &Result<Rights, UnknownToken>) -> R
 fn needs_state(api: &ServerApi, request: &Request, route: &Route) -> bool {
     let is_remote = route.reach != Reach::Here && elsewhere(api, request).is_some();
     let reads_state = matches!(route.handler, Handler::Server(_)) && !request.path.starts_with("/v1/operator/");
-    let needs_token = api.access.settings.enabled && route.right != Right::Nothing;
+    let needs_token = api.access.settings.enabled && route.right != RoutePermission::Nothing;
     !is_remote && !request.path.starts_with("/v1/status/") && (reads_state || needs_token)
 }
 
-fn limit(request: &mut Request, route: &Route, found: Result<Rights, UnknownToken>) -> Result<(), ApiError> {
-    let is_accepted = found.is_ok() || route.right == Right::Nothing;
+fn limit(request: &mut Request, route: &Route, found: Result<TokenPermissions, UnknownToken>) -> Result<(), ApiError> {
+    let is_accepted = found.is_ok() || route.right == RoutePermission::Nothing;
     request.authorizer.limit(found);
     if is_accepted { Ok(()) } else { Err(request.refusal()) }
 }

@@ -7,7 +7,7 @@ use agent_cluster::ca::creation::agent_ca;
 use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED;
 use agent_compat::duration;
-use agent_core::ca::enrollment::{Invited, invite, revoke};
+use agent_core::ca::enrollment::{StoredInvitation, invite, revoke};
 use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::Command;
@@ -87,7 +87,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let random = || api.env.random.u64();
     let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    let invited = Invited {
+    let invited = StoredInvitation {
         secret: Digest::of(&secret),
         server: wanted.server,
         site: wanted.wan,
@@ -99,7 +99,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let datacenter = api.identity.datacenter.clone();
     let servers = match wanted.wan {
         true => wan_endpoints(api),
-        false => roster::entrances(&api.gossip.roster(), &datacenter),
+        false => roster::server_addresses(&api.gossip.roster(), &datacenter),
     };
     let invitation = Invitation { datacenter, servers, authority, id, secret };
     let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));
@@ -125,7 +125,7 @@ pub(crate) fn wan_endpoints(api: &ServerApi) -> Vec<ServerEndpoint> {
     };
     let mut entrances: Vec<ServerEndpoint> = known.map(|(server, _)| entrance(server)).collect();
     if entrances.len() == 1 {
-        let siblings = roster::entrances(&api.gossip.roster(), datacenter).into_iter();
+        let siblings = roster::server_addresses(&api.gossip.roster(), datacenter).into_iter();
         let siblings = siblings.filter(|sibling| sibling.address.to_string() != *address);
         entrances.extend(siblings.map(|sibling| ServerEndpoint { gossip_port: api.wan.port(), ..sibling }));
     }
@@ -138,7 +138,7 @@ pub(crate) fn wan_endpoints(api: &ServerApi) -> Vec<ServerEndpoint> {
 /// # Errors
 /// The CA could not be created, or its file could not be read.
 pub(crate) async fn server_ca(api: &ServerApi) -> Result<CertificateDer<'static>, ApiError> {
-    if let Some(authority) = api.servers.tls().authority_from_file().await.map_err(ApiError::internal)? {
+    if let Some(authority) = api.servers.tls().ca_from_file().await.map_err(ApiError::internal)? {
         return Ok(authority);
     }
     let authority = agent_ca(api.server()).await.map_err(|error| ApiError::internal(error.to_string()))?;

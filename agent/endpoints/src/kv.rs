@@ -11,7 +11,7 @@ use std::sync::Arc;
 use agent_compat::go::{encode_query, parse_uint};
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::tables::KvEntry;
-use agent_core::state::{Answer, Command, Reply, State};
+use agent_core::state::{Command, QueryResult, Reply, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response, json, path};
@@ -139,12 +139,12 @@ impl<'a> Names<'a> {
 
     /// The answer for what was written or, when that is empty, for the clean name. Its index never goes back: what appears
     /// or disappears under one of them does so at an index greater than all before.
-    fn ask<T>(&self, ask: impl Fn(&str) -> Answer<T>, is_empty: impl Fn(&T) -> bool) -> Answer<T> {
+    fn ask<T>(&self, ask: impl Fn(&str) -> QueryResult<T>, is_empty: impl Fn(&T) -> bool) -> QueryResult<T> {
         let written = ask(self.written);
         match &self.clean {
             Some(clean) if is_empty(&written.value) => {
                 let clean = ask(clean);
-                Answer { index: clean.index.max(written.index), value: clean.value }
+                QueryResult { index: clean.index.max(written.index), value: clean.value }
             }
             _ => written,
         }
@@ -165,11 +165,11 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let names = Names::new(key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
     let (is_raw, pretty) = (request.has("raw"), api.limits.pretty || request.has("pretty"));
     let ask = |state: &State| {
-        let Answer { index, value } = names.ask(|key| state.kv_get_ref(key), Option::is_none);
+        let QueryResult { index, value } = names.ask(|key| state.kv_get_ref(key), Option::is_none);
         let body = |entry: &Arc<KvEntry>| {
             if is_raw { entry.value.to_vec() } else { encode(std::slice::from_ref(entry), pretty) }
         };
-        Answer { index, value: value.map(body) }
+        QueryResult { index, value: value.map(body) }
     };
     let mut found = read(api, &options, || names.topics(Topic::KvKey), ask).await?;
     Ok(match found.value.take() {
@@ -222,7 +222,7 @@ async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, sinc
     let ask = |state: &State| {
         let body = api.encoded.get_or_find(&key, state.index, &request.authorizer, 0, || encode(state));
         // What has not changed is no news, whatever else has.
-        Answer { index: if body == NO_CHANGES { 0 } else { state.index }, value: (state.index, body) }
+        QueryResult { index: if body == NO_CHANGES { 0 } else { state.index }, value: (state.index, body) }
     };
     let mut found = read(api, options, || vec![Topic::KvPrefix(prefix.to_owned())], ask).await?;
     found.index = found.value.0.max(1);

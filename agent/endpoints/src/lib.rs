@@ -76,7 +76,7 @@ use agent_runtime::telemetry::RequestId;
 
 pub use agent::process::gauges_now;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
-pub use encoded::{Encoded, key as question_of};
+pub use encoded::{BodyCache, key as question_of};
 pub use limits::{Limits, MeshSwitches};
 pub use stream::shared::NextEvents;
 pub use ui::Ui;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use agent_compat::duration;
 use agent_compat::go::parse_uint;
 use agent_core::state::tables::Index;
-use agent_core::state::{Answer, State};
+use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
@@ -140,7 +140,7 @@ pub fn parse_wait(api: &AgentApi, request: &Request) -> Result<(Index, Duration)
 
 /// An answer with what its headers say.
 #[derive(Debug)]
-pub struct Found<T> {
+pub struct ReadResult<T> {
     /// The answer.
     pub value: T,
     /// The index to wait from next.
@@ -161,8 +161,8 @@ pub async fn read<T>(
     api: &ServerApi,
     options: &ReadOptions,
     topics: impl FnOnce() -> Vec<Topic>,
-    ask: impl Fn(&State) -> Answer<T>,
-) -> Result<Found<T>, ApiError> {
+    ask: impl Fn(&State) -> QueryResult<T>,
+) -> Result<ReadResult<T>, ApiError> {
     api.metrics.count_read();
     let answer = match options.index {
         0 => {
@@ -172,7 +172,7 @@ pub async fn read<T>(
         // In a box, so that the many reads that never wait don't carry room for it.
         _ => Box::pin(wait_past(api, options, topics(), ask)).await?,
     };
-    let Answer { index, value } = answer;
+    let QueryResult { index, value } = answer;
     let known_leader = api.consensus.has_leader();
     let last_contact_ms = match options.consistency {
         Consistency::Stale => {
@@ -181,7 +181,7 @@ pub async fn read<T>(
         // The leader answered for this.
         Consistency::Default | Consistency::Consistent => 0,
     };
-    Ok(Found {
+    Ok(ReadResult {
         value,
         index: index.max(options.index_min).max(1),
         known_leader,
@@ -212,21 +212,26 @@ pub async fn read_shared(
             true => Bytes::from(encode(state)),
             false => api.encoded.get_or_encode(&key, index, &request.authorizer, || encode(state)),
         };
-        Answer { index, value }
+        QueryResult { index, value }
     };
     let ask = |state: &State| {
         let index = index(state);
         // A query that goes on waiting has no use for a body.
-        Answer { index, value: (index > options.index).then(|| answer(state).value) }
+        QueryResult { index, value: (index > options.index).then(|| answer(state).value) }
     };
     let found = read(api, options, topics, ask).await?;
-    let Found { known_leader, last_contact_ms, consistency, .. } = found;
-    let Answer { index, value: body } = match found.value {
-        Some(value) => Answer { index: found.index, value },
+    let ReadResult { known_leader, last_contact_ms, consistency, .. } = found;
+    let QueryResult { index, value: body } = match found.value {
+        Some(value) => QueryResult { index: found.index, value },
         None => api.store.read(answer),
     };
-    let found =
-        Found { value: (), index: index.max(options.index_min).max(1), known_leader, last_contact_ms, consistency };
+    let found = ReadResult {
+        value: (),
+        index: index.max(options.index_min).max(1),
+        known_leader,
+        last_contact_ms,
+        consistency,
+    };
     let mut response = found.with_headers(Response::encoded_json(body));
     response.header(&names::CONSISTENCY, found.effective_consistency());
     Ok(response)
@@ -237,8 +242,8 @@ fn wait_past<'a, T>(
     api: &'a ServerApi,
     options: &'a ReadOptions,
     topics: Vec<Topic>,
-    ask: impl Fn(&State) -> Answer<T>,
-) -> impl Future<Output = Result<Answer<T>, ApiError>> {
+    ask: impl Fn(&State) -> QueryResult<T>,
+) -> impl Future<Output = Result<QueryResult<T>, ApiError>> {
     let deadline = Instant::now() + options.wait;
     let mut changed = api.store.watch(&topics);
     let waiting = api.metrics.waiting();
@@ -314,20 +319,20 @@ async fn catch_up(api: &ServerApi) -> Result<(), ApiError> {
     result.unwrap_or(Err(ReadError::NoLeader)).map_err(|error| ApiError::internal(error.to_string()))
 }
 
-impl<T> Found<T> {
+impl<T> ReadResult<T> {
     /// The same with another value.
-    pub fn map<U>(self, change: impl FnOnce(T) -> U) -> Found<U> {
-        let Found { value, index, known_leader, last_contact_ms, consistency } = self;
-        Found { value: change(value), index, known_leader, last_contact_ms, consistency }
+    pub fn map<U>(self, change: impl FnOnce(T) -> U) -> ReadResult<U> {
+        let ReadResult { value, index, known_leader, last_contact_ms, consistency } = self;
+        ReadResult { value: change(value), index, known_leader, last_contact_ms, consistency }
     }
 
-    /// As [`Found::map`], with a conversion that can fail.
+    /// As [`ReadResult::map`], with a conversion that can fail.
     ///
     /// # Errors
     /// That of the conversion.
-    pub fn try_map<U, E>(self, change: impl FnOnce(T) -> Result<U, E>) -> Result<Found<U>, E> {
-        let Found { value, index, known_leader, last_contact_ms, consistency } = self;
-        Ok(Found { value: change(value)?, index, known_leader, last_contact_ms, consistency })
+    pub fn try_map<U, E>(self, change: impl FnOnce(T) -> Result<U, E>) -> Result<ReadResult<U>, E> {
+        let ReadResult { value, index, known_leader, last_contact_ms, consistency } = self;
+        Ok(ReadResult { value: change(value)?, index, known_leader, last_contact_ms, consistency })
     }
 
     /// The value as JSON, with the headers of a read.

@@ -66,7 +66,7 @@ pub const OTHER_BYTES_MAX: usize = 1024 * 1024;
 
 /// The ACL permission that is checked before the handler runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Right {
+pub enum RoutePermission {
     /// None. Even an unknown token is accepted.
     Nothing,
     /// The handler checks permissions, which depend on names in the request or the response.
@@ -103,7 +103,7 @@ pub struct Route {
     /// The largest body it takes.
     pub body: BodyLimit,
     /// The required ACL permission.
-    pub right: Right,
+    pub right: RoutePermission,
     /// Where the request is served.
     pub reach: Reach,
     /// The handler.
@@ -113,19 +113,19 @@ pub struct Route {
 impl Route {
     /// Requires this permission.
     pub const fn needs(mut self, access: Access, resource: Resource<'static>) -> Route {
-        self.right = Right::Fixed(access, resource);
+        self.right = RoutePermission::Fixed(access, resource);
         self
     }
 
     /// Requires the `agent` permission for the responding agent.
     pub const fn needs_agent(mut self, access: Access) -> Route {
-        self.right = Right::OwnAgent(access);
+        self.right = RoutePermission::OwnAgent(access);
         self
     }
 
     /// Requires no valid token.
     pub const fn open(mut self) -> Route {
-        self.right = Right::Nothing;
+        self.right = RoutePermission::Nothing;
         self
     }
 
@@ -156,7 +156,7 @@ macro_rules! route {
             method: hyper::Method::$method,
             pattern: $pattern,
             body: $crate::routes::BodyLimit::$body,
-            right: $crate::routes::Right::CheckedByHandler,
+            right: $crate::routes::RoutePermission::CheckedByHandler,
             reach: $crate::routes::Reach::$reach,
             handler: $crate::routes::Handler::$by(|api, request| Box::pin($handler(api, request))),
         }
@@ -482,9 +482,9 @@ pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> 
     match route.right {
         // That one decides by its own tokens.
         _ if elsewhere.is_some() => {}
-        Right::Nothing | Right::CheckedByHandler => {}
-        Right::Fixed(access, resource) => request.require(access, resource)?,
-        Right::OwnAgent(access) => request.require(access, Resource::Agent(&api.identity.node_name))?,
+        RoutePermission::Nothing | RoutePermission::CheckedByHandler => {}
+        RoutePermission::Fixed(access, resource) => request.require(access, resource)?,
+        RoutePermission::OwnAgent(access) => request.require(access, Resource::Agent(&api.identity.node_name))?,
     }
     if route.reach == Reach::Here {
         return Ok(None);

@@ -16,7 +16,7 @@ use agent_api::Call;
 use agent_compat::go::{escape_path, parse_query};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::json::push_number;
-use agent_http::message::response::{Pieces, names};
+use agent_http::message::response::{Chunks, names};
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
@@ -30,7 +30,7 @@ use tokio::time::Instant;
 use super::Api;
 use super::kv::NO_CHANGES;
 use super::server::respond_within_memory;
-use shared::Told;
+use shared::StreamEvent;
 
 /// How many questions one connection may follow.
 const QUESTIONS_MAX: usize = 64;
@@ -136,11 +136,11 @@ pub(super) async fn follow(api: Arc<Api>, request: &Request, last: &str) -> Resp
     let first: Vec<Bytes> = first.iter().map(|(name, news)| event(&places, name, news.as_deref())).collect();
     let first = stream::iter(first);
     let mut response = Response::stream(match questions.len() {
-        1 => Pieces::new(first.chain(events_of_one(api, questions.remove(0), asker))),
+        1 => Chunks::new(first.chain(events_of_one(api, questions.remove(0), asker))),
         _ => {
             let (sender, mut events) = mpsc::channel(EVENTS);
             tokio::spawn(tell_all(api, questions, asker, sender));
-            Pieces::new(first.chain(stream::poll_fn(move |context| events.poll_recv(context))))
+            Chunks::new(first.chain(stream::poll_fn(move |context| events.poll_recv(context))))
         }
     });
     response.set_header("content-type", "text/event-stream");
@@ -206,19 +206,19 @@ fn events_of_one(api: Arc<Api>, question: Question, asker: Asker) -> impl Stream
             let question = Question { index: place, ..question.clone() };
             tokio::spawn(tell_next(Arc::clone(&api), question, asker.clone()))
         };
-        let event = place.map(|place| api.next_events.get_or_ask((place, Arc::clone(&asked)), || next(place)));
+        let event = place.map(|place| api.next_events.get_or_fetch((place, Arc::clone(&asked)), || next(place)));
         async move {
-            let Told { place, event, goes_on } = event?.await?;
+            let StreamEvent { place, event, goes_on } = event?.await?;
             Some((event, goes_on.then_some(place)))
         }
     })
 }
 
 /// Asks one question, once, for all who wait for that.
-async fn tell_next(api: Arc<Api>, mut question: Question, asker: Asker) -> Told {
+async fn tell_next(api: Arc<Api>, mut question: Question, asker: Asker) -> StreamEvent {
     let answered = next(&api, &mut question, &asker).await;
     let (event, goes_on) = event_of(&[question.index], &question.name, answered);
-    Told { place: question.index, event, goes_on }
+    StreamEvent { place: question.index, event, goes_on }
 }
 
 /// Sends the events of several questions until nobody takes them any more, or one is refused.

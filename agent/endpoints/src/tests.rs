@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_cluster::acl::AccessControl;
 use agent_cluster::catalog::Catalog;
 use agent_cluster::gossip::{self, GossipHandle};
-use agent_cluster::leader::levels::Levels;
+use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::servers::ServerHealth;
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::wan::Wan;
@@ -22,7 +22,7 @@ use agent_core::store::Store;
 use agent_local::checks::Prober;
 use agent_local::sync::{self, RaftCatalog};
 use agent_raft::disk::memory::MemoryDisk;
-use agent_raft::network::Alone;
+use agent_raft::network::NoPeers;
 use agent_raft::{Config, Consensus, ReadError, Server, Timing};
 use agent_runtime::control;
 use agent_runtime::env::{BoxFuture, Env, ListenAddress};
@@ -215,7 +215,7 @@ pub(super) async fn synced_api() -> Arc<Api> {
 /// The same where rights may be limited.
 pub(super) async fn api_with(access: Arc<AccessControl>) -> Arc<Api> {
     let catalog = |consensus: &Consensus, store: &Arc<Store>, metrics: &Arc<Metrics>| -> Arc<dyn Catalog> {
-        let levels = Arc::new(Levels::new(store.clone()));
+        let levels = Arc::new(FeatureLevels::new(store.clone()));
         let (consensus, store, metrics) = (consensus.clone(), store.clone(), metrics.clone());
         let (access, node) = (access.clone(), "n1".to_owned());
         Arc::new(RaftCatalog { consensus, levels, store, metrics, access, node })
@@ -290,12 +290,12 @@ async fn server(
         leaves: Default::default(),
     };
     let server = Arc::new(ServerApi {
-        levels: Arc::new(Levels::new(Arc::clone(&store))),
+        levels: Arc::new(FeatureLevels::new(Arc::clone(&store))),
         agent,
         store,
         consensus,
         servers: agent_cluster::rpc::Pool::new(Env::real(), nobody()),
-        encoded: Encoded::default(),
+        encoded: BodyCache::default(),
         renewed,
         server_health: Arc::new(ServerHealth::new(AutopilotConfig::default(), Timing::default().heartbeat)),
         wan: Wan::alone(Env::real()),
@@ -366,7 +366,7 @@ async fn consensus(store: &Arc<Store>, leads: bool) -> Consensus {
         timing: Timing::default(),
         hold_time: Duration::from_secs(7),
         disk: Arc::new(MemoryDisk::new()),
-        transport: Arc::new(Alone),
+        transport: Arc::new(NoPeers),
         store: Arc::clone(store),
         stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
     })

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent_core::state::{Answer, State};
+use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
@@ -43,7 +43,7 @@ async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| {
         let index = state.node_list_index().max(state.service_list_index(&BTreeMap::new()));
-        Answer { index, value: count(state) }
+        QueryResult { index, value: count(state) }
     };
     let found = read(api, &options, || vec![Topic::Nodes, Topic::Services], ask).await?;
     let index = found.index;

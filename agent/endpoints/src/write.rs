@@ -1,7 +1,7 @@
 //! Writes on behalf of a request: authorized by [`agent_core::acl::effect`], then proposed.
 
 use agent_core::acl::effect::Writer;
-use agent_core::state::{Applied, Command};
+use agent_core::state::{ApplyResult, Command};
 use agent_http::message::{ApiError, Request};
 
 use super::ServerApi;
@@ -12,7 +12,7 @@ impl ServerApi {
     ///
     /// # Errors
     /// 403, or as [`ServerApi::write`].
-    pub async fn write_as(&self, request: &Request, command: Command) -> Result<Applied, ApiError> {
+    pub async fn write_as(&self, request: &Request, command: Command) -> Result<ApplyResult, ApiError> {
         if let Some(token) = request.limits()? {
             // A follower that lags behind does not know the current owner of a record. Keys have no owner.
             if !matches!(command, Command::Kv(_)) {

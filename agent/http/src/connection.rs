@@ -28,10 +28,10 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// A pending response. It is boxed so that idle and streaming connections reserve no space for it.
-pub type Answer<'a> = Pin<Box<dyn Future<Output = Response<Content>> + Send + 'a>>;
+pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Response<Content>> + Send + 'a>>;
 
 /// Answers requests.
-pub type Service<'a> = dyn Fn(Request<Incoming>) -> Answer<'a> + Send + Sync + 'a;
+pub type Service<'a> = dyn Fn(Request<Incoming>) -> ResponseFuture<'a> + Send + Sync + 'a;
 
 /// Serves a connection, with request heads of up to `head_bytes_max`. Returns the stream after the last response, and
 /// the error if the client did not close it normally.

@@ -17,16 +17,16 @@ pub enum Content {
     /// All of it.
     Whole(Bytes),
     /// As it comes.
-    Stream(Pieces),
+    Stream(Chunks),
 }
 
 /// The chunks of a streamed body.
-pub struct Pieces(Pin<Box<dyn Stream<Item = Bytes> + Send + Sync>>);
+pub struct Chunks(Pin<Box<dyn Stream<Item = Bytes> + Send + Sync>>);
 
-impl Pieces {
+impl Chunks {
     /// Wraps a stream of chunks.
     pub fn new(pieces: impl Stream<Item = Bytes> + Send + Sync + 'static) -> Self {
-        Pieces(Box::pin(pieces))
+        Chunks(Box::pin(pieces))
     }
 
     /// The next one, or `None` at the end.
@@ -35,23 +35,23 @@ impl Pieces {
     }
 }
 
-impl From<mpsc::Receiver<Bytes>> for Pieces {
+impl From<mpsc::Receiver<Bytes>> for Chunks {
     /// They end when the sender is dropped.
     fn from(mut pieces: mpsc::Receiver<Bytes>) -> Self {
-        Pieces::new(stream::poll_fn(move |context| pieces.poll_recv(context)))
+        Chunks::new(stream::poll_fn(move |context| pieces.poll_recv(context)))
     }
 }
 
-impl Default for Pieces {
+impl Default for Chunks {
     /// None.
     fn default() -> Self {
-        Pieces::new(stream::empty())
+        Chunks::new(stream::empty())
     }
 }
 
-impl fmt::Debug for Pieces {
+impl fmt::Debug for Chunks {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Pieces")
+        formatter.write_str("Chunks")
     }
 }
 

@@ -12,5 +12,5 @@ mod eager;
 pub mod message;
 mod request_line;
 
-pub use connection::{Answer, Service, Stream, serve};
-pub use content::{Content, Pieces};
+pub use connection::{ResponseFuture, Service, Stream, serve};
+pub use content::{Chunks, Content};

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
-use agent_core::local::{Persisted, Record, TtlState};
+use agent_core::local::{PersistedState, Record, TtlState};
 use agent_core::state::tables::{CheckId, UnixMs};
 use agent_raft::disk::open::has_log;
 use agent_runtime::durable_file::{Durability, checksum, named, read_bounded, remove, remove_durably, replace};
@@ -34,7 +34,7 @@ const CHECKSUM_FIELD: &str = ",\"crc32\":";
 
 /// The agent's records in its data directory. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Persist {
+pub struct RecordStore {
     /// `data_dir`.
     pub data_dir: PathBuf,
 }
@@ -89,15 +89,15 @@ impl Identified for StoredTtl {
     }
 }
 
-impl Persist {
+impl RecordStore {
     /// Keeps records under `data_dir`, which is created when first needed.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
-        Persist { data_dir: data_dir.into() }
+        RecordStore { data_dir: data_dir.into() }
     }
 
     /// Everything that was kept. TTL states that have expired by `now_ms` are removed; of those that were kept before the
     /// clock was set nobody knows how old they are, and they get their time again.
-    pub fn load(&self, now_ms: UnixMs) -> Persisted {
+    pub fn load(&self, now_ms: UnixMs) -> PersistedState {
         self.take_over_from_consul(now_ms);
         let services = read_all::<ServiceSpec>(&self.services()).into_iter().map(|(_, spec)| spec).collect();
         let checks = read_all::<CheckSpec>(&self.checks()).into_iter().map(|(_, spec)| spec).collect();
@@ -110,7 +110,7 @@ impl Persist {
                 warn!("could not remove {}: {error}", path.display());
             }
         }
-        Persisted { services, checks, ttl }
+        PersistedState { services, checks, ttl }
     }
 
     /// Keeps what a Consul agent had registered under this data folder. Its files stay beside, in case it comes back.
@@ -172,7 +172,7 @@ impl Persist {
         remove_durably(&self.checks().join(file_name(id)))
     }
 
-    /// The node id of a server: as [`Persist::node_id`], but another one where its Raft log is gone.
+    /// The node id of a server: as [`RecordStore::node_id`], but another one where its Raft log is gone.
     ///
     /// It has voted under the id that went with the log, and no longer knows for whom: it must not vote again.
     ///
@@ -351,7 +351,7 @@ mod tests {
     #[test]
     fn what_was_stored_is_loaded_and_what_was_forgotten_is_not() {
         let folder = tempfile::tempdir().unwrap();
-        let persist = Persist::new(folder.path());
+        let persist = RecordStore::new(folder.path());
         let check = CheckSpec::new("disk/../é", CheckKind::Ttl { ttl_ms: 1_000 });
         for id in ["web-1", "web-2"] {
             persist.store(&Record::Service(Box::new(service(id))), 0).unwrap();
@@ -361,7 +361,7 @@ mod tests {
         persist.forget_service("web-2").unwrap();
         persist.forget_service("never there").unwrap();
 
-        let loaded = Persist::new(folder.path()).load(5_500);
+        let loaded = RecordStore::new(folder.path()).load(5_500);
 
         assert_eq!(loaded.services, vec![service("web-1")]);
         assert_eq!(loaded.checks, vec![check]);
@@ -371,7 +371,7 @@ mod tests {
     #[test]
     fn what_was_registered_with_consul_is_taken_over_once() {
         let folder = tempfile::tempdir().unwrap();
-        let persist = Persist::new(folder.path());
+        let persist = RecordStore::new(folder.path());
         fs::create_dir_all(persist.checks()).unwrap();
         fs::create_dir_all(persist.services()).unwrap();
         let service = r#"{"Token":"t","Service":{"ID":"b1","Service":"db","Tags":["x"],"Address":"10.0.0.9","TaggedAddresses":{"lan_ipv4":
@@ -389,7 +389,7 @@ mod tests {
         let state = r#"{"CheckID":"service:b1","Output":"fine","Status":"passing","Expires":1798108375}"#;
         fs::write(persist.states().join("1d67a99c"), state).unwrap();
 
-        let Persisted { services, checks, ttl } = persist.load(0);
+        let PersistedState { services, checks, ttl } = persist.load(0);
 
         let [found] = &services[..] else { panic!("{services:?}") };
         assert_eq!((found.service.name.as_str(), found.service.port, found.token.as_str()), ("db", 99, "t"));
@@ -408,14 +408,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("raft")).unwrap();
         fs::write(folder.path().join("raft/raft.db"), "").unwrap();
-        let refused = Persist::new(folder.path()).server_id(|| unreachable!()).unwrap_err();
+        let refused = RecordStore::new(folder.path()).server_id(|| unreachable!()).unwrap_err();
         assert!(refused.to_string().contains("import-consul"), "{refused}");
     }
 
     #[test]
     fn an_expired_ttl_state_is_not_loaded() {
         let folder = tempfile::tempdir().unwrap();
-        let persist = Persist::new(folder.path());
+        let persist = RecordStore::new(folder.path());
         persist.store(&ttl("c"), 5_000).unwrap();
         assert_eq!(persist.load(6_000).ttl, BTreeMap::new());
         assert_eq!(fs::read_dir(persist.states()).unwrap().count(), 0);
@@ -424,7 +424,7 @@ mod tests {
     #[test]
     fn a_ttl_state_of_a_time_before_the_clock_was_set_is_loaded() {
         let folder = tempfile::tempdir().unwrap();
-        let persist = Persist::new(folder.path());
+        let persist = RecordStore::new(folder.path());
         persist.store(&ttl("c"), 5_000).unwrap();
         assert_eq!(persist.load(CLOCK_SET_FROM_MS + 1).ttl["c"].status, Status::Passing);
     }
@@ -432,7 +432,7 @@ mod tests {
     #[test]
     fn a_torn_file_is_kept_aside_and_costs_only_itself() {
         let folder = tempfile::tempdir().unwrap();
-        let persist = Persist::new(folder.path());
+        let persist = RecordStore::new(folder.path());
         for id in ["a", "b"] {
             persist.store(&Record::Service(Box::new(service(id))), 0).unwrap();
         }
@@ -467,7 +467,7 @@ mod tests {
     #[test]
     fn a_server_whose_log_is_gone_is_another_one() {
         let folder = tempfile::tempdir().unwrap();
-        let persist = Persist::new(folder.path());
+        let persist = RecordStore::new(folder.path());
         let ids = ["adf4238a-882b-9ddc-4a9d-5b6758e4159e", "40e4a748-2192-161a-0510-9bf59fe950b9"].map(str::to_owned);
         assert_eq!(persist.server_id(|| ids[0].clone()).unwrap(), ids[0]);
         let log = folder.path().join("raft/raft.redb");
@@ -483,7 +483,7 @@ mod tests {
     #[test]
     fn the_node_id_is_chosen_once() {
         let folder = tempfile::tempdir().unwrap();
-        let persist = Persist::new(folder.path().join("deep/data"));
+        let persist = RecordStore::new(folder.path().join("deep/data"));
         let id = "0B6B2F4C-0000-4000-8000-000000000001";
         assert_eq!(persist.node_id(|| id.to_lowercase()).unwrap(), id.to_lowercase());
         assert_eq!(persist.node_id(|| unreachable!()).unwrap(), id.to_lowercase());

@@ -23,7 +23,7 @@ use tokio::task::{JoinHandle, JoinSet};
 pub use catalog::RaftCatalog;
 
 use crate::checks::Prober;
-use crate::persist::Persist;
+use crate::persist::RecordStore;
 use agent_runtime::env::Env;
 use mirrors::Mirrors;
 use runs::Runs;
@@ -44,7 +44,7 @@ pub struct Deps {
     /// What runs checks.
     pub prober: Arc<dyn Prober>,
     /// The data directory; `None` keeps nothing (`-dev`).
-    pub persist: Option<Persist>,
+    pub persist: Option<RecordStore>,
     /// The settings of the state machine.
     pub settings: Settings,
     /// Services and checks from configuration files.

@@ -82,7 +82,7 @@ fn get(prefix: &str, name: &str) -> Call {
 
 fn at(target: RemoteTarget<'_>, call: Call) -> Call {
     match target {
-        RemoteTarget::Site(datacenter) => call.with("dc", datacenter),
+        RemoteTarget::Datacenter(datacenter) => call.with("dc", datacenter),
         RemoteTarget::Peer(peer) => call.with("peer", peer),
     }
 }

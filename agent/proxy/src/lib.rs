@@ -119,7 +119,7 @@ async fn forward(mut one: impl Stream, mut other: impl Stream) {
 
 /// The peer, or the datacenter if `peer` is empty.
 fn target<'a>(datacenter: &'a str, peer: &'a str) -> RemoteTarget<'a> {
-    if peer.is_empty() { RemoteTarget::Site(datacenter) } else { RemoteTarget::Peer(peer) }
+    if peer.is_empty() { RemoteTarget::Datacenter(datacenter) } else { RemoteTarget::Peer(peer) }
 }
 
 #[cfg(test)]

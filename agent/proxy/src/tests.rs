@@ -89,7 +89,7 @@ async fn a_replaced_root_is_dropped_although_the_index_of_the_roots_is_unchanged
     let validity = Validity { from_ms: 0, until_ms: Env::real().clock.wall_ms() + 86_400_000 };
     let [(old_root, old_leaf), (new_root, new_leaf)] = ["old", "new"].map(|name| {
         let root = issue::mesh::root(name, "a.consul", 1, None, validity).unwrap();
-        let signer = issue::Authority::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
+        let signer = issue::SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
         let names = Names { common_name: "web".to_owned(), uris: vec![service("web").uri()], ..Names::default() };
         (json!({"RootCert": root.certificate}), signer.issue(&names, validity).unwrap())
     });

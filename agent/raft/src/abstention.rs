@@ -11,14 +11,14 @@
 //!
 //! These are only the rules; [`crate::catch_up`] drives and stores them.
 
-use crate::disk::{Integrity, Standing};
+use crate::disk::{Integrity, RoleState};
 use crate::types::LogId;
 
 /// What restricts this server in elections.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Abstention {
     /// The stored part.
-    pub standing: Standing,
+    pub standing: RoleState,
     /// Whether the disk was empty and no leader has made contact yet.
     pub awaits_leader: bool,
     /// Whether a leader has matched its log with this one since the start, and so no longer counts on lost entries.
@@ -28,7 +28,7 @@ pub(crate) struct Abstention {
 }
 
 impl Abstention {
-    pub fn new(standing: Standing, began_empty: bool) -> Abstention {
+    pub fn new(standing: RoleState, began_empty: bool) -> Abstention {
         Abstention { standing, awaits_leader: began_empty, is_matched: false, newest_elsewhere: None }
     }
 
@@ -58,12 +58,12 @@ mod tests {
     }
 
     fn with(integrity: Integrity, required_index: u64) -> Abstention {
-        Abstention::new(Standing { integrity, required_index, ..Standing::default() }, false)
+        Abstention::new(RoleState { integrity, required_index, ..RoleState::default() }, false)
     }
 
     #[test]
     fn an_empty_server_votes_when_the_cluster_forms_and_once_it_has_what_the_leader_had() {
-        let empty = Abstention::new(Standing::default(), true);
+        let empty = Abstention::new(RoleState::default(), true);
         assert!(empty.may_vote(None, None) && empty.may_vote(None, at(1, 1)) && !empty.may_vote(None, at(2, 2)));
         assert!(!empty.may_vote(None, at(1, 2)));
         let contacted = with(Integrity::Intact, 7);

@@ -1,6 +1,6 @@
 //! Brings a server back to full service after a power cut, a repair or the loss of its disk.
 //!
-//! Owns the stored [`Standing`] and ends the restrictions of [`crate::abstention`]. The task sleeps while there are
+//! Owns the stored [`RoleState`] and ends the restrictions of [`crate::abstention`]. The task sleeps while there are
 //! none and the membership does not change.
 
 use std::io;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::abstention::Abstention;
 use crate::consensus::{Inner, ReadMode};
-use crate::disk::{Integrity, Op, Standing, write_durably};
+use crate::disk::{Integrity, Op, RoleState, write_durably};
 use crate::types::{LogId, TypeConfig, Vote, cluster_of};
 use crate::wire::Rpc;
 
@@ -36,7 +36,7 @@ pub(crate) async fn run(weak: Weak<Inner>) {
         if inner.runs().is_err() || inner.advance().await.is_err() {
             return;
         }
-        let Standing { integrity, required_index, .. } = inner.abstention().standing;
+        let RoleState { integrity, required_index, .. } = inner.abstention().standing;
         let abstains = integrity != Integrity::Intact || required_index > 0;
         if !abstains {
             report_at = Instant::now() + REPORT_INTERVAL;
@@ -64,7 +64,7 @@ impl Inner {
     }
 
     /// Stores a change after all log writes submitted so far, and only then acts on it.
-    async fn update_standing(&self, change: impl FnOnce(&mut Standing)) -> io::Result<()> {
+    async fn update_standing(&self, change: impl FnOnce(&mut RoleState)) -> io::Result<()> {
         let _one_at_a_time = self.storing.lock().await;
         let before = self.abstention().standing;
         let mut standing = before;
@@ -85,7 +85,7 @@ impl Inner {
         let inner = Arc::clone(self);
         // In a task, because the leader's request may time out before a slow disk finishes.
         let stored = tokio::spawn(async move {
-            let require = |standing: &mut Standing| {
+            let require = |standing: &mut RoleState| {
                 if standing.required_index == 0 {
                     standing.required_index = known.map_or(0, |id| id.index);
                 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use agent_core::state::{Applied, Command, Proposal, Reply};
+use agent_core::state::{ApplyResult, Command, Proposal, Reply};
 use agent_core::store::{Readiness, Store};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
@@ -25,11 +25,11 @@ use crate::machine::Machine;
 use crate::network::{CallError, Transport, call, locate};
 use crate::proposals::Proposals;
 use crate::rounds::Rounds;
-use crate::serve::Receiving;
+use crate::serve::PartialSnapshot;
 use crate::start::{Stamp, Timing};
 use crate::trace::{self, TraceId};
-use crate::types::{Answer, Membership, Proposed, TypeConfig, cluster_of, is_quorum, is_voter};
-use crate::wire::{Envelope, Forwarded, Rpc};
+use crate::types::{ApplyResponse, Membership, SharedProposal, TypeConfig, cluster_of, is_quorum, is_voter};
+use crate::wire::{Envelope, ForwardResponse, Rpc};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
@@ -137,7 +137,7 @@ pub(crate) struct Inner {
     /// Held while this server, as leader, changes who the servers are.
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// The snapshot that another server is sending.
-    pub(crate) receiving: Mutex<Option<Receiving>>,
+    pub(crate) receiving: Mutex<Option<PartialSnapshot>>,
     /// When the leader was last heard, or this server began or ceased to lead.
     pub(crate) heard: Mutex<Option<Instant>>,
     /// Whether this server may vote.
@@ -171,16 +171,16 @@ impl Consensus {
     ///
     /// # Errors
     /// [`WriteError`]; only `NoLeader` promises that nothing was written.
-    pub async fn write(&self, command: Command) -> Result<Applied, WriteError> {
+    pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
         let (id, now_ms) = (self.inner.stamp)();
-        let proposed = Proposed(Arc::new(Proposal { id, now_ms, command }));
+        let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
         trace::begin(&proposed.0);
         let mut hold = Hold::new(self.inner.hold_time);
         loop {
             if let Outcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
-                return Ok(Applied { index, reply, changes: Vec::new(), turns: Vec::new() });
+                return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
             }
-            hold.pause().await.map_err(|Expired| WriteError::NoLeader)?;
+            hold.pause().await.map_err(|HoldTimeout| WriteError::NoLeader)?;
         }
     }
 
@@ -336,9 +336,9 @@ pub(crate) enum Outcome {
 
 /// Where the leader is.
 pub(crate) enum Leader {
-    Here,
-    There(u64, Server),
-    Nowhere,
+    Local,
+    Remote(u64, Server),
+    Unknown,
 }
 
 impl Inner {
@@ -361,12 +361,12 @@ impl Inner {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
-            Some(id) if id == self.raft_id => Leader::Here,
+            Some(id) if id == self.raft_id => Leader::Local,
             Some(id) => match self.server(metrics.membership_config.membership(), id) {
-                Some(server) => Leader::There(id, server),
-                None => Leader::Nowhere,
+                Some(server) => Leader::Remote(id, server),
+                None => Leader::Unknown,
             },
-            None => Leader::Nowhere,
+            None => Leader::Unknown,
         }
     }
 
@@ -384,16 +384,16 @@ impl Inner {
     }
 
     /// Tries once to get a proposal into the log, here or at the leader.
-    async fn propose(&self, proposed: &Proposed) -> Result<Outcome, WriteError> {
+    async fn propose(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
         if self.alone.load(Ordering::Acquire) {
             return self.propose_here(proposed).await;
         }
         match self.leader() {
-            Leader::Here => {
+            Leader::Local => {
                 let answer = tokio::time::timeout(WRITE_TIMEOUT, self.propose_to_quorum(proposed)).await;
                 answer.unwrap_or(Err(WriteError::Unknown))
             }
-            Leader::There(id, server) => {
+            Leader::Remote(id, server) => {
                 tracing::debug!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
                 let answer = tokio::select! {
                     biased;
@@ -402,17 +402,19 @@ impl Inner {
                     () = self.lost() => Err(CallError::Timeout),
                 };
                 match answer {
-                    Ok(Forwarded::Applied { index, reply }) => {
+                    Ok(ForwardResponse::Applied { index, reply }) => {
                         self.hear();
                         Ok(Outcome::Applied(index, reply))
                     }
-                    Ok(Forwarded::NotLeader) | Err(CallError::NotSent(_) | CallError::Refused(_)) => {
+                    Ok(ForwardResponse::NotLeader) | Err(CallError::NotSent(_) | CallError::Refused(_)) => {
                         Ok(Outcome::NotProposed)
                     }
-                    Ok(Forwarded::Unknown) | Err(CallError::Lost(_) | CallError::Timeout) => Err(WriteError::Unknown),
+                    Ok(ForwardResponse::Unknown) | Err(CallError::Lost(_) | CallError::Timeout) => {
+                        Err(WriteError::Unknown)
+                    }
                 }
             }
-            Leader::Nowhere => match &self.raft.metrics().borrow_watched().running_state {
+            Leader::Unknown => match &self.raft.metrics().borrow_watched().running_state {
                 Err(fatal) => Err(WriteError::Stopped(explain(fatal))),
                 Ok(()) => Ok(Outcome::NotProposed),
             },
@@ -473,7 +475,7 @@ impl Inner {
     }
 
     /// Tries once to get a proposal into the log of this server, and gives up once it has lost its quorum.
-    pub(crate) async fn propose_to_quorum(&self, proposed: &Proposed) -> Result<Outcome, WriteError> {
+    pub(crate) async fn propose_to_quorum(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
         tokio::select! {
             biased;
             answer = self.propose_here(proposed) => answer,
@@ -482,15 +484,15 @@ impl Inner {
     }
 
     /// Tries once to get a proposal into the log of this server.
-    async fn propose_here(&self, proposed: &Proposed) -> Result<Outcome, WriteError> {
+    async fn propose_here(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
         let Some(_under_way) = self.proposals.begin() else { return Ok(Outcome::NotProposed) };
         match self.raft.client_write(proposed.clone()).await {
             Ok(response) => match response.data {
-                Answer(Some((index, reply))) => {
+                ApplyResponse(Some((index, reply))) => {
                     self.store.advance_readiness(Readiness::Ready);
                     Ok(Outcome::Applied(index, reply))
                 }
-                Answer(None) => Err(WriteError::Unknown),
+                ApplyResponse(None) => Err(WriteError::Unknown),
             },
             Err(RaftError::Fatal(fatal)) => Err(WriteError::Stopped(explain(&fatal))),
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(WriteError::Unknown),
@@ -506,7 +508,7 @@ pub(crate) struct Hold {
 }
 
 /// The hold time is over.
-pub(crate) struct Expired;
+pub(crate) struct HoldTimeout;
 
 impl Hold {
     pub(crate) fn new(time: Duration) -> Self {
@@ -514,10 +516,10 @@ impl Hold {
     }
 
     /// Waits before the next try, a little longer each time.
-    pub(crate) async fn pause(&mut self) -> Result<(), Expired> {
+    pub(crate) async fn pause(&mut self) -> Result<(), HoldTimeout> {
         let next = Instant::now() + self.pause;
         if next > self.until {
-            return Err(Expired);
+            return Err(HoldTimeout);
         }
         tokio::time::sleep_until(next).await;
         self.pause = (self.pause * 2).min(RETRY_PAUSE_MAX);

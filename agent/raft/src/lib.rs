@@ -58,6 +58,6 @@ pub mod wire;
 
 pub use consensus::{Consensus, Leadership, ReadError, ReadMode, Server, Stats, WriteError};
 pub use members::{Change, ChangeError, Follower};
-pub use network::{Answering, Transport, TransportError};
+pub use network::{ResponseFuture, Transport, TransportError};
 pub use start::{Config, StartError, Timing};
-pub use wire::{Refused, Rpc};
+pub use wire::{Rpc, RpcRejection};

@@ -18,7 +18,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 
 use crate::compaction::Meter;
-use crate::disk::{Disk, Done, Op, Standing, write_durably};
+use crate::disk::{Completion, Disk, Op, RoleState, write_durably};
 use crate::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
 use crate::trace;
 use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
@@ -51,7 +51,7 @@ pub struct LogStore {
     log: Arc<Mutex<Log>>,
     meter: Arc<Meter>,
     /// The standing when the log was loaded.
-    pub(crate) initial_standing: Standing,
+    pub(crate) initial_standing: RoleState,
 }
 
 struct Log {
@@ -232,7 +232,7 @@ async fn sync_committed(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>, mut seen: O
         }
     }
     if let Some(disk) = disk.upgrade() {
-        disk.submit(Op::Sync, Done::nobody()).await;
+        disk.submit(Op::Sync, Completion::detached()).await;
     }
 }
 
@@ -319,7 +319,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let Some(committed) = committed else { return Ok(()) };
         self.log().committed = Some(committed);
-        self.disk.submit(Op::Committed(encode_log_id(committed)), Done::nobody()).await;
+        self.disk.submit(Op::Committed(encode_log_id(committed)), Completion::detached()).await;
         if !std::mem::replace(&mut self.log().is_sync_scheduled, true) {
             tokio::spawn(sync_committed(Arc::downgrade(&self.log), Arc::downgrade(&self.disk), Some(committed)));
         }
@@ -351,7 +351,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.meter.grown(grown);
         let last = records.last().map(|(index, _)| *index);
-        let done = Done::new(move |result| {
+        let done = Completion::new(move |result| {
             tracing::trace!(index = last, "log is on disk");
             callback.io_completed(result);
         });
@@ -362,7 +362,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = self.log().truncate(last_log_id);
         if let Some(from) = from {
-            self.disk.submit(Op::Truncate { from }, Done::nobody()).await;
+            self.disk.submit(Op::Truncate { from }, Completion::detached()).await;
         }
         Ok(())
     }
@@ -370,7 +370,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.log().purge(log_id);
         let op = Op::Purge { up_to: log_id.index, record: encode_log_id(log_id) };
-        self.disk.submit(op, Done::nobody()).await;
+        self.disk.submit(op, Completion::detached()).await;
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use agent_core::state::{Applied, Command, Proposal, State, apply};
+use agent_core::state::{ApplyResult, Command, Proposal, State, apply};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
 use futures_util::{Stream, StreamExt};
@@ -19,7 +19,9 @@ use crate::disk::{SnapshotData, snapshot_data};
 use crate::restore_thread::RestoreThread;
 use crate::snapshot::{SnapshotBuilder, SnapshotStore, off_runtime};
 use crate::trace::TraceId;
-use crate::types::{Answer, Entry, LogId, Payload, Proposed, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{
+    ApplyResponse, Entry, LogId, Payload, SharedProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+};
 
 /// After this many other entries, an unfinished restore no longer defers snapshots.
 const RESTORE_IDLE_ENTRIES_MAX: u64 = 10_000;
@@ -64,15 +66,15 @@ impl Machine {
         self.snapshots.meter.pause(self.state.restoring.is_some() && idle < RESTORE_IDLE_ENTRIES_MAX);
     }
 
-    async fn apply_entry(&mut self, entry: Entry, touched: &mut BTreeSet<Topic>) -> io::Result<Answer> {
+    async fn apply_entry(&mut self, entry: Entry, touched: &mut BTreeSet<Topic>) -> io::Result<ApplyResponse> {
         self.lock().last_log_id = Some(entry.log_id);
         match entry.payload {
-            Payload::Blank => Ok(Answer(None)),
+            Payload::Blank => Ok(ApplyResponse(None)),
             Payload::Membership(membership) => {
                 self.lock().last_membership = StoredMembership::new(Some(entry.log_id), membership);
-                Ok(Answer(None))
+                Ok(ApplyResponse(None))
             }
-            Payload::Normal(Proposed(proposal)) => {
+            Payload::Normal(SharedProposal(proposal)) => {
                 let (index, now_ms, trace) = (entry.log_id.index, proposal.now_ms, TraceId(proposal.id));
                 let is_restore = matches!(proposal.command, Command::Restore(_) | Command::Recover(_));
                 if is_restore {
@@ -88,13 +90,13 @@ impl Machine {
                 if !applied.turns.is_empty() || !std::mem::replace(&mut self.has_noted, true) {
                     self.store.note(now_ms, applied.turns);
                 }
-                Ok(Answer(Some((applied.index, applied.reply))))
+                Ok(ApplyResponse(Some((applied.index, applied.reply))))
             }
         }
     }
 
     /// Applies what may take long beside the runtime: a whole state is read with the last piece of a snapshot.
-    async fn apply_beside(&mut self, index: u64, proposal: Arc<Proposal>) -> io::Result<Applied> {
+    async fn apply_beside(&mut self, index: u64, proposal: Arc<Proposal>) -> io::Result<ApplyResult> {
         let mut state = std::mem::take(&mut self.state);
         let work = move || {
             let applied = apply(&mut state, index, &proposal);
@@ -123,7 +125,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut touched = BTreeSet::new();
-        let mut answers: Vec<(ApplyResponder<TypeConfig>, Answer)> = Vec::new();
+        let mut answers: Vec<(ApplyResponder<TypeConfig>, ApplyResponse)> = Vec::new();
         while let Some(next) = Pin::new(&mut entries).next().await {
             let (entry, responder) = next?;
             let answer = self.apply_entry(entry, &mut touched).await?;

@@ -14,7 +14,7 @@ use openraft::{ChangeMembers, Instant as _};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::consensus::{Consensus, Expired, Hold, Inner, Leader, Raft, Server, explain};
+use crate::consensus::{Consensus, Hold, HoldTimeout, Inner, Leader, Raft, Server, explain};
 use crate::network::CallError;
 use crate::types::{LogId, ServerNode, StoredMembership, cluster_of, is_voter, raft_id};
 use crate::wire::Rpc;
@@ -68,7 +68,7 @@ pub struct Follower {
 
 /// What the leader says to a change.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Changed {
+pub(crate) enum ChangeResponse {
     Done,
     NotLeader,
     Failed(ChangeError),
@@ -106,20 +106,20 @@ impl Consensus {
         let mut hold = Hold::new(self.inner.hold_time);
         loop {
             let changed = match self.inner.leader() {
-                Leader::Here => self.inner.change_here(change).await,
-                Leader::There(id, server) => {
+                Leader::Local => self.inner.change_here(change).await,
+                Leader::Remote(id, server) => {
                     match self.inner.call((id, &server), Rpc::Change, change, CHANGE_TIMEOUT).await {
                         Ok(changed) => changed,
-                        Err(CallError::NotSent(_) | CallError::Refused(_)) => Changed::NotLeader,
-                        Err(CallError::Lost(_) | CallError::Timeout) => Changed::Failed(ChangeError::Unknown),
+                        Err(CallError::NotSent(_) | CallError::Refused(_)) => ChangeResponse::NotLeader,
+                        Err(CallError::Lost(_) | CallError::Timeout) => ChangeResponse::Failed(ChangeError::Unknown),
                     }
                 }
-                Leader::Nowhere => Changed::NotLeader,
+                Leader::Unknown => ChangeResponse::NotLeader,
             };
             match changed {
-                Changed::Done => return Ok(()),
-                Changed::Failed(error) => return Err(error),
-                Changed::NotLeader => hold.pause().await.map_err(|Expired| ChangeError::NoLeader)?,
+                ChangeResponse::Done => return Ok(()),
+                ChangeResponse::Failed(error) => return Err(error),
+                ChangeResponse::NotLeader => hold.pause().await.map_err(|HoldTimeout| ChangeError::NoLeader)?,
             }
         }
     }
@@ -196,7 +196,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Inner {
     /// Makes a change, if this server leads.
-    pub(crate) async fn change_here(&self, change: &Change) -> Changed {
+    pub(crate) async fn change_here(&self, change: &Change) -> ChangeResponse {
         let changing = async {
             let _one_at_a_time = self.changing.lock().await;
             self.finish_joint().await?;
@@ -209,10 +209,10 @@ impl Inner {
             }
         };
         match tokio::time::timeout(CHANGE_TIMEOUT, changing).await {
-            Ok(Ok(())) => Changed::Done,
-            Ok(Err(Stopped::NotLeader)) => Changed::NotLeader,
-            Ok(Err(Stopped::Failed(error))) => Changed::Failed(error),
-            Err(_) => Changed::Failed(ChangeError::Unknown),
+            Ok(Ok(())) => ChangeResponse::Done,
+            Ok(Err(Stopped::NotLeader)) => ChangeResponse::NotLeader,
+            Ok(Err(Stopped::Failed(error))) => ChangeResponse::Failed(error),
+            Err(_) => ChangeResponse::Failed(ChangeError::Unknown),
         }
     }
 
@@ -282,7 +282,7 @@ impl Inner {
             }
             hold.pause()
                 .await
-                .map_err(|Expired| refused(format!("server {name} has not caught up with the log yet")))?;
+                .map_err(|HoldTimeout| refused(format!("server {name} has not caught up with the log yet")))?;
         }
     }
 

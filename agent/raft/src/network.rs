@@ -1,7 +1,7 @@
 //! openraft's network over a byte [`Transport`].
 //!
 //! It maps timeouts to Raft errors, locates servers whose address changed, and splits snapshots into chunks. The caller
-//! supplies the transport; a standalone server uses [`Alone`].
+//! supplies the transport; a standalone server uses [`NoPeers`].
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use crate::Server;
 use crate::disk::{BoxFuture, SnapshotData};
 use crate::snapshot::{SnapshotStore, read_chunk};
 use crate::types::{ServerNode, Snapshot, TypeConfig, Vote};
-use crate::wire::{self, Chunk, Envelope, Received, Refused, Rpc};
+use crate::wire::{self, Chunk, ChunkResponse, Envelope, Rpc, RpcRejection};
 
 /// The time one piece of a snapshot may take.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,14 +44,14 @@ pub enum TransportError {
     Broken(String),
 }
 
-impl From<Refused> for TransportError {
-    fn from(refused: Refused) -> Self {
+impl From<RpcRejection> for TransportError {
+    fn from(refused: RpcRejection) -> Self {
         TransportError::Refused(refused.to_string())
     }
 }
 
 /// A pending response.
-pub type Answering<'a> = BoxFuture<'a, Result<Vec<u8>, TransportError>>;
+pub type ResponseFuture<'a> = BoxFuture<'a, Result<Vec<u8>, TransportError>>;
 
 /// Carries Raft's messages between servers.
 pub trait Transport: Send + Sync + 'static {
@@ -61,7 +61,7 @@ pub trait Transport: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`TransportError`]. `Unreachable` and `Refused` promise that nothing happened: a write is tried again after them.
-    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> Answering<'a>;
+    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a>;
 
     /// The address of the server with this node id, as its own agent says now. `None` when it is not heard: then the one in
     /// the membership is tried, which is of the time before a server moved.
@@ -77,10 +77,10 @@ pub(crate) fn locate(transport: &dyn Transport, server: Server) -> Server {
 
 /// The transport of a server that has no peers.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Alone;
+pub struct NoPeers;
 
-impl Transport for Alone {
-    fn call<'a>(&'a self, target: &'a Server, _: Rpc, _: Vec<u8>) -> Answering<'a> {
+impl Transport for NoPeers {
+    fn call<'a>(&'a self, target: &'a Server, _: Rpc, _: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move { Err(TransportError::Unreachable(format!("{} is not connected", target.node))) })
     }
 }
@@ -184,9 +184,11 @@ impl Peer {
             let is_last = chunk.offset + chunk.bytes.len() as u64 == chunk.size_bytes;
             let limit = if is_last { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT };
             match self.call(Rpc::Snapshot, RPCTypes::InstallSnapshot, limit, &chunk).await? {
-                Received::Whole(response) => return Ok(response),
-                Received::From(offset) if offset != chunk.offset && offset < chunk.size_bytes => chunk.offset = offset,
-                Received::From(offset) => {
+                ChunkResponse::Whole(response) => return Ok(response),
+                ChunkResponse::From(offset) if offset != chunk.offset && offset < chunk.size_bytes => {
+                    chunk.offset = offset
+                }
+                ChunkResponse::From(offset) => {
                     let why =
                         format!("the follower requested offset {offset} of a snapshot of {} bytes", chunk.size_bytes);
                     return Err(NetworkError::new(&TransportError::Broken(why)).into());

@@ -46,8 +46,8 @@ impl Inner {
         }
         let patience = 2 * self.timing.election_max;
         let entry = match self.leader() {
-            Leader::Here => self.read_from(mode).await,
-            Leader::There(id, server) => {
+            Leader::Local => self.read_from(mode).await,
+            Leader::Remote(id, server) => {
                 let is_quorum = mode == ReadMode::Quorum;
                 match self.call((id, &server), Rpc::ReadIndex, &is_quorum, patience).await {
                     Ok(ReadFrom::Entry(entry)) => {
@@ -57,7 +57,7 @@ impl Inner {
                     Ok(ReadFrom::NotLeader) | Err(_) => Ok(None),
                 }
             }
-            Leader::Nowhere => self.still_runs().map(|()| None),
+            Leader::Unknown => self.still_runs().map(|()| None),
         };
         let entry = match entry {
             Ok(entry) => entry?,

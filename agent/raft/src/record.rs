@@ -14,7 +14,9 @@ use openraft::impls::leader_id_std::LeaderId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Entry, LogId, Membership, Payload, Proposed, ServerNode, SnapshotMeta, StoredMembership, Vote};
+use crate::types::{
+    Entry, LogId, Membership, Payload, ServerNode, SharedProposal, SnapshotMeta, StoredMembership, Vote,
+};
 use crate::types::{cluster_of, log_id};
 
 /// The version byte in front of every record this build writes.
@@ -185,7 +187,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
     let mut bytes = encode(&EntryHead { id: entry.log_id.into(), payload });
     match &entry.payload {
         Payload::Blank => {}
-        Payload::Normal(Proposed(proposal)) => bytes.extend_from_slice(&proposal.encode()),
+        Payload::Normal(SharedProposal(proposal)) => bytes.extend_from_slice(&proposal.encode()),
         Payload::Membership(membership) => bytes = encode_cluster(cluster_of(membership), bytes),
     }
     bytes.into()
@@ -197,7 +199,7 @@ pub(crate) fn decode_entry(bytes: &[u8]) -> io::Result<Entry> {
         PayloadRecord::Blank => Payload::Blank,
         PayloadRecord::Proposal => {
             let proposal = Proposal::decode(rest).map_err(|why| damaged("log entry", why))?;
-            Payload::Normal(Proposed(Arc::new(proposal)))
+            Payload::Normal(SharedProposal(Arc::new(proposal)))
         }
         PayloadRecord::Membership(record) => Payload::Membership(membership(record, rest)?),
     };

@@ -21,10 +21,10 @@ use openraft::storage::RaftLogStorage;
 
 use crate::Server;
 use crate::compaction::Meter;
-use crate::disk::{Disk, Integrity, Op, Standing, snapshot_data, write_durably};
+use crate::disk::{Disk, Integrity, Op, RoleState, snapshot_data, write_durably};
 use crate::log::LogStore;
 use crate::snapshot::SnapshotStore;
-use crate::types::{LogId, Membership, Payload, Proposed, ServerNode, SnapshotMeta, StoredMembership, Vote};
+use crate::types::{LogId, Membership, Payload, ServerNode, SharedProposal, SnapshotMeta, StoredMembership, Vote};
 use crate::types::{cluster_of, log_id, raft_id};
 
 /// Why a server cannot be recovered. Nothing was changed, unless the disk failed while writing; then the command can
@@ -145,7 +145,7 @@ impl Survivor {
         // A crash before this does no harm: a start, too, forgets a log that ends before the snapshot.
         log.purge(at).await?;
         // Last, so that a damaged server never votes in its old cluster.
-        let standing = Standing { cluster, has_other_voters: Some(false), ..Standing::default() };
+        let standing = RoleState { cluster, has_other_voters: Some(false), ..RoleState::default() };
         write_durably(&*disk, Op::Standing(standing)).await
     }
 
@@ -190,7 +190,7 @@ async fn replay(log: &mut LogStore, state: &mut State, reached: &mut SnapshotMet
             reached.last_log_id = Some(entry.log_id);
             match entry.payload {
                 Payload::Blank => {}
-                Payload::Normal(Proposed(proposal)) => drop(apply(state, entry.log_id.index, &proposal)),
+                Payload::Normal(SharedProposal(proposal)) => drop(apply(state, entry.log_id.index, &proposal)),
                 Payload::Membership(membership) => {
                     reached.last_membership = StoredMembership::new(Some(entry.log_id), membership);
                 }

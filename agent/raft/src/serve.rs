@@ -18,9 +18,9 @@ use crate::consensus::{Consensus, Inner, Outcome, ReadError, ReadMode, WriteErro
 use crate::disk::{SnapshotData, Spool};
 use crate::snapshot::off_runtime;
 use crate::trace::TraceId;
-use crate::types::{Proposed, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
-    Chunk, Envelope, Forwarded, ReadFrom, Received, Refused, Rpc, SNAPSHOT_BYTES_MAX, open, read, write,
+    Chunk, ChunkResponse, Envelope, ForwardResponse, ReadFrom, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX, open, read, write,
 };
 
 /// How long the pieces of a snapshot are kept after the last one came.
@@ -37,7 +37,7 @@ enum Progress {
 }
 
 /// A snapshot that is not whole yet.
-pub(crate) struct Receiving {
+pub(crate) struct PartialSnapshot {
     from: u64,
     vote: Vote,
     meta: SnapshotMeta,
@@ -52,8 +52,8 @@ impl Consensus {
     /// Dropping the future does not undo what the message did.
     ///
     /// # Errors
-    /// [`Refused`]: nothing was done. The sender is to be told so, see [`crate::network::TransportError::Refused`].
-    pub async fn handle(&self, rpc: Rpc, message: &[u8]) -> Result<Vec<u8>, Refused> {
+    /// [`RpcRejection`]: nothing was done. The sender is to be told so, see [`crate::network::TransportError::Refused`].
+    pub async fn handle(&self, rpc: Rpc, message: &[u8]) -> Result<Vec<u8>, RpcRejection> {
         let (envelope, body) = open(message)?;
         self.inner.check(envelope)?;
         self.inner.runs()?;
@@ -62,29 +62,29 @@ impl Consensus {
 }
 
 impl Inner {
-    fn check(&self, Envelope { cluster, from: _, to }: Envelope) -> Result<(), Refused> {
+    fn check(&self, Envelope { cluster, from: _, to }: Envelope) -> Result<(), RpcRejection> {
         let mine = self.cluster();
         if to != self.raft_id {
-            return Err(Refused::OtherServer);
+            return Err(RpcRejection::OtherServer);
         }
         if cluster != mine && cluster != 0 && mine != 0 {
-            return Err(Refused::OtherCluster);
+            return Err(RpcRejection::OtherCluster);
         }
         Ok(())
     }
 
     /// Refuses at once where Raft has stopped, so that whoever asks knows that nothing was begun.
-    pub(crate) fn runs(&self) -> Result<(), Refused> {
+    pub(crate) fn runs(&self) -> Result<(), RpcRejection> {
         if self.shut_down.load(Ordering::Acquire) {
-            return Err(Refused::Stopped("the agent is shutting down".to_owned()));
+            return Err(RpcRejection::Stopped("the agent is shutting down".to_owned()));
         }
         match &self.raft.metrics().borrow_watched().running_state {
             Ok(()) => Ok(()),
-            Err(fatal) => Err(Refused::Stopped(explain(fatal))),
+            Err(fatal) => Err(RpcRejection::Stopped(explain(fatal))),
         }
     }
 
-    async fn answer(self: &Arc<Self>, rpc: Rpc, envelope: Envelope, body: &[u8]) -> Result<Vec<u8>, Refused> {
+    async fn answer(self: &Arc<Self>, rpc: Rpc, envelope: Envelope, body: &[u8]) -> Result<Vec<u8>, RpcRejection> {
         let raft = &self.raft;
         match rpc {
             Rpc::Append | Rpc::Heartbeat => {
@@ -116,10 +116,10 @@ impl Inner {
                 let request = self.vote_request(body)?;
                 raft.pre_vote(request).await.map(|answer| write(&answer)).map_err(stopped)
             }
-            Rpc::TransferLeader if !self.may_campaign() => Err(Refused::Abstains),
+            Rpc::TransferLeader if !self.may_campaign() => Err(RpcRejection::Abstains),
             Rpc::TransferLeader => match raft.handle_transfer_leader(read(body)?).await {
                 Ok(answer) => Ok(write(&answer)),
-                Err(fatal) => Err(Refused::Stopped(explain(&fatal))),
+                Err(fatal) => Err(RpcRejection::Stopped(explain(&fatal))),
             },
             Rpc::Snapshot => {
                 let chunk: Chunk = read(body)?;
@@ -132,7 +132,7 @@ impl Inner {
                 let mode = if read(body)? { ReadMode::Quorum } else { ReadMode::Lease };
                 match self.read_from(mode).await {
                     Ok(entry) => Ok(write(&entry.map_or(ReadFrom::NotLeader, ReadFrom::Entry))),
-                    Err(ReadError::Stopped(why)) => Err(Refused::Stopped(why)),
+                    Err(ReadError::Stopped(why)) => Err(RpcRejection::Stopped(why)),
                     Err(ReadError::NoLeader) => Ok(write(&ReadFrom::NotLeader)),
                 }
             }
@@ -144,10 +144,10 @@ impl Inner {
     }
 
     /// What a candidate asks, unless this server abstains.
-    fn vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, Refused> {
+    fn vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
         let request: VoteRequest<TypeConfig> = read(body)?;
         let own = self.log.last();
-        if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(Refused::Abstains) }
+        if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(RpcRejection::Abstains) }
     }
 
     /// Notes that a leader lives, unless it was deposed and does not know yet.
@@ -157,40 +157,40 @@ impl Inner {
         }
     }
 
-    async fn propose_for(&self, proposal: Proposal) -> Forwarded {
+    async fn propose_for(&self, proposal: Proposal) -> ForwardResponse {
         let trace = TraceId(proposal.id);
         tracing::debug!(trace_id = %trace, request_id = trace.request(), "forwarded by another server");
-        match self.propose_to_quorum(&Proposed(Arc::new(proposal))).await {
-            Ok(Outcome::Applied(index, reply)) => Forwarded::Applied { index, reply },
-            Ok(Outcome::NotProposed) | Err(WriteError::NoLeader) => Forwarded::NotLeader,
-            Err(WriteError::Unknown | WriteError::Stopped(_)) => Forwarded::Unknown,
+        match self.propose_to_quorum(&SharedProposal(Arc::new(proposal))).await {
+            Ok(Outcome::Applied(index, reply)) => ForwardResponse::Applied { index, reply },
+            Ok(Outcome::NotProposed) | Err(WriteError::NoLeader) => ForwardResponse::NotLeader,
+            Err(WriteError::Unknown | WriteError::Stopped(_)) => ForwardResponse::Unknown,
         }
     }
 
     /// Takes a piece of a snapshot; with the last one, installs it.
-    async fn receive(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Received, Refused> {
+    async fn receive(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<ChunkResponse, RpcRejection> {
         let (vote, meta) = (chunk.vote, chunk.meta.clone());
         let inner = Arc::clone(self);
         let snapshot = match off_runtime(move || inner.collect(from, chunk)).await.map_err(disk_failed)?? {
-            Progress::Partial(offset) => return Ok(Received::From(offset)),
+            Progress::Partial(offset) => return Ok(ChunkResponse::From(offset)),
             Progress::Complete(snapshot) => snapshot,
         };
         let raft = self.raft.clone();
         // In a task of its own, since it must not stop half-way, and since Raft panics when it is told what cannot be.
         let install = tokio::spawn(async move { raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await });
         match install.await {
-            Ok(Ok(response)) => Ok(Received::Whole(response)),
-            Ok(Err(fatal)) => Err(Refused::Stopped(explain(&fatal))),
-            Err(_) => Err(Refused::Damaged("the snapshot contradicts the log".to_owned())),
+            Ok(Ok(response)) => Ok(ChunkResponse::Whole(response)),
+            Ok(Err(fatal)) => Err(RpcRejection::Stopped(explain(&fatal))),
+            Err(_) => Err(RpcRejection::Damaged("the snapshot contradicts the log".to_owned())),
         }
     }
 
     /// Adds a piece to those that are there. May block.
-    fn collect(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Progress, Refused> {
+    fn collect(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Progress, RpcRejection> {
         let Chunk { vote, meta, size_bytes, offset, bytes } = chunk;
         if size_bytes > SNAPSHOT_BYTES_MAX || offset.saturating_add(bytes.len() as u64) > size_bytes {
             let piece = bytes.len();
-            return Err(Refused::Damaged(format!(
+            return Err(RpcRejection::Damaged(format!(
                 "a snapshot chunk of {piece} bytes at offset {offset} exceeds the size of {size_bytes} bytes"
             )));
         }
@@ -213,7 +213,7 @@ impl Inner {
         if received == size_bytes {
             return Ok(Progress::Complete(spool.finish()));
         }
-        *receiving = Some(Receiving { from, vote, meta, size_bytes, spool, touched: Instant::now() });
+        *receiving = Some(PartialSnapshot { from, vote, meta, size_bytes, spool, touched: Instant::now() });
         Ok(Progress::Partial(received))
     }
 }
@@ -236,13 +236,13 @@ async fn forget(inner: std::sync::Weak<Inner>) {
     }
 }
 
-fn disk_failed(error: std::io::Error) -> Refused {
-    Refused::Stopped(format!("could not write to the disk: {error}"))
+fn disk_failed(error: std::io::Error) -> RpcRejection {
+    RpcRejection::Stopped(format!("could not write to the disk: {error}"))
 }
 
-fn stopped(error: RaftError<crate::types::TypeConfig>) -> Refused {
+fn stopped(error: RaftError<crate::types::TypeConfig>) -> RpcRejection {
     match error {
-        RaftError::Fatal(fatal) => Refused::Stopped(explain(&fatal)),
+        RaftError::Fatal(fatal) => RpcRejection::Stopped(explain(&fatal)),
         RaftError::APIError(never) => match never {},
     }
 }

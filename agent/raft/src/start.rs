@@ -17,7 +17,7 @@ use openraft::{RaftLogReader, ReadPolicy, SnapshotPolicy};
 
 use crate::abstention::Abstention;
 use crate::compaction::Meter;
-use crate::consensus::{Consensus, Expired, Hold, Inner, Raft, Server, explain};
+use crate::consensus::{Consensus, Hold, HoldTimeout, Inner, Raft, Server, explain};
 use crate::disk::{Disk, Integrity, Op, write_durably};
 use crate::log::LogStore;
 use crate::machine::Machine;
@@ -304,7 +304,7 @@ async fn lead(raft: &Raft) -> Result<(), StartError> {
             Err(RaftError::Fatal(fatal)) => return Err(fatal.into()),
             Err(RaftError::APIError(error)) => {
                 let why = error.to_string();
-                hold.pause().await.map_err(|Expired| StartError::Stopped(why))?;
+                hold.pause().await.map_err(|HoldTimeout| StartError::Stopped(why))?;
             }
         }
     }

@@ -9,7 +9,7 @@ use std::fmt;
 use agent_core::state::Proposal;
 use tracing::{Level, Span};
 
-use crate::types::{Entry, Payload, Proposed};
+use crate::types::{Entry, Payload, SharedProposal};
 
 /// The id of a proposal as the log shows it.
 pub(crate) struct TraceId(pub(crate) u128);
@@ -37,7 +37,7 @@ pub(crate) fn begin(proposal: &Proposal) {
 
 /// An entry is on its way to the disk of this server.
 pub(crate) fn append(entry: &Entry) {
-    if let Payload::Normal(Proposed(proposal)) = &entry.payload {
+    if let Payload::Normal(SharedProposal(proposal)) = &entry.payload {
         tracing::trace!(trace_id = %TraceId(proposal.id), index = entry.log_id.index, "appending to the log");
     }
 }

@@ -17,8 +17,8 @@ use crate::runtime::Rt;
 openraft::declare_raft_types!(
     /// Textbook Raft: one leader per term, node ids of 64 bits.
     pub TypeConfig:
-        D = Proposed,
-        R = Answer,
+        D = SharedProposal,
+        R = ApplyResponse,
         NodeId = u64,
         Node = ServerNode,
         LeaderId = LeaderId<u64, u64>,
@@ -37,9 +37,9 @@ pub(crate) type SnapshotResponse = openraft::raft::SnapshotResponse<TypeConfig>;
 
 /// A proposal on its way through the log. Shared, because the log, its ring and the disk all hold it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proposed(pub Arc<Proposal>);
+pub struct SharedProposal(pub Arc<Proposal>);
 
-impl fmt::Display for Proposed {
+impl fmt::Display for SharedProposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0.id)
     }
@@ -47,7 +47,7 @@ impl fmt::Display for Proposed {
 
 /// What applying an entry answers; `None` for Raft's own entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer(pub Option<(u64, Reply)>);
+pub struct ApplyResponse(pub Option<(u64, Reply)>);
 
 /// What the replicated membership says about a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

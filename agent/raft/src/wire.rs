@@ -53,7 +53,7 @@ impl Rpc {
 
 /// Why a message was not acted upon. Nothing has happened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum RpcRejection {
     /// It is of a version that this build does not speak.
     #[error("message has version {0}, this server speaks {WIRE_VERSION}: upgrade it")]
     Version(u8),
@@ -92,19 +92,19 @@ pub(crate) fn seal<T: Serialize>(envelope: Envelope, message: &T) -> Vec<u8> {
 }
 
 /// Splits a message into its envelope and the rest.
-pub(crate) fn open(bytes: &[u8]) -> Result<(Envelope, &[u8]), Refused> {
+pub(crate) fn open(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejection> {
     match bytes {
         [WIRE_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(damaged),
-        [version, ..] => Err(Refused::Version(*version)),
-        [] => Err(Refused::Damaged("the message is empty".to_owned())),
+        [version, ..] => Err(RpcRejection::Version(*version)),
+        [] => Err(RpcRejection::Damaged("the message is empty".to_owned())),
     }
 }
 
 /// Reads a message or an answer.
-pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refused> {
+pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection> {
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
-        Ok((_, rest)) => Err(Refused::Damaged(format!("{} unexpected bytes after its end", rest.len()))),
+        Ok((_, rest)) => Err(RpcRejection::Damaged(format!("{} unexpected bytes after its end", rest.len()))),
         Err(why) => Err(damaged(why)),
     }
 }
@@ -112,8 +112,8 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refused> {
 /// Reads a message as [`crate::Consensus::handle`] would, and does nothing with it: the fuzzer's way in.
 ///
 /// # Errors
-/// [`Refused`]: it cannot be read.
-pub fn inspect(rpc: Rpc, message: &[u8]) -> Result<(), Refused> {
+/// [`RpcRejection`]: it cannot be read.
+pub fn inspect(rpc: Rpc, message: &[u8]) -> Result<(), RpcRejection> {
     let (_, body) = open(message)?;
     match rpc {
         Rpc::Append | Rpc::Heartbeat => read::<AppendEntriesRequest<TypeConfig>>(body).map(drop),
@@ -130,13 +130,13 @@ pub(crate) fn write<T: Serialize>(answer: &T) -> Vec<u8> {
     postcard::to_stdvec(answer).expect("answers have no types that postcard refuses")
 }
 
-fn damaged(why: postcard::Error) -> Refused {
-    Refused::Damaged(why.to_string())
+fn damaged(why: postcard::Error) -> RpcRejection {
+    RpcRejection::Damaged(why.to_string())
 }
 
 /// The answer to [`Rpc::Forward`].
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Forwarded {
+pub(crate) enum ForwardResponse {
     Applied {
         index: u64,
         reply: Reply,
@@ -166,7 +166,7 @@ pub(crate) struct Chunk {
 
 /// The answer to [`Rpc::Snapshot`].
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Received {
+pub(crate) enum ChunkResponse {
     /// Go on from here.
     From(u64),
     /// It is whole, and Raft has looked at it.
@@ -196,7 +196,7 @@ mod tests {
         let whole = seal(ENVELOPE, &Some(9u64));
         for cut in 0..whole.len() {
             let read = open(&whole[..cut]).and_then(|(_, rest)| read::<Option<u64>>(rest));
-            assert!(matches!(read, Err(Refused::Damaged(_))), "cut at {cut}");
+            assert!(matches!(read, Err(RpcRejection::Damaged(_))), "cut at {cut}");
         }
         let longer = [whole.as_slice(), &[0]].concat();
         assert!(open(&longer).and_then(|(_, rest)| read::<Option<u64>>(rest)).is_err());

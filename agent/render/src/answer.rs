@@ -95,7 +95,7 @@ static LEAF: Shape = Shape {
 
 /// A question to the HTTP API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct ApiQuery {
     /// The path, escaped.
     pub path: String,
     /// The parameters of the query.
@@ -104,7 +104,7 @@ pub struct Question {
 
 /// What is asked for a dependency; nothing for a file. `node` is the name of the agent's node.
 #[must_use]
-pub fn question(dependency: &Dependency, node: &str) -> Option<Question> {
+pub fn question(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
     let mut query = Vec::new();
     let mut add = |name: &str, value: &str| {
         if !value.is_empty() {
@@ -147,7 +147,7 @@ pub fn question(dependency: &Dependency, node: &str) -> Option<Question> {
         Dependency::Roots => "/v1/agent/connect/ca/roots".to_owned(),
         Dependency::Leaf { service } => format!("/v1/agent/connect/ca/leaf/{}", escape_path(service)),
     };
-    Some(Question { path, query })
+    Some(ApiQuery { path, query })
 }
 
 /// The value of an answer. A key that is not there is [`Value::Nil`].

@@ -11,13 +11,13 @@ use tokio::net::{TcpStream, UdpSocket};
 ///
 /// # Errors
 /// It can't be reached.
-pub async fn ask_server(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let reply = ask_udp(server, question).await?;
-    if is_truncated(&reply) { ask_tcp(server, question).await } else { Ok(reply) }
+pub async fn query_server(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+    let reply = query_udp(server, question).await?;
+    if is_truncated(&reply) { query_tcp(server, question).await } else { Ok(reply) }
 }
 
 /// Sends the query over UDP.
-pub async fn ask_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+pub async fn query_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let any: SocketAddr =
         if recursor.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
     let socket = UdpSocket::bind(any).await?;
@@ -35,7 +35,7 @@ pub async fn ask_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8
 }
 
 /// Sends the query over TCP.
-pub async fn ask_tcp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+pub async fn query_tcp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(recursor).await?;
     let length = u16::try_from(question.len()).map_err(io::Error::other)?;
     let framed = [&length.to_be_bytes()[..], question].concat();

@@ -44,12 +44,12 @@ impl fmt::Display for ListenAddress {
 }
 
 /// A stream and, for TCP, who it comes from.
-pub type Accepted = (Box<dyn Stream>, Option<SocketAddr>);
+pub type AcceptedStream = (Box<dyn Stream>, Option<SocketAddr>);
 
 /// Accepts streams.
 pub trait Listener: Send + Sync {
     /// The next stream.
-    fn accept(&self) -> BoxFuture<'_, io::Result<Accepted>>;
+    fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>>;
 
     /// Where it really listens, after port zero was resolved.
     fn local_address(&self) -> ListenAddress;
@@ -247,7 +247,7 @@ impl Datagrams for UdpSocket {
 struct TcpListener(tokio::net::TcpListener);
 
 impl Listener for TcpListener {
-    fn accept(&self) -> BoxFuture<'_, io::Result<Accepted>> {
+    fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
             let (stream, peer) = self.0.accept().await?;
             stream.set_nodelay(true)?;
@@ -263,7 +263,7 @@ impl Listener for TcpListener {
 struct UnixListener(tokio::net::UnixListener, PathBuf);
 
 impl Listener for UnixListener {
-    fn accept(&self) -> BoxFuture<'_, io::Result<Accepted>> {
+    fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
             let (stream, _) = self.0.accept().await?;
             Ok((Box::new(stream) as Box<dyn Stream>, None))

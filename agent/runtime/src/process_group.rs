@@ -13,7 +13,7 @@ impl ProcessGroup {
     }
 
     /// What the program leaves running when it ends by itself is meant to run.
-    pub fn leave_alone(mut self) {
+    pub fn detach(mut self) {
         self.0 = None;
     }
 }

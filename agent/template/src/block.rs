@@ -174,7 +174,7 @@ impl Block {
     ///
     /// # Errors
     /// As [`Block::text`]; one without a label.
-    pub fn labelled(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
+    pub fn labeled(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
         let mut found = Vec::new();
         for part in parts(&value) {

@@ -10,7 +10,7 @@ use agent_compat::go::io_error;
 use agent_render::FileToWrite;
 use agent_runtime::accounts;
 
-use super::switch::Replaced;
+use super::switch::ReplacedFile;
 
 /// The mode of a file that was not there and for which none is configured.
 const USUAL_MODE: u32 = 0o644;
@@ -38,13 +38,13 @@ pub struct Target {
 /// What could not be done, with the path. The file before is still there then.
 pub fn write(target: &Target, text: &[u8]) -> Result<bool, String> {
     match stage(target, text)? {
-        Some(staged) => staged.put_in_place().map(|()| true),
+        Some(staged) => staged.install().map(|()| true),
         None => Ok(false),
     }
 }
 
 /// A file that is complete but not in its place. It goes when this is dropped.
-pub struct Staged {
+pub struct StagedFile {
     target: Target,
     /// Where the links of the target lead to.
     path: PathBuf,
@@ -58,7 +58,7 @@ pub struct Staged {
 ///
 /// # Errors
 /// As [`write`].
-pub fn stage(target: &Target, text: &[u8]) -> Result<Option<Staged>, String> {
+pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String> {
     let shown = target.path.display();
     let named = |reason: String| format!("{shown}: {reason}");
     let said = |error: io::Error| named(io_error(&error));
@@ -88,7 +88,7 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<Staged>, String> {
         }
     }
     let staged =
-        Staged { target: target.clone(), beside: beside(&path), path: path.clone(), replaces: before.is_some() };
+        StagedFile { target: target.clone(), beside: beside(&path), path: path.clone(), replaces: before.is_some() };
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&staged.beside).map_err(said)?;
     file.write_all(text).map_err(said)?;
     let owner = user.or(before.as_ref().map(MetadataExt::uid));
@@ -105,7 +105,7 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<Staged>, String> {
     Ok(Some(staged))
 }
 
-impl Staged {
+impl StagedFile {
     /// The file that it is to replace.
     pub fn path(&self) -> &Path {
         &self.path
@@ -117,18 +117,18 @@ impl Staged {
     }
 
     /// Hands it over to be replaced together with others, which keep the file before as `old` meanwhile.
-    pub fn into_replaced(mut self) -> Replaced {
+    pub fn into_replaced(mut self) -> ReplacedFile {
         let mut old = self.beside.as_os_str().to_owned();
         old.push(".old");
         let new = std::mem::take(&mut self.beside);
-        Replaced { path: self.path.clone(), new: Some(new), old: self.replaces.then(|| old.into()) }
+        ReplacedFile { path: self.path.clone(), new: Some(new), old: self.replaces.then(|| old.into()) }
     }
 
     /// Replaces the file by the new one.
     ///
     /// # Errors
     /// As [`write`].
-    pub fn put_in_place(self) -> Result<(), String> {
+    pub fn install(self) -> Result<(), String> {
         let said = |error: io::Error| format!("{}: {}", self.target.path.display(), io_error(&error));
         if self.target.backup && self.replaces {
             back_up(&self.path).map_err(said)?;
@@ -146,7 +146,7 @@ impl Staged {
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedFile {
     fn drop(&mut self) {
         if !self.beside.as_os_str().is_empty() {
             // Once it is in its place there is nothing to remove.

@@ -16,11 +16,11 @@ use agent_runtime::telemetry::Level;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::product::{Changes, Product, as_file_name, check_staged, folder_of_all, stage_all};
+use super::product::{Changes, Product, as_file_name, base_directory, check_staged, stage_all};
 use super::program::{Variables, run_line};
 use super::runner::{Report, Runner};
 use super::settings::{Group, TemplateSettings};
-use super::switch::{Replaced, Switch, recover};
+use super::switch::{ReplacedFile, Switch, recover};
 
 /// How often a health check is looked at after a reload.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -158,7 +158,7 @@ pub fn called(name: &str) -> String {
 /// Where it is noted that the files of a group are being replaced: beside the first of them.
 fn journal(first: &TemplateSettings, group: &str) -> PathBuf {
     let name = format!(".{}.template-group", as_file_name(group));
-    match folder_of_all(&first.destination) {
+    match base_directory(&first.destination) {
         Some((folder, _)) if !first.for_each.is_empty() => Path::new(folder).join(name),
         _ => Path::new(&first.destination).with_file_name(name),
     }
@@ -273,7 +273,7 @@ impl Work {
     }
 
     async fn replace(&self) -> Result<bool, String> {
-        let files: Vec<Replaced> = self.stage().await?.into_iter().flat_map(Changes::into_replaced).collect();
+        let files: Vec<ReplacedFile> = self.stage().await?.into_iter().flat_map(Changes::into_replaced).collect();
         if files.is_empty() && !self.owes_reload {
             return Ok(false);
         }
@@ -282,7 +282,7 @@ impl Work {
             let switch = Arc::clone(&switch);
             async move { spawn_blocking(move || act(&switch)).await.map_err(|error| error.to_string())? }
         };
-        on_disk(Switch::carry_out).await?;
+        on_disk(Switch::execute).await?;
         let Err(reason) = self.reload().await else {
             on_disk(Switch::finish).await?;
             return Ok(true);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use agent_compat::go::io_error;
 use agent_render::Host;
-use agent_runtime::dns_exchange::ask_server;
+use agent_runtime::dns_exchange::query_server;
 use agent_runtime::env::{Clock, SystemClock, hostname};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -121,7 +121,7 @@ fn service_records(name: &str) -> Option<Vec<(String, [u16; 3])>> {
     question.metadata.recursion_desired = true;
     question.add_query(Query::query(Name::from_ascii(name).ok()?, RecordType::SRV));
     let question = question.to_vec().ok()?;
-    let asked = async { timeout(DNS_TIMEOUT, ask_server((server, 53).into(), &question)).await };
+    let asked = async { timeout(DNS_TIMEOUT, query_server((server, 53).into(), &question)).await };
     let reply = Handle::try_current().ok()?.block_on(asked).ok()?.ok()?;
     let reply = Message::from_vec(&reply).ok()?;
     let services = reply.answers.iter().filter_map(|record| match &record.data {

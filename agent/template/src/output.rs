@@ -196,7 +196,7 @@ async fn checked(template: TemplateSettings, product: Product) -> Result<bool, S
     let (mut changed, staged) = staged.await.map_err(|error| error.to_string())??;
     for file in staged {
         check_staged(&check, &file).await?;
-        spawn_blocking(move || file.put_in_place()).await.map_err(|error| error.to_string())??;
+        spawn_blocking(move || file.install()).await.map_err(|error| error.to_string())??;
         changed = true;
     }
     Ok(changed)

@@ -11,10 +11,10 @@ use agent_core::plugin::digest::Digest;
 use agent_core::plugin::render::File;
 use agent_render::{FileToWrite, Rendering};
 
-use super::files::{Staged, Target, extra, stage, within};
+use super::files::{StagedFile, Target, extra, stage, within};
 use super::program::{filled, run_line};
 use super::settings::TemplateSettings;
-use super::switch::Replaced;
+use super::switch::ReplacedFile;
 
 /// The mode of files that a plugin makes beside the first.
 const USUAL_MODE: u32 = 0o644;
@@ -108,7 +108,7 @@ pub fn write_others(template: &TemplateSettings, product: &Product) -> Result<bo
 }
 
 /// The new files that a template is there for. Those that would not change are left out.
-pub fn stage_own(template: &TemplateSettings, product: &Product) -> Result<Vec<Staged>, String> {
+pub fn stage_own(template: &TemplateSettings, product: &Product) -> Result<Vec<StagedFile>, String> {
     let mut staged = Vec::new();
     for (path, text) in product.own() {
         staged.extend(stage(&target(template, path), text)?);
@@ -120,7 +120,7 @@ pub fn stage_own(template: &TemplateSettings, product: &Product) -> Result<Vec<S
 ///
 /// # Errors
 /// What the check says against it.
-pub async fn check_staged(check: &str, staged: &Staged) -> Result<(), String> {
+pub async fn check_staged(check: &str, staged: &StagedFile) -> Result<(), String> {
     let (new, path) = (staged.staged_path().display().to_string(), staged.path().display().to_string());
     let command = filled(check, &new, &path)?;
     let done = run_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
@@ -131,9 +131,9 @@ pub async fn check_staged(check: &str, staged: &Staged) -> Result<(), String> {
 #[derive(Default)]
 pub struct Changes {
     /// New files that the template's check is for.
-    pub own: Vec<Staged>,
+    pub own: Vec<StagedFile>,
     /// Other new files.
-    pub others: Vec<Staged>,
+    pub others: Vec<StagedFile>,
     /// Files of elements that are gone.
     pub gone: Vec<PathBuf>,
 }
@@ -145,9 +145,9 @@ impl Changes {
     }
 
     /// What is to be done with each file.
-    pub fn into_replaced(self) -> impl Iterator<Item = Replaced> {
-        let new = self.own.into_iter().chain(self.others).map(Staged::into_replaced);
-        new.chain(self.gone.into_iter().map(Replaced::gone))
+    pub fn into_replaced(self) -> impl Iterator<Item = ReplacedFile> {
+        let new = self.own.into_iter().chain(self.others).map(StagedFile::into_replaced);
+        new.chain(self.gone.into_iter().map(ReplacedFile::gone))
     }
 }
 
@@ -174,7 +174,7 @@ pub fn stage_all(template: &TemplateSettings, product: &Product) -> Result<Chang
 }
 
 /// The folder that all files of a `for_each` stay in, whatever elements are called, and the rest of their destination.
-pub fn folder_of_all(destination: &str) -> Option<(&str, &str)> {
+pub fn base_directory(destination: &str) -> Option<(&str, &str)> {
     let fixed = destination.split("{{").next().unwrap_or_default();
     let end = fixed.rfind('/')?;
     (end > 0).then(|| destination.split_at(end + 1))
@@ -182,7 +182,7 @@ pub fn folder_of_all(destination: &str) -> Option<(&str, &str)> {
 
 /// Refuses paths that an element's name has led elsewhere.
 fn stay_in_folder(template: &TemplateSettings, product: &Product) -> Result<(), String> {
-    let (folder, _) = folder_of_all(&template.destination).unwrap_or((".", ""));
+    let (folder, _) = base_directory(&template.destination).unwrap_or((".", ""));
     if template.create_dest_dirs {
         fs::create_dir_all(folder).map_err(|error| format!("{folder}: {}", io_error(&error)))?;
     }
@@ -194,8 +194,8 @@ fn stay_in_folder(template: &TemplateSettings, product: &Product) -> Result<(), 
 
 /// The files that an earlier run made for elements that are gone now, and the new list of all files if it has changed. That
 /// list lies beside them.
-fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<Staged>, Vec<PathBuf>), String> {
-    let (folder, rest) = folder_of_all(&template.destination).unwrap_or((".", &template.destination));
+fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<StagedFile>, Vec<PathBuf>), String> {
+    let (folder, rest) = base_directory(&template.destination).unwrap_or((".", &template.destination));
     // Others may make files in the same folder.
     let name = as_file_name(&format!("{rest} {}", template.for_each));
     let list = Path::new(folder).join(format!(".{name}.for_each"));
@@ -244,7 +244,7 @@ mod tests {
     use crate::switch::Switch;
 
     /// The file of each element, as a template of an agent makes them in a folder.
-    fn staged(folder: &Path, for_each: &str, names: &[&str], others: Vec<FileToWrite>) -> Vec<Replaced> {
+    fn staged(folder: &Path, for_each: &str, names: &[&str], others: Vec<FileToWrite>) -> Vec<ReplacedFile> {
         let destination = format!("{}/{{{{ . }}}}", folder.display());
         let keys = json!({"template": {"contents": "x", "for_each": for_each, "destination": destination}});
         let settings = of_agent(keys.as_object().cloned().expect("an object")).expect("it is right");
@@ -259,7 +259,7 @@ mod tests {
         let folder = folder.path();
         let replace = |for_each: &str, names: &[&str]| {
             let switch = Switch::new(folder.join("journal"), staged(folder, for_each, names, Vec::new()));
-            switch.carry_out().and_then(|()| switch.finish()).expect("nothing is in the way");
+            switch.execute().and_then(|()| switch.finish()).expect("nothing is in the way");
         };
         replace("services", &["a", "b"]);
         replace("nodes", &["c"]);
@@ -283,9 +283,9 @@ mod tests {
 
     #[test]
     fn the_folder_of_all_files_is_before_the_first_action() {
-        assert_eq!(folder_of_all("/etc/sites/a-{{ . }}/x"), Some(("/etc/sites/", "a-{{ . }}/x")));
-        assert_eq!(folder_of_all("sites/{{ . }}"), Some(("sites/", "{{ . }}")));
-        assert_eq!((folder_of_all("/{{ . }}"), folder_of_all("{{ . }}/x")), (None, None));
+        assert_eq!(base_directory("/etc/sites/a-{{ . }}/x"), Some(("/etc/sites/", "a-{{ . }}/x")));
+        assert_eq!(base_directory("sites/{{ . }}"), Some(("sites/", "{{ . }}")));
+        assert_eq!((base_directory("/{{ . }}"), base_directory("{{ . }}/x")), (None, None));
         assert_eq!(as_file_name("web"), "web");
         assert_eq!(as_file_name("{{ . }}.conf"), "---.---.conf-5058b847");
         assert_ne!(as_file_name("a b"), as_file_name("a/b"));

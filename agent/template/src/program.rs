@@ -97,7 +97,7 @@ pub async fn run(exec: &Exec, variables: &Variables) -> Result<(), String> {
             Err(_) => return Err(format!("command did not exit within {}s and was killed", timeout.as_secs_f64())),
         },
     };
-    group.leave_alone();
+    group.detach();
     match status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("command exited with a non-zero exit status: {}", code_of(status))),
@@ -117,20 +117,20 @@ fn spawn(exec: &Exec, variables: &Variables) -> Result<Child, String> {
 }
 
 /// The program that is supervised.
-pub struct Supervised {
+pub struct SupervisedProcess {
     exec: Exec,
     variables: Variables,
     child: Child,
 }
 
-impl Supervised {
+impl SupervisedProcess {
     /// Starts it.
     ///
     /// # Errors
     /// It can't be started.
-    pub fn start(exec: &Exec, variables: &Variables) -> Result<Supervised, String> {
+    pub fn start(exec: &Exec, variables: &Variables) -> Result<SupervisedProcess, String> {
         let child = spawn(exec, variables)?;
-        Ok(Supervised { exec: exec.clone(), variables: variables.clone(), child })
+        Ok(SupervisedProcess { exec: exec.clone(), variables: variables.clone(), child })
     }
 
     /// Waits until it ends by itself.

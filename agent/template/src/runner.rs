@@ -21,7 +21,7 @@ use super::host::SystemHost;
 use super::output::Output;
 use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
 use super::product::Product;
-use super::program::{Supervised, Variables};
+use super::program::{SupervisedProcess, Variables};
 use super::settings::{Settings, TemplateSettings};
 use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
 
@@ -140,7 +140,7 @@ impl Runner {
     async fn follow_all(
         &self,
         prepared: Prepared,
-        program: &mut Option<Supervised>,
+        program: &mut Option<SupervisedProcess>,
         controls: &mut mpsc::Receiver<Control>,
     ) -> Result<Exit, String> {
         let mut output = Output::new(self).await?;
@@ -156,7 +156,7 @@ impl Runner {
         &self,
         prepared: Prepared,
         output: &mut Output<'_>,
-        program: &mut Option<Supervised>,
+        program: &mut Option<SupervisedProcess>,
         controls: &mut mpsc::Receiver<Control>,
     ) -> Result<Exit, String> {
         let (tx, mut updates) = mpsc::channel(UPDATES_MAX);
@@ -247,9 +247,13 @@ impl Runner {
     }
 
     /// Starts the program once all files are there, and tells it when they have changed. Returns why the session is over, if it is.
-    async fn tell_program(&self, program: &mut Option<Supervised>, is_changed: bool) -> Result<Option<Exit>, String> {
+    async fn tell_program(
+        &self,
+        program: &mut Option<SupervisedProcess>,
+        is_changed: bool,
+    ) -> Result<Option<Exit>, String> {
         if let Some(exec) = self.settings.exec.as_ref().filter(|_| program.is_none() && !self.is_dry) {
-            *program = Some(Supervised::start(exec, &self.variables)?);
+            *program = Some(SupervisedProcess::start(exec, &self.variables)?);
         } else if let Some(program) = program.as_mut().filter(|_| is_changed) {
             program.reload().await?;
         }
@@ -375,7 +379,7 @@ fn contents(settings: &TemplateSettings) -> Result<String, String> {
 }
 
 /// The exit code of the supervised program, once it ends.
-async fn ended(program: &mut Option<Supervised>) -> u8 {
+async fn ended(program: &mut Option<SupervisedProcess>) -> u8 {
     match program {
         Some(program) => program.ended().await,
         None => std::future::pending().await,

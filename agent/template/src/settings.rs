@@ -16,7 +16,7 @@ use super::consul::consul;
 use super::directory::files_below;
 pub use super::exec::Exec;
 use super::exec::{exec, signal};
-use super::product::folder_of_all;
+use super::product::base_directory;
 use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
 
 /// What log files and lines in syslog are called after.
@@ -209,7 +209,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     let templates: Vec<TemplateSettings> =
         templates.into_iter().map(|block| template(block, &defaults)).collect::<Result<_, _>>()?;
     let mut groups = BTreeMap::new();
-    for (name, block) in all.labelled("template_group")? {
+    for (name, block) in all.labeled("template_group")? {
         groups.insert(name, group(block)?);
     }
     let exec = match all.block("exec")? {
@@ -390,7 +390,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
                 "{for_each}: cannot be combined with renderer; a plugin can generate several files itself"
             ));
         }
-        if !found.destination.contains("{{") || folder_of_all(&found.destination).is_none() {
+        if !found.destination.contains("{{") || base_directory(&found.destination).is_none() {
             return Err(format!(
                 "{destination} must be a fixed directory followed by a templated file name, such as \"/etc/sites/{{{{ .Name }}}}.conf\""
             ));

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// A file that is replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replaced {
+pub struct ReplacedFile {
     /// The file.
     pub path: PathBuf,
     /// Where the new one is until then; nothing when the file is removed.
@@ -21,14 +21,14 @@ pub struct Replaced {
     pub old: Option<PathBuf>,
 }
 
-impl Replaced {
+impl ReplacedFile {
     /// A file that is removed.
-    pub fn gone(path: PathBuf) -> Replaced {
+    pub fn gone(path: PathBuf) -> ReplacedFile {
         let mut old = path.file_name().unwrap_or_default().to_owned();
         old.push(".gone");
         let mut name = std::ffi::OsString::from(".");
         name.push(old);
-        Replaced { old: Some(path.with_file_name(name)), path, new: None }
+        ReplacedFile { old: Some(path.with_file_name(name)), path, new: None }
     }
 }
 
@@ -38,26 +38,26 @@ enum Step {
     /// Writes the journal.
     Note,
     /// Gives the file before a second name.
-    Keep(Replaced),
+    Keep(ReplacedFile),
     /// Puts the new file in its place, or removes the one before.
-    Place(Replaced),
+    Install(ReplacedFile),
     /// Puts the file before back.
-    Restore(Replaced),
+    Restore(ReplacedFile),
     /// Removes the journal.
     Forget,
     /// Removes what was kept.
-    Clean(Replaced),
+    Clean(ReplacedFile),
 }
 
 /// Several files on their way.
 pub struct Switch {
     journal: PathBuf,
-    files: Vec<Replaced>,
+    files: Vec<ReplacedFile>,
 }
 
 impl Switch {
     /// Files that are to be replaced together. Nothing has happened yet.
-    pub fn new(journal: PathBuf, files: Vec<Replaced>) -> Switch {
+    pub fn new(journal: PathBuf, files: Vec<ReplacedFile>) -> Switch {
         Switch { journal, files }
     }
 
@@ -65,7 +65,7 @@ impl Switch {
     ///
     /// # Errors
     /// What could not be done. All files are as before then.
-    pub fn carry_out(&self) -> Result<(), String> {
+    pub fn execute(&self) -> Result<(), String> {
         self.run(self.forward()).map_err(|reason| match self.roll_back() {
             Ok(()) => reason,
             Err(also) => format!("{reason}; the rollback also failed: {also}"),
@@ -90,7 +90,7 @@ impl Switch {
 
     fn forward(&self) -> Vec<Step> {
         let keep = self.files.iter().cloned().map(Step::Keep);
-        let place = self.files.iter().cloned().map(Step::Place);
+        let place = self.files.iter().cloned().map(Step::Install);
         [Step::Note].into_iter().chain(keep).chain(place).collect()
     }
 
@@ -110,7 +110,7 @@ impl Switch {
     fn explain(&self, step: &Step, error: &io::Error) -> String {
         let path = match step {
             Step::Note | Step::Forget => &self.journal,
-            Step::Keep(file) | Step::Place(file) | Step::Restore(file) | Step::Clean(file) => &file.path,
+            Step::Keep(file) | Step::Install(file) | Step::Restore(file) | Step::Clean(file) => &file.path,
         };
         format!("{}: {}", path.display(), io_error(error))
     }
@@ -135,7 +135,7 @@ impl Switch {
                 }
                 sync_folder(old)
             }
-            Step::Place(file) => {
+            Step::Install(file) => {
                 match &file.new {
                     Some(new) => fs::rename(new, &file.path)?,
                     None => missing_is_fine(fs::remove_file(&file.path))?,
@@ -210,10 +210,10 @@ mod tests {
                 fs::write(place(""), "before").expect("a new file");
             }
             fs::write(place(".new"), "after").expect("a new file");
-            Replaced { path: place(""), new: Some(place(".new")), old: is_there.then(|| place(".old")) }
+            ReplacedFile { path: place(""), new: Some(place(".new")), old: is_there.then(|| place(".old")) }
         };
         fs::write(folder.path().join("d"), "before").expect("a new file");
-        let gone = Replaced::gone(folder.path().join("d"));
+        let gone = ReplacedFile::gone(folder.path().join("d"));
         let files = vec![file("a", true), file("b", false), file("c", true), gone];
         let switch = Switch::new(folder.path().join("journal"), files);
         (folder, switch)
@@ -253,7 +253,7 @@ mod tests {
         let steps = begun().1.back().len();
         for killed in 0..=steps {
             let (folder, switch) = begun();
-            switch.carry_out().expect("nothing is in the way");
+            switch.execute().expect("nothing is in the way");
             switch.run(switch.back()[..killed].to_vec()).expect("nothing is in the way");
             recover(&folder.path().join("journal")).expect("nothing is in the way");
             assert_eq!(found(&folder).0, before().0, "after {killed} steps");
@@ -265,13 +265,13 @@ mod tests {
         let steps = begun().1.end().len();
         for killed in 1..=steps {
             let (folder, switch) = begun();
-            switch.carry_out().expect("nothing is in the way");
+            switch.execute().expect("nothing is in the way");
             switch.run(switch.end()[..killed].to_vec()).expect("nothing is in the way");
             assert_eq!(recover(&folder.path().join("journal")), Ok(false));
             assert_eq!(found(&folder).0, after().0, "after {killed} steps");
         }
         let (folder, switch) = begun();
-        switch.carry_out().expect("nothing is in the way");
+        switch.execute().expect("nothing is in the way");
         switch.finish().expect("nothing is in the way");
         assert_eq!(found(&folder), after(), "nothing is left beside them");
     }
@@ -280,7 +280,7 @@ mod tests {
     fn one_that_fails_leaves_the_files_before() {
         let (folder, switch) = begun();
         fs::remove_file(folder.path().join("c.new")).expect("it is there");
-        let reason = switch.carry_out().expect_err("a file is missing");
+        let reason = switch.execute().expect_err("a file is missing");
         assert!(reason.ends_with("/c: no such file or directory"), "{reason}");
         assert_eq!(found(&folder), before());
     }

@@ -16,7 +16,7 @@ use tokio::time::Sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use super::begun::Begun;
+use super::begun::PrefixedStream;
 use super::certificate::names;
 
 /// How every client that speaks TLS begins: a record with a handshake.
@@ -48,7 +48,7 @@ impl VerifiedNames {
 }
 
 /// A connection that came in.
-pub struct Accepted {
+pub struct InboundStream {
     state: State,
     /// When the handshake must be over; `None` once it is.
     deadline: Option<Pin<Box<Sleep>>>,
@@ -60,18 +60,18 @@ pub struct Accepted {
 enum State {
     /// Nothing has come yet.
     Silent(Box<dyn Stream>),
-    Handshake(Box<Accept<Begun>>),
+    Handshake(Box<Accept<PrefixedStream>>),
     /// The answer to a client that speaks no TLS, and how much of it is sent.
-    Refusing(Begun, usize),
-    Open(Box<TlsStream<Begun>>),
+    Refusing(PrefixedStream, usize),
+    Open(Box<TlsStream<PrefixedStream>>),
     /// Without TLS.
-    Plain(Begun),
+    Plain(PrefixedStream),
     /// The client was refused, and may still be sending.
-    Refused(Begun),
+    Refused(PrefixedStream),
     Over,
 }
 
-impl Accepted {
+impl InboundStream {
     /// A connection of which nothing was read yet. Without `config` whoever speaks TLS is closed.
     pub fn new(
         stream: Box<dyn Stream>,
@@ -80,7 +80,7 @@ impl Accepted {
         plain_text: PlainText,
     ) -> Self {
         let deadline = Some(Box::pin(tokio::time::sleep(handshake_timeout)));
-        Accepted { state: State::Silent(stream), deadline, config, plain_text, proof: VerifiedNames::default() }
+        InboundStream { state: State::Silent(stream), deadline, config, plain_text, proof: VerifiedNames::default() }
     }
 
     /// What the client will have proven.
@@ -89,7 +89,7 @@ impl Accepted {
     }
 
     /// What the first byte of a client leads to.
-    fn begun(&mut self, begun: Begun) -> io::Result<State> {
+    fn begun(&mut self, begun: PrefixedStream) -> io::Result<State> {
         Ok(match (begun.first.first().copied(), self.config.take()) {
             (None, _) => State::Plain(begun),
             (Some(HANDSHAKE), Some(config)) => State::Handshake(Box::new(TlsAcceptor::from(config).accept(begun))),
@@ -123,7 +123,7 @@ impl Accepted {
                     ready!(Pin::new(stream).poll_read(context, &mut buffer))?;
                     let first = Bytes::copy_from_slice(buffer.filled());
                     let State::Silent(stream) = std::mem::replace(&mut self.state, State::Over) else { unreachable!() };
-                    self.state = self.begun(Begun { first, stream })?;
+                    self.state = self.begun(PrefixedStream { first, stream })?;
                     if matches!(self.state, State::Plain(_)) {
                         self.deadline = None;
                     }
@@ -166,7 +166,7 @@ impl Accepted {
     }
 }
 
-impl AsyncRead for Accepted {
+impl AsyncRead for InboundStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         // Whoever was refused is read to the end, so that it reads why.
         if let State::Refused(begun) = &mut self.state {
@@ -176,7 +176,7 @@ impl AsyncRead for Accepted {
     }
 }
 
-impl AsyncWrite for Accepted {
+impl AsyncWrite for InboundStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_open(context))?.poll_write(context, bytes)
     }

@@ -17,13 +17,13 @@ use agent_runtime::env::{Clock, Network, Stream, SystemClock};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Mutex, Notify, watch};
 
-use super::accepted::{Accepted, PlainText, VerifiedNames};
+use super::accepted::{InboundStream, PlainText, VerifiedNames};
 use super::clock::TlsClock;
 use super::connector::handshake;
 use super::explain::HandshakeError;
 use super::{Defect, Expiry, TlsConnector, WanTls};
 pub use settings::{AgentTlsSettings, RpcLimits};
-use sources::{InUse, NO_SERVER_CA, Outgoing, Sources};
+use sources::{ActiveTls, NO_SERVER_CA, Outgoing, Sources};
 
 /// What is asked of those who connect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,16 +47,16 @@ pub struct IssuedCertificate {
     /// The authority, which all agents trust.
     pub authority: String,
     /// Who else has one of this authority.
-    pub holders: Holders,
+    pub holders: CaCoverage,
 }
 
 /// Which servers have a certificate of an authority. They get it one after the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holders {
+pub enum CaCoverage {
     /// All that may be asked: they are asked over TLS alone.
     AllServers,
     /// All that ran when the authority was made.
-    MostServers,
+    InitialServers,
 }
 
 impl fmt::Debug for IssuedCertificate {
@@ -70,7 +70,7 @@ impl fmt::Debug for IssuedCertificate {
 /// The certificates in use between agents.
 #[derive(Debug, Default)]
 pub struct AgentTls {
-    in_use: watch::Sender<Arc<InUse>>,
+    in_use: watch::Sender<Arc<ActiveTls>>,
     /// Wakes subscribers in a fixed order, which the simulator needs. `watch` wakes them in random order.
     changed: Arc<Notify>,
     /// Locked during a change, so that a reload and a renewal cannot undo each other.
@@ -130,7 +130,7 @@ impl AgentTls {
         Ok(())
     }
 
-    async fn rebuild(&self, settings: &AgentTlsSettings) -> Result<InUse, String> {
+    async fn rebuild(&self, settings: &AgentTlsSettings) -> Result<ActiveTls, String> {
         let old = self.current();
         let new = build(Sources { settings: settings.clone(), ..old.sources.clone() }).await?;
         match &new.defect {
@@ -140,7 +140,7 @@ impl AgentTls {
         }
     }
 
-    fn publish(&self, new: InUse) {
+    fn publish(&self, new: ActiveTls) {
         self.in_use.send_if_modified(|in_use| {
             let is_changed = in_use.digest != new.digest
                 || in_use.sources.settings != new.sources.settings
@@ -151,7 +151,7 @@ impl AgentTls {
         self.changed.notify_waiters();
     }
 
-    fn current(&self) -> Arc<InUse> {
+    fn current(&self) -> Arc<ActiveTls> {
         Arc::clone(&self.in_use.borrow())
     }
 
@@ -194,9 +194,9 @@ impl AgentTls {
     ///
     /// # Errors
     /// The file can't be used.
-    pub async fn authority_from_file(&self) -> Result<Option<CertificateDer<'static>>, String> {
+    pub async fn ca_from_file(&self) -> Result<Option<CertificateDer<'static>>, String> {
         let in_use = self.current();
-        let reading = tokio::task::spawn_blocking(move || in_use.sources.authority_from_file());
+        let reading = tokio::task::spawn_blocking(move || in_use.sources.ca_from_file());
         reading.await.map_err(|error| error.to_string())?
     }
 
@@ -217,7 +217,7 @@ impl AgentTls {
         let names = proof.names().map(|names| names.iter().map(|name| Name::from(&**name)));
         match (in_use.demand, names) {
             (Demand::Nothing, _) => None,
-            (Demand::Certificate | Demand::Role, None) => Some(Principal::Nobody),
+            (Demand::Certificate | Demand::Role, None) => Some(Principal::Anonymous),
             (Demand::Certificate, Some(names)) if !is_never_server(names.clone()) => None,
             (Demand::Certificate | Demand::Role, Some(names)) => Some(Principal::of_caller(names, domain, datacenter)),
         }
@@ -231,7 +231,7 @@ impl AgentTls {
     /// Wraps an incoming connection, with or without TLS. The proof is known after the first read.
     pub fn accept(&self, stream: Box<dyn Stream>) -> (Box<dyn Stream>, VerifiedNames) {
         let Some(config) = self.current().incoming.clone() else { return (stream, VerifiedNames::default()) };
-        let accepted = Accepted::new(stream, Some(config), self.limits().handshake_timeout, PlainText::Served);
+        let accepted = InboundStream::new(stream, Some(config), self.limits().handshake_timeout, PlainText::Served);
         let proof = accepted.proof();
         (Box::new(accepted), proof)
     }
@@ -261,7 +261,7 @@ pub(super) fn inspect(settings: &AgentTlsSettings) -> Result<Option<Defect>, Str
     Sources { settings: settings.clone(), ..Sources::default() }.build().map(|built| built.defect)
 }
 
-async fn build(sources: Sources) -> Result<InUse, String> {
+async fn build(sources: Sources) -> Result<ActiveTls, String> {
     if sources.issued.is_none() && !sources.settings.has_files() {
         // There is nothing to read, so no thread is started.
         return sources.build();
@@ -291,7 +291,7 @@ async fn connect(
 
 /// Tells when connections should be opened anew.
 #[derive(Clone, Debug)]
-pub struct Changes(watch::Receiver<Arc<InUse>>, Arc<Notify>);
+pub struct Changes(watch::Receiver<Arc<ActiveTls>>, Arc<Notify>);
 
 impl Changes {
     /// Whether that is so.

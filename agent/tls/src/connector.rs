@@ -51,7 +51,7 @@ impl TlsConnector {
 
     /// Shows a certificate to servers that ask for one.
     #[must_use]
-    pub fn proving(self, identity: OwnCertificate) -> Self {
+    pub fn with_client_certificate(self, identity: OwnCertificate) -> Self {
         TlsConnector { identity: Some(identity), ..self }
     }
 

@@ -27,7 +27,7 @@ use super::keys::{PublicKey, key_pair};
 
 /// A certificate with its key, both as PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Issued {
+pub struct CertificateWithKey {
     /// The certificate.
     pub certificate: String,
     /// Its key.
@@ -99,7 +99,7 @@ impl NewKey {
 ///
 /// # Errors
 /// A domain that is none.
-pub fn authority(name: &str, domains: &[String], validity: Validity) -> Result<Issued, String> {
+pub fn authority(name: &str, domains: &[String], validity: Validity) -> Result<CertificateWithKey, String> {
     let mut wanted = params(name, validity)?;
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -109,23 +109,23 @@ pub fn authority(name: &str, domains: &[String], validity: Validity) -> Result<I
     }
     let key = KeyPair::generate().map_err(words)?;
     let certificate = wanted.self_signed(&key).map_err(words)?;
-    Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+    Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
 /// An authority that was read from its files.
-pub struct Authority {
+pub struct SigningCa {
     certificate: CertificateDer<'static>,
     /// Its name, as DER.
     subject: Vec<u8>,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl SigningCa {
     /// Takes a certificate and its key, both as PEM.
     ///
     /// # Errors
     /// What is wrong with either.
-    pub fn read(certificate: &[u8], key: &[u8]) -> Result<Authority, String> {
+    pub fn read(certificate: &[u8], key: &[u8]) -> Result<SigningCa, String> {
         let found = CertificateDer::from_pem_slice(certificate);
         let certificate = found.map_err(|error| format!("the CA file contains no certificate: {error}"))?;
         let found = PrivateKeyDer::from_pem_slice(key);
@@ -135,22 +135,22 @@ impl Authority {
         if let Some(id) = fields.key_id {
             issuer.key_identifier_method = KeyIdMethod::PreSpecified(id);
         }
-        Ok(Authority { certificate, subject: fields.subject, issuer: Issuer::new(issuer, key) })
+        Ok(SigningCa { certificate, subject: fields.subject, issuer: Issuer::new(issuer, key) })
     }
 
     /// Signs a certificate for these names, with a new key. It proves them as a server and as a client.
     ///
     /// # Errors
     /// A name that is none, or one that this authority may not sign; or the authority's key is another one's.
-    pub fn issue(&self, names: &Names, validity: Validity) -> Result<Issued, String> {
+    pub fn issue(&self, names: &Names, validity: Validity) -> Result<CertificateWithKey, String> {
         let key = KeyPair::generate().map_err(words)?;
-        Ok(Issued { certificate: self.certify(&key, names, validity)?, key: key.serialize_pem() })
+        Ok(CertificateWithKey { certificate: self.certify(&key, names, validity)?, key: key.serialize_pem() })
     }
 
     /// The same for a key that only its owner has: `public_key` is its other half, as DER.
     ///
     /// # Errors
-    /// As [`Authority::issue`], and for a key of an unknown kind.
+    /// As [`SigningCa::issue`], and for a key of an unknown kind.
     pub fn sign(&self, public_key: &[u8], names: &Names, validity: Validity) -> Result<String, String> {
         let key = PublicKey::read(public_key).ok_or("could not issue the certificate: unsupported public key type")?;
         self.certify(&key, names, validity)
@@ -160,7 +160,7 @@ impl Authority {
     ///
     /// # Errors
     /// The certificate cannot be signed.
-    pub fn cross_sign(&self, other: &Authority, validity: Validity) -> Result<String, String> {
+    pub fn cross_sign(&self, other: &SigningCa, validity: Validity) -> Result<String, String> {
         let mut wanted = params("", validity)?;
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign];

@@ -49,8 +49,8 @@ mod validate;
 mod version1;
 
 pub use accepted::VerifiedNames;
-pub use agents::{AgentTls, AgentTlsSettings, Changes, Holders, IssuedCertificate, RpcLimits};
-pub use begun::Begun;
+pub use agents::{AgentTls, AgentTlsSettings, CaCoverage, Changes, IssuedCertificate, RpcLimits};
+pub use begun::PrefixedStream;
 pub use certificate::{Expiry, validity_of};
 pub use connector::{Session, TlsConnector, handshake};
 pub use defect::Defect;

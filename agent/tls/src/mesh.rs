@@ -118,14 +118,14 @@ fn provider(allowed: &TlsParameters) -> Arc<CryptoProvider> {
 mod tests {
     use super::*;
     use crate::issue::mesh::root;
-    use crate::issue::{Authority, Names, Validity};
+    use crate::issue::{Names, SigningCa, Validity};
 
     #[test]
     fn a_current_leaf_of_an_expired_root_is_rejected() {
         let current = Validity { from_ms: 0, until_ms: (UnixTime::now().as_secs() + 3600) * 1000 };
         for (validity, is_accepted) in [(current, true), (Validity { from_ms: 0, until_ms: 1000 }, false)] {
             let root = root("mesh", "a.consul", 1, None, validity).unwrap();
-            let signer = Authority::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
+            let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
             let names = Names {
                 common_name: "web".to_owned(),
                 uris: vec!["spiffe://a.consul/web".to_owned()],

@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{Error, ServerConfig};
 use tokio::sync::Mutex;
 
-use super::accepted::{Accepted, PlainText};
+use super::accepted::{InboundStream, PlainText};
 use super::files::unusable;
 use super::trusted_client::TrustedClient;
 use super::{Defect, Expiry, IssuedCertificate, OwnCertificate, Protocols, TrustedRoots};
@@ -148,11 +148,11 @@ struct TlsListener {
 }
 
 impl Listener for TlsListener {
-    fn accept(&self) -> BoxFuture<'_, std::io::Result<env::Accepted>> {
+    fn accept(&self) -> BoxFuture<'_, std::io::Result<env::AcceptedStream>> {
         Box::pin(async move {
             let (stream, peer) = self.listener.accept().await?;
             let config = self.tls.in_use.load().as_ref().map(|in_use| Arc::clone(&in_use.config));
-            let secured = Accepted::new(stream, config, self.handshake_timeout, PlainText::Refused(self.refusal));
+            let secured = InboundStream::new(stream, config, self.handshake_timeout, PlainText::Refused(self.refusal));
             Ok((Box::new(secured) as Box<dyn Stream>, peer))
         })
     }
@@ -181,7 +181,7 @@ impl Sources {
         let mut expiry = Expiry { certificate_ms: own.until_ms(), ca_ms: None };
         let builder = protocols.server().map_err(|error| error.to_string())?;
         let builder = if *verify_incoming {
-            let roots = TrustedRoots::read_authorities(ca_file, ca_path)?;
+            let roots = TrustedRoots::read_cas(ca_file, ca_path)?;
             let roots = roots.ok_or("verify_incoming needs a CA to verify clients: set ca_file or ca_path")?;
             expiry.ca_ms = roots.until_ms();
             builder.with_client_cert_verifier(Arc::new(TrustedClient::mandatory(Arc::new(roots))))

@@ -59,7 +59,7 @@ impl TrustedRoots {
     ///
     /// # Errors
     /// As [`TrustedRoots::read`]; or no certificate is a CA or self-signed.
-    pub fn read_authorities(file: &str, folder: &str) -> Result<Option<TrustedRoots>, String> {
+    pub fn read_cas(file: &str, folder: &str) -> Result<Option<TrustedRoots>, String> {
         let Some(found) = read_files(file, folder)? else { return Ok(None) };
         let (mut trusted, mut has_self_signed) = (TrustedRoots::none(), false);
         for (file, certificate) in found {

@@ -33,7 +33,7 @@ pub fn names_of_signer(authority: &str, pem: &str, message: &[u8], signature: &[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::issue::{Authority, Names, NewKey, Validity, authority};
+    use crate::issue::{Names, NewKey, SigningCa, Validity, authority};
 
     #[test]
     fn the_owner_of_an_expired_certificate_is_known_by_its_signature() {
@@ -46,7 +46,7 @@ mod tests {
             uris: vec!["spiffe://consul/agent/client/dc/dc1/id/n1".to_owned()],
             ..Names::default()
         };
-        let signer = Authority::read(ours.certificate.as_bytes(), ours.key.as_bytes()).unwrap();
+        let signer = SigningCa::read(ours.certificate.as_bytes(), ours.key.as_bytes()).unwrap();
         let certificate = signer.sign(&key.public(), &names, Validity { from_ms: 1000, until_ms: 2000 }).unwrap();
 
         let signed = |key: &NewKey| key.sign(b"message").unwrap();

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use agent_runtime::env::Env;
 
-use super::issue::{Authority, Issued, Names, Validity, authority};
+use super::issue::{CertificateWithKey, Names, SigningCa, Validity, authority};
 
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
 /// An authority, and a certificate that it gave to `localhost`, as files.
 pub struct Files {
     folder: tempfile::TempDir,
-    pub ca: Issued,
+    pub ca: CertificateWithKey,
 }
 
 impl Default for Files {
@@ -31,7 +31,7 @@ impl Files {
     }
 
     /// Writes a certificate to `NAME.pem` and its key to `NAME.key`.
-    pub fn keep(&self, name: &str, made: &Issued) {
+    pub fn keep(&self, name: &str, made: &CertificateWithKey) {
         self.write(&format!("{name}.pem"), &made.certificate);
         self.write(&format!("{name}.key"), &made.key);
     }
@@ -41,13 +41,13 @@ impl Files {
         Validity { from_ms: now_ms - 1000, until_ms: now_ms + YEAR_MS }
     }
 
-    pub fn issue(&self, name: &str) -> Issued {
+    pub fn issue(&self, name: &str) -> CertificateWithKey {
         self.issue_until(name, Files::validity().until_ms)
     }
 
     /// A certificate that ends then.
-    pub fn issue_until(&self, name: &str, until_ms: u64) -> Issued {
-        let authority = Authority::read(self.ca.certificate.as_bytes(), self.ca.key.as_bytes()).expect("it is one");
+    pub fn issue_until(&self, name: &str, until_ms: u64) -> CertificateWithKey {
+        let authority = SigningCa::read(self.ca.certificate.as_bytes(), self.ca.key.as_bytes()).expect("it is one");
         let (uris, dns_names) = [name.to_owned()].into_iter().partition(|name| name.contains(':'));
         let names = Names { common_name: name.to_owned(), dns_names, uris, ..Names::default() };
         let from_ms = Files::validity().from_ms.min(until_ms.saturating_sub(1000));

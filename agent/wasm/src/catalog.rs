@@ -9,7 +9,7 @@ pub use crate::bindings::catalog::{Entry, Failure as CatalogFailure, Health, Ins
 pub use agent_core::plugin::render::Read;
 
 /// An answer that is on its way.
-pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFailure>> + Send + 'a>>;
+pub type CatalogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFailure>> + Send + 'a>>;
 
 /// The data source of renderers. An empty `datacenter` means the local one. The host bounds the run time and the
 /// guest's memory; the implementation must bound its own resources.
@@ -21,13 +21,13 @@ pub trait Catalog: Send + Sync {
         tag: &'a str,
         passing: bool,
         datacenter: &'a str,
-    ) -> Answer<'a, Vec<Instance>>;
+    ) -> CatalogFuture<'a, Vec<Instance>>;
     /// All services with their tags, sorted.
-    fn services<'a>(&'a self, datacenter: &'a str) -> Answer<'a, Vec<(String, Vec<String>)>>;
+    fn services<'a>(&'a self, datacenter: &'a str) -> CatalogFuture<'a, Vec<(String, Vec<String>)>>;
     /// All nodes, sorted by name.
-    fn nodes<'a>(&'a self, datacenter: &'a str) -> Answer<'a, Vec<Node>>;
+    fn nodes<'a>(&'a self, datacenter: &'a str) -> CatalogFuture<'a, Vec<Node>>;
     /// A key, unless it is not there.
-    fn key<'a>(&'a self, path: &'a str, datacenter: &'a str) -> Answer<'a, Option<Entry>>;
+    fn key<'a>(&'a self, path: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Option<Entry>>;
     /// The keys that begin with `prefix`, sorted, with their values.
-    fn tree<'a>(&'a self, prefix: &'a str, datacenter: &'a str) -> Answer<'a, Vec<Entry>>;
+    fn tree<'a>(&'a self, prefix: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Vec<Entry>>;
 }

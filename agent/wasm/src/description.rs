@@ -21,12 +21,12 @@ pub struct Description {
     /// The schema, for checking configs.
     pub schema: Schema,
     /// What it would like to be granted.
-    pub wants: Wants,
+    pub wants: RequestedGrants,
 }
 
 /// The permissions that a plugin requests, as text for the operator. At most 64 lines of each kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wants {
+pub struct RequestedGrants {
     /// As `allow.network` writes them, or words.
     pub network: Vec<String>,
     /// URLs.
@@ -38,32 +38,44 @@ pub struct Wants {
 }
 
 /// What a plugin said, before it is checked. Both worlds have the interface, each with types of its own.
-pub(crate) struct Said {
+pub(crate) struct RawDescription {
     name: String,
     version: String,
     summary: String,
     config_schema: String,
-    wants: Wants,
+    wants: RequestedGrants,
 }
 
-impl From<about::Description> for Said {
-    fn from(said: about::Description) -> Said {
+impl From<about::Description> for RawDescription {
+    fn from(said: about::Description) -> RawDescription {
         let about::Description { name, version, summary, config_schema, wants } = said;
         let about::Wants { network, urls, directories, environment } = wants;
-        Said { name, version, summary, config_schema, wants: Wants { network, urls, directories, environment } }
+        RawDescription {
+            name,
+            version,
+            summary,
+            config_schema,
+            wants: RequestedGrants { network, urls, directories, environment },
+        }
     }
 }
 
-impl From<check_about::Description> for Said {
-    fn from(said: check_about::Description) -> Said {
+impl From<check_about::Description> for RawDescription {
+    fn from(said: check_about::Description) -> RawDescription {
         let check_about::Description { name, version, summary, config_schema, wants } = said;
         let check_about::Wants { network, urls, directories, environment } = wants;
-        Said { name, version, summary, config_schema, wants: Wants { network, urls, directories, environment } }
+        RawDescription {
+            name,
+            version,
+            summary,
+            config_schema,
+            wants: RequestedGrants { network, urls, directories, environment },
+        }
     }
 }
 
-pub(crate) fn checked(said: Said) -> Result<Description, LoadError> {
-    let Said { name, version, summary, config_schema, wants } = said;
+pub(crate) fn checked(said: RawDescription) -> Result<Description, LoadError> {
+    let RawDescription { name, version, summary, config_schema, wants } = said;
     let bad = |field, why: String| Err(LoadError::BadDescription { field, why });
     if !(1..=64).contains(&name.len()) || !name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
         return bad("name", format!("must be 1 to 64 characters of a-z, 0-9 and -, not {:?}", clipped(&name)));
@@ -81,7 +93,7 @@ pub(crate) fn checked(said: Said) -> Result<Description, LoadError> {
         Ok(schema) => schema,
         Err(error) => return bad("config-schema", format!("is not usable: {error}")),
     };
-    let Wants { network, urls, directories, environment } = &wants;
+    let RequestedGrants { network, urls, directories, environment } = &wants;
     for wishes in [network, urls, directories, environment] {
         if wishes.len() > WISHES_MAX || !wishes.iter().all(|wish| is_line(wish)) {
             return bad(

@@ -102,13 +102,13 @@ impl Ticker {
     }
 
     /// Says that a guest holds a thread until the returned value is dropped.
-    pub(crate) fn enter(&self) -> Running<'_> {
+    pub(crate) fn enter(&self) -> ActiveGuest<'_> {
         let mut running = self.0.running.lock().unwrap_or_else(PoisonError::into_inner);
         if *running == 0 {
             self.0.set(Some(TICK));
         }
         *running += 1;
-        Running(&self.0)
+        ActiveGuest(&self.0)
     }
 }
 
@@ -120,9 +120,9 @@ impl Drop for Ticker {
 }
 
 /// A guest that holds a thread.
-pub(crate) struct Running<'a>(&'a Ticks);
+pub(crate) struct ActiveGuest<'a>(&'a Ticks);
 
-impl Drop for Running<'_> {
+impl Drop for ActiveGuest<'_> {
     fn drop(&mut self) {
         let mut running = self.0.running.lock().unwrap_or_else(PoisonError::into_inner);
         *running -= 1;

@@ -47,7 +47,7 @@ pub enum LoadError {
     #[error(
         "a precompiled plugin is native code, so it must have a trusted signature or be loaded from a path in the agent's configuration"
     )]
-    CompiledAhead,
+    Precompiled,
     /// It was compiled ahead for another processor, another version of the agent, or is damaged. Says which.
     #[error(
         "the precompiled plugin is incompatible with this agent ({0}): recompile it for this CPU with this version of `lictor plugin compile`"

@@ -7,7 +7,7 @@ use crate::Grants;
 use crate::failure::Denials;
 use crate::grants::{canonical_host, port_of};
 use crate::lookup::Lookup;
-use crate::sockets::Opened;
+use crate::sockets::SocketCount;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
@@ -35,7 +35,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct Http {
     pub(crate) grants: Arc<Grants>,
     pub(crate) denials: Arc<Denials>,
-    pub(crate) opened: Arc<Opened>,
+    pub(crate) opened: Arc<SocketCount>,
     pub(crate) lookup: Arc<dyn Lookup>,
     pub(crate) tls: Arc<rustls::ClientConfig>,
 }

@@ -39,7 +39,7 @@ mod run;
 mod sockets;
 mod state;
 
-pub use description::{Description, Wants};
+pub use description::{Description, RequestedGrants};
 pub use error::{HostError, LoadError};
 pub use failure::{Failure, FailureKind};
 pub use grants::{DirectoryGrant, GrantError, Grants, NetworkGrant, UrlGrant, environment};
@@ -48,7 +48,7 @@ pub use limits::Limits;
 pub use load::{COMPILED_BYTES_MAX, COMPONENT_BYTES_MAX};
 pub use log::{LogLevel, LogLine, PluginLog};
 pub use lookup::{Addresses, Lookup, SystemLookup};
-pub use outcome::{CheckOutcome, File, Metric, MetricKind, Ran, RenderRequest, Status, Usage};
+pub use outcome::{CheckOutcome, File, Metric, MetricKind, RenderRequest, RunReport, Status, Usage};
 pub use plugin::{Plugin, World};
 
 /// Different things one render may read. Reads past that answer `invalid`.

@@ -101,14 +101,14 @@ pub(crate) fn clean(text: &str) -> String {
 
 /// Standard output or error of a run: lines at debug.
 #[derive(Clone)]
-pub(crate) struct Printed {
+pub(crate) struct GuestOutput {
     lines: Arc<Lines>,
     partial: Arc<Mutex<Vec<u8>>>,
 }
 
-impl Printed {
-    pub(crate) fn new(lines: Arc<Lines>) -> Printed {
-        Printed { lines, partial: Arc::default() }
+impl GuestOutput {
+    pub(crate) fn new(lines: Arc<Lines>) -> GuestOutput {
+        GuestOutput { lines, partial: Arc::default() }
     }
 
     fn take(&self, bytes: &[u8]) {
@@ -125,7 +125,7 @@ impl Printed {
 }
 
 /// What stands there without a line's end when the run is over is a line too.
-impl Drop for Printed {
+impl Drop for GuestOutput {
     fn drop(&mut self) {
         if let Some(partial) = Arc::get_mut(&mut self.partial) {
             let partial = std::mem::take(partial.get_mut().unwrap_or_else(PoisonError::into_inner));
@@ -134,13 +134,13 @@ impl Drop for Printed {
     }
 }
 
-impl IsTerminal for Printed {
+impl IsTerminal for GuestOutput {
     fn is_terminal(&self) -> bool {
         false
     }
 }
 
-impl StdoutStream for Printed {
+impl StdoutStream for GuestOutput {
     fn async_stream(&self) -> Box<dyn tokio::io::AsyncWrite + Send + Sync> {
         Box::new(self.clone())
     }
@@ -150,7 +150,7 @@ impl StdoutStream for Printed {
     }
 }
 
-impl tokio::io::AsyncWrite for Printed {
+impl tokio::io::AsyncWrite for GuestOutput {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
         self.take(bytes);
         Poll::Ready(Ok(bytes.len()))
@@ -165,7 +165,7 @@ impl tokio::io::AsyncWrite for Printed {
     }
 }
 
-impl OutputStream for Printed {
+impl OutputStream for GuestOutput {
     fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
         self.take(&bytes);
         Ok(())
@@ -180,7 +180,7 @@ impl OutputStream for Printed {
     }
 }
 
-impl Pollable for Printed {
+impl Pollable for GuestOutput {
     fn ready<'life, 'future>(&'life mut self) -> Pin<Box<dyn Future<Output = ()> + Send + 'future>>
     where
         'life: 'future,

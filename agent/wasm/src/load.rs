@@ -2,7 +2,7 @@
 //! instantiation.
 
 use crate::bindings::{TemplateRendererPre, health_check::HealthCheckPre};
-use crate::description::{self, Description, Said};
+use crate::description::{self, Description, RawDescription};
 use crate::error::LoadError;
 use crate::host::{Host, Shared};
 use crate::run::{Run, Start};
@@ -38,7 +38,7 @@ pub(crate) fn is_component(bytes: &[u8]) -> Result<(), LoadError> {
         return Err(LoadError::TooLarge(COMPONENT_BYTES_MAX));
     }
     if Host::is_compiled(bytes) {
-        return Err(LoadError::CompiledAhead);
+        return Err(LoadError::Precompiled);
     }
     match bytes {
         [] => not("the file is empty"),
@@ -149,11 +149,11 @@ pub(crate) async fn describe(
             match template {
                 Template::Check(pre) => {
                     let instance = pre.instantiate_async(&mut run.store).await?;
-                    instance.lictor_plugin_about().call_describe(&mut run.store).await.map(Said::from)
+                    instance.lictor_plugin_about().call_describe(&mut run.store).await.map(RawDescription::from)
                 }
                 Template::Renderer(pre) => {
                     let instance = pre.instantiate_async(&mut run.store).await?;
-                    instance.lictor_plugin_about().call_describe(&mut run.store).await.map(Said::from)
+                    instance.lictor_plugin_about().call_describe(&mut run.store).await.map(RawDescription::from)
                 }
             }
         })

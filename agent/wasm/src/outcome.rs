@@ -6,7 +6,7 @@ pub use agent_core::plugin::render::{File, RenderRequest};
 
 /// The result and resource usage of a run.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Ran<T> {
+pub struct RunReport<T> {
     /// The result.
     pub result: T,
     /// What the run used, whatever its result.

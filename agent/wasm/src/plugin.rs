@@ -6,7 +6,7 @@ use crate::description::Description;
 use crate::host::Shared;
 use crate::load::Template;
 use crate::run::{Run, Start, not_started};
-use crate::{CheckOutcome, Failure, FailureKind, File, Grants, Limits, Ran, RenderRequest, results};
+use crate::{CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, results};
 use agent_core::plugin::digest::Digest;
 use std::fmt;
 use std::sync::Arc;
@@ -89,7 +89,7 @@ impl Plugin {
         limits: &Limits,
         subject: &str,
         config: &str,
-    ) -> Ran<Result<CheckOutcome, Failure>> {
+    ) -> RunReport<Result<CheckOutcome, Failure>> {
         let Template::Check(pre) = &self.inner.template else {
             return not_started(self.wrong_world("is a template renderer and cannot run as a health check"));
         };
@@ -113,7 +113,7 @@ impl Plugin {
         subject: &str,
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
-    ) -> Ran<Result<Vec<File>, Failure>> {
+    ) -> RunReport<Result<Vec<File>, Failure>> {
         let Template::Renderer(pre) = &self.inner.template else {
             return not_started(self.wrong_world("is a health check and cannot render templates"));
         };

@@ -3,7 +3,7 @@
 use crate::bindings::exports::lictor::plugin::renderer;
 use crate::bindings::health_check::exports::lictor::plugin::check;
 use crate::failure::bytes;
-use crate::{CheckOutcome, Failure, FailureKind, File, Limits, Metric, MetricKind, Ran, Status};
+use crate::{CheckOutcome, Failure, FailureKind, File, Limits, Metric, MetricKind, RunReport, Status};
 
 /// Values of a check.
 const METRICS_MAX: usize = 32;
@@ -18,12 +18,12 @@ const PATH_BYTES_MAX: usize = 1024;
 /// Bytes of a renderer's error.
 const ERROR_BYTES_MAX: usize = 4 << 10;
 
-impl<T> Ran<Result<T, Failure>> {
+impl<T> RunReport<Result<T, Failure>> {
     /// The same run with another result, unless it failed. A failure made here gets what the run was denied.
-    pub(crate) fn map<U>(self, f: impl FnOnce(T) -> Result<U, FailureKind>) -> Ran<Result<U, Failure>> {
-        let Ran { result, usage, reads, denied } = self;
+    pub(crate) fn map<U>(self, f: impl FnOnce(T) -> Result<U, FailureKind>) -> RunReport<Result<U, Failure>> {
+        let RunReport { result, usage, reads, denied } = self;
         let result = result.and_then(|value| f(value).map_err(|kind| Failure { kind, denied: denied.clone() }));
-        Ran { result, usage, reads, denied }
+        RunReport { result, usage, reads, denied }
     }
 }
 

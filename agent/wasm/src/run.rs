@@ -9,10 +9,10 @@ use crate::failure::{Denials, Failure, FailureKind};
 use crate::host::Shared;
 use crate::http::Http;
 use crate::limits::Meter;
-use crate::lines::{Lines, Printed};
-use crate::sockets::Opened;
+use crate::lines::{GuestOutput, Lines};
+use crate::sockets::SocketCount;
 use crate::state::RunState;
-use crate::{Grants, Limits, Ran, Usage};
+use crate::{Grants, Limits, RunReport, Usage};
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ pub(crate) struct Run {
 }
 
 /// What ended the future of a run before it was ready.
-pub(crate) enum Ended {
+pub(crate) enum Interruption {
     Cpu,
     Wall,
 }
@@ -64,7 +64,7 @@ impl Run {
         let Start { shared, engine, plugin, subject, grants, limits, catalog } = start;
         let started = Instant::now();
         let denials = Arc::new(Denials::default());
-        let opened = Opened::new(limits.sockets);
+        let opened = SocketCount::new(limits.sockets);
         let grants = Arc::new(grants.clone());
         let lines = Lines::new(shared.settings.log.clone(), plugin, subject);
         let wasi = context(&grants, &denials, &lines, limits.wall).await?;
@@ -99,7 +99,7 @@ impl Run {
     }
 
     /// Gives back what the run held, and says what became of it.
-    pub(crate) fn finish<T>(self, ended: Result<wasmtime::Result<T>, Ended>) -> Ran<Result<T, Failure>> {
+    pub(crate) fn finish<T>(self, ended: Result<wasmtime::Result<T>, Interruption>) -> RunReport<Result<T, Failure>> {
         let Run { store, clock, limits, started, denials, lines } = self;
         let state = store.into_data();
         let memory_bytes_peak = state.meter.peak();
@@ -110,19 +110,19 @@ impl Run {
         let kind = match ended {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => Err(why(&error, &limits, &denials, &lines)),
-            Err(Ended::Cpu) => Err(FailureKind::OutOfCpu(limits.cpu)),
-            Err(Ended::Wall) => Err(FailureKind::TimedOut(limits.wall)),
+            Err(Interruption::Cpu) => Err(FailureKind::OutOfCpu(limits.cpu)),
+            Err(Interruption::Wall) => Err(FailureKind::TimedOut(limits.wall)),
         };
         let usage =
             Usage { cpu: clock.used(), wall: started.elapsed(), memory_bytes_peak, log_lines_dropped: lines.end() };
         let result = kind.map_err(|kind| Failure { kind, denied: denied.clone() });
-        Ran { result, usage, reads, denied }
+        RunReport { result, usage, reads, denied }
     }
 }
 
 /// A run that did not start.
-pub(crate) fn not_started<T>(failure: Failure) -> Ran<Result<T, Failure>> {
-    Ran { result: Err(failure), usage: Usage::default(), reads: Vec::new(), denied: Vec::new() }
+pub(crate) fn not_started<T>(failure: Failure) -> RunReport<Result<T, Failure>> {
+    RunReport { result: Err(failure), usage: Usage::default(), reads: Vec::new(), denied: Vec::new() }
 }
 
 fn store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<CpuClock>) -> Store<RunState> {
@@ -148,8 +148,8 @@ async fn context(
 ) -> Result<WasiCtx, Failure> {
     let mut wasi = WasiCtx::builder();
     wasi.max_random_size(RANDOM_BYTES_MAX);
-    wasi.stdout(Printed::new(lines.clone()));
-    wasi.stderr(Printed::new(lines.clone()));
+    wasi.stdout(GuestOutput::new(lines.clone()));
+    wasi.stderr(GuestOutput::new(lines.clone()));
     if !grants.network.is_empty() {
         let (grants, denials) = (grants.clone(), denials.clone());
         wasi.allow_tcp(true).allow_udp(true).socket_addr_check(move |address, used| {
@@ -243,9 +243,9 @@ impl CpuClock {
         ticker: &Ticker,
         wall: Duration,
         future: impl Future<Output = T> + Send,
-    ) -> Result<T, Ended> {
+    ) -> Result<T, Interruption> {
         let metered = Metered { clock: self, ticker, future: Box::pin(future) };
-        tokio::time::timeout(wall, metered).await.unwrap_or(Err(Ended::Wall))
+        tokio::time::timeout(wall, metered).await.unwrap_or(Err(Interruption::Wall))
     }
 
     fn used(&self) -> Duration {
@@ -271,7 +271,7 @@ struct Metered<'a, F> {
 }
 
 impl<F: Future> Future for Metered<'_, F> {
-    type Output = Result<F::Output, Ended>;
+    type Output = Result<F::Output, Interruption>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let begin = thread_cpu_ns();
@@ -283,7 +283,7 @@ impl<F: Future> Future for Metered<'_, F> {
         let spent = self.clock.spent.fetch_add(took, Ordering::Relaxed) + took;
         match polled {
             Poll::Ready(value) => Poll::Ready(Ok(value)),
-            Poll::Pending if spent >= self.clock.max => Poll::Ready(Err(Ended::Cpu)),
+            Poll::Pending if spent >= self.clock.max => Poll::Ready(Err(Interruption::Cpu)),
             Poll::Pending => Poll::Pending,
         }
     }

@@ -23,15 +23,15 @@ const NAMES_MAX: u32 = 16;
 
 /// Counts what a run opens.
 #[derive(Debug)]
-pub(crate) struct Opened {
+pub(crate) struct SocketCount {
     left: AtomicU32,
     max: u32,
     names_left: AtomicU32,
 }
 
-impl Opened {
-    pub(crate) fn new(max: u32) -> Arc<Opened> {
-        Arc::new(Opened { left: AtomicU32::new(max), max, names_left: AtomicU32::new(NAMES_MAX) })
+impl SocketCount {
+    pub(crate) fn new(max: u32) -> Arc<SocketCount> {
+        Arc::new(SocketCount { left: AtomicU32::new(max), max, names_left: AtomicU32::new(NAMES_MAX) })
     }
 
     /// Takes one of what may be opened, or notes that there is none left.
@@ -79,7 +79,7 @@ pub(crate) fn allowed(grants: &Grants, denials: &Denials, address: SocketAddr, u
 /// A run's sockets for the time of one host call.
 pub(crate) struct Sockets<'a> {
     pub(crate) wasi: WasiSocketsCtxView<'a>,
-    pub(crate) opened: &'a Opened,
+    pub(crate) opened: &'a SocketCount,
     pub(crate) denials: &'a Denials,
     pub(crate) grants: &'a Grants,
     pub(crate) lookup: &'a Arc<dyn Lookup>,

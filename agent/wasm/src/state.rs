@@ -8,7 +8,7 @@ use crate::limits::Meter;
 use crate::lines::Lines;
 use crate::log::LogLevel;
 use crate::lookup::Lookup;
-use crate::sockets::{HasSockets, Opened, Sockets};
+use crate::sockets::{HasSockets, SocketCount, Sockets};
 use crate::{Grants, READS_MAX};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) struct RunState {
     pub(crate) requests: Http,
     pub(crate) meter: Meter,
     pub(crate) denials: Arc<Denials>,
-    pub(crate) opened: Arc<Opened>,
+    pub(crate) opened: Arc<SocketCount>,
     pub(crate) grants: Arc<Grants>,
     pub(crate) lookup: Arc<dyn Lookup>,
     pub(crate) lines: Arc<Lines>,

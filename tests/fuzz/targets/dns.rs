@@ -51,8 +51,8 @@ fuzz_target!(|packet: &[u8]| {
             Next::Send
             | Next::Forward
             | Next::Resolve { .. }
-            | Next::Ask { .. }
-            | Next::Elsewhere { .. }
+            | Next::QueryServers { .. }
+            | Next::Remote { .. }
             | Next::Failover(_)
             | Next::Authorize => {
                 assert!(reply.len() >= 12 && reply.len() <= 65_535);

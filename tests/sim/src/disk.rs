@@ -14,7 +14,7 @@ use std::time::Duration;
 use agent_daemon::agent::disks::Disks;
 use agent_raft::disk::memory::Records;
 use agent_raft::disk::open::OpenError;
-use agent_raft::disk::{BoxFuture, Bytes, Disk, Done, Loaded, Op, StoredSnapshot, closed};
+use agent_raft::disk::{BoxFuture, Bytes, Completion, Disk, DiskState, Op, StoredSnapshot, closed};
 use tokio::sync::Notify;
 
 use crate::outside::SimRandom;
@@ -120,7 +120,7 @@ struct SimDisk {
 struct Queue {
     /// What reads see.
     live: Records,
-    waiting: VecDeque<(Op, Done)>,
+    waiting: VecDeque<(Op, Completion)>,
     dead: bool,
 }
 
@@ -167,11 +167,11 @@ impl SimDisk {
 }
 
 impl Disk for SimDisk {
-    fn load(&self) -> BoxFuture<'_, io::Result<Loaded>> {
+    fn load(&self) -> BoxFuture<'_, io::Result<DiskState>> {
         Box::pin(async { self.read(Records::load) })
     }
 
-    fn submit(&self, op: Op, done: Done) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let lies = self.disks.inner().lies;
             let mut queue = self.queue();
@@ -180,7 +180,7 @@ impl Disk for SimDisk {
                 return drop(done);
             }
             queue.live.apply(op.clone());
-            let (early, late) = if lies { (done, Done::nobody()) } else { (Done::nobody(), done) };
+            let (early, late) = if lies { (done, Completion::detached()) } else { (Completion::detached(), done) };
             queue.waiting.push_back((op, late));
             drop(queue);
             early.complete(Ok(()));

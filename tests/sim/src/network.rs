@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use agent_runtime::env::{Accepted, BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
+use agent_runtime::env::{AcceptedStream, BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -243,7 +243,7 @@ struct SimListener {
 }
 
 impl Listener for SimListener {
-    fn accept(&self) -> BoxFuture<'_, io::Result<Accepted>> {
+    fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
             let connection = self.connections.lock().await.recv().await;
             let (stream, peer) = connection.ok_or(io::ErrorKind::BrokenPipe)?;

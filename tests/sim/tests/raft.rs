@@ -10,7 +10,7 @@ use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, State, invariants};
 use agent_core::store::Store;
 use agent_daemon::agent::disks::Disks;
-use agent_raft::network::Alone;
+use agent_raft::network::NoPeers;
 use agent_raft::{Config, Consensus, Server, Timing};
 use agent_runtime::env::Random;
 use sim::disk::{SimDisks, Speed};
@@ -36,7 +36,7 @@ async fn start(disks: &SimDisks, random: &SimRandom) -> (Consensus, Arc<Store>) 
         timing: Timing::default(),
         hold_time: Duration::from_secs(1),
         disk: disks.open(None).await.unwrap(),
-        transport: Arc::new(Alone),
+        transport: Arc::new(NoPeers),
         store: store.clone(),
         stamp: Arc::new(move || (u128::from(ids.u64()), 0)),
     };

@@ -173,7 +173,7 @@ impl Script {
             keep_beginning(stdout, &mut output),
             keep_beginning(stderr, &mut errors)
         );
-        group.leave_alone();
+        group.detach();
         output.extend(errors);
         output.truncate(OUTPUT_BYTES_MAX);
         let code = status.map_err(|error| error.to_string())?.code();

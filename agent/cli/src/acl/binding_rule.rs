@@ -5,7 +5,7 @@ use agent_core::acl::record::members;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Shown};
+use super::show::{Kind, Lines, Verbosity};
 use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, flag, missing, take};
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, text};
@@ -99,7 +99,7 @@ const FLAGS: [(&str, &str); 5] = [
     ("selector", "Selector"),
 ];
 
-fn lines(rule: &Value, shown: Shown) -> String {
+fn lines(rule: &Value, shown: Verbosity) -> String {
     let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
     match shown.listed {
         true => lines.text = format!("{}:\n", text(rule, "ID")),

@@ -6,7 +6,7 @@ use agent_core::acl::record::members;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Shown};
+use super::show::{Kind, Lines, Verbosity};
 use super::{DESCRIPTION, FORMAT, META, NO_MERGE, flag, loaded, missing, take};
 use crate::client::{Call, Client};
 use crate::command::{BASE, Command, Failure, Invocation, text};
@@ -86,7 +86,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
 ];
 
-fn lines(method: &Value, shown: Shown) -> String {
+fn lines(method: &Value, shown: Verbosity) -> String {
     let mut lines = if shown.listed { Lines::new("   ", 14) } else { Lines::new("", 15) };
     match shown.listed {
         true => lines.text = format!("{}:\n", text(method, "Name")),

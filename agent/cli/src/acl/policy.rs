@@ -5,7 +5,7 @@ use agent_core::acl::record::members;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Shown, joined};
+use super::show::{Kind, Lines, Verbosity, joined};
 use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, flag, loaded, missing, take};
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, list, text};
@@ -92,7 +92,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
 ];
 
-fn lines(policy: &Value, shown: Shown) -> String {
+fn lines(policy: &Value, shown: Verbosity) -> String {
     let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
     if shown.listed {
         lines.text = format!("{}:\n", text(policy, "Name"));

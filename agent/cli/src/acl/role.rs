@@ -5,7 +5,7 @@ use agent_core::acl::record::members;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Shown};
+use super::show::{Kind, Lines, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, ID, LINKS, META, NO_MERGE, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
     TEMPLATED_POLICY, VAR, add_links, flag, links, take,
@@ -97,7 +97,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
 ];
 
-fn lines(role: &Value, shown: Shown) -> String {
+fn lines(role: &Value, shown: Verbosity) -> String {
     let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
     if shown.listed {
         lines.text = format!("{}:\n", text(role, "Name"));

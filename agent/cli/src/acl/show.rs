@@ -24,7 +24,7 @@ pub(super) struct Kind {
     /// The members in their order.
     pub order: &'static [&'static str],
     /// The lines of one record, or of one in a list.
-    pub lines: fn(&Value, Shown) -> String,
+    pub lines: fn(&Value, Verbosity) -> String,
     /// Members that are shown although the API leaves them out.
     pub complete: fn(&mut Value, listed: bool),
     /// Whether an empty line follows one record.
@@ -33,7 +33,7 @@ pub(super) struct Kind {
 
 /// How much of a record is shown.
 #[derive(Clone, Copy)]
-pub(super) struct Shown {
+pub(super) struct Verbosity {
     /// It is one of a list.
     pub listed: bool,
     /// Hash and indexes too.
@@ -58,7 +58,7 @@ impl Kind {
             run.bytes(&json::encode(&Ordered(&record, self.order), true));
             return Ok(());
         }
-        let shown = Shown { listed: false, meta: run.flags.bool("meta") };
+        let shown = Verbosity { listed: false, meta: run.flags.bool("meta") };
         run.bytes((self.lines)(record, shown).as_bytes());
         if self.has_space {
             run.line("");
@@ -74,7 +74,7 @@ impl Kind {
             run.bytes(&json::encode(&Ordered(&records.into(), self.order), true));
             return Ok(());
         }
-        let shown = Shown { listed: true, meta: run.flags.bool("meta") };
+        let shown = Verbosity { listed: true, meta: run.flags.bool("meta") };
         let lines: String = records.iter().map(|record| (self.lines)(record, shown)).collect();
         if !lines.is_empty() {
             run.line(lines.strip_suffix("\n\n").map_or(lines.as_str(), |_| &lines[..lines.len() - 1]));

@@ -5,7 +5,7 @@ use agent_core::acl::record::{ANONYMOUS_ID, members};
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Shown};
+use super::show::{Kind, Lines, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, ID, LINKS, META, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY, TEMPLATED_POLICY,
     VAR, add_links, flag, links, take,
@@ -132,7 +132,7 @@ fn time(record: &Value, member: &str) -> String {
     }
 }
 
-fn lines(token: &Value, shown: Shown) -> String {
+fn lines(token: &Value, shown: Verbosity) -> String {
     let mut lines = Lines::new("", 18);
     lines.row("AccessorID", &text(token, "AccessorID"));
     if !shown.listed {

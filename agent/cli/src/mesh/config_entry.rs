@@ -114,7 +114,7 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
         _ => {
             run.line(&format!("Config entry written: {id}"));
             for warning in warnings(&entry) {
-                run.remark(&format!("Warning: {warning}"));
+                run.eprint_line(&format!("Warning: {warning}"));
             }
             Ok(())
         }

@@ -4,7 +4,7 @@
 
 use agent_compat::duration;
 use agent_compat::go::quote;
-use agent_compat::goflag::{FlagSpec, Takes};
+use agent_compat::goflag::{FlagArgument, FlagSpec};
 use serde_json::Value;
 
 use crate::client::{Call, Client};
@@ -84,15 +84,15 @@ const FIELDS: [&str; 8] = [
 ];
 
 /// What sets each field.
-const FLAGS: [(&str, &str, Takes); 8] = [
-    ("cleanup-dead-servers", "CleanupDeadServers", Takes::Bool),
-    ("disable-upgrade-migration", "DisableUpgradeMigration", Takes::Bool),
-    ("last-contact-threshold", "LastContactThreshold", Takes::Value),
-    ("max-trailing-logs", "MaxTrailingLogs", Takes::Uint),
-    ("min-quorum", "MinQuorum", Takes::Uint),
-    ("redundancy-zone-tag", "RedundancyZoneTag", Takes::Value),
-    ("server-stabilization-time", "ServerStabilizationTime", Takes::Value),
-    ("upgrade-version-tag", "UpgradeVersionTag", Takes::Value),
+const FLAGS: [(&str, &str, FlagArgument); 8] = [
+    ("cleanup-dead-servers", "CleanupDeadServers", FlagArgument::Bool),
+    ("disable-upgrade-migration", "DisableUpgradeMigration", FlagArgument::Bool),
+    ("last-contact-threshold", "LastContactThreshold", FlagArgument::Value),
+    ("max-trailing-logs", "MaxTrailingLogs", FlagArgument::Uint),
+    ("min-quorum", "MinQuorum", FlagArgument::Uint),
+    ("redundancy-zone-tag", "RedundancyZoneTag", FlagArgument::Value),
+    ("server-stabilization-time", "ServerStabilizationTime", FlagArgument::Value),
+    ("upgrade-version-tag", "UpgradeVersionTag", FlagArgument::Value),
 ];
 
 /// `operator autopilot get-config`.
@@ -118,9 +118,9 @@ fn set_config(run: &mut Invocation) -> Result<(), Failure> {
             continue;
         }
         config[field] = match takes {
-            Takes::Bool => run.flags.bool(flag).into(),
-            Takes::Uint => run.flags.uint(flag).into(),
-            Takes::Value | Takes::Int | Takes::Pair => run.flags.last(flag).into(),
+            FlagArgument::Bool => run.flags.bool(flag).into(),
+            FlagArgument::Uint => run.flags.uint(flag).into(),
+            FlagArgument::Value | FlagArgument::Int | FlagArgument::Pair => run.flags.last(flag).into(),
         };
     }
     let call = Call::new("PUT", PATH).with("cas", text(&config, "ModifyIndex")).body(config.to_string().into_bytes());

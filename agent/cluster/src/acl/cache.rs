@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::acl::Resolved;
+use agent_core::acl::ResolvedToken;
 use agent_core::state::tables::Index;
 
 /// An entry besides its secret and its rights, roughly, in bytes.
 const ENTRY_BYTES: usize = 160;
 
 /// By secret. When it is full, keeping starts anew.
-pub(super) struct Kept {
+pub(super) struct ResolvedTokens {
     bytes_max: usize,
     bytes: usize,
     /// The state that they hold in: what changes it ends them all.
@@ -19,7 +19,7 @@ pub(super) struct Kept {
     found: BTreeMap<u64, Vec<Entry>>,
 }
 
-type Entry = (Box<str>, Arc<Resolved>);
+type Entry = (Box<str>, Arc<ResolvedToken>);
 
 fn first_bytes(secret: &str) -> u64 {
     secret.as_bytes().first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
@@ -35,20 +35,20 @@ fn is_same(one: &str, other: &str) -> bool {
         && one_rest == other_rest
 }
 
-impl Kept {
-    pub(super) fn new(bytes_max: usize) -> Kept {
-        Kept { bytes_max, bytes: 0, version: 0, found: BTreeMap::new() }
+impl ResolvedTokens {
+    pub(super) fn new(bytes_max: usize) -> ResolvedTokens {
+        ResolvedTokens { bytes_max, bytes: 0, version: 0, found: BTreeMap::new() }
     }
 
-    pub(super) fn find(&self, secret: &str, version: Index) -> Option<Arc<Resolved>> {
+    pub(super) fn find(&self, secret: &str, version: Index) -> Option<Arc<ResolvedToken>> {
         (self.version == version).then(|| self.entry(secret).map(|(_, resolved)| Arc::clone(resolved)))?
     }
 
-    pub(super) fn keep(&mut self, secret: &str, version: Index, resolved: Arc<Resolved>) {
+    pub(super) fn keep(&mut self, secret: &str, version: Index, resolved: Arc<ResolvedToken>) {
         self.forget(secret);
         let bytes = size(secret, &resolved);
         if self.version != version || self.bytes + bytes > self.bytes_max {
-            *self = Kept { version, ..Kept::new(self.bytes_max) };
+            *self = ResolvedTokens { version, ..ResolvedTokens::new(self.bytes_max) };
         }
         if bytes <= self.bytes_max {
             self.bytes += bytes;
@@ -70,7 +70,7 @@ impl Kept {
     }
 }
 
-fn size(secret: &str, resolved: &Resolved) -> usize {
+fn size(secret: &str, resolved: &ResolvedToken) -> usize {
     ENTRY_BYTES + secret.len() + resolved.rights.size()
 }
 
@@ -83,11 +83,11 @@ mod tests {
 
     #[test]
     fn ten_thousand_tokens_stay_within_the_bound() {
-        let mut kept = Kept::new(1 << 20);
+        let mut kept = ResolvedTokens::new(1 << 20);
         for number in 0..10_000 {
             let rules = vec![Rule::exact(Kind::Key, &format!("app/{number}"), Grant::Write)];
             let secret = format!("{number:036}");
-            kept.keep(&secret, 1, Arc::new(Resolved::new(rules, Default::Deny, "a")));
+            kept.keep(&secret, 1, Arc::new(ResolvedToken::new(rules, Default::Deny, "a")));
             assert!(kept.bytes <= 1 << 20 && kept.find(&secret, 1).is_some());
         }
         let really = kept.found.values().flatten().map(|(secret, resolved)| size(secret, resolved)).sum::<usize>();

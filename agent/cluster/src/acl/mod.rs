@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use agent_core::acl::enforcement::{is_bootstrapped, is_left_open};
-use agent_core::acl::resolve::{Place, resolve, version};
+use agent_core::acl::resolve::{TokenScope, resolve, version};
 use agent_core::acl::rules::{Grant, Kind, Rule};
 use agent_core::acl::token_cache::TokenCache;
-use agent_core::acl::{Default as ByDefault, Resolved};
+use agent_core::acl::{Default as ByDefault, ResolvedToken};
 use agent_core::state::Command;
 use agent_core::state::command::Register;
 use agent_core::store::Store;
@@ -24,10 +24,10 @@ use agent_runtime::env::Env;
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 
-use cache::Kept;
+use cache::ResolvedTokens;
 
 pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
-pub use agent_http::message::authorize::{DENIED, Rights, UnknownToken};
+pub use agent_http::message::authorize::{DENIED, TokenPermissions, UnknownToken};
 pub use remote::Primary;
 pub use tokens::{AgentTokens, Secret, TokenUse};
 
@@ -117,7 +117,7 @@ pub struct AccessControl {
     /// What configuration says.
     pub settings: AccessSettings,
     env: Env,
-    place: Place,
+    place: TokenScope,
     node: String,
     /// The agent's own tokens: those of configuration.
     configured: ArcSwap<AgentTokens>,
@@ -125,7 +125,7 @@ pub struct AccessControl {
     set: ArcSwap<AgentTokens>,
     /// Signals a change of the agent's own tokens.
     tokens_changed: watch::Sender<()>,
-    kept: Mutex<Kept>,
+    kept: Mutex<ResolvedTokens>,
     remote: Mutex<TokenCache>,
     primary: OnceLock<Box<dyn Primary>>,
     /// Whether this server was just upgraded and has yet to learn whether its datacenter was left open.
@@ -146,11 +146,11 @@ impl AccessControl {
     ) -> AccessControl {
         AccessControl {
             env,
-            place: Place { datacenter: datacenter.to_owned(), default: settings.default },
+            place: TokenScope { datacenter: datacenter.to_owned(), default: settings.default },
             node: node.to_owned(),
             configured: ArcSwap::from_pointee(settings.tokens.clone()),
             set: ArcSwap::from_pointee(set),
-            kept: Mutex::new(Kept::new(kept_bytes_max)),
+            kept: Mutex::new(ResolvedTokens::new(kept_bytes_max)),
             tokens_changed: watch::Sender::new(()),
             remote: Mutex::new(TokenCache::new(settings.token_ttl, settings.down_policy, kept_bytes_max)),
             primary: OnceLock::new(),
@@ -218,15 +218,15 @@ impl AccessControl {
     }
 
     /// The permissions of the agent recovery token, if `secret` is that token.
-    pub fn recovery(&self, secret: &str) -> Option<Arc<Resolved>> {
+    pub fn recovery(&self, secret: &str) -> Option<Arc<ResolvedToken>> {
         let is_it = self.settings.enabled && self.own_token(TokenUse::Recovery).is_some_and(|token| token == secret);
         is_it.then(|| {
             let rules = vec![Rule::exact(Kind::Agent, &self.node, Grant::Write), Rule::all(Kind::Node, Grant::Read)];
-            Arc::new(Resolved::new(rules, ByDefault::Deny, "agent-recovery"))
+            Arc::new(ResolvedToken::new(rules, ByDefault::Deny, "agent-recovery"))
         })
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, ResolvedTokens> {
         // Every change of it is complete in itself, so a panic elsewhere leaves it usable.
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -249,7 +249,7 @@ impl AccessControl {
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub async fn resolve(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+    pub async fn resolve(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         if self.is_undecided(store) {
             let mut upgrading = self.upgrading.subscribe();
             // ACLs are enforced if no decision arrives.
@@ -270,7 +270,7 @@ impl AccessControl {
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub fn cached(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+    pub fn cached(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         match self.is_of_primary(store, secret) {
             true => self.permissions(self.last_lookup(secret).ok_or(UnknownToken)?.0),
             false => self.local(store, secret),
@@ -278,7 +278,7 @@ impl AccessControl {
     }
 
     /// Resolves a token from this datacenter's own state.
-    fn local(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+    fn local(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         if self.settings.enabled && store.is_behind() {
             // The token may have been deleted since.
             return Err(UnknownToken);
@@ -299,9 +299,9 @@ impl AccessControl {
     }
 
     /// The permissions for a DNS query, on a server. An unknown token is treated as the anonymous token.
-    pub fn for_dns(&self, store: &Store, token: &str) -> Rights {
+    pub fn for_dns(&self, store: &Store, token: &str) -> TokenPermissions {
         let found = self.cached(store, token).or_else(|UnknownToken| self.cached(store, ""));
-        found.unwrap_or_else(|UnknownToken| Some(Arc::new(Resolved::by_down_policy(ByDefault::Deny))))
+        found.unwrap_or_else(|UnknownToken| Some(Arc::new(ResolvedToken::by_down_policy(ByDefault::Deny))))
     }
 
     /// Whether [`AccessControl::prepare_dns`] must run before [`AccessControl::for_dns`].

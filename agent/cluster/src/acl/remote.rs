@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 
-use agent_core::acl::Resolved;
+use agent_core::acl::ResolvedToken;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::record::ANONYMOUS_SECRET;
 use agent_core::acl::token_cache::TokenCache;
@@ -11,7 +11,7 @@ use agent_core::state::tables::Index;
 use agent_core::store::Store;
 use agent_runtime::env::BoxFuture;
 
-use super::{AccessControl, Lookup, Rights, UnknownToken};
+use super::{AccessControl, Lookup, TokenPermissions, UnknownToken};
 
 /// The connection of a secondary datacenter's server to the primary.
 pub trait Primary: Send + Sync {
@@ -40,7 +40,7 @@ impl AccessControl {
             && if is_anonymous(secret) { !store.read(is_bootstrapped) } else { self.local(store, secret).is_err() }
     }
 
-    pub(super) async fn at_primary(&self, store: &Store, secret: &str) -> Result<Rights, UnknownToken> {
+    pub(super) async fn at_primary(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         let last = match self.fresh_or_last(secret) {
             Ok(fresh) => return self.permissions(fresh),
             Err(last) => last,
@@ -49,14 +49,14 @@ impl AccessControl {
         let lookup = match primary.lookup(secret, last.is_some()).await {
             Lookup::Found(token) => {
                 // The default policy is this datacenter's.
-                let local = Resolved::new(token.rights.rules().collect(), self.settings.default, &token.accessor);
+                let local = ResolvedToken::new(token.rights.rules().collect(), self.settings.default, &token.accessor);
                 let index = match last {
                     Some(last) if last.mark == local.mark => Some(last.modify_index),
                     Some(_) => primary.next_index().await,
                     None => None,
                 };
                 let modify_index = index.unwrap_or_else(|| store.read(|state| state.index));
-                Lookup::Found(Arc::new(Resolved { expires_ms: token.expires_ms, modify_index, ..local }))
+                Lookup::Found(Arc::new(ResolvedToken { expires_ms: token.expires_ms, modify_index, ..local }))
             }
             // The primary has ACLs disabled, or runs a version that resolves no tokens for others.
             Lookup::Unknown if is_anonymous(secret) => {
@@ -71,7 +71,7 @@ impl AccessControl {
     ///
     /// # Errors
     /// A lookup is due. Holds the token's last known permissions, if any.
-    pub fn fresh_or_last(&self, secret: &str) -> Result<Lookup, Option<Arc<Resolved>>> {
+    pub fn fresh_or_last(&self, secret: &str) -> Result<Lookup, Option<Arc<ResolvedToken>>> {
         match self.last_lookup(secret) {
             Some((lookup @ (Lookup::Found(_) | Lookup::Unreachable), true)) => Ok(lookup),
             Some((Lookup::Found(last), false)) => Err(Some(last)),
@@ -83,7 +83,7 @@ impl AccessControl {
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub fn record(&self, secret: &str, lookup: Lookup) -> Result<Rights, UnknownToken> {
+    pub fn record(&self, secret: &str, lookup: Lookup) -> Result<TokenPermissions, UnknownToken> {
         let lookup = self.remote().record(self.env.now(), secret, lookup);
         self.permissions(lookup)
     }
@@ -92,7 +92,7 @@ impl AccessControl {
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub fn permissions(&self, lookup: Lookup) -> Result<Rights, UnknownToken> {
+    pub fn permissions(&self, lookup: Lookup) -> Result<TokenPermissions, UnknownToken> {
         self.remote().permissions(lookup, self.env.clock.wall_ms()).map(Some).ok_or(UnknownToken)
     }
 

@@ -1,6 +1,6 @@
 //! Creates the built-in agent CA on first use.
 
-use agent_core::ca::enrollment::{Authority, found};
+use agent_core::ca::enrollment::{AgentCa, found};
 use agent_core::state::State;
 use agent_tls::issue::{self, Validity};
 
@@ -29,7 +29,7 @@ pub enum CreationError {
 ///
 /// # Errors
 /// See [`CreationError`].
-pub async fn agent_ca(server: Server<'_>) -> Result<Authority, CreationError> {
+pub async fn agent_ca(server: Server<'_>) -> Result<AgentCa, CreationError> {
     if let Some(ca) = server.read(State::authority) {
         return Ok(ca);
     }
@@ -39,7 +39,7 @@ pub async fn agent_ca(server: Server<'_>) -> Result<Authority, CreationError> {
     let name = format!("lictor {} {:016x}", server.datacenter, server.env.random.u64());
     let issued = issue::authority(&name, &[], validity).map_err(CreationError::Certificate)?;
     // If several servers try at once, the first write wins.
-    server.write_documents(vec![found(Authority { certificate: issued.certificate, private_key: issued.key })]).await?;
+    server.write_documents(vec![found(AgentCa { certificate: issued.certificate, private_key: issued.key })]).await?;
     Ok(server.read(State::authority).ok_or(ServerError::Conflict)?)
 }
 

@@ -9,22 +9,22 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::plugin::digest::Digest;
 use agent_runtime::env::Env;
 use agent_tls::issue::NewKey;
-use agent_tls::{AgentTls, Holders, IssuedCertificate, connect_with_pinned_ca};
+use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, connect_with_pinned_ca};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::time::timeout;
 
-use super::{EnrolRequest, EnrolResponse, Invited, Renewed};
-use crate::rpc::{CallError, enrol};
+use super::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential};
+use crate::rpc::{CallError, enroll};
 
 /// How long a server may take to answer at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Who asks for a certificate.
 #[derive(Clone, Debug)]
-pub struct Applicant {
+pub struct Enrollee {
     /// The name of its node.
     pub node: String,
     /// Whether it is a server.
@@ -47,14 +47,14 @@ pub struct Credentials {
 ///
 /// # Errors
 /// What each of them said.
-pub async fn accept(env: &Env, applicant: &Applicant, invitation: &Invitation) -> Result<Credentials, String> {
+pub async fn accept(env: &Env, applicant: &Enrollee, invitation: &Invitation) -> Result<Credentials, String> {
     let key = NewKey::generate()?;
-    let request = EnrolRequest {
+    let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
         public_key: STANDARD.encode(key.public()),
-        invitation: Some(Invited { id: invitation.id, secret: invitation.secret }),
-        ..EnrolRequest::default()
+        invitation: Some(InvitationCredential { id: invitation.id, secret: invitation.secret }),
+        ..EnrollRequest::default()
     };
     let servers = invitation.servers.iter().map(|server| SocketAddr::new(server.address, server.server_port));
     let servers: Vec<SocketAddr> = servers.collect();
@@ -67,14 +67,14 @@ pub async fn accept(env: &Env, applicant: &Applicant, invitation: &Invitation) -
 /// What each of them said.
 pub async fn ask(
     env: &Env,
-    applicant: &Applicant,
+    applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
     tls: &AgentTls,
     token: String,
     https: Option<AlternativeNames>,
 ) -> Result<Credentials, String> {
     let key = NewKey::generate()?;
-    let request = EnrolRequest {
+    let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
         public_key: STANDARD.encode(key.public()),
@@ -101,21 +101,21 @@ enum Trust<'a> {
 /// What each of them said.
 pub async fn renew(
     env: &Env,
-    applicant: &Applicant,
+    applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
     held: &IssuedCertificate,
 ) -> Result<Credentials, String> {
     let (key, old_key) = (NewKey::generate()?, NewKey::of_pem(&held.key)?);
-    let request = EnrolRequest {
+    let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
         public_key: STANDARD.encode(key.public()),
         invitation: None,
-        renewal: Some(Renewed {
+        renewal: Some(RenewalCredential {
             certificate: held.chain.clone(),
             signature: STANDARD.encode(old_key.sign(&key.public())?),
         }),
-        ..EnrolRequest::default()
+        ..EnrollRequest::default()
     };
     let authority = digest(&held.authority)?;
     ask_each(env, applicant, servers, Trust::Authority(authority), &key, &request).await
@@ -123,11 +123,11 @@ pub async fn renew(
 
 async fn ask_each(
     env: &Env,
-    applicant: &Applicant,
+    applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
     trust: Trust<'_>,
     key: &NewKey,
-    request: &EnrolRequest,
+    request: &EnrollRequest,
 ) -> Result<Credentials, String> {
     let request = serde_json::to_vec(request).map_err(|error| error.to_string())?;
     let mut reasons = Vec::new();
@@ -144,7 +144,7 @@ async fn ask_each(
             .await
             .unwrap_or_else(|_| Err("the connection attempt timed out".to_owned()));
         let answer = match stream {
-            Ok(stream) => enrol(stream, request.clone().into()).await,
+            Ok(stream) => enroll(stream, request.clone().into()).await,
             Err(why) => Err(CallError::NotSent(why)),
         };
         match answer {
@@ -161,7 +161,7 @@ async fn ask_each(
 }
 
 fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, String> {
-    let answer: EnrolResponse =
+    let answer: EnrollResponse =
         serde_json::from_slice(answer).map_err(|error| format!("could not decode the server's response: {error}"))?;
     if let Trust::Authority(authority) = trust
         && digest(&answer.authority)? != authority
@@ -169,7 +169,8 @@ fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, 
         return Err("the server returned a certificate from an unexpected CA".to_owned());
     }
     let chain = format!("{}{}", answer.certificate, answer.authority);
-    let issued = IssuedCertificate { chain, key: key.pem(), authority: answer.authority, holders: Holders::AllServers };
+    let issued =
+        IssuedCertificate { chain, key: key.pem(), authority: answer.authority, holders: CaCoverage::AllServers };
     let https = answer.https_chain.map(|chain| IssuedCertificate { chain, ..issued.clone() });
     Ok(Credentials { agent: issued, https, gossip_keys: answer.gossip_keys })
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use agent_runtime::mirrored;
-use agent_tls::{Holders, IssuedCertificate};
+use agent_tls::{CaCoverage, IssuedCertificate};
 
 /// How a certificate begins.
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
@@ -69,7 +69,7 @@ impl CertificateFile {
             key: part(&text[..chain]),
             chain: part(&text[chain..]),
             authority: part(&text[authority..]),
-            holders: Holders::AllServers,
+            holders: CaCoverage::AllServers,
         }))
     }
 
@@ -97,7 +97,7 @@ mod tests {
         let block = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
         let (ours, authority) = (block("CERTIFICATE").replace("AAAA", "BBBB"), block("CERTIFICATE"));
         let chain = format!("{ours}{authority}");
-        let issued = IssuedCertificate { chain, key: block("PRIVATE KEY"), authority, holders: Holders::AllServers };
+        let issued = IssuedCertificate { chain, key: block("PRIVATE KEY"), authority, holders: CaCoverage::AllServers };
         kept.store(&issued).expect("a folder");
         assert_eq!(kept.load(), Ok(Some(issued)));
         fs::write(folder.path().join("tls/agent.pem"), "").expect("a folder");

@@ -30,7 +30,7 @@ pub use timer::RenewalTimer;
 /// A request for a certificate. It has no `Debug`, because it contains secrets.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct EnrolRequest {
+pub struct EnrollRequest {
     /// The name of its node.
     pub node: String,
     /// Whether it is a server.
@@ -39,10 +39,10 @@ pub struct EnrolRequest {
     pub public_key: String,
     /// The invitation that it came with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub invitation: Option<Invited>,
+    pub invitation: Option<InvitationCredential>,
     /// The certificate that it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub renewal: Option<Renewed>,
+    pub renewal: Option<RenewalCredential>,
     /// The agent token, for `auto_encrypt`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub token: String,
@@ -54,14 +54,14 @@ pub struct EnrolRequest {
 /// Proof by an invitation.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Invited {
+pub struct InvitationCredential {
     /// Which one.
     pub id: u64,
     /// What only those know who have the line.
     pub secret: [u8; 16],
 }
 
-impl std::fmt::Debug for Invited {
+impl std::fmt::Debug for InvitationCredential {
     /// Without the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:x}", self.id)
@@ -71,7 +71,7 @@ impl std::fmt::Debug for Invited {
 /// Proof by an earlier certificate.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Renewed {
+pub struct RenewalCredential {
     /// The certificate as PEM. It may have expired.
     pub certificate: String,
     /// Of the new public key by that certificate's, in base 64.
@@ -81,7 +81,7 @@ pub struct Renewed {
 /// What it gets.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct EnrolResponse {
+pub struct EnrollResponse {
     /// Its certificate.
     pub certificate: String,
     /// The authority that signed it, which all agents trust.

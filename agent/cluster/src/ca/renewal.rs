@@ -12,7 +12,7 @@ use agent_runtime::env::Env;
 use agent_tls::{AgentTls, IssuedCertificate, PortTls, validity_of};
 
 use super::RenewalTimer;
-use super::joining::{Applicant, Credentials, accept, ask, renew};
+use super::joining::{Credentials, Enrollee, accept, ask, renew};
 use super::kept::CertificateFile;
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
@@ -31,7 +31,7 @@ pub struct Deps {
     /// The outside world.
     pub env: Env,
     /// Who this agent is.
-    pub applicant: Applicant,
+    pub applicant: Enrollee,
     /// The data centre.
     pub datacenter: String,
     /// Where the servers are.

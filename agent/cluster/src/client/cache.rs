@@ -15,7 +15,7 @@ use crate::rpc::frame::DnsAnswer;
 
 /// A cached HTTP response.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct CachedResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: Bytes,
@@ -28,7 +28,7 @@ pub struct SharedStaleCache<T> {
 }
 
 /// Cached HTTP responses.
-pub type StaleResponses = SharedStaleCache<Seen>;
+pub type StaleResponses = SharedStaleCache<CachedResponse>;
 
 /// Cached DNS answers.
 pub type StaleDnsAnswers = SharedStaleCache<DnsAnswer>;
@@ -60,7 +60,7 @@ impl StaleResponses {
         if response.status.is_server_error() || !response.headers.contains_key(&names::INDEX) {
             return;
         }
-        let seen = Seen { status: response.status, headers: response.headers.clone(), body: body.clone() };
+        let seen = CachedResponse { status: response.status, headers: response.headers.clone(), body: body.clone() };
         let size = body.len() + response.headers.len() * 64;
         self.kept().keep(self.env.now(), question.as_bytes(), seen, size);
     }
@@ -71,7 +71,7 @@ impl StaleResponses {
     }
 
     /// The cached response to a query, and its age in milliseconds.
-    pub fn recall(&self, question: &str) -> Option<(Seen, u64)> {
+    pub fn recall(&self, question: &str) -> Option<(CachedResponse, u64)> {
         let (seen, since) = self.kept().find(question.as_bytes())?;
         let expires_ms = seen.headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
         if expires_ms.is_some_and(|expires_ms| self.env.clock.wall_ms() >= expires_ms) {
@@ -105,7 +105,7 @@ impl StaleDnsAnswers {
     }
 }
 
-impl Seen {
+impl CachedResponse {
     /// The index that its headers name.
     pub fn index(&self) -> Option<u64> {
         self.headers.get(&names::INDEX)?.to_str().ok()?.parse().ok()
@@ -113,7 +113,7 @@ impl Seen {
 
     /// The response, with its age in the headers.
     pub fn response(self, age_ms: u64) -> Response {
-        let Seen { status, headers, body } = self;
+        let CachedResponse { status, headers, body } = self;
         let mut response = Response { status, headers, body: Content::Whole(body) };
         response.header(&names::LAST_CONTACT, age_ms.max(1).into());
         response.header(&names::KNOWN_LEADER, HeaderValue::from_static("false"));

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::{RetryPolicy, Servers, Unanswered};
+use super::{ForwardError, RetryPolicy, Servers};
 use crate::acl::{DENIED, TokenUse, UnknownToken};
 use crate::catalog::{Catalog, sync_result};
 use crate::rpc::{CatalogHead, Head, Lane};
@@ -32,7 +32,7 @@ impl ServersCatalog {
         head: CatalogHead,
         payload: Bytes,
         limit: Option<Duration>,
-    ) -> Result<T, Unanswered> {
+    ) -> Result<T, ForwardError> {
         let servers = &self.0;
         // Registrations say how things are, not how they change: twice is as good as once.
         let patience = RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, limit };
@@ -40,7 +40,7 @@ impl ServersCatalog {
         let answer =
             servers.call_rate_limited(patience, |to| servers.pool.ask(to, Lane::Requests, &head, payload.clone()));
         let answer = answer.await?;
-        postcard::from_bytes(&answer).map_err(|error| Unanswered::Unknown(error.to_string()))
+        postcard::from_bytes(&answer).map_err(|error| ForwardError::Unknown(error.to_string()))
     }
 }
 
@@ -66,8 +66,8 @@ impl Catalog for ServersCatalog {
             let payload = postcard::to_allocvec(&command).expect("commands have no type it refuses");
             classify(match self.ask(&token, CatalogHead::Write, payload.into(), Some(LIMIT)).await {
                 Ok(answer) => answer,
-                Err(Unanswered::NoServers | Unanswered::Unreachable(_)) => Err(WriteError::NoLeader),
-                Err(Unanswered::Unknown(_)) => Err(WriteError::Unknown),
+                Err(ForwardError::NoServers | ForwardError::Unreachable(_)) => Err(WriteError::NoLeader),
+                Err(ForwardError::Unknown(_)) => Err(WriteError::Unknown),
             })
         })
     }

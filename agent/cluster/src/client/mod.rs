@@ -38,7 +38,7 @@ use crate::load_shedding::rate::{Budget, RateLimiter};
 use crate::rpc::{CallError, Pool};
 use count::Count;
 
-pub use cache::{Seen, StaleDnsAnswers, StaleResponses};
+pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses};
 pub use catalog::ServersCatalog;
 
 /// The first pause after no server answered; doubles up to [`PAUSE_MAX`].
@@ -101,7 +101,7 @@ pub struct RetryPolicy {
 ///
 /// The text is Consul's, because clients match on it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unanswered {
+pub enum ForwardError {
     /// No server is known.
     #[error("No known Consul servers")]
     NoServers,
@@ -113,16 +113,16 @@ pub enum Unanswered {
     Unknown(String),
 }
 
-impl Unanswered {
+impl ForwardError {
     /// Classifies a failed call: `Unknown` if it must not be retried.
-    pub fn of(error: CallError, reads: bool) -> Unanswered {
+    pub fn of(error: CallError, reads: bool) -> ForwardError {
         let (may_be_done, why) = match error {
             CallError::NotSent(why) | CallError::Refused(why) => (false, why),
             CallError::Lost(why) => (true, why),
         };
         match is_retryable_request(may_be_done, reads) {
-            true => Unanswered::Unreachable(why),
-            false => Unanswered::Unknown(why),
+            true => ForwardError::Unreachable(why),
+            false => ForwardError::Unknown(why),
         }
     }
 }
@@ -170,13 +170,13 @@ impl Servers {
         &self,
         patience: RetryPolicy,
         call: impl Fn(SocketAddr) -> F,
-    ) -> Result<T, Unanswered>
+    ) -> Result<T, ForwardError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
         if let Some(rates) = self.rates.get() {
             let admitted = rates.admit(Budget::Rpc, self.env.now(), &self.metrics);
-            admitted.map_err(|error| Unanswered::Unreachable(error.to_string()))?;
+            admitted.map_err(|error| ForwardError::Unreachable(error.to_string()))?;
         }
         self.ask(patience, call).await
     }
@@ -227,7 +227,7 @@ impl Servers {
     }
 
     /// Tries the servers in order until one responds, and retries as the policy allows.
-    pub async fn ask<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
+    pub async fn ask<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, ForwardError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
@@ -239,7 +239,7 @@ impl Servers {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
-            if Instant::now() >= patience.until || matches!(failure, Unanswered::Unknown(_)) {
+            if Instant::now() >= patience.until || matches!(failure, ForwardError::Unknown(_)) {
                 self.metrics.count(Counter::RpcFailed);
                 return Err(failure);
             }
@@ -253,11 +253,11 @@ impl Servers {
     }
 
     /// Asks every server once at most.
-    async fn ask_each<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, Unanswered>
+    async fn ask_each<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, ForwardError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
-        let mut failure = Unanswered::NoServers;
+        let mut failure = ForwardError::NoServers;
         let order: Vec<SocketAddr> = self.list().order().collect();
         for address in order {
             match self.ask_one(address, patience.limit, call(address)).await {
@@ -265,8 +265,8 @@ impl Servers {
                 Err(error) => {
                     tracing::debug!(server = %address, %error, "RPC failed to server");
                     self.fail(address);
-                    failure = Unanswered::of(error, patience.repeatable);
-                    if matches!(failure, Unanswered::Unknown(_)) {
+                    failure = ForwardError::of(error, patience.repeatable);
+                    if matches!(failure, ForwardError::Unknown(_)) {
                         return Err(failure);
                     }
                 }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use agent_core::leader::autopilot::{Candidate, Known};
+use agent_core::leader::autopilot::{Candidate, GossipServer};
 use agent_core::leader::reconcile::Presence;
 use agent_http::message::Response;
 use agent_runtime::telemetry::Naming;
@@ -26,7 +26,8 @@ fn address(place: u8) -> SocketAddr {
 }
 
 fn candidate(place: u8, presence: Presence) -> Candidate {
-    let server = Known { id: format!("id-{place}"), name: format!("s{place}"), address: address(place), presence };
+    let server =
+        GossipServer { id: format!("id-{place}"), name: format!("s{place}"), address: address(place), presence };
     Candidate { server, expect: 3, bootstrap: false, cluster: Some(7), level: 1 }
 }
 
@@ -65,7 +66,7 @@ async fn what_may_have_been_acted_upon_is_asked_again_only_where_that_does_no_ha
         0 => Err(lost()),
         _ => Ok(()),
     };
-    assert_eq!(three().ask(patience(false), ask).await, Err(Unanswered::Unknown("broken".into())));
+    assert_eq!(three().ask(patience(false), ask).await, Err(ForwardError::Unknown("broken".into())));
     assert_eq!(asked.swap(0, Ordering::Relaxed), 1);
     assert_eq!(three().ask(patience(true), ask).await, Ok(()));
 }
@@ -84,10 +85,10 @@ async fn a_question_is_held_until_a_server_appears() {
 #[tokio::test(start_paused = true)]
 async fn a_question_is_not_held_for_ever() {
     let started = Instant::now();
-    assert_eq!(nobody().ask(patience(true), async |_| Ok(())).await, Err(Unanswered::NoServers));
+    assert_eq!(nobody().ask(patience(true), async |_| Ok(())).await, Err(ForwardError::NoServers));
     assert_eq!(started.elapsed(), HOLD);
     let answered = three().ask(patience(true), async |_| Err::<(), _>(unsent())).await;
-    assert_eq!(answered, Err(Unanswered::Unreachable("refused".into())));
+    assert_eq!(answered, Err(ForwardError::Unreachable("refused".into())));
     assert_eq!(started.elapsed(), 2 * HOLD);
 }
 

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use agent_compat::go::error_list;
-use agent_core::gossip::{Fired, Gossip, KeyOperation, KeyReport, Member, Tags};
+use agent_core::gossip::{BoundedEvent, Gossip, KeyOperation, KeyReport, Member, Tags};
 use agent_http::message::ApiError;
 use agent_runtime::env::Network;
 use tokio::sync::{mpsc, oneshot};
 
 use super::addresses;
 use super::heard::ReceivedEvents;
-use super::published::Published;
+use super::published::Latest;
 use super::streams::Limits;
 
 /// A snapshot of the gossip members.
@@ -34,19 +34,19 @@ impl Roster {
 }
 
 /// What came of a join: how many answered, and those that did not, with the reason.
-pub(super) type Joined = (usize, Vec<(SocketAddr, String)>);
+pub(super) type JoinOutcome = (usize, Vec<(SocketAddr, String)>);
 
 /// Something to look at the machine with.
-pub(super) type Look = Box<dyn FnOnce(&Gossip) + Send>;
+pub(super) type Inspector = Box<dyn FnOnce(&Gossip) + Send>;
 
 /// Something the loop is asked for.
 pub(super) enum Request {
-    Look(Look),
-    Join { addresses: Vec<SocketAddr>, reply: oneshot::Sender<Joined> },
+    Inspect(Inspector),
+    Join { addresses: Vec<SocketAddr>, reply: oneshot::Sender<JoinOutcome> },
     Leave { reply: oneshot::Sender<()> },
     ForceLeave { name: String, prune: bool, reply: oneshot::Sender<bool> },
     SetTags { tags: Tags },
-    Fire { fired: Fired, reply: oneshot::Sender<()> },
+    Fire { fired: BoundedEvent, reply: oneshot::Sender<()> },
     Keys { operation: KeyOperation, reply: oneshot::Sender<KeyReport> },
 }
 
@@ -76,8 +76,8 @@ pub struct JoinError {
 #[derive(Clone)]
 pub struct GossipHandle {
     requests: mpsc::Sender<Request>,
-    roster: Published<Roster>,
-    heard: Published<ReceivedEvents>,
+    roster: Latest<Roster>,
+    heard: Latest<ReceivedEvents>,
     limits: Arc<Limits>,
     /// Where names of hosts are looked up.
     network: Arc<dyn Network>,
@@ -87,8 +87,8 @@ pub struct GossipHandle {
 impl GossipHandle {
     pub(super) fn new(
         requests: mpsc::Sender<Request>,
-        roster: Published<Roster>,
-        heard: Published<ReceivedEvents>,
+        roster: Latest<Roster>,
+        heard: Latest<ReceivedEvents>,
         limits: Arc<Limits>,
         network: Arc<dyn Network>,
         port: u16,
@@ -117,7 +117,7 @@ impl GossipHandle {
     }
 
     /// The user events that concern this agent.
-    pub fn heard(&self) -> Arc<ReceivedEvents> {
+    pub fn received_events(&self) -> Arc<ReceivedEvents> {
         self.heard.get()
     }
 
@@ -135,7 +135,7 @@ impl GossipHandle {
         look: impl FnOnce(&Gossip) -> T + Send + 'static,
     ) -> Result<T, GossipError> {
         self.ask(|reply| {
-            Request::Look(Box::new(move |machine| {
+            Request::Inspect(Box::new(move |machine| {
                 // Whoever asked may be gone.
                 let _ = reply.send(look(machine));
             }))
@@ -184,11 +184,11 @@ impl GossipHandle {
         self.requests.send(Request::SetTags { tags }).await.map_err(|_| GossipError::Stopped)
     }
 
-    /// Fires a user event, which must be within the size limit ([`Fired::within`]). This agent receives it too.
+    /// Fires a user event, which must be within the size limit ([`BoundedEvent::within`]). This agent receives it too.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
-    pub async fn fire(&self, fired: Fired) -> Result<(), GossipError> {
+    pub async fn fire(&self, fired: BoundedEvent) -> Result<(), GossipError> {
         self.ask(|reply| Request::Fire { fired, reply }).await
     }
 

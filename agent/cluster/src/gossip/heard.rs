@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use agent_compat::go;
 use agent_core::gossip::user_event::RECENT_MAX;
-use agent_core::gossip::{Fired, UserEvent};
+use agent_core::gossip::{BoundedEvent, UserEvent};
 use agent_core::local::LocalView;
 
 /// The latest events that concern this agent.
@@ -51,8 +51,8 @@ impl Interest {
     }
 
     /// Whether an event applies to this agent. An invalid filter matches no agent.
-    pub fn concerns(&self, fired: &Fired) -> bool {
-        let Fired { node_filter, service_filter, tag_filter, id: _, name: _, payload: _ } = fired;
+    pub fn concerns(&self, fired: &BoundedEvent) -> bool {
+        let BoundedEvent { node_filter, service_filter, tag_filter, id: _, name: _, payload: _ } = fired;
         if !node_filter.is_empty() && !matches(node_filter, &self.node) {
             return false;
         }
@@ -76,8 +76,8 @@ fn matches(pattern: &str, text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn fired(node: &str, service: &str) -> Fired {
-        Fired {
+    fn fired(node: &str, service: &str) -> BoundedEvent {
+        BoundedEvent {
             id: 1,
             name: "deploy".to_owned(),
             payload: Vec::new(),
@@ -104,8 +104,12 @@ mod tests {
 
     #[test]
     fn the_latest_are_kept() {
-        let event =
-            |id| Arc::new(UserEvent { time: agent_core::gossip::LamportTime(1), fired: Fired { id, ..fired("", "") } });
+        let event = |id| {
+            Arc::new(UserEvent {
+                time: agent_core::gossip::LamportTime(1),
+                fired: BoundedEvent { id, ..fired("", "") },
+            })
+        };
         let heard = (0..300).fold(ReceivedEvents::default(), |heard, id| heard.with(event(id)));
         assert_eq!((heard.version, heard.events.len(), heard.events[0].fired.id), (300, RECENT_MAX, 44));
     }

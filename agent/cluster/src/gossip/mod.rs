@@ -36,7 +36,7 @@ use rand::rngs::StdRng;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use self::published::Published;
+use self::published::Latest;
 
 pub use addresses::resolve;
 pub use files::save_keyring;
@@ -52,7 +52,7 @@ const REQUESTS: usize = 64;
 const PORT_TRIES: usize = 16;
 
 /// The bound sockets of a pool. Binding first reports port conflicts before anything starts.
-pub struct Bound {
+pub struct GossipSockets {
     listener: Box<dyn Listener>,
     socket: Box<dyn Datagrams>,
     /// Where both really are.
@@ -88,7 +88,7 @@ fn bind_failure(error: &io::Error) -> String {
 ///
 /// # Errors
 /// [`StartError::Bind`].
-pub async fn bind(env: &Env, address: SocketAddr) -> Result<Bound, StartError> {
+pub async fn bind(env: &Env, address: SocketAddr) -> Result<GossipSockets, StartError> {
     let refused = |error| StartError::Bind { address, error };
     let mut tries = 0;
     loop {
@@ -98,7 +98,7 @@ pub async fn bind(env: &Env, address: SocketAddr) -> Result<Bound, StartError> {
         };
         tries += 1;
         match env.network.datagrams(found).await {
-            Ok(socket) => return Ok(Bound { listener, socket, address: found }),
+            Ok(socket) => return Ok(GossipSockets { listener, socket, address: found }),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && address.port() == 0 && tries < PORT_TRIES => {}
             Err(error) => return Err(refused(error)),
         }
@@ -112,7 +112,7 @@ pub struct Deps {
     /// Who we are and how the pool runs.
     pub settings: PoolSettings,
     /// Its sockets.
-    pub bound: Bound,
+    pub bound: GossipSockets,
     /// What this agent registered: it decides which user events concern it.
     pub local: Box<dyn Fn() -> Arc<LocalView> + Send + Sync>,
 }
@@ -135,7 +135,7 @@ pub async fn start(
     let machine = Gossip::new(env.now(), config, rng(&env));
 
     let (requests, queue) = mpsc::channel(REQUESTS);
-    let (roster, heard) = (Published::new(Roster::of(&machine, 1)), Published::new(ReceivedEvents::default()));
+    let (roster, heard) = (Latest::new(Roster::of(&machine, 1)), Latest::new(ReceivedEvents::default()));
     let (rosters, events) = (roster.clone(), heard.clone());
     let (peers, changed) = watch::channel(Arc::default());
     let port = bound.address.port();
@@ -156,7 +156,7 @@ pub async fn start(
         limits: Arc::clone(&limits),
         keys,
     };
-    tasks.spawn(task::run(parts, task::Published { roster, heard, peers, interest }, stop.clone()));
+    tasks.spawn(task::run(parts, task::Publishers { roster, heard, peers, interest }, stop.clone()));
     let handle = GossipHandle::new(requests, rosters, events, limits, network, port);
     tasks.spawn(rejoin::rejoin(handle.clone(), peers_before));
     Ok(handle)

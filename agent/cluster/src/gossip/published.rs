@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 
 /// The newest value. Clones share it.
-pub(super) struct Published<T> {
+pub(super) struct Latest<T> {
     shared: Arc<Shared<T>>,
 }
 
@@ -17,15 +17,15 @@ struct Shared<T> {
     changed: Notify,
 }
 
-impl<T> Clone for Published<T> {
+impl<T> Clone for Latest<T> {
     fn clone(&self) -> Self {
-        Published { shared: Arc::clone(&self.shared) }
+        Latest { shared: Arc::clone(&self.shared) }
     }
 }
 
-impl<T> Published<T> {
+impl<T> Latest<T> {
     pub fn new(value: T) -> Self {
-        Published { shared: Arc::new(Shared { value: ArcSwap::from_pointee(value), changed: Notify::new() }) }
+        Latest { shared: Arc::new(Shared { value: ArcSwap::from_pointee(value), changed: Notify::new() }) }
     }
 
     pub fn get(&self) -> Arc<T> {
@@ -62,7 +62,7 @@ mod tests {
     #[tokio::test]
     async fn those_who_wait_wake_in_the_order_in_which_they_came() {
         for _ in 0..20 {
-            let published = Published::new(0);
+            let published = Latest::new(0);
             let (woken, mut order) = mpsc::channel(10);
             for number in 0..10 {
                 let (published, woken) = (published.clone(), woken.clone());

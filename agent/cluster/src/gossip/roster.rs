@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use agent_core::API_VERSION;
 use agent_core::ca::invitation::{SERVERS_MAX, ServerEndpoint};
 use agent_core::gossip::{Member, Status};
-use agent_core::leader::autopilot::{CLUSTER_TAG, Candidate, Known};
+use agent_core::leader::autopilot::{CLUSTER_TAG, Candidate, GossipServer};
 use agent_core::leader::reconcile::{self, Presence, ServerTags};
 use agent_core::level::{self, LEVEL_TAG, Level, WANTS_TAG};
 
@@ -49,7 +49,7 @@ pub fn servers(roster: &Roster, datacenter: &str) -> Vec<Candidate> {
     let candidate = |member: &Member| {
         let tag = |name| member.profile.tags.get(name);
         Some(Candidate {
-            server: Known {
+            server: GossipServer {
                 id: member.profile.id.to_string(),
                 name: member.profile.name.to_string(),
                 address: SocketAddr::new(member.profile.address.ip(), rpc_port(member)?),
@@ -93,7 +93,7 @@ fn level_tag(member: &Member, tag: &str) -> Level {
 }
 
 /// The addresses of the live servers, for invitations.
-pub fn entrances(roster: &Roster, datacenter: &str) -> Vec<ServerEndpoint> {
+pub fn server_addresses(roster: &Roster, datacenter: &str) -> Vec<ServerEndpoint> {
     let heard = roster.members.iter().filter(|member| member.status == Status::Alive);
     let of_ours = heard.filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let entrance = |member: &Member| {

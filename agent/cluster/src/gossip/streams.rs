@@ -36,7 +36,7 @@ const LARGE_MAX: usize = 4;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// What came of a stream that somebody opened.
-pub(super) enum Arrival {
+pub(super) enum StreamOutcome {
     /// A frame.
     Frame {
         /// Who opened it.
@@ -73,21 +73,21 @@ impl Default for Limits {
 }
 
 /// Where frames that arrive go through. More wait at their streams.
-pub(super) fn channel() -> (mpsc::Sender<Arrival>, mpsc::Receiver<Arrival>) {
+pub(super) fn channel() -> (mpsc::Sender<StreamOutcome>, mpsc::Receiver<StreamOutcome>) {
     mpsc::channel(INCOMING_MAX)
 }
 
 /// Accepts streams until the agent stops.
 pub(super) async fn accept(
     listener: Box<dyn Listener>,
-    arrivals: mpsc::Sender<Arrival>,
+    arrivals: mpsc::Sender<StreamOutcome>,
     limits: Arc<Limits>,
     mut stop: watch::Receiver<bool>,
 ) {
     enum Event {
         Stop,
         Ended(IpAddr),
-        Accepted(io::Result<agent_runtime::env::Accepted>),
+        Accepted(io::Result<agent_runtime::env::AcceptedStream>),
     }
     let mut open: BTreeMap<IpAddr, usize> = BTreeMap::new();
     let mut streams: JoinSet<IpAddr> = JoinSet::new();
@@ -131,7 +131,7 @@ pub(super) async fn accept(
     }
 }
 
-async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Sender<Arrival>, limits: &Limits) {
+async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Sender<StreamOutcome>, limits: &Limits) {
     let end = tokio::time::Instant::now() + INCOMING_TIMEOUT;
     let bytes_max = limits.request_bytes_max.load(Ordering::Relaxed);
     match tokio::time::timeout_at(end, next_frame(&mut stream, bytes_max, &limits.large)).await {
@@ -142,7 +142,7 @@ async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Se
         // Somebody looked whether we listen.
         Ok(Ok(None)) => {}
         // When nobody takes that, the agent is gone.
-        Ok(Err(_)) | Err(_) => drop(arrivals.send(Arrival::Broken { from }).await),
+        Ok(Err(_)) | Err(_) => drop(arrivals.send(StreamOutcome::Broken { from }).await),
     }
 }
 
@@ -150,10 +150,10 @@ async fn answer(
     mut stream: Box<dyn Stream>,
     from: SocketAddr,
     bytes: Vec<u8>,
-    arrivals: mpsc::Sender<Arrival>,
+    arrivals: mpsc::Sender<StreamOutcome>,
 ) -> io::Result<()> {
     let (answer, answered) = oneshot::channel();
-    if arrivals.send(Arrival::Frame { from, bytes, answer }).await.is_err() {
+    if arrivals.send(StreamOutcome::Frame { from, bytes, answer }).await.is_err() {
         return Ok(());
     }
     // Without an answer the stream is closed.

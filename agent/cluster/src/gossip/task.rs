@@ -15,11 +15,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::files::{Files, Peers};
-use super::handle::{Joined, Request, Roster};
+use super::handle::{JoinOutcome, Request, Roster};
 use super::heard::{Interest, ReceivedEvents};
 use super::log;
-use super::published::Published as Shown;
-use super::streams::{self, Arrival, Limits};
+use super::published::Latest as Verbosity;
+use super::streams::{self, Limits, StreamOutcome};
 
 /// Room for one datagram. Ours are shorter; one that fills it was none of ours and is refused for what is missing.
 const BUFFER_BYTES: usize = DATAGRAM_BYTES_MAX + 1;
@@ -29,7 +29,7 @@ pub(super) struct Parts {
     pub env: Env,
     pub machine: Gossip,
     pub socket: Box<dyn Datagrams>,
-    pub arrivals: mpsc::Receiver<Arrival>,
+    pub arrivals: mpsc::Receiver<StreamOutcome>,
     pub requests: mpsc::Receiver<Request>,
     pub limits: Arc<Limits>,
     /// Where keys are kept; `None` keeps none.
@@ -37,9 +37,9 @@ pub(super) struct Parts {
 }
 
 /// Where it publishes, and what decides which user events are.
-pub(super) struct Published {
-    pub roster: Shown<Roster>,
-    pub heard: Shown<ReceivedEvents>,
+pub(super) struct Publishers {
+    pub roster: Verbosity<Roster>,
+    pub heard: Verbosity<ReceivedEvents>,
     pub peers: watch::Sender<Arc<Peers>>,
     pub interest: Interest,
 }
@@ -50,7 +50,7 @@ enum Wake {
     Due,
     Asked(Request),
     Answered(StreamId, Result<Vec<u8>, String>),
-    Arrived(Arrival),
+    Arrived(StreamOutcome),
     Datagram(SocketAddr, Vec<u8>),
     Nothing,
 }
@@ -59,7 +59,7 @@ enum Wake {
 #[derive(Default)]
 struct Waiting {
     next_ticket: u64,
-    joins: BTreeMap<Ticket, oneshot::Sender<Joined>>,
+    joins: BTreeMap<Ticket, oneshot::Sender<JoinOutcome>>,
     keys: BTreeMap<Ticket, oneshot::Sender<KeyReport>>,
     leaves: Vec<oneshot::Sender<()>>,
     next_request: u64,
@@ -79,13 +79,13 @@ struct Task {
     socket: Box<dyn Datagrams>,
     limits: Arc<Limits>,
     keys: Option<Files>,
-    published: Published,
+    published: Publishers,
     dials: JoinSet<(StreamId, Result<Vec<u8>, String>)>,
     waiting: Waiting,
 }
 
 /// Runs until `stop` turns true.
-pub(super) async fn run(parts: Parts, published: Published, mut stop: watch::Receiver<bool>) {
+pub(super) async fn run(parts: Parts, published: Publishers, mut stop: watch::Receiver<bool>) {
     let Parts { env, machine, socket, mut arrivals, mut requests, limits, keys } = parts;
     let (dials, waiting) = (JoinSet::new(), Waiting::default());
     let mut task = Task { env, machine, socket, limits, keys, published, dials, waiting };
@@ -128,8 +128,8 @@ pub(super) async fn run(parts: Parts, published: Published, mut stop: watch::Rec
             Wake::Asked(request) => task.asked(request).await,
             Wake::Answered(stream, Ok(bytes)) => task.step(Input::StreamReply { stream, bytes }).await,
             Wake::Answered(stream, Err(reason)) => task.step(Input::StreamFailed { stream, reason }).await,
-            Wake::Arrived(Arrival::Broken { from }) => task.step(Input::StreamBroken { from }).await,
-            Wake::Arrived(Arrival::Frame { from, bytes, answer }) => {
+            Wake::Arrived(StreamOutcome::Broken { from }) => task.step(Input::StreamBroken { from }).await,
+            Wake::Arrived(StreamOutcome::Frame { from, bytes, answer }) => {
                 task.waiting.next_request += 1;
                 let request = RequestId(task.waiting.next_request);
                 task.waiting.streams.insert(request, answer);
@@ -143,7 +143,7 @@ pub(super) async fn run(parts: Parts, published: Published, mut stop: watch::Rec
 impl Task {
     async fn asked(&mut self, request: Request) {
         match request {
-            Request::Look(look) => look(&self.machine),
+            Request::Inspect(look) => look(&self.machine),
             Request::Join { addresses, reply } => {
                 let ticket = self.waiting.ticket();
                 self.waiting.joins.insert(ticket, reply);

@@ -16,7 +16,7 @@ use arc_swap::ArcSwapOption;
 use tokio::sync::Notify;
 
 /// Which commands and messages may be used, as one server sees it.
-pub struct Levels {
+pub struct FeatureLevels {
     store: Arc<Store>,
     wanted: AtomicU32,
     wished: Notify,
@@ -39,11 +39,11 @@ pub struct OutdatedAgents {
     pub agents: Vec<String>,
 }
 
-impl Levels {
+impl FeatureLevels {
     /// The level in the state that `store` publishes.
-    pub fn new(store: Arc<Store>) -> Levels {
+    pub fn new(store: Arc<Store>) -> FeatureLevels {
         let (wanted, view) = (AtomicU32::new(0), ArcSwapOption::empty());
-        Levels { store, wanted, wished: Notify::new(), view, looked: Notify::new() }
+        FeatureLevels { store, wanted, wished: Notify::new(), view, looked: Notify::new() }
     }
 
     /// The feature level as applied on this server. It never decreases.
@@ -156,7 +156,7 @@ mod tests {
     #[tokio::test]
     async fn whoever_wants_a_level_waits_until_it_is_written() {
         let store = Arc::new(Store::new(State::default()));
-        let levels = Arc::new(Levels::new(Arc::clone(&store)));
+        let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let waits = tokio::spawn({
             let levels = Arc::clone(&levels);
             async move { levels.reach(1).await }
@@ -171,7 +171,7 @@ mod tests {
 
     #[tokio::test]
     async fn older_agents_are_named() {
-        let levels = Levels::new(Arc::new(Store::new(State::default())));
+        let levels = FeatureLevels::new(Arc::new(Store::new(State::default())));
         levels.want(1);
         levels.saw(view(&[("n1", 1), ("n2", 0), ("n3", 0)]));
         let older = levels.reach(1).await.unwrap_err();

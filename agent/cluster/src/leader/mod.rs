@@ -27,7 +27,7 @@ use imbl::ordmap::DiffItem;
 use tokio::sync::mpsc;
 
 use crate::gossip::{GossipHandle, roster};
-use crate::leader::levels::Levels;
+use crate::leader::levels::FeatureLevels;
 
 /// How often the leader looks whether the catalog still shows the members, and whether keys were deleted.
 const LOOK_EVERY: Duration = tombstone_timer::GRANULARITY;
@@ -47,7 +47,7 @@ pub struct Deps {
     /// How it is changed.
     pub consensus: Consensus,
     /// What the agents of the data centre understand.
-    pub levels: Arc<Levels>,
+    pub levels: Arc<FeatureLevels>,
     /// The name of this agent's node.
     pub own_name: String,
     /// The data centre.
@@ -244,7 +244,8 @@ impl Duties {
 
     async fn expire_documents(&mut self, deps: &Deps) {
         let (now, wall_ms) = (deps.env.now(), deps.env.clock.wall_ms());
-        let due = deps.store.read(|state| self.documents.step(now, document_timer::Input::Leads(state, wall_ms)));
+        let due =
+            deps.store.read(|state| self.documents.step(now, document_timer::Input::BecameLeader(state, wall_ms)));
         if let Some(document_timer::Output::Expire(command)) = due {
             propose(deps, command, "remove expired records").await;
         }

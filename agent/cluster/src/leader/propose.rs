@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_core::level::Level;
 use agent_core::state::proposal_time::ProposalTime;
-use agent_core::state::{Applied, Command, Refusal, Reply};
+use agent_core::state::{ApplyResult, Command, Refusal, Reply};
 use agent_core::store::Store;
 use agent_raft::Consensus;
 use agent_raft::consensus::WriteError;
@@ -15,7 +15,7 @@ use agent_raft::start::Stamp;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics, RequestId, Timer};
 
-use crate::leader::levels::Levels;
+use crate::leader::levels::FeatureLevels;
 
 /// How long the first command of a level waits for the leader to raise that of the data centre: the wish travels by gossip.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,16 +26,16 @@ const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 /// [`WriteError`].
 pub async fn propose(
     consensus: &Consensus,
-    levels: &Levels,
+    levels: &FeatureLevels,
     metrics: &Metrics,
     command: Command,
-) -> Result<Applied, WriteError> {
+) -> Result<ApplyResult, WriteError> {
     let level = command.level();
     if level > 0 && !levels.reached(level) {
         let reached = tokio::time::timeout(RAISE_TIMEOUT, levels.reach(level)).await;
         if let Err(older) = reached.map_err(|_| WriteError::NoLeader)? {
             let reply = Reply::Refused(Refusal::Other(older.to_string()));
-            return Ok(Applied { index: levels.index(), reply, changes: Vec::new(), turns: Vec::new() });
+            return Ok(ApplyResult { index: levels.index(), reply, changes: Vec::new(), turns: Vec::new() });
         }
     }
     write(consensus, metrics, command).await
@@ -50,11 +50,11 @@ pub async fn raise(
     store: &Store,
     metrics: &Metrics,
     level: Level,
-) -> Result<Applied, WriteError> {
+) -> Result<ApplyResult, WriteError> {
     write(consensus, metrics, agent_core::level::raise(&store.snapshot(), level)).await
 }
 
-async fn write(consensus: &Consensus, metrics: &Metrics, command: Command) -> Result<Applied, WriteError> {
+async fn write(consensus: &Consensus, metrics: &Metrics, command: Command) -> Result<ApplyResult, WriteError> {
     let family = timer(&command);
     let started = tokio::time::Instant::now();
     metrics.count(Counter::Rpc);

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::gossip::Tags;
-use agent_core::leader::autopilot::{self, Autopilot, Known, Step, View};
+use agent_core::leader::autopilot::{self, Autopilot, GossipServer, Step, View};
 use agent_core::state::Command;
 use agent_core::store::Store;
 use agent_raft::{Change, Consensus, Server};
@@ -21,7 +21,7 @@ use agent_runtime::telemetry::Metrics;
 use tokio::sync::watch;
 
 use crate::gossip::{self, GossipHandle, roster};
-use crate::leader::levels::Levels;
+use crate::leader::levels::FeatureLevels;
 use crate::leader::propose::propose;
 
 pub use health::ServerHealth;
@@ -48,7 +48,7 @@ pub struct Deps {
     /// Where proposals are counted.
     pub metrics: Arc<Metrics>,
     /// What the agents of the data centre understand.
-    pub levels: Arc<Levels>,
+    pub levels: Arc<FeatureLevels>,
     /// Told which cluster this server is a member of, once it is.
     pub cluster: Arc<OnceLock<u128>>,
     /// The port on which this server answers other data centres, once it does.
@@ -165,7 +165,7 @@ async fn settle(deps: &Deps) {
 }
 
 /// Does what is due, step by step. A step that fails, or changes nothing, is left for the next look.
-async fn care(deps: &Deps, autopilot: &mut Autopilot, known: &[Known]) {
+async fn care(deps: &Deps, autopilot: &mut Autopilot, known: &[GossipServer]) {
     let mut last = None;
     loop {
         let peers = health::peers(&deps.consensus);
@@ -189,6 +189,6 @@ async fn care(deps: &Deps, autopilot: &mut Autopilot, known: &[Known]) {
     }
 }
 
-fn server(known: &Known, voter: bool) -> Server {
+fn server(known: &GossipServer, voter: bool) -> Server {
     Server { id: known.id.clone(), node: known.name.clone(), address: known.address, voter }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::mesh::authority::{Authority, StoredCa, put};
+use agent_core::mesh::authority::{MeshCaRecord, StoredCa, put};
 use agent_core::mesh::ca_config;
 use agent_core::mesh::leaf::{LeafTemplate, SignedLeaf};
 use agent_core::mesh::rotation::{REPLACE_ROOT, RootError, RootSource, timestamp};
@@ -81,7 +81,7 @@ impl MeshCa<'_> {
         if self.disabled {
             return Err(CaError::Disabled);
         }
-        if let Some(stored) = self.server.read(State::mesh_authority) {
+        if let Some(stored) = self.server.read(State::mesh_ca_record) {
             return Ok(stored);
         }
         let ca = self.create(self.initial_config.ok_or(CaError::Disabled)?).map_err(CaError::InitialConfig)?;
@@ -90,11 +90,11 @@ impl MeshCa<'_> {
         self.stored()
     }
 
-    fn create(&self, config: &str) -> Result<Authority, RootError> {
+    fn create(&self, config: &str) -> Result<MeshCaRecord, RootError> {
         let mut config: Map<String, Value> = serde_json::from_str(config).unwrap_or_default();
         let cluster_id = config.remove("ClusterID").and_then(|id| Some(id.as_str()?.to_ascii_lowercase()));
         let trust_domain = format!("{}.consul", cluster_id.unwrap_or_else(|| self.server.env.uuid()));
-        let mut ca = Authority { trust_domain, ..Authority::default() };
+        let mut ca = MeshCaRecord { trust_domain, ..MeshCaRecord::default() };
         ca.activate(new_root(&ca, RootSource::of(&config)?, &config, self.now_ms())?, self.now_ms());
         ca.set_config(config);
         Ok(ca)
@@ -132,7 +132,7 @@ impl MeshCa<'_> {
         let LeafTemplate { root, common_name, uri, valid_ms } =
             ca.leaf_template(self.server.datacenter, service, now_ms)?;
         let _permit = self.limits.admit(&ca.config, self.server.env.now())?;
-        let signer = issue::Authority::read(root.certificate.as_bytes(), root.private_key.as_bytes())
+        let signer = issue::SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())
             .map_err(RootError::Unusable)?;
         let names = Names { common_name, uris: vec![uri.clone()], ..Names::default() };
         let (from_ms, until_ms) = (valid_ms.start, valid_ms.end);
@@ -146,7 +146,7 @@ impl MeshCa<'_> {
     pub async fn maintain(self) {
         loop {
             let changed = self.server.store.watch(&[Topic::documents(Collection::MeshAuthority)]);
-            if let Some(stored) = self.server.read(State::mesh_authority).filter(|_| !self.disabled) {
+            if let Some(stored) = self.server.read(State::mesh_ca_record).filter(|_| !self.disabled) {
                 match self.renew_if_due(stored).await {
                     Ok(current) => warn_of_expiry(&current.content.known, self.now_ms()),
                     Err(error) => tracing::warn!(%error, "could not renew the mesh root certificate"),
@@ -171,7 +171,7 @@ impl MeshCa<'_> {
 
     /// The CA after a write. Only a concurrent restore can have removed it.
     fn stored(&self) -> Result<StoredCa, CaError> {
-        self.server.read(State::mesh_authority).ok_or(CaError::Server(ServerError::Conflict))
+        self.server.read(State::mesh_ca_record).ok_or(CaError::Server(ServerError::Conflict))
     }
 
     fn now_ms(&self) -> UnixMs {
@@ -179,7 +179,7 @@ impl MeshCa<'_> {
     }
 }
 
-fn warn_of_expiry(ca: &Authority, now_ms: UnixMs) {
+fn warn_of_expiry(ca: &MeshCaRecord, now_ms: UnixMs) {
     let Some(root) = ca.active().filter(|_| ca.root_needs_renewal(now_ms)) else { return };
     let expiry = timestamp(root.until_ms);
     match now_ms < root.until_ms {

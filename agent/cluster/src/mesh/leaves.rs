@@ -26,13 +26,13 @@ pub trait LeafIssuer {
 
 /// An agent's leaf certificates.
 #[derive(Default)]
-pub struct Leaves {
+pub struct LeafCertificates {
     cache: Mutex<LeafCache>,
     /// The signing activity, if the agent is a server.
     pub signing: SigningLimits,
 }
 
-impl Leaves {
+impl LeafCertificates {
     /// The expiry of every cached certificate, by service.
     pub fn expiries(&self) -> Vec<(String, UnixMs)> {
         self.cache().expiries()

@@ -10,7 +10,7 @@ mod root;
 mod signing_limits;
 
 pub use ca::{CaError, MeshCa};
-pub use leaves::{LeafIssuer, Leaves};
+pub use leaves::{LeafCertificates, LeafIssuer};
 pub use signing_limits::SigningLimits;
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
 //! Generates, verifies and cross-signs root certificates of the mesh CA.
 
-use agent_core::mesh::authority::{Authority, Root};
+use agent_core::mesh::authority::{MeshCaRecord, Root};
 use agent_core::mesh::rotation::{RootError, RootSource, RootTemplate, check_validity};
 use agent_core::state::tables::UnixMs;
 use agent_tls::issue::mesh::{check_root, cross_sign_root, root};
-use agent_tls::issue::{Issued, Validity};
+use agent_tls::issue::{CertificateWithKey, Validity};
 use agent_tls::validity_of;
 use serde_json::{Map, Value};
 
 /// The next root of a CA. `config` determines the lifetime of a generated one.
 pub(super) fn new_root(
-    ca: &Authority,
+    ca: &MeshCaRecord,
     source: RootSource<'_>,
     config: &Map<String, Value>,
     now_ms: UnixMs,
@@ -22,7 +22,7 @@ pub(super) fn new_root(
         RootSource::Generated => generate(None)?,
         RootSource::Key(key) => generate(Some(key))?,
         RootSource::Supplied { certificate, key } => {
-            Issued { certificate: certificate.to_owned(), key: key.to_owned() }
+            CertificateWithKey { certificate: certificate.to_owned(), key: key.to_owned() }
         }
     };
     let (from_ms, until_ms) = validity_of(&issued.certificate)
@@ -30,7 +30,8 @@ pub(super) fn new_root(
     check_validity(from_ms..until_ms, now_ms)?;
     check_root(&issued, Validity { from_ms: now_ms, until_ms }).map_err(RootError::Unusable)?;
     let cross_signed = cross_signer.map(|previous| {
-        let previous = Issued { certificate: previous.certificate.clone(), key: previous.private_key.clone() };
+        let previous =
+            CertificateWithKey { certificate: previous.certificate.clone(), key: previous.private_key.clone() };
         cross_sign_root(&previous, &issued, &ca.trust_domain, Validity { until_ms, ..validity })
     });
     Ok(Root {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::mesh::authority::Authority;
+use agent_core::mesh::authority::MeshCaRecord;
 use agent_core::mesh::leaf::SignedLeaf;
 use agent_core::mesh::rotation::RootError;
 use agent_http::message::ApiError;
@@ -14,12 +14,12 @@ use crate::server::tests::TestServer;
 
 struct Mesh {
     test: TestServer,
-    leaves: Leaves,
+    leaves: LeafCertificates,
 }
 
 impl Mesh {
     async fn start() -> Mesh {
-        Mesh { test: TestServer::start().await, leaves: Leaves::default() }
+        Mesh { test: TestServer::start().await, leaves: LeafCertificates::default() }
     }
 
     fn ca(&self) -> MeshCa<'_> {
@@ -27,7 +27,7 @@ impl Mesh {
         MeshCa { server: self.test.server(), initial_config, disabled: false, limits: &self.leaves.signing }
     }
 
-    async fn stored(&self) -> Authority {
+    async fn stored(&self) -> MeshCaRecord {
         self.ca().get_or_create().await.unwrap().content.known
     }
 

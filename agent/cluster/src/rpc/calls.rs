@@ -13,7 +13,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, Head, PAYLOAD_BYTES_MAX, ReplyHead};
-use super::link::{Link, Side, State, Withdrawn};
+use super::link::{CancelOutcome, Link, Side, State};
 use super::pool::CallError;
 use super::serving::{PIECES_MAX, REQUESTS_MAX};
 use super::wire::{BODY_BYTES_MAX, Frame, Kind, Partial};
@@ -23,13 +23,13 @@ const QUEUE_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
 
 /// An undecoded RPC response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct RpcResponse {
     message: Bytes,
     /// What follows, if the payload comes in pieces.
-    pub pieces: Option<Pieces>,
+    pub pieces: Option<ChunkStream>,
 }
 
-impl Answer {
+impl RpcResponse {
     /// The message, without any streamed chunks.
     pub fn message(&self) -> &Bytes {
         &self.message
@@ -62,9 +62,9 @@ impl Answer {
 /// Who waits for an answer.
 enum Waiting {
     /// For all of it, since so many batches had left.
-    Answer(oneshot::Sender<Result<Answer, CallError>>, u64),
+    Answer(oneshot::Sender<Result<RpcResponse, CallError>>, u64),
     /// For the rest.
-    Rest(oneshot::Sender<Result<Answer, CallError>>, Partial),
+    Rest(oneshot::Sender<Result<RpcResponse, CallError>>, Partial),
     /// For the next piece.
     Pieces(mpsc::Sender<Bytes>),
 }
@@ -84,19 +84,19 @@ struct Shared {
 }
 
 /// An open connection. It ends when nobody holds it any more.
-pub(super) struct Calling {
+pub(super) struct ClientConnection {
     shared: Arc<Shared>,
     /// As many requests as the peer takes at the same time.
     places: Semaphore,
 }
 
-impl Calling {
+impl ClientConnection {
     /// A connection over `stream`, which a task of its own keeps.
-    pub fn start(stream: Box<dyn Stream>) -> Arc<Calling> {
+    pub fn start(stream: Box<dyn Stream>) -> Arc<ClientConnection> {
         let calls = Calls { last_id: 0, waiting: BTreeMap::new(), is_closing: false };
         let shared = Arc::new(Shared { link: Link::new(calls), is_closed: AtomicBool::new(false) });
         tokio::spawn(keep(shared.clone(), stream));
-        Arc::new(Calling { shared, places: Semaphore::new(REQUESTS_MAX) })
+        Arc::new(ClientConnection { shared, places: Semaphore::new(REQUESTS_MAX) })
     }
 
     /// Whether nothing new may be asked.
@@ -108,14 +108,14 @@ impl Calling {
     ///
     /// # Errors
     /// [`CallError::NotSent`] and [`CallError::Lost`].
-    pub async fn call(self: &Arc<Self>, head: &Head<'_>, payload: Bytes) -> Result<Answer, CallError> {
+    pub async fn call(self: &Arc<Self>, head: &Head<'_>, payload: Bytes) -> Result<RpcResponse, CallError> {
         self.places.acquire().await.expect("it is never closed").forget();
         let mut asked = Asked { calling: self.clone(), id: 0, is_over: true };
         let (sender, answer) = oneshot::channel();
         asked.id = self.shared.link.with(|state| state.ask(head, payload, sender))?;
         asked.is_over = false;
         let answer = answer.await.unwrap_or_else(|_| Err(CallError::Lost("the connection ended".to_owned())));
-        asked.is_over = !matches!(answer, Ok(Answer { pieces: Some(_), .. }));
+        asked.is_over = !matches!(answer, Ok(RpcResponse { pieces: Some(_), .. }));
         let mut answer = answer?;
         if let Some(pieces) = &mut answer.pieces {
             pieces.asked = Some(asked);
@@ -124,7 +124,7 @@ impl Calling {
     }
 }
 
-impl Drop for Calling {
+impl Drop for ClientConnection {
     fn drop(&mut self) {
         self.shared.link.with(State::<Calls>::close);
     }
@@ -136,7 +136,7 @@ impl State<Calls> {
         &mut self,
         head: &Head<'_>,
         payload: Bytes,
-        sender: oneshot::Sender<Result<Answer, CallError>>,
+        sender: oneshot::Sender<Result<RpcResponse, CallError>>,
     ) -> Result<u64, CallError> {
         if self.side.is_closing {
             return Err(CallError::NotSent("the connection ended".to_owned()));
@@ -161,7 +161,7 @@ impl State<Calls> {
 
     /// Nobody waits for this one any more.
     fn give_up(&mut self, id: u64) {
-        if self.forget(id).is_some() && self.out.withdraw(id) != Withdrawn::Unsent {
+        if self.forget(id).is_some() && self.out.withdraw(id) != CancelOutcome::Unsent {
             self.out.frame(Kind::Cancel, id, &[]);
         }
     }
@@ -175,14 +175,14 @@ impl State<Calls> {
     }
 
     /// The answer to all who wait for one, now that the connection has ended.
-    fn end(&mut self, why: &str) -> Vec<(oneshot::Sender<Result<Answer, CallError>>, CallError)> {
+    fn end(&mut self, why: &str) -> Vec<(oneshot::Sender<Result<RpcResponse, CallError>>, CallError)> {
         self.side.is_closing = true;
         let waiting = std::mem::take(&mut self.side.waiting);
         let mut ended = Vec::new();
         for (id, waiting) in waiting {
             let (sender, is_unsent) = match waiting {
                 Waiting::Answer(sender, taken) => {
-                    let is_unsent = taken == self.out.taken() || self.out.withdraw(id) == Withdrawn::Unsent;
+                    let is_unsent = taken == self.out.taken() || self.out.withdraw(id) == CancelOutcome::Unsent;
                     (sender, is_unsent)
                 }
                 Waiting::Rest(sender, _) => (sender, false),
@@ -197,7 +197,7 @@ impl State<Calls> {
 
 /// A request on its way: unless it is over when this is dropped, the peer learns that nobody waits.
 struct Asked {
-    calling: Arc<Calling>,
+    calling: Arc<ClientConnection>,
     id: u64,
     is_over: bool,
 }
@@ -219,12 +219,12 @@ impl std::fmt::Debug for Asked {
 
 /// A streamed payload. Dropping it cancels the stream.
 #[derive(Debug)]
-pub struct Pieces {
+pub struct ChunkStream {
     receiver: mpsc::Receiver<Bytes>,
     asked: Option<Asked>,
 }
 
-impl Pieces {
+impl ChunkStream {
     /// The next piece; `None` at the end.
     pub async fn next(&mut self) -> Option<Bytes> {
         let piece = self.receiver.recv().await?;
@@ -265,17 +265,17 @@ impl Side for Asking {
     async fn receive(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         let Frame { kind, id, body } = frame;
         match kind {
-            Kind::Whole => self.answered(id, Ok(Answer { message: Bytes::copy_from_slice(body), pieces: None })),
+            Kind::Whole => self.answered(id, Ok(RpcResponse { message: Bytes::copy_from_slice(body), pieces: None })),
             Kind::Begin => self.begins(id, body)?,
             Kind::More => self.goes_on(id, body)?,
             Kind::Stream => self.streams(id, body),
-            Kind::Piece => self.piece(id, body)?,
+            Kind::Chunk => self.piece(id, body)?,
             Kind::End => drop(self.shared.link.with(|state| state.forget(id))),
             Kind::Closing => {
                 self.shared.is_closed.store(true, Ordering::Release);
                 self.shared.link.with(State::<Calls>::close);
             }
-            Kind::Unheard => self.answered(id, Err(CallError::NotSent("the server is shutting down".to_owned()))),
+            Kind::Unprocessed => self.answered(id, Err(CallError::NotSent("the server is shutting down".to_owned()))),
             Kind::Credit | Kind::Cancel | Kind::Ping | Kind::Pong => {
                 return Err(FrameError::Damaged(format!("unexpected frame from a server: {kind:?}")));
             }
@@ -285,7 +285,7 @@ impl Side for Asking {
 }
 
 impl Asking {
-    fn answered(&self, id: u64, answer: Result<Answer, CallError>) {
+    fn answered(&self, id: u64, answer: Result<RpcResponse, CallError>) {
         if let Some(Waiting::Answer(sender, _)) = self.shared.link.with(|state| state.forget(id)) {
             // Whoever has given up needs no answer.
             let _ = sender.send(answer);
@@ -310,7 +310,7 @@ impl Asking {
         })?;
         if let Some(Waiting::Rest(sender, partial)) = whole {
             // Whoever has given up needs no answer.
-            let _ = sender.send(Ok(Answer { message: partial.into_bytes().into(), pieces: None }));
+            let _ = sender.send(Ok(RpcResponse { message: partial.into_bytes().into(), pieces: None }));
         }
         Ok(())
     }
@@ -325,9 +325,9 @@ impl Asking {
             _ => None,
         });
         if let Some(sender) = waiting {
-            let pieces = Some(Pieces { receiver, asked: None });
+            let pieces = Some(ChunkStream { receiver, asked: None });
             // Whoever has given up has said so to the peer.
-            let _ = sender.send(Ok(Answer { message: Bytes::copy_from_slice(body), pieces }));
+            let _ = sender.send(Ok(RpcResponse { message: Bytes::copy_from_slice(body), pieces }));
         }
     }
 
@@ -357,7 +357,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_breaks_tells_whose_request_had_left() {
         let (here, mut there) = tokio::io::duplex(64);
-        let calling = Calling::start(Box::new(here));
+        let calling = ClientConnection::start(Box::new(here));
         let ask = |bytes: usize| {
             let calling = calling.clone();
             tokio::spawn(async move { calling.call(&Head::Raft(Rpc::Append), vec![7; bytes].into()).await })
@@ -381,7 +381,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_nobody_holds_ends() {
         let (here, mut there) = tokio::io::duplex(64);
-        drop(Calling::start(Box::new(here)));
+        drop(ClientConnection::start(Box::new(here)));
         let mut said = Vec::new();
         there.read_to_end(&mut said).await.unwrap();
         assert_eq!(said, super::super::wire::PREAMBLE);

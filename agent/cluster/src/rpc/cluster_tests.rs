@@ -11,7 +11,7 @@ use agent_core::state::{Command, State};
 use agent_core::store::Store;
 use agent_http::message::Response;
 use agent_raft::disk::memory::MemoryDisk;
-use agent_raft::{Change, Config, Consensus, ReadMode, Refused, Rpc, Server, Timing};
+use agent_raft::{Change, Config, Consensus, ReadMode, Rpc, RpcRejection, Server, Timing};
 use agent_runtime::env::{BoxFuture, Env, ListenAddress};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -30,11 +30,11 @@ const TIMING: Timing = Timing {
 /// Raft alone.
 struct RequestHandler(Arc<OnceLock<Consensus>>);
 
-impl Serve for RequestHandler {
-    fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, Refused>> {
+impl RpcHandlers for RequestHandler {
+    fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>> {
         let consensus = self.0.get().cloned();
         Box::pin(async move {
-            let consensus = consensus.ok_or_else(|| Refused::Stopped("it has not started".into()))?;
+            let consensus = consensus.ok_or_else(|| RpcRejection::Stopped("it has not started".into()))?;
             consensus.handle(rpc, &message).await
         })
     }

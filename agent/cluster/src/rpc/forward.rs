@@ -15,7 +15,7 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode, Uri};
 use tokio::sync::mpsc;
 
-use super::calls::Pieces;
+use super::calls::ChunkStream;
 use super::frame::{DnsAnswer, DnsQuestion, Head, HttpHead, ReplyHead};
 use super::pool::{CallError, Lane, Pool};
 
@@ -141,7 +141,7 @@ impl Pool {
 }
 
 /// Passes a body on until it ends or nobody takes it any more.
-async fn pass_on(mut pieces: Pieces, sender: mpsc::Sender<Bytes>) {
+async fn pass_on(mut pieces: ChunkStream, sender: mpsc::Sender<Bytes>) {
     loop {
         let piece = tokio::select! {
             biased;

@@ -35,7 +35,8 @@ pub enum Head<'a> {
     /// An agent's own records in the catalog.
     Catalog(CatalogHead),
     /// Who asks wants a certificate; the payload says why it may have one. The first request of its connection.
-    Enrol,
+    #[serde(rename = "Enrol")]
+    Enroll,
     /// A DNS question, by a token.
     DnsAs(&'a str, DnsHead),
     /// An agent's own records in the catalog, by a token.
@@ -115,12 +116,12 @@ pub struct DnsHead {
     /// The client's policy, as [`agent_dns::policy`] writes it.
     pub policy: Arc<[u8]>,
     /// What the client found out after a [`DnsReply::Resolve`]. It is used for this answer and nothing else.
-    pub resolved: Option<Resolved>,
+    pub resolved: Option<RecursorResponses>,
 }
 
 /// The responses of a client agent's recursors for external names in an answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resolved {
+pub struct RecursorResponses {
     /// Repeats the order of instances.
     pub seed: u64,
     /// Names and the recursors' packets about them, which are empty if there was none.
@@ -139,7 +140,7 @@ pub enum DnsReply {
     Resolve {
         /// The names.
         names: Vec<String>,
-        /// For [`Resolved::seed`].
+        /// For [`RecursorResponses::seed`].
         seed: u64,
     },
 }

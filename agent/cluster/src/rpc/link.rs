@@ -1,6 +1,6 @@
 //! The send queue and I/O task of one RPC connection, on either side.
 //!
-//! Senders add frames to [`Out`] and wake the task, which yields once so that all ready frames leave in one write. The
+//! Senders add frames to [`SendQueue`] and wake the task, which yields once so that all ready frames leave in one write. The
 //! task also handles ordering, keep-alives and backpressure. [`Side`], implemented in `calls.rs` and `serving.rs`,
 //! interprets the frames.
 
@@ -48,7 +48,7 @@ const READ_BYTES: usize = 8 << 10;
 const READ_BYTES_MAX: usize = 128 << 10;
 
 /// What waits to be written.
-pub(super) struct Out {
+pub(super) struct SendQueue {
     small: Vec<u8>,
     large: VecDeque<Large>,
     large_bytes: usize,
@@ -78,11 +78,11 @@ struct Large {
 
 /// What became of a message that is not wanted any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Withdrawn {
+pub(super) enum CancelOutcome {
     /// Nothing of it has left.
     Unsent,
     /// Some of it has left, and the rest will not.
-    Begun,
+    PartlySent,
     /// It is none that can be withdrawn, or has left.
     Gone,
 }
@@ -94,9 +94,9 @@ struct Batch {
     frames: Vec<([u8; HEADER_BYTES + SIZE_BYTES], usize, Bytes, Bytes)>,
 }
 
-impl Out {
+impl SendQueue {
     fn new() -> Self {
-        Out {
+        SendQueue {
             small: PREAMBLE.to_vec(),
             large: VecDeque::new(),
             large_bytes: 0,
@@ -157,11 +157,11 @@ impl Out {
     }
 
     /// Takes back what has not left of a long message.
-    pub fn withdraw(&mut self, id: u64) -> Withdrawn {
-        let Some(place) = self.large.iter().position(|large| large.id == id) else { return Withdrawn::Gone };
+    pub fn withdraw(&mut self, id: u64) -> CancelOutcome {
+        let Some(place) = self.large.iter().position(|large| large.id == id) else { return CancelOutcome::Gone };
         let large = self.large.remove(place).expect("it was found there");
         self.large_bytes -= large.head.len() + large.payload.len();
-        if large.is_begun { Withdrawn::Begun } else { Withdrawn::Unsent }
+        if large.is_begun { CancelOutcome::PartlySent } else { CancelOutcome::Unsent }
     }
 
     fn is_empty(&self) -> bool {
@@ -216,7 +216,7 @@ pub(super) struct Link<T> {
 
 /// What is behind the lock of a [`Link`].
 pub(super) struct State<T> {
-    pub out: Out,
+    pub out: SendQueue,
     pub side: T,
 }
 
@@ -237,7 +237,7 @@ pub(super) trait Side: Send {
 
 impl<T: Send> Link<T> {
     pub fn new(side: T) -> Self {
-        Link { state: Mutex::new(State { out: Out::new(), side }) }
+        Link { state: Mutex::new(State { out: SendQueue::new(), side }) }
     }
 
     fn lock(&self) -> MutexGuard<'_, State<T>> {

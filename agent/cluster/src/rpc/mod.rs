@@ -32,8 +32,8 @@ use std::sync::Arc;
 
 pub use address_book::AddressBook;
 pub use frame::{CatalogHead, DnsHead, DnsReply, Head, HttpHead};
-pub use pool::{CallError, Lane, Pool, enrol};
-pub use server::{Counts, Serve, serve};
+pub use pool::{CallError, Lane, Pool, enroll};
+pub use server::{Counts, RpcHandlers, serve};
 pub use transport::RpcTransport;
 
 use agent_tls::AgentTls;

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
 use super::PeerIdentity;
-use super::calls::{Answer, Calling};
+use super::calls::{ClientConnection, RpcResponse};
 use super::frame::{Head, Hello, PAYLOAD_BYTES_MAX, ReplyHead};
 
 /// How long a connection may take to open and to be greeted.
@@ -76,9 +76,9 @@ pub enum CallError {
 ///
 /// # Errors
 /// [`CallError`].
-pub async fn enrol(stream: Box<dyn Stream>, request: Bytes) -> Result<Bytes, CallError> {
-    let calling = Calling::start(stream);
-    match timeout(ENROL_TIMEOUT, calling.call(&Head::Enrol, request)).await {
+pub async fn enroll(stream: Box<dyn Stream>, request: Bytes) -> Result<Bytes, CallError> {
+    let calling = ClientConnection::start(stream);
+    match timeout(ENROL_TIMEOUT, calling.call(&Head::Enroll, request)).await {
         Ok(answer) => answer?.done(),
         Err(_) => Err(CallError::Lost("timed out".to_owned())),
     }
@@ -140,7 +140,7 @@ struct Line {
 
 /// An open connection, and whether the certificates it was opened with are still in use.
 struct Open {
-    calling: Arc<Calling>,
+    calling: Arc<ClientConnection>,
     changes: Changes,
 }
 
@@ -153,7 +153,7 @@ struct Opening {
 }
 
 impl Line {
-    fn is_open(&self) -> Option<Arc<Calling>> {
+    fn is_open(&self) -> Option<Arc<ClientConnection>> {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let open = open.as_ref().filter(|open| !open.calling.is_closed() && !open.changes.has_changed());
         open.map(|open| Arc::clone(&open.calling))
@@ -180,7 +180,13 @@ impl Pool {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn call(&self, to: SocketAddr, lane: Lane, head: &Head<'_>, payload: Bytes) -> Result<Answer, CallError> {
+    pub async fn call(
+        &self,
+        to: SocketAddr,
+        lane: Lane,
+        head: &Head<'_>,
+        payload: Bytes,
+    ) -> Result<RpcResponse, CallError> {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(CallError::NotSent(format!("the request exceeds the limit of {PAYLOAD_BYTES_MAX} bytes")));
         }
@@ -242,7 +248,7 @@ impl Pool {
     }
 
     /// The connection, opened if it is not and its pause is over.
-    async fn line(&self, peer: &Peer, to: SocketAddr, line: &Line) -> Result<Arc<Calling>, String> {
+    async fn line(&self, peer: &Peer, to: SocketAddr, line: &Line) -> Result<Arc<ClientConnection>, String> {
         if let Some(open) = line.is_open() {
             return Ok(open);
         }
@@ -286,7 +292,7 @@ impl Pool {
     /// Opens a connection and says who we are.
     async fn open(&self, to: SocketAddr) -> Result<Open, String> {
         let changes = self.identity.tls.changes();
-        let calling = Calling::start(self.dial(to).await?);
+        let calling = ClientConnection::start(self.dial(to).await?);
         let answer = calling.call(&Head::Hello(self.hello()), Bytes::new()).await.map_err(|error| error.to_string())?;
         match answer.open().map_err(|error| error.to_string())? {
             (ReplyHead::Done, _) => Ok(Open { calling, changes }),

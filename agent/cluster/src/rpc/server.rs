@@ -1,4 +1,4 @@
-//! The RPC listener: reads requests on port 8300 and passes them to [`Serve`].
+//! The RPC listener: reads requests on port 8300 and passes them to [`RpcHandlers`].
 //!
 //! It validates each connection's first request, and limits connections, streams, message sizes and total buffered
 //! bytes.
@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use agent_core::ca::identity::{Asks, Principal, may};
+use agent_core::ca::identity::{Principal, RpcOperation, may};
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_http::message::Response;
-use agent_raft::{Refused, Rpc};
+use agent_raft::{Rpc, RpcRejection};
 use agent_runtime::accept::{self, AddressCounts, Slot};
 use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_runtime::telemetry::Counter;
@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use super::PeerIdentity;
 use super::frame::{CatalogHead, DnsAnswer, DnsHead, FrameError, Head, Hello, HttpHead, ProxyAddress, ReplyHead};
 use super::link::Link;
-use super::serving::{READ_TIMEOUT, Serving, Works};
+use super::serving::{READ_TIMEOUT, ServerConnection, SharedTasks};
 
 /// Connections at the same time. A client has up to three, a server of five too.
 const CONNECTIONS_MAX: usize = 8_192;
@@ -51,12 +51,12 @@ const LOGGED_MAX: usize = 1024;
 const LOGGED_BYTES_MAX: usize = 256;
 
 /// The handlers of a server's RPCs.
-pub trait Serve: Send + Sync + 'static {
+pub trait RpcHandlers: Send + Sync + 'static {
     /// Told of every request that was handed on, and of everything refused, for metrics.
     fn counted(&self, _: Counter) {}
 
     /// Answers a message of Raft.
-    fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, Refused>>;
+    fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>>;
 
     /// Answers an HTTP request as if it had come in here. Dropped when whoever asked is gone.
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response>;
@@ -82,7 +82,7 @@ pub trait Serve: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Vec<u8>, String>>;
 
     /// Gives a certificate to an agent that has none yet, or one that ends soon. `request` says why it may have one.
-    fn enrol(&self, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+    fn enroll(&self, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         Box::pin(std::future::ready(Err("this server does not issue certificates".to_owned())))
     }
 
@@ -142,7 +142,7 @@ pub trait Serve: Send + Sync + 'static {
     /// Opens a connection to a proxy that is not in this data centre, for a client agent.
     fn tunnel(
         &self,
-        _place: super::tunnel::Place,
+        _place: super::tunnel::TunnelTarget,
         _to: ProxyAddress<'_>,
     ) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
         Box::pin(std::future::ready(Err("the service mesh is not enabled on this server".to_owned())))
@@ -167,7 +167,7 @@ pub struct Counts {
 /// Checks requests and hands them on. Shared by all connections.
 pub(super) struct RequestHandler {
     pub(super) identity: PeerIdentity,
-    pub(super) serve: Arc<dyn Serve>,
+    pub(super) serve: Arc<dyn RpcHandlers>,
     counts: Arc<Counts>,
     pub(super) budget: Arc<Semaphore>,
     /// Refusals that were logged already, by address.
@@ -208,7 +208,7 @@ pub(super) enum Work {
     /// It is done.
     Ready(Option<Reply>),
     /// By Raft.
-    Raft(BoxFuture<'static, Result<Vec<u8>, Refused>>),
+    Raft(BoxFuture<'static, Result<Vec<u8>, RpcRejection>>),
     /// By a handler of HTTP.
     Http {
         /// Whether it is no `GET`.
@@ -224,7 +224,7 @@ pub(super) enum Work {
         answer: BoxFuture<'static, Result<Vec<u8>, String>>,
     },
     /// By the authority of the data centre.
-    Enrol(BoxFuture<'static, Result<Vec<u8>, String>>),
+    Enroll(BoxFuture<'static, Result<Vec<u8>, String>>),
     /// By another data centre.
     Dns(BoxFuture<'static, Result<DnsAnswer, String>>),
 }
@@ -234,7 +234,7 @@ impl Work {
     pub(super) fn writes(&self) -> bool {
         match self {
             Work::Ready(_) | Work::Dns(_) => false,
-            Work::Raft(_) | Work::Enrol(_) => true,
+            Work::Raft(_) | Work::Enroll(_) => true,
             Work::Http { writes, .. } | Work::Catalog { writes, .. } => *writes,
         }
     }
@@ -259,7 +259,7 @@ impl Future for Work {
                 work.as_mut().poll(context).map(|answer| done(answer.map_err(|refused| refused.to_string())))
             }
             Work::Http { response, .. } => response.as_mut().poll(context).map(Reply::Http),
-            Work::Catalog { answer: work, .. } | Work::Enrol(work) => work.as_mut().poll(context).map(done),
+            Work::Catalog { answer: work, .. } | Work::Enroll(work) => work.as_mut().poll(context).map(done),
             Work::Dns(work) => work.as_mut().poll(context).map(|answer| match answer {
                 Ok(DnsAnswer { head, packet }) => Reply::Whole(ReplyHead::Dns(head), packet),
                 Err(why) => Reply::Refused(why),
@@ -272,7 +272,7 @@ impl Future for Work {
 pub async fn serve(
     listener: Box<dyn Listener>,
     identity: PeerIdentity,
-    serve: Arc<dyn Serve>,
+    serve: Arc<dyn RpcHandlers>,
     counts: Arc<Counts>,
     stop: impl Future<Output = ()>,
 ) {
@@ -325,8 +325,8 @@ async fn connection(
     let _counted = slot;
     let caller =
         Arc::new(Caller { peer, is_known: false.into(), is_enrolling: false.into(), proof, who: OnceLock::new() });
-    let link = Arc::new(Link::new(Works::default()));
-    let mut serving = Serving::new(handler.clone(), caller.clone(), link.clone());
+    let link = Arc::new(Link::new(SharedTasks::default()));
+    let mut serving = ServerConnection::new(handler.clone(), caller.clone(), link.clone());
     let mut served = std::pin::pin!(link.run(stream, &mut serving));
     let mut is_closing = false;
     let is_anonymous = async {
@@ -400,10 +400,10 @@ impl RequestHandler {
         let refused = |why| Work::Ready(Some(Reply::Refused(why)));
         match (&head, caller.is_known()) {
             (Head::Hello(_), true) => return refused("the peer has identified itself already".to_owned()),
-            (Head::Enrol, is_known) if is_known || caller.is_enrolling.swap(true, Ordering::Relaxed) => {
+            (Head::Enroll, is_known) if is_known || caller.is_enrolling.swap(true, Ordering::Relaxed) => {
                 return refused("a certificate request must be the first request of its connection".to_owned());
             }
-            (Head::Hello(_) | Head::Enrol, false) => {}
+            (Head::Hello(_) | Head::Enroll, false) => {}
             (_, false) => return refused(ANONYMOUS.to_owned()),
             (_, true) => {
                 self.counts.served.fetch_add(1, Ordering::Relaxed);
@@ -411,11 +411,11 @@ impl RequestHandler {
             }
         }
         let asks = match &head {
-            Head::Hello(_) | Head::Enrol => None,
-            Head::Raft(_) => Some(Asks::Raft),
+            Head::Hello(_) | Head::Enroll => None,
+            Head::Raft(_) => Some(RpcOperation::Raft),
             // Whose records are written is looked at with the command.
             Head::Http(_) | Head::Dns(_) | Head::DnsAs(..) | Head::Catalog(_) | Head::CatalogAs(..) => {
-                Some(Asks::Query)
+                Some(RpcOperation::Query)
             }
         };
         if let (Some(who), Some(asks)) = (caller.who.get(), asks)
@@ -442,7 +442,7 @@ impl RequestHandler {
             }
             Head::Catalog(head) => self.catalog(caller, "", head, payload),
             Head::CatalogAs(token, head) => self.catalog(caller, token, head, payload),
-            Head::Enrol => Work::Enrol(self.serve.enrol(payload)),
+            Head::Enroll => Work::Enroll(self.serve.enroll(payload)),
             Head::Dns(head) => self.dns("", &head, &payload),
             Head::DnsAs(token, head) => self.dns(token, &head, &payload),
         }
@@ -472,7 +472,7 @@ impl RequestHandler {
         if !datacenter.eq_ignore_ascii_case(ours) {
             return Err(format!("agent {node} belongs to datacenter {datacenter}, but this server belongs to {ours}"));
         }
-        if let Some(who) = who.as_ref().filter(|who| !may(who, Asks::Query, ours)) {
+        if let Some(who) = who.as_ref().filter(|who| !may(who, RpcOperation::Query, ours)) {
             return Err(not_allowed(who));
         }
         match (cluster, (self.identity.cluster)()) {

@@ -12,14 +12,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use agent_http::message::Response;
-use agent_http::message::response::{Content, Pieces};
+use agent_http::message::response::{Chunks, Content};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, Head, PAYLOAD_BYTES_MAX, ReplyHead};
-use super::link::{Link, Out, Side, State};
+use super::link::{Link, SendQueue, Side, State};
 use super::server::{ANONYMOUS, Caller, Reply, RequestHandler, Work};
 use super::wire::{BODY_BYTES_MAX, Frame, Kind, Partial};
 
@@ -43,7 +43,7 @@ const HELLO_BYTES_MAX: usize = 4 << 10;
 
 /// What tasks share with the connection.
 #[derive(Default)]
-pub(super) struct Works {
+pub(super) struct SharedTasks {
     running: BTreeMap<u64, Running>,
     /// How many of them may change something.
     writes: watch::Sender<usize>,
@@ -61,7 +61,7 @@ struct Running {
     credit: Option<Arc<Semaphore>>,
 }
 
-impl Works {
+impl SharedTasks {
     /// How many requests that may change something are being worked on.
     pub fn writes(&self) -> watch::Receiver<usize> {
         self.writes.subscribe()
@@ -81,7 +81,7 @@ impl Works {
     }
 }
 
-impl State<Works> {
+impl State<SharedTasks> {
     /// Nothing more is answered than what waits to leave.
     pub fn end(&mut self) {
         self.out.end();
@@ -96,14 +96,14 @@ impl State<Works> {
     }
 
     /// A request that is done with, unless it was given up before.
-    fn done(&mut self, id: u64) -> Option<&mut Out> {
+    fn done(&mut self, id: u64) -> Option<&mut SendQueue> {
         self.side.remove(id)?;
         Some(&mut self.out)
     }
 }
 
 /// A whole answer.
-fn put(out: &mut Out, id: u64, reply: Result<(ReplyHead<'_>, Bytes), String>) {
+fn put(out: &mut SendQueue, id: u64, reply: Result<(ReplyHead<'_>, Bytes), String>) {
     match reply {
         Ok((head, payload)) => out.message(Kind::Whole, id, &head, payload),
         Err(why) => out.message(Kind::Whole, id, &ReplyHead::Refused(why.into()), Bytes::new()),
@@ -118,25 +118,25 @@ fn headers(response: &Response) -> Vec<(&str, &[u8])> {
 }
 
 /// One connection's requests.
-pub(super) struct Serving {
+pub(super) struct ServerConnection {
     handler: Arc<RequestHandler>,
     caller: Arc<Caller>,
-    link: Arc<Link<Works>>,
+    link: Arc<Link<SharedTasks>>,
     /// Requests of which not everything is there, since when, and the room they take.
     partial: BTreeMap<u64, (Partial, Instant, OwnedSemaphorePermit)>,
     /// When it was looked which of them take too long.
     looked_at: Instant,
 }
 
-impl Drop for Serving {
+impl Drop for ServerConnection {
     fn drop(&mut self) {
         let running = self.link.with(|state| std::mem::take(&mut state.side.running));
         running.into_values().filter_map(|running| running.abort).for_each(|abort| abort.abort());
     }
 }
 
-impl Side for Serving {
-    type Shared = Works;
+impl Side for ServerConnection {
+    type Shared = SharedTasks;
 
     fn body_max(&self) -> usize {
         if self.caller.is_known() { BODY_BYTES_MAX } else { HELLO_BYTES_MAX }
@@ -177,7 +177,7 @@ impl Side for Serving {
             }
             Kind::Cancel => self.cancel(id),
             Kind::Credit => self.credit(id)?,
-            Kind::Stream | Kind::Piece | Kind::End | Kind::Closing | Kind::Unheard | Kind::Ping | Kind::Pong => {
+            Kind::Stream | Kind::Chunk | Kind::End | Kind::Closing | Kind::Unprocessed | Kind::Ping | Kind::Pong => {
                 return Err(FrameError::Damaged(format!("unexpected frame from a client: {kind:?}")));
             }
         }
@@ -185,9 +185,9 @@ impl Side for Serving {
     }
 }
 
-impl Serving {
-    pub fn new(handler: Arc<RequestHandler>, caller: Arc<Caller>, link: Arc<Link<Works>>) -> Self {
-        Serving { handler, caller, link, partial: BTreeMap::new(), looked_at: Instant::now() }
+impl ServerConnection {
+    pub fn new(handler: Arc<RequestHandler>, caller: Arc<Caller>, link: Arc<Link<SharedTasks>>) -> Self {
+        ServerConnection { handler, caller, link, partial: BTreeMap::new(), looked_at: Instant::now() }
     }
 
     /// Waits for room for a request of so many bytes.
@@ -231,12 +231,12 @@ impl Serving {
         permit: OwnedSemaphorePermit,
     ) -> Result<(), FrameError> {
         let is_full = self.link.with(|State { out, side }| match side {
-            Works { is_closing: true, .. } => {
-                out.frame(Kind::Unheard, id, &[]);
+            SharedTasks { is_closing: true, .. } => {
+                out.frame(Kind::Unprocessed, id, &[]);
                 Ok(None)
             }
-            Works { running, .. } if running.contains_key(&id) => Err(again(id)),
-            Works { running, .. } => Ok(Some(running.len() >= REQUESTS_MAX)),
+            SharedTasks { running, .. } if running.contains_key(&id) => Err(again(id)),
+            SharedTasks { running, .. } => Ok(Some(running.len() >= REQUESTS_MAX)),
         })?;
         match is_full {
             Some(false) => self.begin(id, message, whole, permit).await,
@@ -331,7 +331,7 @@ fn again(id: u64) -> FrameError {
     FrameError::Damaged(format!("request id {id} is already in use"))
 }
 
-fn put_http(out: &mut Out, id: u64, response: &Response) {
+fn put_http(out: &mut SendQueue, id: u64, response: &Response) {
     let Content::Whole(body) = &response.body else { return };
     let head = ReplyHead::Http { status: response.status.as_u16(), headers: headers(response) };
     put(out, id, Ok((head, body.clone())));
@@ -343,7 +343,7 @@ async fn finish(
     work: Work,
     handler: &RequestHandler,
     caller: &Caller,
-    link: &Link<Works>,
+    link: &Link<SharedTasks>,
     credit: Option<Arc<Semaphore>>,
 ) {
     let done = |reply: Result<(ReplyHead<'_>, Bytes), String>| {
@@ -374,7 +374,7 @@ async fn finish(
 }
 
 /// Sends an answer as its payload comes, as fast as it is taken.
-async fn stream(id: u64, link: &Link<Works>, response: &Response, mut pieces: Pieces, credit: &Semaphore) {
+async fn stream(id: u64, link: &Link<SharedTasks>, response: &Response, mut pieces: Chunks, credit: &Semaphore) {
     let headers = headers(response);
     let is_long = headers.iter().map(|(name, value)| name.len() + value.len() + 8).sum::<usize>() > PIECE_BYTES_MAX;
     let head =
@@ -391,7 +391,7 @@ async fn stream(id: u64, link: &Link<Works>, response: &Response, mut pieces: Pi
             credit.acquire().await.expect("it is never closed").forget();
             link.with(|state| {
                 if state.side.running.contains_key(&id) {
-                    state.out.frame(Kind::Piece, id, &part);
+                    state.out.frame(Kind::Chunk, id, &part);
                 }
             });
         }

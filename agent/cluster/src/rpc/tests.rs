@@ -7,14 +7,16 @@ use std::time::Duration;
 use agent_core::ca::identity::Principal;
 use agent_http::message::Response;
 use agent_http::message::response::Content;
-use agent_raft::{Refused, Rpc, Server, Transport, TransportError};
+use agent_raft::{Rpc, RpcRejection, Server, Transport, TransportError};
 use agent_runtime::env::{BoxFuture, Env, ListenAddress};
 use bytes::Bytes;
 use hyper::StatusCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::frame::{DnsAnswer, DnsQuestion, HEAD_BYTES_MAX, Head, Hello, PAYLOAD_BYTES_MAX, ReplyHead, Resolved};
+use super::frame::{
+    DnsAnswer, DnsQuestion, HEAD_BYTES_MAX, Head, Hello, PAYLOAD_BYTES_MAX, RecursorResponses, ReplyHead,
+};
 use super::pool::Lane;
 use super::serving::PIECES_MAX;
 use super::wire::{Kind, PREAMBLE, header, parse};
@@ -42,11 +44,11 @@ impl Drop for TellsItsDrop {
     }
 }
 
-impl Serve for Echo {
-    fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, Refused>> {
+impl RpcHandlers for Echo {
+    fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>> {
         Box::pin(async move {
             match rpc {
-                Rpc::Vote => Err(Refused::OtherCluster),
+                Rpc::Vote => Err(RpcRejection::OtherCluster),
                 _ => Ok(message.to_vec()),
             }
         })
@@ -262,7 +264,7 @@ fn encode(head: &impl serde::Serialize) -> Vec<u8> {
 
 #[test]
 fn the_heads_of_dns_keep_their_bytes() {
-    let resolved = Resolved { seed: 5, replies: vec![("a".to_owned(), vec![7, 8])] };
+    let resolved = RecursorResponses { seed: 5, replies: vec![("a".to_owned(), vec![7, 8])] };
     let question = Head::Dns(DnsHead { tcp: true, policy: [9].into(), resolved: Some(resolved) });
     let cases = [
         (encode(&question), b"\x03\x01\x01\x09\x01\x05\x01\x01a\x02\x07\x08".as_slice()),
@@ -367,7 +369,7 @@ async fn what_comes_while_a_server_stops_is_unheard_and_what_is_under_way_is_ans
     assert_eq!(raw.next().await, Some((Kind::Closing, 0, Vec::new())));
     raw.send(Kind::Whole, 3, &encode(&get("/"))).await;
 
-    assert_eq!(raw.next().await, Some((Kind::Unheard, 3, Vec::new())));
+    assert_eq!(raw.next().await, Some((Kind::Unprocessed, 3, Vec::new())));
     drop(sender);
     assert_eq!(raw.next().await, Some((Kind::End, 2, Vec::new())));
 }
@@ -401,7 +403,7 @@ async fn a_stream_that_nobody_reads_holds_up_nobody_else() {
     });
     assert_eq!(raw.next().await.map(|(kind, ..)| kind), Some(Kind::Stream));
     for _ in 0..PIECES_MAX {
-        assert_eq!(raw.next().await, Some((Kind::Piece, 2, b"a".to_vec())));
+        assert_eq!(raw.next().await, Some((Kind::Chunk, 2, b"a".to_vec())));
     }
 
     raw.send(Kind::Whole, 3, &encode(&Head::Raft(Rpc::Append))).await;
@@ -409,7 +411,7 @@ async fn a_stream_that_nobody_reads_holds_up_nobody_else() {
 
     for _ in 0..PIECES_MAX {
         raw.send(Kind::Credit, 2, &[]).await;
-        assert_eq!(raw.next().await, Some((Kind::Piece, 2, b"a".to_vec())));
+        assert_eq!(raw.next().await, Some((Kind::Chunk, 2, b"a".to_vec())));
     }
     assert_eq!(raw.next().await, Some((Kind::End, 2, Vec::new())));
     sent.await.unwrap();

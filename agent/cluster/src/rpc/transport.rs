@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_raft::{Answering, Rpc, Server, Transport, TransportError};
+use agent_raft::{ResponseFuture, Rpc, Server, Transport, TransportError};
 
 use super::address_book::AddressBook;
 use super::frame::Head;
@@ -23,7 +23,7 @@ impl RpcTransport {
 }
 
 impl Transport for RpcTransport {
-    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> Answering<'a> {
+    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move {
             match self.pool.ask(target.address, Lane::of(rpc), &Head::Raft(rpc), body.into()).await {
                 Ok(answer) => Ok(answer.into()),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent_runtime::accept::Slot;
 use agent_runtime::env::Stream;
-use agent_tls::{Begun, VerifiedNames};
+use agent_tls::{PrefixedStream, VerifiedNames};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
@@ -35,7 +35,7 @@ const BUFFER_BYTES: usize = 16 << 10;
 
 /// The remote datacenter or peer of a tunnel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Place {
+pub enum TunnelTarget {
     /// In this data centre.
     Datacenter(String),
     /// In the cluster of this peer.
@@ -46,7 +46,7 @@ pub enum Place {
 #[derive(Serialize, Deserialize)]
 struct Question<'a> {
     hello: Hello,
-    place: Place,
+    place: TunnelTarget,
     #[serde(borrow)]
     proxy: ProxyAddress<'a>,
 }
@@ -79,7 +79,7 @@ impl Pool {
     pub async fn tunnel(
         &self,
         to: SocketAddr,
-        place: &Place,
+        place: &TunnelTarget,
         proxy: &ProxyAddress<'_>,
     ) -> Result<Box<dyn Stream>, CallError> {
         let lost = |error: io::Error| CallError::Lost(error.to_string());
@@ -127,7 +127,7 @@ pub(super) async fn or_frames(
             }
             None
         }
-        Ok(Ok(_)) => Some((Box::new(Begun { first: Bytes::copy_from_slice(&first), stream }), slot)),
+        Ok(Ok(_)) => Some((Box::new(PrefixedStream { first: Bytes::copy_from_slice(&first), stream }), slot)),
         // Whoever hangs up at once only looked whether somebody is there.
         Ok(Err(_)) => None,
         Err(_) => {

@@ -33,7 +33,7 @@ pub enum Kind {
     /// An answer whose payload comes in pieces, as long as that takes.
     Stream = 4,
     /// A piece of that payload.
-    Piece = 5,
+    Chunk = 5,
     /// There are no more pieces.
     End = 6,
     /// Whoever takes the pieces has room for another one.
@@ -43,7 +43,7 @@ pub enum Kind {
     /// No request that comes from now on is heard.
     Closing = 9,
     /// This one came after that.
-    Unheard = 10,
+    Unprocessed = 10,
     /// Whoever is there answers with [`Kind::Pong`].
     Ping = 11,
     /// The answer to that.
@@ -57,12 +57,12 @@ impl Kind {
             Kind::Begin,
             Kind::More,
             Kind::Stream,
-            Kind::Piece,
+            Kind::Chunk,
             Kind::End,
             Kind::Credit,
             Kind::Cancel,
             Kind::Closing,
-            Kind::Unheard,
+            Kind::Unprocessed,
             Kind::Ping,
             Kind::Pong,
         ];

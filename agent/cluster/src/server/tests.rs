@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_core::level::{LEVEL, raise};
 use agent_core::mesh::Entry;
 use agent_raft::disk::memory::MemoryDisk;
-use agent_raft::network::Alone;
+use agent_raft::network::NoPeers;
 use agent_raft::{Config, Timing};
 use agent_runtime::env::Clock;
 use agent_runtime::telemetry::Naming;
@@ -27,7 +27,7 @@ pub(crate) struct TestServer {
     env: Env,
     store: Arc<Store>,
     consensus: Consensus,
-    levels: Levels,
+    levels: FeatureLevels,
     metrics: Metrics,
 }
 
@@ -47,7 +47,7 @@ impl TestServer {
             timing: Timing::default(),
             hold_time: Duration::from_secs(7),
             disk: Arc::new(MemoryDisk::new()),
-            transport: Arc::new(Alone),
+            transport: Arc::new(NoPeers),
             store: Arc::clone(&store),
             stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
         })
@@ -55,7 +55,7 @@ impl TestServer {
         .unwrap();
         consensus.write(raise(&store.snapshot(), LEVEL)).await.unwrap();
         let metrics = Metrics::new(clock.clone(), Naming::default(), &[]);
-        TestServer { levels: Levels::new(Arc::clone(&store)), clock, env, store, consensus, metrics }
+        TestServer { levels: FeatureLevels::new(Arc::clone(&store)), clock, env, store, consensus, metrics }
     }
 
     pub(crate) fn server(&self) -> Server<'_> {

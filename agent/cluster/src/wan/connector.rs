@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::greeting::{Come, ConnectError, DIAL_TIMEOUT, greet, link, welcome};
+use super::greeting::{ConnectError, DIAL_TIMEOUT, InboundPeer, greet, link, welcome};
 use super::links::Links;
 use super::quic::{Dialer, IncomingConnection, Quic, Uplink};
 use super::serving::serve;
@@ -55,7 +55,7 @@ struct Connector {
     joining: Vec<Joining>,
     dials: JoinSet<Dialled>,
     /// Those who have come and say who they are.
-    greeted: JoinSet<Option<(Come, Uplink)>>,
+    greeted: JoinSet<Option<(InboundPeer, Uplink)>>,
     /// The same by address.
     handshakes: AddressCounts,
     /// Links that are open, and what else runs until it ends.
@@ -152,8 +152,8 @@ impl Connector {
     /// Notes what became of an attempt.
     fn settle(&mut self, (address, dialled): Dialled) {
         let outcome = match &dialled {
-            Ok((server, _)) => Outcome::Linked(Arc::clone(&server.name)),
-            Err(ConnectError::OwnAddress) => Outcome::Ourselves,
+            Ok((server, _)) => Outcome::Connected(Arc::clone(&server.name)),
+            Err(ConnectError::OwnAddress) => Outcome::OwnAddress,
             Err(ConnectError::Failed(why)) => Outcome::Failed(why.clone()),
         };
         let is_news = self.dialling.ended(self.links.env.now(), &address, outcome);
@@ -181,10 +181,10 @@ impl Connector {
     }
 
     /// Serves a link that somebody else has opened.
-    fn take_in(&mut self, come: Come, uplink: Uplink) {
+    fn take_in(&mut self, come: InboundPeer, uplink: Uplink) {
         match come {
-            Come::Server(server) => self.hold(&server, uplink, false),
-            Come::Peer(name, id) => {
+            InboundPeer::Server(server) => self.hold(&server, uplink, false),
+            InboundPeer::Peer(name, id) => {
                 let links = Arc::clone(&self.links);
                 self.tasks.spawn(async move {
                     let server = uplink.address().to_string();
@@ -226,7 +226,7 @@ impl Connector {
     }
 
     fn join(&mut self, Join { address, reply }: Join) {
-        match self.dialling.add(&address, Origin::Asked) {
+        match self.dialling.add(&address, Origin::Operator) {
             Ok(addresses) => {
                 self.joining.push(Joining { addresses: addresses.into_iter().collect(), reasons: Vec::new(), reply });
             }
@@ -265,7 +265,7 @@ async fn receive(
     tls: Arc<WanTls>,
     newcomer: IncomingConnection,
     _slot: Slot,
-) -> Option<(Come, Uplink)> {
+) -> Option<(InboundPeer, Uplink)> {
     let uplink = match timeout(DIAL_TIMEOUT, newcomer.accept()).await {
         Ok(Ok(uplink)) => uplink,
         Ok(Err(_)) | Err(_) => return None,

@@ -26,14 +26,15 @@ pub struct Envelope<'a> {
     pub through: Vec<Arc<str>>,
     /// The question.
     #[serde(borrow)]
-    pub asks: Asks<'a>,
+    pub asks: WanRequest<'a>,
 }
 
 /// A question. Variants are only appended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Asks<'a> {
+pub enum WanRequest<'a> {
     /// The first of a link: who opened it.
-    Greeting(Box<Greeting>),
+    #[serde(rename = "Greeting")]
+    Handshake(Box<Handshake>),
     /// Everything that is known of the pool; the answer is the same from the other side.
     Exchange,
     /// A message of the pool, which has no answer.
@@ -55,27 +56,27 @@ pub enum Asks<'a> {
     Peer(Box<PeerHandshake>),
 }
 
-impl Asks<'_> {
+impl WanRequest<'_> {
     /// Whether somebody waits for the answer who is no server.
     pub fn is_of_users(&self) -> bool {
-        matches!(self, Asks::Http(_) | Asks::Dns { .. } | Asks::Proxy(_))
+        matches!(self, WanRequest::Http(_) | WanRequest::Dns { .. } | WanRequest::Proxy(_))
     }
 }
 
 /// Who has opened a link.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Greeting {
+pub struct Handshake {
     /// The server.
     pub server: Server,
     /// Its cluster.
     pub cluster: Option<u128>,
     /// What lets its data centre in, if that was invited.
-    pub invitation: Option<Invited>,
+    pub invitation: Option<WanInvitation>,
 }
 
 /// An invitation, and what will prove the servers of the data centre that comes with it.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Invited {
+pub struct WanInvitation {
     /// The invitation ID.
     pub id: u64,
     /// The invitation secret.
@@ -84,7 +85,7 @@ pub struct Invited {
     pub authority: Vec<u8>,
 }
 
-impl std::fmt::Debug for Invited {
+impl std::fmt::Debug for WanInvitation {
     /// Without the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:x}", self.id)
@@ -101,7 +102,7 @@ pub async fn write<T: Serialize>(
 }
 
 /// Writes a head without payload, and behind it what follows on the stream.
-pub async fn write_followed<T: Serialize>(
+pub async fn write_stream_head<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     head: &T,
     follows: &[u8],

@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What other data centres have for a query.
 #[derive(Debug, Default)]
-pub struct Elsewhere {
+pub struct FailoverResult {
     /// The last one that answered.
     pub datacenter: Option<String>,
     /// Its instances, as `/v1/health/service` lists them; none if nobody has any.
@@ -36,8 +36,8 @@ pub struct Elsewhere {
 
 impl Wan {
     /// Asks one data centre after the other, in the order of the query, until one has an instance that the token may see.
-    pub async fn carry_out(&self, query: &Query, token: &str) -> Elsewhere {
-        let mut found = Elsewhere::default();
+    pub async fn execute(&self, query: &Query, token: &str) -> FailoverResult {
+        let mut found = FailoverResult::default();
         let nearest: Vec<String> = self.datacenters().into_iter().map(|(name, _)| name).collect();
         let others = query.elsewhere(&nearest).into_iter().filter(|other| *other != self.identity.datacenter);
         for datacenter in others {
@@ -64,7 +64,7 @@ impl Wan {
         let asked = Request::new(Method::POST, &uri, &HeaderMap::new(), Bytes::from(body), None)?;
         let asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };
         listed(
-            self.http(RemoteTarget::Site(datacenter), &asked, false)
+            self.http(RemoteTarget::Datacenter(datacenter), &asked, false)
                 .await
                 .map_err(|error| failed(error.to_string()))?,
         )

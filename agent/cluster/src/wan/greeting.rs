@@ -12,7 +12,7 @@ use agent_tls::WanTls;
 use tokio::time::timeout;
 
 use super::PORT;
-use super::exchange::{Asks, Envelope, Greeting, Invited, read, read_up_to, refusal, taken, write};
+use super::exchange::{Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal, taken, write};
 use super::links::Links;
 use super::quic::{Dialer, Uplink};
 use super::trust::{VerifiedServer, identify, identify_by_digest};
@@ -112,10 +112,10 @@ pub(super) async fn greet(
         )
         .into());
     }
-    let greeting = Greeting {
+    let greeting = Handshake {
         server: links.me(),
         cluster: (links.deps.cluster)(),
-        invitation: invitation.map(|invitation| Invited {
+        invitation: invitation.map(|invitation| WanInvitation {
             id: invitation.id,
             secret: invitation.secret,
             authority: tls.authority.to_vec(),
@@ -123,7 +123,7 @@ pub(super) async fn greet(
     };
     let greeting = async {
         let mut stream = uplink.open().await?;
-        let envelope = Envelope { through: Vec::new(), asks: Asks::Greeting(Box::new(greeting)) };
+        let envelope = Envelope { through: Vec::new(), asks: WanRequest::Handshake(Box::new(greeting)) };
         write(&mut stream, &envelope, &links.known()).await.map_err(|error| error.to_string())?;
         read(&mut stream).await.map_err(|error| error.to_string())
     };
@@ -140,7 +140,7 @@ pub(super) async fn greet(
 }
 
 /// Who has opened a link.
-pub(super) enum Come {
+pub(super) enum InboundPeer {
     /// A server of a data centre that this one is linked with.
     Server(Box<Server>),
     /// One of a peer: its name, and by what this cluster knows it.
@@ -151,7 +151,7 @@ pub(super) enum Come {
 ///
 /// # Errors
 /// Why it was turned away.
-pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<Come, ConnectError> {
+pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
     let welcoming = async {
         let mut stream = uplink.next().await?;
         let who = identify(&uplink.chain, tls, links);
@@ -159,10 +159,10 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -
         let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
         let (Envelope { asks, .. }, known) = taken(&message)?;
         let greeting = match asks {
-            Asks::Greeting(greeting) => greeting,
-            Asks::Peer(who) => {
+            WanRequest::Handshake(greeting) => greeting,
+            WanRequest::Peer(who) => {
                 let (name, id) = super::peers::welcome(links, uplink, stream, *who).await?;
-                return Ok(Come::Peer(name, id));
+                return Ok(InboundPeer::Peer(name, id));
             }
             _ => return Err("the connection did not start with a WAN handshake".to_owned().into()),
         };
@@ -193,7 +193,7 @@ pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -
         // The answer has to leave before the link is closed.
         let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
         let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await;
-        judged.map(|()| Come::Server(Box::new(greeting.server)))
+        judged.map(|()| InboundPeer::Server(Box::new(greeting.server)))
     };
     timeout(GREETING_TIMEOUT, welcoming)
         .await
@@ -205,9 +205,9 @@ async fn admit(
     links: &Links,
     uplink: &Uplink,
     who: Result<VerifiedServer, String>,
-    greeting: &Greeting,
+    greeting: &Handshake,
 ) -> Result<VerifiedServer, String> {
-    let (Err(_), Some(Invited { id, secret, authority })) = (&who, &greeting.invitation) else { return who };
+    let (Err(_), Some(WanInvitation { id, secret, authority })) = (&who, &greeting.invitation) else { return who };
     let digest = agent_core::plugin::digest::Digest::of(authority);
     let proven = identify_by_digest(&uplink.chain, digest, links)?;
     links.deps.serve.site(proven.datacenter.clone(), *id, *secret, authority.clone()).await?;

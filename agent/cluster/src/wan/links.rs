@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::wan::pool::Status;
-use agent_core::wan::{Exchange, Input, Output, Pool, Server, Way};
+use agent_core::wan::{Exchange, Input, Output, Pool, Server, WanRoute};
 use agent_runtime::env::{Env, Stream};
 use arc_swap::ArcSwap;
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-use super::exchange::{Asks, Envelope, taken, write};
+use super::exchange::{Envelope, WanRequest, taken, write};
 use super::peers::Peers;
 use super::quic::{Counts, Uplink};
 use super::{Deps, Identity};
@@ -42,7 +42,7 @@ pub(super) struct Path {
 
 impl Path {
     /// Opens a stream, and says whom it is for.
-    pub async fn open(&self, asks: Asks<'_>, payload: &[u8]) -> Result<Box<dyn Stream>, String> {
+    pub async fn open(&self, asks: WanRequest<'_>, payload: &[u8]) -> Result<Box<dyn Stream>, String> {
         if asks.is_of_users() {
             self.uplink.used();
         }
@@ -168,13 +168,13 @@ impl Links {
     }
 
     /// A way with its first link.
-    fn path(&self, way: &Way) -> Result<Path, String> {
+    fn path(&self, way: &WanRoute) -> Result<Path, String> {
         let (first, behind) = way.through.split_first().ok_or("the WAN route is empty")?;
         let uplink = self.link(first).ok_or_else(|| format!("the WAN connection to {first} is closed"))?;
         Ok(Path { uplink, behind: behind.to_vec(), rtt_us: way.rtt_us })
     }
 
-    fn ways(&self, datacenter: &str) -> Vec<(Name, Way)> {
+    fn ways(&self, datacenter: &str) -> Vec<(Name, WanRoute)> {
         let mut pool = self.pool();
         let is_there =
             |(server, status): &(&Server, Status)| *status == Status::Alive && *server.datacenter == *datacenter;
@@ -352,7 +352,7 @@ impl Links {
         let Ok(permit) = Arc::clone(&self.messages).try_acquire_owned() else { return };
         tokio::spawn(async move {
             // What does not arrive is noticed by the pool.
-            let _ = timeout(MESSAGE_TIMEOUT, path.open(Asks::Pool, &bytes)).await;
+            let _ = timeout(MESSAGE_TIMEOUT, path.open(WanRequest::Pool, &bytes)).await;
             drop(permit);
         });
     }
@@ -372,8 +372,8 @@ impl Links {
     /// Exchanges with a server that there is a link with what both know.
     pub async fn exchange(self: Arc<Self>, name: Name) {
         let exchanging = async {
-            let way = Way { through: vec![Arc::clone(&name)], rtt_us: 0 };
-            let mut stream = self.path(&way)?.open(Asks::Exchange, &self.known()).await?;
+            let way = WanRoute { through: vec![Arc::clone(&name)], rtt_us: 0 };
+            let mut stream = self.path(&way)?.open(WanRequest::Exchange, &self.known()).await?;
             let answer = super::exchange::read(&mut stream).await.map_err(|error| error.to_string())?;
             match taken::<ReplyHead<'_>>(&answer)? {
                 (ReplyHead::Done, known) => self.learn(&known),

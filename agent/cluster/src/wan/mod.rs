@@ -54,12 +54,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::client::{StaleDnsAnswers, StaleResponses};
 use crate::gossip::{GossipHandle, JoinError};
-use crate::rpc::Serve;
+use crate::rpc::RpcHandlers;
 
 use connector::Join;
 use links::Links;
 pub use links::{FailureView, LinkView};
-pub use names::Found;
+pub use names::RemoteQueryResult;
 pub use peers::PEER_PARAMETERS;
 pub use remote::RemoteError;
 
@@ -138,7 +138,7 @@ impl Identity {
 }
 
 /// The authorities of other data centres by name, as DER in base 64.
-pub type Sites = Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>;
+pub type DatacenterCas = Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>;
 
 /// This server's side of all links.
 pub struct Wan {
@@ -168,13 +168,13 @@ pub struct Deps {
     /// The certificates between agents.
     pub tls: Arc<AgentTls>,
     /// The authorities of sites that were let in.
-    pub sites: Sites,
+    pub sites: DatacenterCas,
     /// The replicated state, which knows the peers.
     pub store: Arc<Store>,
     /// The LAN pool, which knows the siblings.
     pub gossip: GossipHandle,
     /// Answers what others ask.
-    pub serve: Arc<dyn Serve>,
+    pub serve: Arc<dyn RpcHandlers>,
     /// The cluster, once there is one.
     pub cluster: Arc<dyn Fn() -> Option<u128> + Send + Sync>,
 }

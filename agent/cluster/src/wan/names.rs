@@ -10,7 +10,7 @@ use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 
 /// What another data centre has for a prepared query.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct RemoteQueryResult {
     /// Its name.
     pub datacenter: String,
     /// The instances: at least one.
@@ -21,16 +21,16 @@ pub struct Found {
 
 impl Wan {
     /// What another data centre has for a prepared query that found nothing here, or a peer for a question about that.
-    pub async fn found_for(&self, query: &Query, token: &str) -> Option<Found> {
+    pub async fn found_for(&self, query: &Query, token: &str) -> Option<RemoteQueryResult> {
         if !query.service.failover.peer.is_empty() {
             let (instances, datacenter) = (self.at_peer(query).await, self.identity.datacenter.clone());
-            return Some(Found { datacenter, instances, wan_addresses: false })
+            return Some(RemoteQueryResult { datacenter, instances, wan_addresses: false })
                 .filter(|found| !found.instances.is_empty());
         }
-        let found = self.carry_out(query, token).await;
+        let found = self.execute(query, token).await;
         let instances: Vec<HealthInstance> = found.instances.iter().map(instance).collect();
         let datacenter = found.datacenter.filter(|_| !instances.is_empty())?;
-        Some(Found { datacenter, instances, wan_addresses: self.settings.wan_addresses })
+        Some(RemoteQueryResult { datacenter, instances, wan_addresses: self.settings.wan_addresses })
     }
 
     /// The answer of another data centre, or its last one while none of its servers can be reached.

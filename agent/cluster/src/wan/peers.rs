@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::exchange::{Asks, Envelope, read_up_to, refusal, taken, write};
+use super::exchange::{Envelope, WanRequest, read_up_to, refusal, taken, write};
 use super::greeting::link;
 use super::links::{Links, Name, Path};
 use super::quic::{Dialer, Uplink};
@@ -262,7 +262,7 @@ pub(super) fn lost(links: &Links, name: &str, why: Disconnect) {
 }
 
 fn about(links: &Links) -> PeerInfo {
-    let ours = links.deps.store.read(State::mesh_authority);
+    let ours = links.deps.store.read(State::mesh_ca_record);
     let trust_domain = ours.map(|ours| ours.content.known.trust_domain).unwrap_or_default();
     PeerInfo { datacenter: links.identity.datacenter.clone(), trust_domain }
 }
@@ -299,7 +299,7 @@ async fn introduce(
         about: about(links),
     };
     let mut stream = uplink.open().await?;
-    let envelope = Envelope { through: Vec::new(), asks: Asks::Peer(Box::new(who)) };
+    let envelope = Envelope { through: Vec::new(), asks: WanRequest::Peer(Box::new(who)) };
     write(&mut stream, &envelope, &[]).await.map_err(|error| error.to_string())?;
     let answer = read_up_to(&mut stream, GREETING_BYTES_MAX).await.map_err(|error| error.to_string())?;
     match taken::<ReplyHead<'_>>(&answer)? {

@@ -16,9 +16,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Wan;
-use super::exchange::{Asks, read, taken};
+use super::exchange::{WanRequest, read, taken};
 use super::links::{Links, Name, Path};
-use crate::client::Unanswered;
+use crate::client::ForwardError;
 use crate::rpc::forward::header_map;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress, ReplyHead};
 use crate::rpc::{CallError, HttpHead};
@@ -53,7 +53,7 @@ pub enum RemoteError {
     /// It is not known.
     NoPath,
     /// None of its servers did.
-    Unanswered(Unanswered),
+    NoResponse(ForwardError),
 }
 
 impl fmt::Display for RemoteError {
@@ -61,7 +61,7 @@ impl fmt::Display for RemoteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             RemoteError::NoPath => f.write_str("No path to datacenter"),
-            RemoteError::Unanswered(why) => why.fmt(f),
+            RemoteError::NoResponse(why) => why.fmt(f),
         }
     }
 }
@@ -70,14 +70,14 @@ impl std::error::Error for RemoteError {}
 
 fn is_known(to: RemoteTarget<'_>, links: &Links) -> bool {
     match to {
-        RemoteTarget::Site(name) => links.knows(name),
+        RemoteTarget::Datacenter(name) => links.knows(name),
         RemoteTarget::Peer(name) => links.deps.store.read(|state| state.peer(name).is_some()),
     }
 }
 
 fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(Name, Path)> {
     match to {
-        RemoteTarget::Site(name) => links.paths(name),
+        RemoteTarget::Datacenter(name) => links.paths(name),
         RemoteTarget::Peer(name) => links.peers.paths(name),
     }
 }
@@ -85,7 +85,7 @@ fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(Name, Path)> {
 /// The head of a request for it. A peer is told nothing of whoever asks, tokens least of all.
 fn head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
     match to {
-        RemoteTarget::Site(_) => HttpHead::of(request, agent),
+        RemoteTarget::Datacenter(_) => HttpHead::of(request, agent),
         RemoteTarget::Peer(_) => {
             let (method, uri) = (request.method.as_str(), super::peers::target(request).into());
             HttpHead { method, uri, ..HttpHead::default() }
@@ -125,7 +125,7 @@ impl Wan {
     pub async fn dns(&self, datacenter: &str, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, RemoteError> {
         let links = self.links.get().ok_or(RemoteError::NoPath)?;
         let ask = |path: Path| self.dns_by(path, question, token);
-        ask_each(links, RemoteTarget::Site(datacenter), true, Some(DNS_TIMEOUT), ask).await
+        ask_each(links, RemoteTarget::Datacenter(datacenter), true, Some(DNS_TIMEOUT), ask).await
     }
 
     /// Has a server far away open a connection to a proxy there.
@@ -135,7 +135,7 @@ impl Wan {
     pub async fn proxy(&self, far: RemoteTarget<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
         let links = self.links.get().ok_or(RemoteError::NoPath)?;
         let ask = |path: Path| async move {
-            let (answer, stream) = begin(&path, Asks::Proxy(to.clone()), &[]).await?;
+            let (answer, stream) = begin(&path, WanRequest::Proxy(to.clone()), &[]).await?;
             match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
                 ReplyHead::Done => Ok(stream),
                 ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
@@ -173,7 +173,7 @@ impl Wan {
         {
             return Ok(answer);
         }
-        let asks = Asks::Dns { head: question.head.clone(), wan_addresses: self.settings.wan_addresses };
+        let asks = WanRequest::Dns { head: question.head.clone(), wan_addresses: self.settings.wan_addresses };
         let (answer, _) = again_if_late(&path, || begin(&path, asks.clone(), &question.packet)).await?;
         match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)? {
             (ReplyHead::Dns(head), packet) => Ok(DnsAnswer { head, packet }),
@@ -203,7 +203,7 @@ where
     if !is_known(to, links) {
         return Err(RemoteError::NoPath);
     }
-    let mut failure = Unanswered::Unreachable(format!("no route to {to}"));
+    let mut failure = ForwardError::Unreachable(format!("no route to {to}"));
     let until = limit.map(|limit| Instant::now() + limit);
     for (server, path) in paths(links, to).await.into_iter().take(SERVERS_MAX) {
         tracing::debug!(%server, "forwarding to {to}");
@@ -218,18 +218,18 @@ where
             Ok(answer) => return Ok(answer),
             Err(error) => {
                 tracing::debug!(%server, %error, "request to a remote server failed");
-                failure = Unanswered::of(error, reads);
-                if matches!(failure, Unanswered::Unknown(_)) {
+                failure = ForwardError::of(error, reads);
+                if matches!(failure, ForwardError::Unknown(_)) {
                     break;
                 }
             }
         }
     }
-    Err(RemoteError::Unanswered(failure))
+    Err(RemoteError::NoResponse(failure))
 }
 
 /// Asks by a path, and waits for the beginning of the answer. The rest follows on the stream.
-async fn begin(path: &Path, asks: Asks<'_>, payload: &[u8]) -> Result<(Bytes, Box<dyn Stream>), CallError> {
+async fn begin(path: &Path, asks: WanRequest<'_>, payload: &[u8]) -> Result<(Bytes, Box<dyn Stream>), CallError> {
     let mut stream = path.open(asks, payload).await.map_err(CallError::NotSent)?;
     let answer = read(&mut stream).await.map_err(lost)?;
     Ok((answer, stream))
@@ -274,7 +274,7 @@ fn lost(error: impl fmt::Display) -> CallError {
 }
 
 async fn http_by(path: Path, head: &HttpHead<'_>, body: &Bytes, is_answered_soon: bool) -> Result<Response, CallError> {
-    let ask = || begin(&path, Asks::Http(head.clone()), body);
+    let ask = || begin(&path, WanRequest::Http(head.clone()), body);
     let (answer, stream) = match is_answered_soon {
         true => again_if_late(&path, ask).await?,
         false => ask().await?,

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirec
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::exchange::{Asks, Envelope, THROUGH_MAX, read_up_to, refusal, taken, write, write_followed};
+use super::exchange::{Envelope, THROUGH_MAX, WanRequest, read_up_to, refusal, taken, write, write_stream_head};
 use super::links::Links;
 use super::quic::{STREAMS_FIRST, Uplink};
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead};
@@ -104,10 +104,10 @@ fn words(error: io::Error) -> String {
     error.to_string()
 }
 
-fn log_relay(next: &str, request: &Asks<'_>, payload: &[u8]) {
+fn log_relay(next: &str, request: &WanRequest<'_>, payload: &[u8]) {
     let id = match request {
-        Asks::Http(head) => head.request_id(),
-        Asks::Dns { .. } => RequestId::of_packet(payload),
+        WanRequest::Http(head) => head.request_id(),
+        WanRequest::Dns { .. } => RequestId::of_packet(payload),
         _ => None,
     };
     if let Some(id) = id {
@@ -129,7 +129,7 @@ async fn begin(
     if asks.is_of_users() {
         uplink.used();
     }
-    if peer.is_some() && (!through.is_empty() || !matches!(asks, Asks::Http(_) | Asks::Proxy(_))) {
+    if peer.is_some() && (!through.is_empty() || !matches!(asks, WanRequest::Http(_) | WanRequest::Proxy(_))) {
         let why = "a peer may only query services that are exported to it".to_owned();
         return write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words);
     }
@@ -141,7 +141,7 @@ async fn begin(
         };
         return match passed {
             Ok(mut onward) => {
-                let is_answered_once = !matches!(asks, Asks::Proxy(_));
+                let is_answered_once = !matches!(asks, WanRequest::Proxy(_));
                 write(&mut onward, &Envelope { through: rest.to_vec(), asks }, &payload).await.map_err(words)?;
                 Ok(if is_answered_once { Begun::Passed(stream, onward) } else { Begun::Joined(stream, onward) })
             }
@@ -149,28 +149,30 @@ async fn begin(
         };
     }
     match asks {
-        Asks::Peer(_) => return Err("received a second handshake on a WAN connection".to_owned()),
-        Asks::Greeting(_) => return Err("received a second handshake on a WAN connection".to_owned()),
-        Asks::Pool => links.step(Input::Message(payload.to_vec())),
-        Asks::Exchange => {
+        WanRequest::Peer(_) => return Err("received a second handshake on a WAN connection".to_owned()),
+        WanRequest::Handshake(_) => return Err("received a second handshake on a WAN connection".to_owned()),
+        WanRequest::Pool => links.step(Input::Message(payload.to_vec())),
+        WanRequest::Exchange => {
             links.learn(&payload)?;
             write(&mut stream, &ReplyHead::Done, &links.known()).await.map_err(words)?;
         }
-        Asks::Dns { head, wan_addresses } => {
+        WanRequest::Dns { head, wan_addresses } => {
             let answer = match links.deps.serve.dns_from_remote(head, payload, wan_addresses).await {
                 Ok(answer) => write(&mut stream, &ReplyHead::Dns(answer.head), &answer.packet).await,
                 Err(why) => write(&mut stream, &refusal(why), &[]).await,
             };
             answer.map_err(words)?;
         }
-        Asks::Proxy(to) => match links.deps.serve.proxy_from_remote(peer, to).await {
+        WanRequest::Proxy(to) => match links.deps.serve.proxy_from_remote(peer, to).await {
             Ok(proxy) => {
                 write(&mut stream, &ReplyHead::Done, &[]).await.map_err(words)?;
                 return Ok(Begun::Joined(stream, proxy));
             }
             Err(why) => write(&mut stream, &refusal(why), &[]).await.map_err(words)?,
         },
-        Asks::Http(head) => return Ok(Begun::Asked(stream, links.deps.serve.http_from_remote(peer, head, payload))),
+        WanRequest::Http(head) => {
+            return Ok(Begun::Asked(stream, links.deps.serve.http_from_remote(peer, head, payload)));
+        }
     }
     Ok(Begun::Done)
 }
@@ -185,7 +187,7 @@ async fn respond(to: &mut (impl AsyncWrite + Unpin), response: Box<Response>) ->
     let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
     let head = ReplyHead::Http { status: status.as_u16(), headers };
     match body {
-        Content::Whole(bytes) => write_followed(to, &head, &bytes).await?,
+        Content::Whole(bytes) => write_stream_head(to, &head, &bytes).await?,
         Content::Stream(mut pieces) => {
             write(to, &head, &[]).await?;
             while let Some(piece) = pieces.recv().await {

@@ -11,7 +11,7 @@ const TABLE: &[FlagSpec] = &[
     FlagSpec::uint("flags", "A number."),
 ];
 
-fn read(line: &str) -> Result<Parsed, FlagError> {
+fn read(line: &str) -> Result<ParsedFlags, FlagError> {
     parse(TABLE, &line.split(' ').filter(|word| !word.is_empty()).map(str::to_owned).collect::<Vec<_>>())
 }
 

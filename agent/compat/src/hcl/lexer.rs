@@ -43,12 +43,12 @@ impl Token {
 
 /// A place in the text, both from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Position {
     pub line: usize,
     pub column: usize,
 }
 
-impl Place {
+impl Position {
     /// An error at this place.
     pub(super) fn error(self, message: impl Into<String>) -> ParseError {
         ParseError { line: self.line, column: self.column, message: message.into() }
@@ -58,16 +58,16 @@ impl Place {
 /// Walks the text once.
 pub(super) struct Lexer<'a> {
     rest: &'a str,
-    place: Place,
+    place: Position,
 }
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(text: &'a str) -> Self {
-        Lexer { rest: text, place: Place { line: 1, column: 1 } }
+        Lexer { rest: text, place: Position { line: 1, column: 1 } }
     }
 
     /// The next token and where it starts.
-    pub(super) fn next(&mut self) -> Result<(Token, Place), ParseError> {
+    pub(super) fn next(&mut self) -> Result<(Token, Position), ParseError> {
         self.skip_blank()?;
         let place = self.place;
         let Some(first) = self.peek() else { return Ok((Token::End, place)) };
@@ -95,7 +95,7 @@ impl<'a> Lexer<'a> {
         let next = self.peek()?;
         self.rest = &self.rest[next.len_utf8()..];
         if next == '\n' {
-            self.place = Place { line: self.place.line + 1, column: 1 };
+            self.place = Position { line: self.place.line + 1, column: 1 };
         } else {
             self.place.column += 1;
         }
@@ -143,7 +143,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// Decimal, hexadecimal (`0x`), octal (leading zero) and floating point.
-    fn number(&mut self, place: Place) -> Result<Number, ParseError> {
+    fn number(&mut self, place: Position) -> Result<Number, ParseError> {
         let text = self.bump_while(|next| matches!(next, '-' | '+' | '.') || next.is_ascii_alphanumeric());
         let malformed = || place.error(format!("malformed number {text:?}"));
         let (negative, digits) = match text.strip_prefix('-') {
@@ -170,7 +170,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// A string in quotes. What stands in `${` and `}` is kept as written, quotes and all.
-    fn quoted(&mut self, start: Place) -> Result<String, ParseError> {
+    fn quoted(&mut self, start: Position) -> Result<String, ParseError> {
         self.bump();
         let mut text = String::new();
         let mut braces = 0usize;
@@ -202,7 +202,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// What follows a backslash.
-    fn escape(&mut self, place: Place) -> Result<char, ParseError> {
+    fn escape(&mut self, place: Position) -> Result<char, ParseError> {
         let illegal = || place.error("illegal escape in a string");
         let kind = self.bump().ok_or_else(illegal)?;
         let (radix, length) = match kind {
@@ -229,7 +229,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// `<<EOF` and `<<-EOF`: whole lines up to the marker, each with its line end.
-    fn heredoc(&mut self, start: Place) -> Result<String, ParseError> {
+    fn heredoc(&mut self, start: Position) -> Result<String, ParseError> {
         if !self.rest.starts_with("<<") {
             return Err(illegal('<', start));
         }
@@ -269,7 +269,7 @@ fn is_blank(character: char) -> bool {
 }
 
 /// The error about a character that begins nothing. It is shown, by its number if it can't be seen.
-fn illegal(character: char, place: Place) -> ParseError {
+fn illegal(character: char, place: Position) -> ParseError {
     let cure = match character {
         '\'' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => ": enclose strings in straight double quotes",
         _ => "",

@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value};
 
-use super::lexer::{Lexer, Place, Token};
+use super::lexer::{Lexer, Position, Token};
 use super::{DEPTH_MAX, ParseError};
 
 /// Reads a whole document.
@@ -20,7 +20,7 @@ pub(super) fn document(text: &str) -> Result<Value, ParseError> {
 struct Parser<'a> {
     lexer: Lexer<'a>,
     token: Token,
-    place: Place,
+    place: Position,
 }
 
 impl Parser<'_> {

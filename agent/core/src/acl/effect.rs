@@ -8,7 +8,7 @@
 mod tests;
 
 use super::rules::Kind;
-use super::{Access, Resource, Rights};
+use super::{Access, Permissions, Resource};
 use crate::health::spec::{CheckKind, CheckSpec};
 use crate::leader::reconcile::SERVER_SERVICE;
 use crate::local::{Input, LocalView, NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
@@ -36,7 +36,7 @@ type Decision = Result<(), MissingPermission>;
 #[derive(Clone, Copy, Debug)]
 pub struct Writer<'a> {
     /// The permissions of its token.
-    pub rights: &'a Rights,
+    pub rights: &'a Permissions,
     /// The node that its certificate names. It has `node:write` there without a token.
     pub own_node: Option<&'a str>,
 }
@@ -44,7 +44,7 @@ pub struct Writer<'a> {
 impl<'a> Writer<'a> {
     /// A sender that is identified only by its token.
     #[must_use]
-    pub fn new(rights: &'a Rights) -> Self {
+    pub fn new(rights: &'a Permissions) -> Self {
         Writer { rights, own_node: None }
     }
 

@@ -26,7 +26,7 @@ impl Selectable for Identity {
         match path {
             [kind] if kind == "value" => filter::Value::TextMap(&self.values),
             [kind, name] if kind == "value" => self.values.get(name).map_or("", String::as_str).into(),
-            [kind, name] if kind == "list" => filter::Value::Texts(self.lists.get(name).map_or(&[], Vec::as_slice)),
+            [kind, name] if kind == "list" => filter::Value::Strings(self.lists.get(name).map_or(&[], Vec::as_slice)),
             _ => filter::Value::Unset,
         }
     }

@@ -1,7 +1,7 @@
 //! ACLs: rules, tokens and authorization.
 //!
 //! Operators write [`rules`] and link them to tokens, which are stored as [`record`]s. [`resolve`] merges a token's
-//! rules and [`templated`] policies into its [`Rights`]. [`effect`] authorizes writes. [`login`] grants a token for a
+//! rules and [`templated`] policies into its [`Permissions`]. [`effect`] authorizes writes. [`login`] grants a token for a
 //! credential that [`jwt`] has verified.
 
 pub mod effect;
@@ -17,8 +17,8 @@ pub mod templated;
 pub mod token;
 pub mod token_cache;
 
-pub use resolve::Resolved;
-pub use rights::{Default, Rights};
+pub use resolve::ResolvedToken;
+pub use rights::{Default, Permissions};
 use rules::Kind;
 
 /// The permissions of a request, for rules that filter results.

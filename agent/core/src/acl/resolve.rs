@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
-use super::rights::{Default, Rights};
+use super::rights::{Default, Permissions};
 use super::rules::{Grant, Kind, Notation, Rule, parse};
 use super::templated::{NODE, SERVICE, rules_of};
 use crate::plugin::digest::Digest;
@@ -16,7 +16,7 @@ use crate::watch::Topic;
 
 /// The datacenter context in which a token is resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct TokenScope {
     /// The data centre.
     pub datacenter: String,
     /// What holds where no rule says anything.
@@ -25,9 +25,9 @@ pub struct Place {
 
 /// A resolved token and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resolved {
+pub struct ResolvedToken {
     /// Its rights.
-    pub rights: Rights,
+    pub rights: Permissions,
     /// The same for all that have the same rights, and for nobody else.
     pub mark: Digest,
     /// The accessor, which may be told.
@@ -39,22 +39,22 @@ pub struct Resolved {
     pub modify_index: Index,
 }
 
-impl Resolved {
+impl ResolvedToken {
     /// What a token has that never ends.
     #[must_use]
-    pub fn new(rules: Vec<Rule>, default: Default, accessor: &str) -> Resolved {
-        let rights = Rights::new(rules, default);
+    pub fn new(rules: Vec<Rule>, default: Default, accessor: &str) -> ResolvedToken {
+        let rights = Permissions::new(rules, default);
         let mark = Digest::of(&postcard::to_allocvec(&rights).unwrap_or_default());
-        Resolved { rights, mark, accessor: accessor.to_owned(), expires_ms: 0, modify_index: 0 }
+        ResolvedToken { rights, mark, accessor: accessor.to_owned(), expires_ms: 0, modify_index: 0 }
     }
 
     /// The permissions of a token that could not be resolved.
     #[must_use]
-    pub fn by_down_policy(default: Default) -> Resolved {
-        Resolved::new(Vec::new(), default, "")
+    pub fn by_down_policy(default: Default) -> ResolvedToken {
+        ResolvedToken::new(Vec::new(), default, "")
     }
 
-    /// Whether this came from [`Resolved::by_down_policy`].
+    /// Whether this came from [`ResolvedToken::by_down_policy`].
     #[must_use]
     pub fn is_by_down_policy(&self) -> bool {
         self.accessor.is_empty()
@@ -76,7 +76,7 @@ impl Resolved {
 /// The last change of anything that rights depend on.
 #[must_use]
 pub fn version(state: &State) -> Index {
-    state.rights_changed()
+    state.permissions_index()
 }
 
 /// The topics that signal a change of a token's permissions, or of any token's if the accessor is not known.
@@ -88,19 +88,19 @@ pub fn topics(accessor: Option<&str>) -> [Topic; 3] {
 
 /// What the token with a secret may do; an empty one is the anonymous token's. `None`: there is no such token.
 #[must_use]
-pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &Place) -> Option<Resolved> {
+pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenScope) -> Option<ResolvedToken> {
     let secret = if secret.is_empty() { ANONYMOUS_SECRET } else { secret };
     let token = Record::named(state, Collection::AclToken, secret).filter(|token| token.is_live(now_ms))?;
     let mut modify_index = token.modify_index;
     let resolved = match rules_of_token(state, &token, &place.datacenter, &mut modify_index) {
-        Some(rules) => Resolved::new(rules, place.default, &token.id),
+        Some(rules) => ResolvedToken::new(rules, place.default, &token.id),
         // A rule that this version cannot parse may be a restriction.
         None => {
             let denied = rules_of_management().into_iter().map(|rule| Rule { grant: Grant::Deny, ..rule });
-            Resolved::new(denied.collect(), Default::Deny, &token.id)
+            ResolvedToken::new(denied.collect(), Default::Deny, &token.id)
         }
     };
-    Some(Resolved { expires_ms: token.expires_ms, modify_index, ..resolved })
+    Some(ResolvedToken { expires_ms: token.expires_ms, modify_index, ..resolved })
 }
 
 /// All rules of a token, or `None` if some cannot be parsed. Raises `modify_index` to that of each role and policy.
@@ -180,8 +180,8 @@ mod tests {
         write(state, Command::Documents(vec![record.put()]));
     }
 
-    fn place(default: Default) -> Place {
-        Place { datacenter: "dc1".to_owned(), default }
+    fn place(default: Default) -> TokenScope {
+        TokenScope { datacenter: "dc1".to_owned(), default }
     }
 
     #[test]
@@ -239,13 +239,13 @@ mod tests {
 
     #[test]
     fn management_may_do_everything_and_legacy_rules_are_about_prefixes() {
-        let rights = Rights::new(rules_of_management(), Default::Deny);
+        let rights = Permissions::new(rules_of_management(), Default::Deny);
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_ID).expect("it is built in");
         let mut read = parse(built_in.text("Rules"), Notation::Current).expect("they are right");
         // Implied by `operator`, unless another policy of the token has a narrower rule.
         read.extend([Kind::Mesh, Kind::Peering].map(|kind| Rule::exact(kind, "", Grant::Write)));
-        assert_eq!(rights, Rights::new(read, Default::Deny), "what people read is what holds");
+        assert_eq!(rights, Permissions::new(read, Default::Deny), "what people read is what holds");
         put(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));
         let rules = json!({"Type": "client", "Rules": "key \"a\" { policy = \"read\" }"});
         put(&mut state, Collection::AclToken, "b", "older", rules);

@@ -22,29 +22,29 @@ pub enum Default {
 /// as written and with case ignored: a grant applies to its own spelling, a restriction to every spelling.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "RuleTable")]
-pub struct Rights {
+pub struct Permissions {
     written: RuleTable,
     /// The rules with names in lower case, if that changes any.
     #[serde(skip)]
     folded: Option<Box<RuleTable>>,
 }
 
-impl From<RuleTable> for Rights {
-    fn from(written: RuleTable) -> Rights {
+impl From<RuleTable> for Permissions {
+    fn from(written: RuleTable) -> Permissions {
         let differs = written.entries().any(|(kind, name, _)| kind.ignores_case() && has_upper_case(name));
         let folded = differs.then(|| {
             let rules = written.rules().filter(|rule| rule.kind.ignores_case());
             let rules = rules.map(|rule| Rule { name: fold(&rule.name), ..rule });
             Box::new(RuleTable::new(rules, written.default, Grant::stricter))
         });
-        Rights { written, folded }
+        Permissions { written, folded }
     }
 }
 
-impl Rights {
+impl Permissions {
     /// Merges rules. Among rules for the same name, `deny` takes precedence, then the widest grant.
     #[must_use]
-    pub fn new(rules: impl IntoIterator<Item = Rule>, default: Default) -> Rights {
+    pub fn new(rules: impl IntoIterator<Item = Rule>, default: Default) -> Permissions {
         RuleTable::new(rules, default, Grant::max).into()
     }
 
@@ -62,8 +62,8 @@ impl Rights {
 
     /// The same without the kinds of rules that older agents cannot decode.
     #[must_use]
-    pub fn for_older_agents(&self) -> Rights {
-        Rights::new(self.rules().filter(|rule| rule.kind <= Kind::Session), self.default())
+    pub fn for_older_agents(&self) -> Permissions {
+        Permissions::new(self.rules().filter(|rule| rule.kind <= Kind::Session), self.default())
     }
 
     /// The policy that applies when no rule matches.
@@ -108,8 +108,8 @@ mod tests {
     use crate::acl::rule_table::suffices;
     use crate::acl::rules::{Notation, parse};
 
-    fn rights(text: &str, default: Default) -> Rights {
-        Rights::new(parse(text, Notation::Current).expect("they are right"), default)
+    fn rights(text: &str, default: Default) -> Permissions {
+        Permissions::new(parse(text, Notation::Current).expect("they are right"), default)
     }
 
     #[test]
@@ -187,7 +187,7 @@ mod tests {
             key_prefix "" { policy = "write" }
             key "a" { policy = "deny" }"#;
         let sent = postcard::to_allocvec(&rights(text, Default::Deny)).unwrap();
-        let rights: Rights = postcard::from_bytes(&sent).unwrap();
+        let rights: Permissions = postcard::from_bytes(&sent).unwrap();
         for (resource, expected) in [
             (Resource::Service("DB"), [false, false]),
             (Resource::Intention("Db"), [false, false]),
@@ -252,7 +252,7 @@ mod tests {
             let grants = [Grant::Read, Grant::List, Grant::Write, Grant::Deny];
             let rule = |(name, is_prefix, grant)| Rule { kind: Kind::Key, name, is_prefix, grant: grants[grant] };
             let rules: Vec<Rule> = rules.into_iter().map(rule).collect();
-            let rights = Rights::new(rules.clone(), Default::Deny);
+            let rights = Permissions::new(rules.clone(), Default::Deny);
             for name in names {
                 for access in [Access::Read, Access::List, Access::Write] {
                     prop_assert_eq!(rights.allows(access, Resource::Key(&name)), naively(&rules, access, &name), "{}", name);

@@ -1,5 +1,5 @@
 //! Merged rules, sorted for lookup by exact name and longest prefix. Names are compared byte by byte: case is the
-//! concern of [`super::Rights`].
+//! concern of [`super::Permissions`].
 
 use serde::{Deserialize, Serialize};
 

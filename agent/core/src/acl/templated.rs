@@ -117,13 +117,13 @@ pub fn rules_of(template: &str, name: &str) -> Vec<Rule> {
 #[cfg(test)]
 mod tests {
     use super::super::rules::{Notation, parse};
-    use super::super::{Default, Rights};
+    use super::super::{Default, Permissions};
     use super::*;
 
     #[test]
     fn every_template_says_what_it_does() {
         for template in &TEMPLATES {
-            let rights = |rules| Rights::new(rules, Default::Deny);
+            let rights = |rules| Permissions::new(rules, Default::Deny);
             let shown = parse(&template.fill("web"), Notation::Current).expect(template.name);
             assert_eq!(rights(shown), rights(template.rules("web")), "{}", template.name);
             assert_eq!(template.needs_name(), template.text().contains("\"{{.Name}}\""), "{}", template.name);

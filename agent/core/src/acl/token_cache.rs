@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Default as DefaultPolicy, Resolved};
+use super::{Default as DefaultPolicy, ResolvedToken};
 use crate::Instant;
 use crate::client::last_seen::StaleCache;
 use crate::state::tables::UnixMs;
@@ -28,7 +28,7 @@ pub enum DownPolicy {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
     /// The token's permissions.
-    Found(Arc<Resolved>),
+    Found(Arc<ResolvedToken>),
     /// There is no such token.
     Unknown,
     /// No response arrived.
@@ -75,14 +75,14 @@ impl TokenCache {
 
     /// The permissions that follow from a lookup; `None` for an unknown or expired token.
     #[must_use]
-    pub fn permissions(&self, lookup: Lookup, now_ms: UnixMs) -> Option<Arc<Resolved>> {
+    pub fn permissions(&self, lookup: Lookup, now_ms: UnixMs) -> Option<Arc<ResolvedToken>> {
         let default = match (lookup, self.down_policy) {
             (Lookup::Found(token), _) => return token.is_live(now_ms).then_some(token),
             (Lookup::Unknown, _) => return None,
             (Lookup::Unreachable, DownPolicy::Allow) => DefaultPolicy::Allow,
             (Lookup::Unreachable, DownPolicy::Deny | DownPolicy::ExtendCache) => DefaultPolicy::Deny,
         };
-        Some(Arc::new(Resolved::by_down_policy(default)))
+        Some(Arc::new(ResolvedToken::by_down_policy(default)))
     }
 }
 
@@ -95,8 +95,8 @@ mod tests {
     const TTL: Duration = Duration::from_secs(30);
 
     fn reader() -> Lookup {
-        let token = Resolved::new(vec![Rule::all(Kind::Key, Grant::Read)], DefaultPolicy::Deny, "accessor");
-        Lookup::Found(Arc::new(Resolved { expires_ms: 100, ..token }))
+        let token = ResolvedToken::new(vec![Rule::all(Kind::Key, Grant::Read)], DefaultPolicy::Deny, "accessor");
+        Lookup::Found(Arc::new(ResolvedToken { expires_ms: 100, ..token }))
     }
 
     #[test]

@@ -31,7 +31,7 @@ const REMEMBERED_MS: u64 = 7 * 24 * 3600 * 1000;
 /// An authority and its key, both as PEM.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Authority {
+pub struct AgentCa {
     /// The certificate that all agents trust.
     pub certificate: String,
     /// Whoever has it can make certificates. It is where the servers' state is.
@@ -49,7 +49,7 @@ struct Site {
 /// What the servers know of an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Invited {
+pub struct StoredInvitation {
     /// Of the secret in it.
     pub secret: Digest,
     /// Whether it makes a server.
@@ -116,7 +116,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl Invited {
+impl StoredInvitation {
     /// Looks whether an agent with this key may come, and what is known of the invitation then. `None`: nothing new.
     ///
     /// # Errors
@@ -127,7 +127,7 @@ impl Invited {
         (node, key): (&str, Digest),
         is_server: bool,
         now_ms: UnixMs,
-    ) -> Result<Option<Invited>, Refusal> {
+    ) -> Result<Option<StoredInvitation>, Refusal> {
         if self.site {
             return Err(Refusal::Guest { site: true });
         }
@@ -135,7 +135,7 @@ impl Invited {
             return Err(Refusal::Role { server: self.server });
         }
         match self.redeem_by(secret, key, now_ms)? {
-            Some(used) => Ok(Some(Invited { used_for: Some(node.to_owned()), ..used })),
+            Some(used) => Ok(Some(StoredInvitation { used_for: Some(node.to_owned()), ..used })),
             None if self.used_for.as_deref() == Some(node) => Ok(None),
             None => Err(Refusal::Used),
         }
@@ -150,14 +150,14 @@ impl Invited {
         secret: &[u8],
         authority: Digest,
         now_ms: UnixMs,
-    ) -> Result<Option<Invited>, Refusal> {
+    ) -> Result<Option<StoredInvitation>, Refusal> {
         if !self.site {
             return Err(Refusal::Guest { site: false });
         }
         self.redeem_by(secret, authority, now_ms)
     }
 
-    fn redeem_by(&self, secret: &[u8], key: Digest, now_ms: UnixMs) -> Result<Option<Invited>, Refusal> {
+    fn redeem_by(&self, secret: &[u8], key: Digest, now_ms: UnixMs) -> Result<Option<StoredInvitation>, Refusal> {
         if self.secret != Digest::of(secret) {
             return Err(Refusal::WrongSecret);
         }
@@ -165,7 +165,7 @@ impl Invited {
             Some(used_by) if used_by == key => Ok(None),
             Some(_) => Err(Refusal::Used),
             None if now_ms > self.until_ms => Err(Refusal::Late),
-            None => Ok(Some(Invited { used_by: Some(key), ..self.clone() })),
+            None => Ok(Some(StoredInvitation { used_by: Some(key), ..self.clone() })),
         }
     }
 }
@@ -181,31 +181,31 @@ pub struct Record<T> {
 
 impl State {
     /// The authority of this data centre, once one was needed.
-    pub fn authority(&self) -> Option<Authority> {
+    pub fn authority(&self) -> Option<AgentCa> {
         let document = self.document(Collection::Authority, AUTHORITY_ID).value?;
         Content::parse(&document.text).ok().map(|content| content.known)
     }
 
     /// An invitation.
-    pub fn invitation(&self, id: u64) -> Option<Record<Invited>> {
+    pub fn invitation(&self, id: u64) -> Option<Record<StoredInvitation>> {
         let document = self.document(Collection::Invitation, &invitation_id(id)).value?;
         Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
     }
 
     /// The authorities of other data centres, by the name of each, as DER in base 64.
     pub fn datacenter_cas(&self) -> BTreeMap<String, String> {
-        let of_site = |document: &Arc<Document>| {
+        let of_wan_server = |document: &Arc<Document>| {
             let datacenter = document.id.strip_prefix(SITE_PREFIX)?.to_owned();
             let site: Content<Site> = Content::parse(&document.text).ok()?;
             Some((datacenter, site.known.authority))
         };
-        self.document_list(Collection::Authority).value.iter().filter_map(of_site).collect()
+        self.document_list(Collection::Authority).value.iter().filter_map(of_wan_server).collect()
     }
 
     /// Whether there are other data centres or peers, or such that were invited and may still come.
     pub fn has_remote_clusters(&self, now_ms: UnixMs) -> bool {
         let is_for_site = |document: &Arc<Document>| {
-            Content::<Invited>::parse(&document.text)
+            Content::<StoredInvitation>::parse(&document.text)
                 .is_ok_and(|found| found.known.site && found.known.until_ms > now_ms)
         };
         let is_others =
@@ -229,7 +229,7 @@ fn text<T: Serialize>(content: &Content<T>) -> Arc<str> {
 }
 
 /// Makes this the authority, unless there is one.
-pub fn found(authority: Authority) -> DocumentOp {
+pub fn found(authority: AgentCa) -> DocumentOp {
     let document = Document::new(Collection::Authority, AUTHORITY_ID, text(&Content::new(authority)));
     DocumentOp::Put { document: Box::new(document), cas: Some(0) }
 }
@@ -242,7 +242,7 @@ pub fn trust_datacenter(datacenter: &str, authority: String) -> DocumentOp {
 }
 
 /// Writes an invitation down; one that is changed has the index it was read at.
-pub fn invite(id: u64, invited: &Content<Invited>, index: Index) -> DocumentOp {
+pub fn invite(id: u64, invited: &Content<StoredInvitation>, index: Index) -> DocumentOp {
     let mut document = Document::new(Collection::Invitation, &invitation_id(id), text(invited));
     document.expires_ms = invited.known.until_ms.saturating_add(REMEMBERED_MS);
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
@@ -265,8 +265,8 @@ mod tests {
 
     const SECRET: &[u8] = b"secret";
 
-    fn invited() -> Invited {
-        Invited {
+    fn invited() -> StoredInvitation {
+        StoredInvitation {
             secret: Digest::of(SECRET),
             server: false,
             site: false,
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn an_invitation_for_a_data_centre_is_good_for_all_of_its_servers_and_no_agent() {
         let (theirs, other) = (Digest::of(b"their authority"), Digest::of(b"another authority"));
-        let for_site = Invited { site: true, ..invited() };
+        let for_site = StoredInvitation { site: true, ..invited() };
         let used = for_site.redeem_for_datacenter(SECRET, theirs, 1000).unwrap().expect("it is used now");
         assert_eq!(used.redeem_for_datacenter(SECRET, theirs, 9000), Ok(None));
         assert_eq!(used.redeem_for_datacenter(SECRET, other, 1000), Err(Refusal::Used));

@@ -31,7 +31,7 @@ impl<'a> From<&'a str> for Name<'a> {
 pub enum Principal {
     /// No certificate, or none that names an agent.
     #[default]
-    Nobody,
+    Anonymous,
     /// A client agent.
     Client {
         /// Its data centre, in lower case.
@@ -50,7 +50,7 @@ pub enum Principal {
 
 /// An operation requested from a server. Certificate requests are not listed: they carry their own credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asks<'a> {
+pub enum RpcOperation<'a> {
     /// An HTTP request or a DNS query.
     Query,
     /// A change of what the catalog has about this node.
@@ -65,7 +65,7 @@ pub enum Asks<'a> {
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (role, datacenter, node) = match self {
-            Principal::Nobody => return f.write_str("no agent"),
+            Principal::Anonymous => return f.write_str("no agent"),
             Principal::Client { datacenter, node } => ("a client agent", datacenter, node),
             Principal::Server { datacenter, node } => ("a server", datacenter, node),
         };
@@ -80,7 +80,7 @@ impl Principal {
     /// One certificate may be for several data centres, or for a server and a client: what counts most in
     /// `our_datacenter` is taken. If it names several nodes the first one counts, so that no name adds rights.
     pub fn of<'a>(names: impl IntoIterator<Item = Name<'a>>, domain: &str, our_datacenter: &str) -> Principal {
-        let mut found = Principal::Nobody;
+        let mut found = Principal::Anonymous;
         for name in names {
             let other = match name {
                 Name::Dns(name) => of_dns_name(name, domain),
@@ -104,18 +104,18 @@ impl Principal {
         our_datacenter: &str,
     ) -> Principal {
         match (Principal::of(names.clone(), domain, our_datacenter), is_never_server(names)) {
-            (Principal::Nobody, false) => {
+            (Principal::Anonymous, false) => {
                 Principal::Client { datacenter: our_datacenter.to_ascii_lowercase(), node: None }
             }
-            (Principal::Server { .. }, true) => Principal::Nobody,
+            (Principal::Server { .. }, true) => Principal::Anonymous,
             (found, _) => found,
         }
     }
 
-    /// The URI of a certificate for one node alone. `None` for [`Principal::Nobody`] and without a node.
+    /// The URI of a certificate for one node alone. `None` for [`Principal::Anonymous`] and without a node.
     pub fn uri(&self, domain: &str) -> Option<String> {
         let (role, datacenter, node) = match self {
-            Principal::Nobody => return None,
+            Principal::Anonymous => return None,
             Principal::Client { datacenter, node } => ("client", datacenter, node.as_ref()?),
             Principal::Server { datacenter, node } => ("server", datacenter, node.as_ref()?),
         };
@@ -125,7 +125,7 @@ impl Principal {
     /// How much it counts in a data centre: whoever belongs there before all others, servers before clients.
     fn rank(&self, our_datacenter: &str) -> (bool, u8) {
         match self {
-            Principal::Nobody => (false, 0),
+            Principal::Anonymous => (false, 0),
             Principal::Client { datacenter, .. } => (same(datacenter, our_datacenter), 1),
             Principal::Server { datacenter, .. } => (same(datacenter, our_datacenter), 2),
         }
@@ -144,17 +144,18 @@ impl Principal {
 }
 
 /// Whether `who` may ask this of a server in `our_datacenter` that demands certificates.
-pub fn may(who: &Principal, asks: Asks<'_>, our_datacenter: &str) -> bool {
+pub fn may(who: &Principal, asks: RpcOperation<'_>, our_datacenter: &str) -> bool {
     match (who, asks) {
-        (Principal::Nobody, Asks::Query | Asks::Records { .. } | Asks::Raft) => false,
-        (Principal::Client { datacenter, .. }, Asks::Query) => same(datacenter, our_datacenter),
-        (Principal::Client { datacenter, node }, Asks::Records { node: written }) => {
+        (Principal::Anonymous, RpcOperation::Query | RpcOperation::Records { .. } | RpcOperation::Raft) => false,
+        (Principal::Client { datacenter, .. }, RpcOperation::Query) => same(datacenter, our_datacenter),
+        (Principal::Client { datacenter, node }, RpcOperation::Records { node: written }) => {
             same(datacenter, our_datacenter) && node.as_ref().is_none_or(|own| same(own, written))
         }
-        (Principal::Client { .. }, Asks::Raft) => false,
-        (Principal::Server { datacenter, .. }, Asks::Query | Asks::Records { .. } | Asks::Raft) => {
-            same(datacenter, our_datacenter)
-        }
+        (Principal::Client { .. }, RpcOperation::Raft) => false,
+        (
+            Principal::Server { datacenter, .. },
+            RpcOperation::Query | RpcOperation::Records { .. } | RpcOperation::Raft,
+        ) => same(datacenter, our_datacenter),
     }
 }
 

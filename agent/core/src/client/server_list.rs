@@ -170,7 +170,7 @@ fn place(seed: u64, id: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::leader::autopilot::Known;
+    use crate::leader::autopilot::GossipServer;
 
     fn address(place: u8) -> SocketAddr {
         ([10, 0, 0, place], 8300).into()
@@ -178,7 +178,7 @@ mod tests {
 
     fn server(place: u8, presence: Presence, cluster: Option<u128>) -> Candidate {
         let (id, name) = (format!("id-{place}"), format!("s{place}"));
-        let server = Known { id, name, address: address(place), presence };
+        let server = GossipServer { id, name, address: address(place), presence };
         Candidate { server, expect: 3, bootstrap: false, cluster, level: 1 }
     }
 

@@ -11,7 +11,7 @@ use super::config::DnsConfig;
 use super::name::{Question, parse, strip_domain};
 use super::record::{Answer, Code, Data, Kind, Owner, Record};
 use super::service;
-use crate::acl::{Access, Resource, Rights};
+use crate::acl::{Access, Permissions, Resource};
 use crate::state::State;
 use crate::state::tables::Node;
 
@@ -37,7 +37,7 @@ pub struct View<'a> {
     /// What recursors said about names outside the domain, lower case.
     pub resolved: &'a BTreeMap<String, Vec<Record>>,
     /// What may be told; `None` for everything.
-    pub rights: Option<&'a Rights>,
+    pub rights: Option<&'a Permissions>,
 }
 
 impl View<'_> {
@@ -49,7 +49,7 @@ impl View<'_> {
 
 /// The decision on how to handle a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Decision {
     /// Give this answer.
     Answer(Answer),
     /// Ask the recursors; without any, refuse.
@@ -57,7 +57,7 @@ pub enum Verdict {
     /// An address that nobody here has: ask the recursors; without any, fail.
     RecurseReverse,
     /// Ask this data centre.
-    Elsewhere {
+    Remote {
         /// Its name.
         datacenter: String,
         /// The answer if it is not known.
@@ -66,13 +66,13 @@ pub enum Verdict {
 }
 
 /// Answers the question for `name` (lower case, without the final dot).
-pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Verdict {
+pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Decision {
     let question = parse(name, kind, view.config);
     if question == Question::Foreign {
-        return Verdict::Recurse;
+        return Decision::Recurse;
     }
     if let Question::Reverse(ip) = question {
-        return reverse(view, ip, kind).map_or(Verdict::RecurseReverse, Verdict::Answer);
+        return reverse(view, ip, kind).map_or(Decision::RecurseReverse, Decision::Answer);
     }
     if let Question::Node { datacenter: Some(named), .. }
     | Question::Service { datacenter: Some(named), .. }
@@ -83,7 +83,7 @@ pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Verdict {
     {
         let mut otherwise = missing(view);
         speak_of_asked_domain(view.config, name, &mut otherwise);
-        return Verdict::Elsewhere { datacenter: named.to_owned(), otherwise };
+        return Decision::Remote { datacenter: named.to_owned(), otherwise };
     }
     let mut answer = match kind {
         Kind::Axfr => Answer::empty(Code::NotImp),
@@ -92,7 +92,7 @@ pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Verdict {
         Kind::A | Kind::Aaaa | Kind::Any | Kind::Srv | Kind::Txt | Kind::Other => lookup(view, question, kind, 0),
     };
     speak_of_asked_domain(view.config, name, &mut answer);
-    Verdict::Answer(answer)
+    Decision::Answer(answer)
 }
 
 /// What an answer says of the main domain, it says of the second one instead if `name` is in that: resolvers take no

@@ -19,7 +19,7 @@ mod service;
 pub mod share;
 pub mod trim;
 
-pub use answer::{Verdict, View, answer};
+pub use answer::{Decision, View, answer};
 pub use config::DnsConfig;
 pub use record::{Answer, Code, Data, Kind, Owner, Record};
 pub use recursor::Recursor;

@@ -84,7 +84,7 @@ impl KnownAddresses {
 
     /// How much of `limit` a question waits for the lookup under way: nothing where the addresses are good, and little
     /// where the last lookup did not help. The host's resolver may hang, and others could answer.
-    pub fn patience(&self, limit: Duration) -> Duration {
+    pub fn lookup_timeout(&self, limit: Duration) -> Duration {
         match self.looked_up {
             None => limit,
             Some(_) if self.in_doubt => limit / 8,
@@ -122,7 +122,7 @@ impl KnownAddresses {
 }
 
 /// Whether what is sent to `address` arrives at one of `listeners`, on a host with the addresses of `host`.
-pub fn leads_to(address: SocketAddr, listeners: &[SocketAddr], host: &[IpAddr]) -> bool {
+pub fn reaches_listener(address: SocketAddr, listeners: &[SocketAddr], host: &[IpAddr]) -> bool {
     let ip = address.ip().to_canonical();
     // Sent to no address in particular, it goes to this host.
     let is_here = || ip.is_loopback() || ip.is_unspecified() || host.contains(&ip);
@@ -165,13 +165,13 @@ mod tests {
     fn questions_wait_for_the_first_lookup_and_not_for_long_after_one_that_failed() {
         let limit = Duration::from_secs(8);
         let mut place = KnownAddresses::default();
-        assert_eq!(place.patience(limit), limit);
+        assert_eq!(place.lookup_timeout(limit), limit);
 
         place.found(after(0), None);
-        assert_eq!(place.patience(limit), Duration::from_secs(1));
+        assert_eq!(place.lookup_timeout(limit), Duration::from_secs(1));
 
         place.found(after(1), Some(vec![address("10.0.0.1:53")]));
-        assert_eq!(place.patience(limit), Duration::ZERO);
+        assert_eq!(place.lookup_timeout(limit), Duration::ZERO);
     }
 
     #[test]
@@ -242,7 +242,7 @@ mod tests {
             ("[::]:53", "[2001:db8::2]:53", false),
             ("192.0.2.1:53", "[::ffff:192.0.2.1]:53", true),
         ] {
-            assert_eq!(leads_to(address(to), &[address(listener)], &host), expected, "{to} at {listener}");
+            assert_eq!(reaches_listener(address(to), &[address(listener)], &host), expected, "{to} at {listener}");
         }
     }
 }

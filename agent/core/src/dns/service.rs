@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use super::answer::{View, asked, chase, metadata, missing, node_name, soa, without_dot};
 use super::record::{Answer, Code, Data, Kind, Owner, Record};
-use crate::acl::resolve::{Place, resolve};
-use crate::acl::{Resource, Rights};
+use crate::acl::resolve::{TokenScope, resolve};
+use crate::acl::{Permissions, Resource};
 use crate::query::{Failover, Query, ServiceQuery};
 use crate::split_mix::shuffle;
 use crate::state::catalog::HealthInstance;
@@ -66,9 +66,9 @@ fn ttl_s(view: &View<'_>, query: &Query) -> u32 {
 }
 
 /// What the token of a query may tell, whoever asks; `Some(None)` without one, `None` for one that is not known.
-fn rights_of_query(view: &View<'_>, token: &str) -> Option<Option<Rights>> {
+fn rights_of_query(view: &View<'_>, token: &str) -> Option<Option<Permissions>> {
     let Some(asker) = view.rights.filter(|_| !token.is_empty()) else { return Some(None) };
-    let place = Place { datacenter: view.datacenter.to_owned(), default: asker.default() };
+    let place = TokenScope { datacenter: view.datacenter.to_owned(), default: asker.default() };
     let resolved = resolve(view.state, token, u64::from(view.unix_s) * 1000, &place)?;
     Some(Some(resolved.rights))
 }

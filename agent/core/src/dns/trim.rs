@@ -20,33 +20,33 @@ pub const RECORD_BYTES_MIN: usize = 12;
 
 /// The client's response size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct SizeLimit {
     /// The largest packet, in bytes.
     pub bytes_max: usize,
     /// The most answers.
     pub answers_max: usize,
 }
 
-impl Room {
+impl SizeLimit {
     /// What a question over UDP leaves: `edns_bytes` is the payload size of its OPT record.
-    pub fn udp(config: &DnsConfig, edns_bytes: Option<u16>) -> Room {
+    pub fn udp(config: &DnsConfig, edns_bytes: Option<u16>) -> SizeLimit {
         let bytes_max = edns_bytes.map_or(UDP_BYTES, |bytes| usize::from(bytes).max(UDP_BYTES));
         // A datagram holds less than 64 KiB.
         let bytes_max = bytes_max.min(usize::from(u16::MAX) - 68);
         let limited = bytes_max == UDP_BYTES;
         let answers_max = if limited { config.udp_answer_limit.min(UDP_ANSWERS_MAX) } else { usize::MAX };
-        Room { bytes_max, answers_max }
+        SizeLimit { bytes_max, answers_max }
     }
 
     /// What a question over TCP leaves.
-    pub fn tcp() -> Room {
-        Room { bytes_max: usize::from(u16::MAX), answers_max: usize::MAX }
+    pub fn tcp() -> SizeLimit {
+        SizeLimit { bytes_max: usize::from(u16::MAX), answers_max: usize::MAX }
     }
 }
 
 /// Leaves out what does not fit. `measure` is the size of the encoded packet in bytes; it is asked at most once for
 /// an answer that fits, and logarithmically often otherwise.
-pub fn trim(answer: &mut Answer, room: Room, config: &DnsConfig, mut measure: impl FnMut(&Answer) -> usize) {
+pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measure: impl FnMut(&Answer) -> usize) {
     if !answer.trims {
         return;
     }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     /// How many answers stay, and whether the client is told, when every record takes [`SIZE_BYTES`].
-    fn trimmed(mut answer: Answer, room: Room, enable_truncate: bool) -> (usize, bool) {
+    fn trimmed(mut answer: Answer, room: SizeLimit, enable_truncate: bool) -> (usize, bool) {
         let config = DnsConfig { enable_truncate, ..DnsConfig::default() };
         trim(&mut answer, room, &config, |answer| SIZE_BYTES * answer.answers.len());
         (answer.answers.len(), answer.truncated)
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_limit_on_answers_counts_what_is_at_the_end_of_a_chain_of_aliases() {
-        let room = |answers_max| Room { bytes_max: UDP_BYTES, answers_max };
+        let room = |answers_max| SizeLimit { bytes_max: UDP_BYTES, answers_max };
         for (answers_max, told, expected) in
             [(1, false, (4, false)), (3, false, (6, false)), (3, true, (6, true)), (4, true, (7, false))]
         {
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn a_chain_of_aliases_that_is_cut_by_size_is_said_to_be_cut() {
         for (fitting, expected) in [(7, (7, false)), (5, (5, true)), (2, (2, true))] {
-            let room = Room { bytes_max: SIZE_BYTES * fitting, answers_max: usize::MAX };
+            let room = SizeLimit { bytes_max: SIZE_BYTES * fitting, answers_max: usize::MAX };
             assert_eq!(trimmed(chain(), room, false), expected, "{fitting}");
         }
     }
@@ -168,7 +168,7 @@ mod tests {
         let additionals = vec![alias("www.news.test", "edge.CDN.test"), address("Edge.cdn.test", 1)];
         let mut answer = Answer { trims: true, answers, additionals, ..Answer::empty(Code::NoError) };
 
-        trim(&mut answer, Room { bytes_max: UDP_BYTES, answers_max: 1 }, &DnsConfig::default(), |_| 0);
+        trim(&mut answer, SizeLimit { bytes_max: UDP_BYTES, answers_max: 1 }, &DnsConfig::default(), |_| 0);
 
         assert_eq!((answer.answers.len(), answer.additionals.len()), (1, 2));
     }

@@ -41,7 +41,7 @@ pub enum FilterError {
     Malformed(String),
     /// It is one, and does not fit the records: what most of Consul's endpoints say before they look at any, and
     /// `/v1/agent/checks` when it looks at the first.
-    Unfit(String),
+    SchemaMismatch(String),
 }
 
 /// A record that can be filtered.
@@ -60,7 +60,7 @@ pub enum Value<'a> {
     /// A boolean.
     Bool(bool),
     /// A list of strings.
-    Texts(&'a [String]),
+    Strings(&'a [String]),
     /// A map of strings.
     TextMap(&'a BTreeMap<String, String>),
     /// A map of addresses.
@@ -121,7 +121,7 @@ impl Filter {
         let mut regexes = RegexCompiler::new(REGEX_BYTES_MAX).with_depth_max(DEPTH_MAX as u32);
         check(expression, family.shape(), &mut regexes)
             .map(|root| Filter { root: Some(root) })
-            .map_err(FilterError::Unfit)
+            .map_err(FilterError::SchemaMismatch)
     }
 
     /// Whether there is nothing to check.
@@ -170,7 +170,7 @@ fn coerce(leaf: &Shape, value: String, selector: &str) -> Result<Operand, String
     match leaf {
         Shape::Int => int_literal(&value).map(Operand::Int).map_err(|fault| refuse("ParseInt", fault)),
         Shape::Bool => parse_bool(&value).map(Operand::Bool).ok_or_else(|| refuse("ParseBool", Fault::Syntax)),
-        Shape::Text | Shape::Texts | Shape::Map(_) | Shape::Record(_) | Shape::Records(_) => Ok(Operand::Text(value)),
+        Shape::Text | Shape::Strings | Shape::Map(_) | Shape::Record(_) | Shape::Records(_) => Ok(Operand::Text(value)),
     }
 }
 
@@ -198,7 +198,7 @@ fn value_passes(value: &Value<'_>, operator: Operator, operand: &Operand) -> boo
         Value::Text(_)
         | Value::Int(_)
         | Value::Bool(_)
-        | Value::Texts(_)
+        | Value::Strings(_)
         | Value::TextMap(_)
         | Value::AddressMap(_)
         | Value::Count(_)
@@ -232,7 +232,7 @@ fn contains(value: &Value<'_>, operand: &Operand) -> bool {
     let Operand::Text(wanted) = operand else { return false };
     match value {
         Value::Text(text) => text.contains(wanted.as_str()),
-        Value::Texts(list) => list.contains(wanted),
+        Value::Strings(list) => list.contains(wanted),
         Value::TextMap(map) => map.contains_key(wanted),
         Value::AddressMap(map) => map.contains_key(wanted),
         Value::Unset => wanted.is_empty(),
@@ -242,7 +242,7 @@ fn contains(value: &Value<'_>, operand: &Operand) -> bool {
 
 fn is_empty(value: &Value<'_>) -> bool {
     match value {
-        Value::Texts(list) => list.is_empty(),
+        Value::Strings(list) => list.is_empty(),
         Value::TextMap(map) => map.is_empty(),
         Value::AddressMap(map) => map.is_empty(),
         Value::Count(count) => *count == 0,

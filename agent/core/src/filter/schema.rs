@@ -46,7 +46,7 @@ pub(super) enum Shape {
     Text,
     Int,
     Bool,
-    Texts,
+    Strings,
     Map(&'static Shape),
     Record(&'static [(&'static str, &'static Shape)]),
     /// A list of records: a selector goes into each of them.
@@ -61,7 +61,7 @@ impl Shape {
     pub(super) fn resolve(&self, path: &[String]) -> Result<&Shape, usize> {
         let Some((head, rest)) = path.split_first() else { return Ok(self) };
         let found = match self {
-            Shape::Text | Shape::Int | Shape::Bool | Shape::Texts => None,
+            Shape::Text | Shape::Int | Shape::Bool | Shape::Strings => None,
             Shape::Map(value) => Some(*value),
             Shape::Record(fields) => fields.iter().find(|(name, _)| name == head).map(|(_, field)| *field),
             Shape::Records(record) => return record.resolve(path),
@@ -76,7 +76,7 @@ impl Shape {
         match self {
             Shape::Text => !emptiness,
             Shape::Int | Shape::Bool => equality,
-            Shape::Texts | Shape::Map(_) => membership || emptiness,
+            Shape::Strings | Shape::Map(_) => membership || emptiness,
             Shape::Records(_) => emptiness,
             Shape::Record(_) => false,
         }
@@ -86,7 +86,7 @@ impl Shape {
 const TEXT: &Shape = &Shape::Text;
 const INT: &Shape = &Shape::Int;
 const BOOL: &Shape = &Shape::Bool;
-const TEXTS: &Shape = &Shape::Texts;
+const TEXTS: &Shape = &Shape::Strings;
 const TEXT_MAP: &Shape = &Shape::Map(TEXT);
 const ADDRESS_MAP: &Shape = &Shape::Map(&Shape::Record(&[("Address", TEXT), ("Port", INT)]));
 const WEIGHTS: &Shape = &Shape::Record(&[("Passing", INT), ("Warning", INT)]);

@@ -191,7 +191,7 @@ impl World {
     fn answer(&self, family: Family, text: &str) -> String {
         let filter = match Filter::compile(family, text) {
             Ok(filter) => filter,
-            Err(FilterError::Malformed(refused) | FilterError::Unfit(refused)) => {
+            Err(FilterError::Malformed(refused) | FilterError::SchemaMismatch(refused)) => {
                 return format!("!{}", refused.replace('\n', "\\n"));
             }
         };

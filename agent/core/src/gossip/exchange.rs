@@ -17,7 +17,7 @@ use super::probe::STREAM_RUMOURS_MAX;
 use super::queue::Subject;
 use super::table::{Entry, ME, State};
 use super::timers::Timer;
-use super::wire::{Answer, Known, KnownState, Message, Request, Snapshot};
+use super::wire::{KnownState, MemberRecord, Message, Request, Snapshot, StreamResponse};
 use crate::Instant;
 
 /// The most addresses tried by one join.
@@ -39,7 +39,7 @@ pub(super) enum StreamUse {
     /// A probe, with its number.
     Ping(u32),
     /// What a suspected member has to say, for as long as it is waited for.
-    Objection(Duration),
+    Refutation(Duration),
     /// A question to whoever has a name or id that somebody claims, with its number.
     Holder(u32),
     /// Messages that must arrive; the answer does not matter.
@@ -127,12 +127,12 @@ impl Gossip {
                     // Whoever suspects us of what we refuted long ago learns it here, though it is no rumour any more.
                     let mut messages: Vec<Vec<u8>> = self.objection().iter().map(Message::encode).collect();
                     messages.extend(self.queue.peek(STREAM_RUMOURS_MAX));
-                    Answer::Ack { messages }
+                    StreamResponse::Ack { messages }
                 })
             }
             Ok(Request::Deliver { messages }) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
-                Some(Answer::Ack { messages: Vec::new() })
+                Some(StreamResponse::Ack { messages: Vec::new() })
             }
             Err(answer) => answer,
         };
@@ -151,7 +151,7 @@ impl Gossip {
     }
 
     /// What somebody asks; else the answer to what makes no sense or is none of ours, if it gets one.
-    fn read_request(&mut self, from: SocketAddr, bytes: &[u8]) -> Result<Request, Option<Answer>> {
+    fn read_request(&mut self, from: SocketAddr, bytes: &[u8]) -> Result<Request, Option<StreamResponse>> {
         if !self.admits(from) {
             return Err(None);
         }
@@ -161,7 +161,7 @@ impl Gossip {
                 // An answer under our own label tells an honest stranger what is wrong, and a dishonest one nothing.
                 let reason = refusal.to_string();
                 self.refuse(from, refusal);
-                return Err(Some(Answer::Refused(reason)));
+                return Err(Some(StreamResponse::Refused(reason)));
             }
         };
         Request::decode(&body).ok_or_else(|| {
@@ -180,7 +180,7 @@ impl Gossip {
         }
         // First what they say: a member that was given up objects at once, and its objection goes back with the answer.
         self.merge(now, theirs, true);
-        let answer = Answer::Exchange(self.snapshot(now, false));
+        let answer = StreamResponse::Exchange(self.snapshot(now, false));
         self.answer(request, &answer);
     }
 
@@ -205,34 +205,34 @@ impl Gossip {
             Conflict::Full => format!("Member '{name}' was refused: the pool is full"),
         };
         self.refuse_member(name, address, conflict);
-        self.answer(request, &Answer::Refused(reason));
+        self.answer(request, &StreamResponse::Refused(reason));
     }
 
     /// A stream we opened was answered.
     pub(super) fn receive_answer(&mut self, now: Instant, stream: StreamId, bytes: &[u8]) {
         let Some(stream_use) = self.streams.remove(&stream) else { return };
         let answer = match self.envelope.open(bytes) {
-            Ok(body) => Answer::decode(&body).ok_or(super::envelope::Refusal::Malformed),
+            Ok(body) => StreamResponse::decode(&body).ok_or(super::envelope::Refusal::Malformed),
             Err(refusal) => Err(refusal),
         };
         match (answer, stream_use) {
-            (Ok(Answer::Exchange(theirs)), StreamUse::Join(ticket, _)) => {
+            (Ok(StreamResponse::Exchange(theirs)), StreamUse::Join(ticket, _)) => {
                 self.events.skip_until(theirs.event_time);
                 // To somebody who was alone all is news, and to nobody else. Who brings others tells them.
                 let brings_others = self.table.living() > 1;
                 self.merge(now, theirs, brings_others);
                 self.join_reached(now, ticket);
             }
-            (Ok(Answer::Exchange(theirs)), StreamUse::Exchange(_)) => self.merge(now, theirs, true),
-            (Ok(Answer::Ack { messages }), StreamUse::Ping(seq)) => {
+            (Ok(StreamResponse::Exchange(theirs)), StreamUse::Exchange(_)) => self.merge(now, theirs, true),
+            (Ok(StreamResponse::Ack { messages }), StreamUse::Ping(seq)) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
                 self.hear_stream_ack(seq);
             }
-            (Ok(Answer::Ack { messages }), StreamUse::Holder(seq)) => self.hear_holder(now, seq, &messages),
-            (Ok(Answer::Ack { messages }), StreamUse::Objection(_)) => {
+            (Ok(StreamResponse::Ack { messages }), StreamUse::Holder(seq)) => self.hear_holder(now, seq, &messages),
+            (Ok(StreamResponse::Ack { messages }), StreamUse::Refutation(_)) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
             }
-            (Ok(Answer::Refused(reason)), stream_use) => self.give_up_stream(stream_use, &reason),
+            (Ok(StreamResponse::Refused(reason)), stream_use) => self.give_up_stream(stream_use, &reason),
             (Err(refusal), stream_use) => {
                 let reason = refusal.to_string();
                 if let StreamUse::Join(_, from) | StreamUse::Exchange(from) = stream_use {
@@ -240,7 +240,7 @@ impl Gossip {
                 }
                 self.give_up_stream(stream_use, &reason);
             }
-            (Ok(Answer::Exchange(_) | Answer::Ack { .. }), stream_use) => {
+            (Ok(StreamResponse::Exchange(_) | StreamResponse::Ack { .. }), stream_use) => {
                 self.give_up_stream(stream_use, "the peer sent an unexpected response");
             }
         }
@@ -260,7 +260,7 @@ impl Gossip {
             }
             StreamUse::Holder(seq) => self.holder_stream_over(seq),
             // A probe is judged by its own timer, and so is a suspicion.
-            StreamUse::Ping(_) | StreamUse::Objection(_) | StreamUse::Deliver => {}
+            StreamUse::Ping(_) | StreamUse::Refutation(_) | StreamUse::Deliver => {}
         }
     }
 
@@ -271,7 +271,7 @@ impl Gossip {
                 self.note_once(Note::ExchangeRefused { address, reason: reason.to_owned() });
             }
             StreamUse::Holder(seq) => self.holder_stream_over(seq),
-            StreamUse::Ping(_) | StreamUse::Objection(_) | StreamUse::Deliver => {}
+            StreamUse::Ping(_) | StreamUse::Refutation(_) | StreamUse::Deliver => {}
         }
     }
 
@@ -331,8 +331,8 @@ impl Gossip {
         theirs.events.into_iter().rev().for_each(|event| self.hear_user_event(now, event));
     }
 
-    fn merge_one(&mut self, now: Instant, known: Known, sender: &Arc<str>, spreads: bool) {
-        let Known { profile, incarnation, state, time, age_s } = known;
+    fn merge_one(&mut self, now: Instant, known: MemberRecord, sender: &Arc<str>, spreads: bool) {
+        let MemberRecord { profile, incarnation, state, time, age_s } = known;
         self.clock.witness(time);
         let name = Arc::clone(&profile.name);
         let is_known = self.is_me(&name) || self.table.find(&name).is_some();
@@ -364,7 +364,7 @@ impl Gossip {
     }
 }
 
-fn known(now: Instant, entry: &Entry) -> Known {
+fn known(now: Instant, entry: &Entry) -> MemberRecord {
     let state = match (entry.state, entry.leaving) {
         (State::Alive, false) => KnownState::Alive,
         (State::Suspect, false) => KnownState::Suspect,
@@ -374,5 +374,5 @@ fn known(now: Instant, entry: &Entry) -> Known {
     };
     let age_s = now.saturating_since(entry.since).as_secs().try_into().unwrap_or(u32::MAX);
     let (profile, incarnation, time) = (Arc::clone(&entry.profile), entry.incarnation, entry.time);
-    Known { profile, incarnation, state, time, age_s }
+    MemberRecord { profile, incarnation, state, time, age_s }
 }

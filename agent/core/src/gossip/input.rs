@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::keyring::{Key, KeyRing};
 use super::member::{Member, Tags};
-use super::user_event::{Fired, UserEvent};
+use super::user_event::{BoundedEvent, UserEvent};
 
 /// A stream we open. Numbers are not used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +80,7 @@ pub enum Input {
     /// Say something else about ourselves from now on.
     SetTags(Tags),
     /// Fire a user event. We hear it too.
-    Fire(Fired),
+    Fire(BoundedEvent),
     /// Ask every member to list or change its keys. Answered by [`Event::KeysAnswered`].
     Keys {
         /// The number the answer carries.

@@ -27,11 +27,11 @@ const PRUNED_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// Whether we leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Leaving {
+pub(super) enum LeaveState {
     /// We stay.
     No,
     /// We tell the pool.
-    Telling,
+    Announcing,
     /// We told it.
     Done,
 }
@@ -76,15 +76,15 @@ impl Intents {
 
 impl Gossip {
     pub(super) fn is_leaving(&self) -> bool {
-        self.leaving != Leaving::No
+        self.leaving != LeaveState::No
     }
 
     /// Tells the pool that we leave.
     pub(super) fn leave(&mut self, now: Instant) {
-        if self.leaving == Leaving::Telling {
+        if self.leaving == LeaveState::Announcing {
             return;
         }
-        self.leaving = Leaving::Telling;
+        self.leaving = LeaveState::Announcing;
         let time = self.clock.tick();
         let name = self.my_name();
         let me = self.table.me_mut();
@@ -108,13 +108,13 @@ impl Gossip {
 
     /// Whether the pool has been told often enough that we leave.
     pub(super) fn has_left(&mut self, _now: Instant) {
-        if self.leaving == Leaving::Telling && !self.queue.holds(&Subject::Member(self.my_name())) {
+        if self.leaving == LeaveState::Announcing && !self.queue.holds(&Subject::Member(self.my_name())) {
             self.finish_leaving();
         }
     }
 
     pub(super) fn finish_leaving(&mut self) {
-        self.leaving = Leaving::Done;
+        self.leaving = LeaveState::Done;
         self.timers.clear();
         self.drop_claims();
         self.emit(Event::LeftPool);

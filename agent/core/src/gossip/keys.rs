@@ -14,7 +14,7 @@ use super::lamport::{LamportClock, LamportTime};
 use super::machine::Gossip;
 use super::queue::Subject;
 use super::timers::Timer;
-use super::wire::{KeyAnswer, KeyQuery, Message};
+use super::wire::{KeyQuery, KeyResponse, Message};
 use crate::Instant;
 
 /// The most questions of ours that are under way.
@@ -47,7 +47,7 @@ struct Asked {
     ticket: Ticket,
     query: KeyQuery,
     waiting: BTreeSet<Arc<str>>,
-    answers: BTreeMap<Arc<str>, KeyAnswer>,
+    answers: BTreeMap<Arc<str>, KeyResponse>,
     end: Instant,
 }
 
@@ -97,7 +97,7 @@ impl Gossip {
             }
         };
         let keys = self.envelope.ring.keys().cloned().collect();
-        let answer = KeyAnswer { id: query.id, name: self.my_name(), error, keys };
+        let answer = KeyResponse { id: query.id, name: self.my_name(), error, keys };
         if self.is_me(&query.origin) {
             self.hear_key_answer(answer);
         } else if query.again {
@@ -107,7 +107,7 @@ impl Gossip {
         }
     }
 
-    pub(super) fn hear_key_answer(&mut self, answer: KeyAnswer) {
+    pub(super) fn hear_key_answer(&mut self, answer: KeyResponse) {
         let Some(asked) = self.key_queries.asked.get_mut(&answer.id) else { return };
         if asked.waiting.remove(&answer.name) {
             asked.answers.insert(Arc::clone(&answer.name), answer);
@@ -182,11 +182,11 @@ impl Gossip {
     }
 }
 
-fn report(answers: &BTreeMap<Arc<str>, KeyAnswer>, silent: &BTreeSet<Arc<str>>) -> KeyReport {
+fn report(answers: &BTreeMap<Arc<str>, KeyResponse>, silent: &BTreeSet<Arc<str>>) -> KeyReport {
     let mut report = KeyReport { members: answers.len() + silent.len(), ..KeyReport::default() };
     report.answered = answers.len();
     report.silent = silent.iter().map(|name| name.to_string()).collect();
-    for KeyAnswer { name, error, keys, id: _ } in answers.values() {
+    for KeyResponse { name, error, keys, id: _ } in answers.values() {
         if let Some(error) = error {
             report.errors.insert(name.to_string(), error.clone());
         }

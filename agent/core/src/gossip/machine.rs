@@ -19,7 +19,7 @@ use super::counters::Counters;
 use super::envelope::{Envelope, Refusal};
 use super::exchange::{Join, StreamUse};
 use super::input::{Event, Input, Note, Output, RequestId, StreamId, Ticket};
-use super::intent::{Intents, Leaving};
+use super::intent::{Intents, LeaveState};
 use super::keyring::KeyRing;
 use super::keys::KeyQueries;
 use super::lamport::LamportClock;
@@ -28,8 +28,8 @@ use super::probe::{Probe, Relay};
 use super::queue::{Queue, Subject};
 use super::table::{Entry, Slot, State, Table};
 use super::timers::{Timer, Timers};
-use super::user_event::{Fired, UserEvent, UserEvents};
-use super::wire::{self, Answer, Message, Request};
+use super::user_event::{BoundedEvent, UserEvent, UserEvents};
+use super::wire::{self, Message, Request, StreamResponse};
 use crate::Instant;
 use crate::coordinate::{Coordinate, CoordinateTracker};
 
@@ -66,7 +66,7 @@ pub struct Gossip {
     pub(super) claims: Claims,
     pub(super) clock: LamportClock,
     pub(super) intents: Intents,
-    pub(super) leaving: Leaving,
+    pub(super) leaving: LeaveState,
     pub(super) events: UserEvents,
     pub(super) key_queries: KeyQueries,
     pub(super) locator: CoordinateTracker,
@@ -135,7 +135,7 @@ impl Gossip {
             claims: Claims::new(),
             clock: LamportClock::default(),
             intents: Intents::default(),
-            leaving: Leaving::No,
+            leaving: LeaveState::No,
             events: UserEvents::default(),
             key_queries: KeyQueries::default(),
             locator: CoordinateTracker::default(),
@@ -151,7 +151,7 @@ impl Gossip {
 
     /// Takes in one input, does what is due, and returns what the loop must do, in order.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
-        if self.leaving == Leaving::Done {
+        if self.leaving == LeaveState::Done {
             return self.refuse_after_leaving(input);
         }
         self.excuse_stall(now);
@@ -476,7 +476,7 @@ impl Gossip {
         let timeout = match stream_use {
             StreamUse::Ping(_) => self.awareness.scale(self.config.timing.probe_interval),
             StreamUse::Holder(_) => self.config.timing.probe_timeout * ASKED_MAX,
-            StreamUse::Objection(wait) => wait.min(self.config.timing.stream_timeout),
+            StreamUse::Refutation(wait) => wait.min(self.config.timing.stream_timeout),
             _ => self.config.timing.stream_timeout,
         };
         self.streams.insert(stream, stream_use);
@@ -486,7 +486,7 @@ impl Gossip {
     }
 
     /// Answers a stream.
-    pub(super) fn answer(&mut self, request: RequestId, answer: &Answer) {
+    pub(super) fn answer(&mut self, request: RequestId, answer: &StreamResponse) {
         let bytes = self.envelope.frame(&answer.encode(), &mut self.rng);
         self.outputs.push(Output::Reply { request, bytes });
     }
@@ -524,7 +524,7 @@ impl Gossip {
         }
     }
 
-    fn fire(&mut self, now: Instant, fired: Fired) {
+    fn fire(&mut self, now: Instant, fired: BoundedEvent) {
         // The daemon tells whoever fires it that an event is too large; here it must only do no harm.
         if fired.is_within(self.config.event_bytes_max.min(super::config::EVENT_BYTES_LIMIT)) {
             let event = self.events.stamp(fired);

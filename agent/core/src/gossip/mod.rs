@@ -24,7 +24,7 @@
 //!    [`Gossip::request_bytes_max`], then wait for its [`Output::Reply`] or [`Output::Close`]. Report an incomplete
 //!    frame as [`Input::StreamBroken`].
 //! 4. Persist the keys of [`Event::KeysChanged`], and [`Gossip::recent_peers`] after membership changes.
-//! 5. Validate operator input with [`Tags::new`], [`Key::new`], [`Fired::within`] and [`NAME_BYTES_MAX`]. The state
+//! 5. Validate operator input with [`Tags::new`], [`Key::new`], [`BoundedEvent::within`] and [`NAME_BYTES_MAX`]. The state
 //!    machine drops oversized values.
 //! 6. Stop after [`Event::LeftPool`].
 //!
@@ -70,4 +70,4 @@ pub use keyring::{Key, KeyRing};
 pub use lamport::LamportTime;
 pub use machine::{Gossip, Stats};
 pub use member::{Member, NAME_BYTES_MAX, NodeId, Profile, Status, Tags, TagsTooLarge};
-pub use user_event::{EventTooLarge, Fired, UserEvent};
+pub use user_event::{BoundedEvent, EventTooLarge, UserEvent};

@@ -107,7 +107,7 @@ impl Gossip {
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
         let messages = accusation(entry).iter().map(Message::encode).collect();
         let request = Request::Ping { target, source: self.my_name(), messages };
-        self.open_stream(to, StreamUse::Objection(wait), &request);
+        self.open_stream(to, StreamUse::Refutation(wait), &request);
     }
 
     pub(super) fn answer_ping(&mut self, from: SocketAddr, seq: u32, target: &str) {

@@ -24,9 +24,9 @@ const WINDOW: u64 = 512;
 /// The most events remembered as heard.
 const HEARD_MAX: usize = 4096;
 
-/// A user event that is within the broadcast size limit. See [`Fired::within`].
+/// A user event that is within the broadcast size limit. See [`BoundedEvent::within`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fired {
+pub struct BoundedEvent {
     /// Its id: a UUID, chosen by who fires it.
     pub id: u128,
     /// Its name.
@@ -41,12 +41,12 @@ pub struct Fired {
     pub tag_filter: String,
 }
 
-impl Fired {
+impl BoundedEvent {
     /// The same event, when it is within `bytes_max`.
     ///
     /// # Errors
     /// In Consul's words, when name, payload and filters together are larger.
-    pub fn within(self, bytes_max: usize) -> Result<Fired, EventTooLarge> {
+    pub fn within(self, bytes_max: usize) -> Result<BoundedEvent, EventTooLarge> {
         if self.is_within(bytes_max) { Ok(self) } else { Err(EventTooLarge { bytes_max }) }
     }
 
@@ -74,7 +74,7 @@ pub struct UserEvent {
     /// When, in logical time.
     pub time: LamportTime,
     /// What.
-    pub fired: Fired,
+    pub fired: BoundedEvent,
 }
 
 /// The events heard so far.
@@ -88,7 +88,7 @@ pub(super) struct UserEvents {
 
 impl UserEvents {
     /// Stamps an event of ours.
-    pub(super) fn stamp(&mut self, fired: Fired) -> UserEvent {
+    pub(super) fn stamp(&mut self, fired: BoundedEvent) -> UserEvent {
         UserEvent { time: self.clock.tick(), fired }
     }
 
@@ -140,10 +140,10 @@ impl UserEvents {
 mod tests {
     use super::*;
 
-    fn fired(id: u128) -> Fired {
+    fn fired(id: u128) -> BoundedEvent {
         let name = "deploy".to_owned();
         let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
-        Fired { id, name, payload: Vec::new(), node_filter, service_filter, tag_filter }
+        BoundedEvent { id, name, payload: Vec::new(), node_filter, service_filter, tag_filter }
     }
 
     fn event(time: u64, id: u128) -> UserEvent {
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn an_event_is_bounded_in_consuls_words() {
-        let large = Fired { payload: vec![0; 507], ..fired(1) };
+        let large = BoundedEvent { payload: vec![0; 507], ..fired(1) };
         let refused = large.clone().within(512).unwrap_err().to_string();
         assert_eq!(refused, "user event exceeds configured limit of 512 bytes before encoding");
         assert!(large.within(513).is_ok());

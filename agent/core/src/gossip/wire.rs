@@ -1,7 +1,7 @@
 //! Gossip messages and their encoding.
 //!
 //! A packet body is a sequence of length-prefixed messages, so unknown message types can be skipped. A frame body is
-//! one [`Request`] or [`Answer`]. Variants and fields are only appended. Decoding never panics and allocates no more
+//! one [`Request`] or [`StreamResponse`]. Variants and fields are only appended. Decoding never panics and allocates no more
 //! than the input size.
 
 use std::net::SocketAddr;
@@ -50,7 +50,7 @@ pub(super) enum Message {
     /// Somebody asks everyone about keys.
     KeyQuery(KeyQuery),
     /// The answer to that, straight to who asked.
-    KeyAnswer(KeyAnswer),
+    KeyAnswer(KeyResponse),
 }
 
 /// A question about keys.
@@ -67,7 +67,7 @@ pub(super) struct KeyQuery {
 
 /// What a member says to a [`KeyQuery`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct KeyAnswer {
+pub(super) struct KeyResponse {
     pub(super) id: u64,
     pub(super) name: Arc<str>,
     pub(super) error: Option<String>,
@@ -88,7 +88,7 @@ pub(super) enum Request {
 
 /// What a member says last in a stream.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(super) enum StreamResponse {
     /// Everything we know.
     Exchange(Snapshot),
     /// We are there; these are rumours in return.
@@ -105,13 +105,13 @@ pub(super) struct Snapshot {
     pub(super) sender: Arc<str>,
     pub(super) time: LamportTime,
     pub(super) event_time: LamportTime,
-    pub(super) members: Vec<Known>,
+    pub(super) members: Vec<MemberRecord>,
     pub(super) events: Vec<UserEvent>,
 }
 
 /// What is known of one member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Known {
+pub(super) struct MemberRecord {
     pub(super) profile: Arc<Profile>,
     pub(super) incarnation: u64,
     pub(super) state: KnownState,
@@ -182,18 +182,18 @@ impl Request {
     }
 }
 
-impl Answer {
+impl StreamResponse {
     /// Its bytes.
     pub(super) fn encode(&self) -> Vec<u8> {
         to_bytes(self)
     }
 
     /// The answer, when its parts are within bounds.
-    pub(super) fn decode(bytes: &[u8]) -> Option<Answer> {
-        from_bytes::<Answer>(bytes).filter(|answer| match answer {
-            Answer::Exchange(snapshot) => snapshot.is_bounded(),
-            Answer::Ack { messages } => messages.len() <= MESSAGES_MAX,
-            Answer::Refused(reason) => reason.len() <= 1024,
+    pub(super) fn decode(bytes: &[u8]) -> Option<StreamResponse> {
+        from_bytes::<StreamResponse>(bytes).filter(|answer| match answer {
+            StreamResponse::Exchange(snapshot) => snapshot.is_bounded(),
+            StreamResponse::Ack { messages } => messages.len() <= MESSAGES_MAX,
+            StreamResponse::Refused(reason) => reason.len() <= 1024,
         })
     }
 }

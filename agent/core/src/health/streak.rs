@@ -15,7 +15,7 @@ pub struct Streak {
 
 impl Streak {
     /// Counts one result and returns the status the check has now, or `None` while it stays what it was.
-    pub fn judge(&mut self, spec: &CheckSpec, result: Status) -> Option<Status> {
+    pub fn record(&mut self, spec: &CheckSpec, result: Status) -> Option<Status> {
         match result {
             Status::Passing | Status::Warning => {
                 self.successes = self.successes.saturating_add(1);
@@ -73,7 +73,7 @@ mod tests {
         ];
         for (name, spec, results, expected) in cases {
             let mut streak = Streak::default();
-            let judged: Vec<_> = results.iter().map(|r| streak.judge(&spec, *r)).collect();
+            let judged: Vec<_> = results.iter().map(|r| streak.record(&spec, *r)).collect();
             assert_eq!(judged, expected, "{name}");
         }
     }

@@ -60,7 +60,7 @@ impl From<&AutopilotConfig> for Settings {
 
 /// A server that gossip knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct GossipServer {
     /// The node id.
     pub id: String,
     /// The node name.
@@ -92,7 +92,7 @@ pub struct Peer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Let it follow, under this name and address.
-    Add(Known),
+    Add(GossipServer),
     /// Give it a vote.
     Promote(String),
     /// Remove it.
@@ -105,7 +105,7 @@ pub struct View<'a> {
     /// The id of the leader: this server.
     pub own_id: &'a str,
     /// Servers that gossip knows.
-    pub known: &'a [Known],
+    pub known: &'a [GossipServer],
     /// Raft's membership.
     pub peers: &'a [Peer],
 }
@@ -200,7 +200,7 @@ fn is_healthy(peer: &Peer, settings: &Settings, view: View<'_>) -> bool {
             && peer.behind <= settings.trailing_logs_max)
 }
 
-fn find<'a>(id: &str, view: View<'a>) -> Option<&'a Known> {
+fn find<'a>(id: &str, view: View<'a>) -> Option<&'a GossipServer> {
     view.known.iter().find(|known| known.id == id)
 }
 
@@ -212,7 +212,7 @@ fn presence(id: &str, view: View<'_>) -> Presence {
 fn replaced(view: View<'_>) -> Option<Step> {
     let has_heir = |peer: &&Peer| {
         let is_heir =
-            |known: &Known| known.presence == Presence::Alive && known.name == peer.name && known.id != peer.id;
+            |known: &GossipServer| known.presence == Presence::Alive && known.name == peer.name && known.id != peer.id;
         peer.id != view.own_id && presence(&peer.id, view) != Presence::Alive && view.known.iter().any(is_heir)
     };
     view.peers.iter().find(has_heir).map(|peer| Step::Remove(peer.id.clone()))
@@ -221,8 +221,9 @@ fn replaced(view: View<'_>) -> Option<Step> {
 /// A living server that does not follow yet, or has another name or address than the membership says. A leader that is
 /// alone has nobody to tell where it is.
 fn missing(view: View<'_>) -> Option<Step> {
-    let is_as_known =
-        |peer: &Peer, known: &Known| peer.id == known.id && peer.address == known.address && peer.name == known.name;
+    let is_as_known = |peer: &Peer, known: &GossipServer| {
+        peer.id == known.id && peer.address == known.address && peer.name == known.name
+    };
     let is_alone = view.peers.len() == 1;
     let living = view.known.iter().filter(|known| known.presence == Presence::Alive);
     let mut missing = living.filter(|known| !view.peers.iter().any(|peer| is_as_known(peer, known)));
@@ -248,7 +249,7 @@ pub fn failure_tolerance(voters: usize, healthy: usize) -> usize {
 ///
 /// # Errors
 /// In words for the log: why waiting won't help.
-pub fn founders(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<Known>>, String> {
+pub fn founders(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<GossipServer>>, String> {
     let living = || candidates.iter().filter(|candidate| candidate.server.presence == Presence::Alive);
     if let Some(other) = living().find(|candidate| candidate.expect != 0 && candidate.expect != expect) {
         return Err(format!(
@@ -265,20 +266,20 @@ pub fn founders(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<Kn
     if living().any(|candidate| candidate.cluster.is_some()) {
         return Ok(None);
     }
-    let expecting: Vec<Known> =
+    let expecting: Vec<GossipServer> =
         living().filter(|candidate| candidate.expect == expect).map(|candidate| candidate.server.clone()).collect();
     Ok((expecting.len() >= expect).then_some(expecting))
 }
 
 /// The servers that a leader of `cluster` cares for: those of another one are not its own to add, and those below the
 /// `level` of the data centre could not read the log.
-pub fn of_cluster(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<Known> {
+pub fn of_cluster(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<GossipServer> {
     let ours = candidates.iter().filter(|candidate| candidate.is_of(cluster) && candidate.level >= level);
     ours.map(|candidate| candidate.server.clone()).collect()
 }
 
 /// The servers that are left out only because they are older than the data centre.
-pub fn too_old(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&Known> {
+pub fn too_old(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&GossipServer> {
     let is_there = |candidate: &&Candidate| candidate.server.presence == Presence::Alive && candidate.is_of(cluster);
     let old = candidates.iter().filter(is_there).filter(|candidate| candidate.level < level);
     old.map(|candidate| &candidate.server).collect()
@@ -291,7 +292,7 @@ pub const CLUSTER_TAG: &str = "cluster";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The server.
-    pub server: Known,
+    pub server: GossipServer,
     /// How many servers it waits for; zero when it waits for none.
     pub expect: usize,
     /// Whether it forms a cluster of one.

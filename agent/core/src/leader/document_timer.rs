@@ -20,7 +20,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Copy, Debug)]
 pub enum Input<'a> {
     /// This server leads; this is the state and the wall time.
-    Leads(&'a State, UnixMs),
+    BecameLeader(&'a State, UnixMs),
     /// This server no longer leads: nothing expires here.
     LostLeadership,
 }
@@ -41,7 +41,7 @@ pub struct DocumentTimer {
 impl DocumentTimer {
     /// Takes in one input and returns what is due.
     pub fn step(&mut self, now: Instant, input: Input<'_>) -> Option<Output> {
-        let Input::Leads(state, wall_ms) = input else {
+        let Input::BecameLeader(state, wall_ms) = input else {
             self.next = None;
             return None;
         };
@@ -100,30 +100,30 @@ mod tests {
     #[test]
     fn the_machine_sleeps_until_the_soonest_expires() {
         let (mut timer, state) = (DocumentTimer::default(), state(&[("late", 9_000), ("soon", 3_000), ("never", 0)]));
-        assert_eq!(timer.step(at(10), Input::Leads(&state, 1_000)), None);
+        assert_eq!(timer.step(at(10), Input::BecameLeader(&state, 1_000)), None);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(12)));
-        assert_eq!(timer.step(at(12), Input::Leads(&state, 3_000)), expire(&["soon"]));
+        assert_eq!(timer.step(at(12), Input::BecameLeader(&state, 3_000)), expire(&["soon"]));
     }
 
     #[test]
     fn it_never_wakes_where_nothing_expires() {
         let mut timer = DocumentTimer::default();
-        assert_eq!(timer.step(at(1), Input::Leads(&state(&[("never", 0)]), 5_000)), None);
+        assert_eq!(timer.step(at(1), Input::BecameLeader(&state(&[("never", 0)]), 5_000)), None);
         assert_eq!(timer.deadline(), None);
     }
 
     #[test]
     fn what_is_still_there_is_removed_again() {
         let (mut timer, state) = (DocumentTimer::default(), state(&[("b", 2), ("a", 1)]));
-        assert_eq!(timer.step(at(1), Input::Leads(&state, 5)), expire(&["a", "b"]));
+        assert_eq!(timer.step(at(1), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(1) + RETRY));
-        assert_eq!(timer.step(at(2), Input::Leads(&state, 5)), expire(&["a", "b"]));
+        assert_eq!(timer.step(at(2), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
     }
 
     #[test]
     fn who_does_not_lead_removes_nothing() {
         let (mut timer, state) = (DocumentTimer::default(), state(&[("a", UnixMs::MAX)]));
-        timer.step(at(1), Input::Leads(&state, 5));
+        timer.step(at(1), Input::BecameLeader(&state, 5));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(1) + SLEEP_MAX));
         assert_eq!((timer.step(at(2), Input::LostLeadership), timer.deadline()), (None, None));
     }

@@ -65,7 +65,7 @@ impl Pending {
 
 /// The records that one command syncs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Covered {
+pub enum SyncedRecords {
     /// This record of the node.
     Node(Box<Node>),
     /// This record of a service.
@@ -129,11 +129,11 @@ pub fn compare(node: &Node, view: &LocalView, is_deferred: impl Fn(&str) -> bool
 }
 
 /// The commands that settle `pending`, each with what it settles. The node comes first; the others may go in any order.
-pub fn plan(node: &Node, view: &LocalView, pending: &Pending) -> Vec<(Command, Vec<Covered>)> {
+pub fn plan(node: &Node, view: &LocalView, pending: &Pending) -> Vec<(Command, Vec<SyncedRecords>)> {
     let mut commands = Vec::new();
     if pending.node {
         let register = Register { node: node.clone(), ..Register::default() };
-        commands.push((Command::Register(Box::new(register)), vec![Covered::Node(Box::new(node.clone()))]));
+        commands.push((Command::Register(Box::new(register)), vec![SyncedRecords::Node(Box::new(node.clone()))]));
     }
     commands.extend(deregister_gone(node, pending));
     let mut checks: BTreeMap<&str, Vec<Arc<LocalCheck>>> = BTreeMap::new();
@@ -148,20 +148,20 @@ pub fn plan(node: &Node, view: &LocalView, pending: &Pending) -> Vec<(Command, V
     commands
 }
 
-fn deregister_gone(node: &Node, pending: &Pending) -> Vec<(Command, Vec<Covered>)> {
-    let mut of_gone_services: BTreeMap<&str, Vec<Covered>> = BTreeMap::new();
+fn deregister_gone(node: &Node, pending: &Pending) -> Vec<(Command, Vec<SyncedRecords>)> {
+    let mut of_gone_services: BTreeMap<&str, Vec<SyncedRecords>> = BTreeMap::new();
     let mut commands = Vec::new();
     for (id, service_id) in &pending.gone_checks {
         // The catalog removes a service's checks with it.
         if pending.gone_services.contains(service_id) {
-            of_gone_services.entry(service_id).or_default().push(Covered::GoneCheck(id.clone()));
+            of_gone_services.entry(service_id).or_default().push(SyncedRecords::GoneCheck(id.clone()));
         } else {
-            commands.push((deregister(node, None, Some(id)), vec![Covered::GoneCheck(id.clone())]));
+            commands.push((deregister(node, None, Some(id)), vec![SyncedRecords::GoneCheck(id.clone())]));
         }
     }
     for id in &pending.gone_services {
         let mut covered = of_gone_services.remove(id.as_str()).unwrap_or_default();
-        covered.push(Covered::GoneService(id.clone()));
+        covered.push(SyncedRecords::GoneService(id.clone()));
         commands.push((deregister(node, Some(id), None), covered));
     }
     commands
@@ -175,14 +175,19 @@ fn deregister(node: &Node, service_id: Option<&str>, check_id: Option<&str>) -> 
     }
 }
 
-fn register(node: &Node, service: Option<Arc<LocalService>>, checks: Vec<Arc<LocalCheck>>) -> (Command, Vec<Covered>) {
+fn register(
+    node: &Node,
+    service: Option<Arc<LocalService>>,
+    checks: Vec<Arc<LocalCheck>>,
+) -> (Command, Vec<SyncedRecords>) {
     let register = Register {
         node: node.clone(),
         skip_node_update: true,
         service: service.as_ref().map(|s| s.service.clone()),
         checks: checks.iter().map(|c| c.check.clone()).collect(),
     };
-    let covered = service.map(Covered::Service).into_iter().chain(checks.into_iter().map(Covered::Check)).collect();
+    let covered =
+        service.map(SyncedRecords::Service).into_iter().chain(checks.into_iter().map(SyncedRecords::Check)).collect();
     (Command::Register(Box::new(register)), covered)
 }
 

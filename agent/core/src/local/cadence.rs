@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::anti_entropy::Covered;
+use super::anti_entropy::SyncedRecords;
 use super::input::SyncId;
 use crate::Instant;
 
@@ -31,12 +31,12 @@ const SMALL_CLUSTER: usize = 128;
 enum Phase {
     Idle,
     Reading,
-    Writing { id: SyncId, covered: Vec<Vec<Covered>> },
+    Writing { id: SyncId, covered: Vec<Vec<SyncedRecords>> },
 }
 
 /// What to do next about the catalog.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum SyncAction {
     /// Nothing, or wait for what is in flight.
     Rest,
     /// Compare with the catalog.
@@ -86,12 +86,12 @@ impl Cadence {
     }
 
     /// What is to be done now; `pending` says whether there is anything to write.
-    pub(super) fn turn(&self, now: Instant, pending: bool) -> Turn {
+    pub(super) fn turn(&self, now: Instant, pending: bool) -> SyncAction {
         match self.phase {
-            Phase::Reading | Phase::Writing { .. } => Turn::Rest,
-            Phase::Idle if now >= self.compare_at() => Turn::Compare,
-            Phase::Idle if pending && self.may_write => Turn::Write,
-            Phase::Idle => Turn::Rest,
+            Phase::Reading | Phase::Writing { .. } => SyncAction::Rest,
+            Phase::Idle if now >= self.compare_at() => SyncAction::Compare,
+            Phase::Idle if pending && self.may_write => SyncAction::Write,
+            Phase::Idle => SyncAction::Rest,
         }
     }
 
@@ -116,7 +116,7 @@ impl Cadence {
         self.full_at = now + self.interval + part(self.interval * scale(self.cluster_size), random);
     }
 
-    pub(super) fn writing(&mut self, covered: Vec<Vec<Covered>>) -> SyncId {
+    pub(super) fn writing(&mut self, covered: Vec<Vec<SyncedRecords>>) -> SyncId {
         self.last_id += 1;
         self.is_hopeful = false;
         self.phase = Phase::Writing { id: self.last_id, covered };
@@ -124,7 +124,7 @@ impl Cadence {
     }
 
     /// A batch ended: what each of its commands covered, unless it is not the one in flight.
-    pub(super) fn written(&mut self, id: SyncId) -> Option<Vec<Vec<Covered>>> {
+    pub(super) fn written(&mut self, id: SyncId) -> Option<Vec<Vec<SyncedRecords>>> {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Writing { id: current, covered } if current == id => Some(covered),
             other => {

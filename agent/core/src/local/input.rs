@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::anti_entropy::Remote;
 use super::view::Source;
-use crate::acl::Resolved;
+use crate::acl::ResolvedToken;
 use crate::acl::effect::MissingPermission;
 use crate::health::spec::{CheckSpec, Outcome, ServiceSpec};
 use crate::plugin::Schema;
@@ -34,7 +34,7 @@ pub struct Definitions {
 
 /// The state that a previous run of this agent stored in its data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Persisted {
+pub struct PersistedState {
     /// Services registered over HTTP, without their checks.
     pub services: Vec<ServiceSpec>,
     /// Checks registered over HTTP.
@@ -62,7 +62,7 @@ pub enum Input {
     /// of a record cannot change in between. *Replies.*
     Restricted {
         /// The token's permissions.
-        token: Arc<Resolved>,
+        token: Arc<ResolvedToken>,
         /// An input that replies.
         input: Box<Input>,
     },
@@ -72,7 +72,7 @@ pub enum Input {
         /// From configuration files.
         config: Definitions,
         /// From the data directory.
-        persisted: Persisted,
+        persisted: PersistedState,
     },
     /// The configuration was read again. Services and checks of the API stay, those of files are replaced; statuses are kept.
     /// *Replies* with the first refusal; what was not refused is registered.

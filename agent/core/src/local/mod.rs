@@ -22,7 +22,7 @@ mod timers;
 mod view;
 
 pub use input::{
-    Definitions, Input, LogLine, Output, Persisted, Plugins, Record, Refusal, RunId, SyncId, SyncResult, TtlState,
+    Definitions, Input, LogLine, Output, PersistedState, Plugins, Record, Refusal, RunId, SyncId, SyncResult, TtlState,
     Weight,
 };
 pub use machine::{Local, ScriptPolicy, Settings};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::input::{Definitions, LogLine, Output, Persisted, Record, Refusal, Weight};
+use super::input::{Definitions, LogLine, Output, PersistedState, Record, Refusal, Weight};
 use super::machine::{Local, Track};
 use super::sidecar::PROXY;
 use super::timers::Alarm;
@@ -25,7 +25,7 @@ const DEREGISTER_FLOOR_MS: u64 = 60_000;
 
 impl Local {
     /// The agent starts.
-    pub(super) fn load(&mut self, now: Instant, config: Definitions, persisted: Persisted) -> Result<(), Refusal> {
+    pub(super) fn load(&mut self, now: Instant, config: Definitions, persisted: PersistedState) -> Result<(), Refusal> {
         self.restored = persisted.ttl;
         let kept = persisted.services.iter().map(|spec| &spec.service).filter(|service| service.kind == PROXY);
         self.kept_ports = kept.map(|service| (service.id.clone(), service.port)).collect();

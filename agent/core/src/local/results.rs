@@ -46,7 +46,7 @@ impl Local {
             return;
         }
         let (Some(local), Some(track)) = (self.view.checks.get(id), self.tracks.get_mut(id)) else { return };
-        if let Some(status) = track.streak.judge(&local.spec, outcome.status) {
+        if let Some(status) = track.streak.record(&local.spec, outcome.status) {
             self.log_status(id, status);
             self.set_result(now, id, Outcome { status, output: outcome.output });
         }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::anti_entropy::{self, Covered, Drift, Remote};
-use super::cadence::Turn;
+use super::anti_entropy::{self, Drift, Remote, SyncedRecords};
+use super::cadence::SyncAction;
 use super::input::{LogLine, Output, SyncId, SyncResult, Weight};
 use super::machine::Local;
 use super::timers::Alarm;
@@ -31,12 +31,12 @@ impl Local {
 
     fn sync(&mut self, now: Instant) {
         match self.cadence.turn(now, !self.pending.is_empty()) {
-            Turn::Rest => {}
-            Turn::Compare => {
+            SyncAction::Rest => {}
+            SyncAction::Compare => {
                 self.cadence.reading();
                 self.emit(Output::ReadRemote);
             }
-            Turn::Write => self.write(),
+            SyncAction::Write => self.write(),
         }
     }
 
@@ -45,20 +45,20 @@ impl Local {
         for id in &self.pending.checks {
             self.timers.cancel(&Alarm::Flush(id.clone()));
         }
-        let (commands, covered): (_, Vec<Vec<Covered>>) = planned.into_iter().unzip();
+        let (commands, covered): (_, Vec<Vec<SyncedRecords>>) = planned.into_iter().unzip();
         let tokens = covered.iter().map(|covered| self.token_for(covered)).collect();
         let id = self.cadence.writing(covered);
         self.emit(Output::Sync { id, commands, tokens });
     }
 
     /// The token of the first service or check among these that has one.
-    fn token_for(&self, covered: &[Covered]) -> String {
+    fn token_for(&self, covered: &[SyncedRecords]) -> String {
         let tokens = covered.iter().map(|covered| match covered {
-            Covered::Node(_) => "",
-            Covered::Service(sent) => &sent.token,
-            Covered::Check(sent) => self.token_of_check(sent),
-            Covered::GoneService(id) => self.parting_services.get(id).map_or("", String::as_str),
-            Covered::GoneCheck(id) => self.parting_checks.get(id).map_or("", String::as_str),
+            SyncedRecords::Node(_) => "",
+            SyncedRecords::Service(sent) => &sent.token,
+            SyncedRecords::Check(sent) => self.token_of_check(sent),
+            SyncedRecords::GoneService(id) => self.parting_services.get(id).map_or("", String::as_str),
+            SyncedRecords::GoneCheck(id) => self.parting_checks.get(id).map_or("", String::as_str),
         });
         tokens.into_iter().find(|token| !token.is_empty()).unwrap_or_default().to_owned()
     }
@@ -148,15 +148,15 @@ impl Local {
     }
 
     /// Leaves what a token may not write until the next comparison.
-    fn give_up(&mut self, covered: Vec<Covered>, why: &str) {
+    fn give_up(&mut self, covered: Vec<SyncedRecords>, why: &str) {
         let line = |message| LogLine::new(Weight::Warn, message).error(why);
         for covered in covered {
             self.log(match &covered {
-                Covered::Node(_) => line("Node info update blocked by ACLs"),
-                Covered::Service(sent) => line("Service registration blocked by ACLs").service(&sent.service.id),
-                Covered::GoneService(id) => line("Service deregistration blocked by ACLs").service(id),
-                Covered::Check(sent) => line("Check registration blocked by ACLs").check(&sent.check.id),
-                Covered::GoneCheck(id) => line("Check deregistration blocked by ACLs").check(id),
+                SyncedRecords::Node(_) => line("Node info update blocked by ACLs"),
+                SyncedRecords::Service(sent) => line("Service registration blocked by ACLs").service(&sent.service.id),
+                SyncedRecords::GoneService(id) => line("Service deregistration blocked by ACLs").service(id),
+                SyncedRecords::Check(sent) => line("Check registration blocked by ACLs").check(&sent.check.id),
+                SyncedRecords::GoneCheck(id) => line("Check deregistration blocked by ACLs").check(id),
             });
             let was_there = self.was_there;
             self.settled(covered);
@@ -165,35 +165,35 @@ impl Local {
     }
 
     /// Says what the catalog has now. Checks that came or went with their service have no line of their own.
-    fn log_synced(&mut self, covered: &[Covered]) {
+    fn log_synced(&mut self, covered: &[SyncedRecords]) {
         let line = |message| LogLine::new(Weight::Info, message);
-        let of_service = covered.iter().any(|c| matches!(c, Covered::Service(_) | Covered::GoneService(_)));
+        let of_service = covered.iter().any(|c| matches!(c, SyncedRecords::Service(_) | SyncedRecords::GoneService(_)));
         for covered in covered {
             match covered {
-                Covered::Node(_) => self.log(line("Synced node info")),
-                Covered::Service(sent) => self.log(line("Synced service").service(&sent.service.id)),
-                Covered::GoneService(id) => self.log(line("Deregistered service").service(id)),
-                Covered::Check(_) | Covered::GoneCheck(_) if of_service => {}
-                Covered::Check(sent) => self.log(line("Synced check").check(&sent.check.id)),
-                Covered::GoneCheck(id) => self.log(line("Deregistered check").check(id)),
+                SyncedRecords::Node(_) => self.log(line("Synced node info")),
+                SyncedRecords::Service(sent) => self.log(line("Synced service").service(&sent.service.id)),
+                SyncedRecords::GoneService(id) => self.log(line("Deregistered service").service(id)),
+                SyncedRecords::Check(_) | SyncedRecords::GoneCheck(_) if of_service => {}
+                SyncedRecords::Check(sent) => self.log(line("Synced check").check(&sent.check.id)),
+                SyncedRecords::GoneCheck(id) => self.log(line("Deregistered check").check(id)),
             }
         }
     }
 
     /// The catalog has this now, unless it changed again meanwhile.
-    fn settled(&mut self, covered: Covered) {
+    fn settled(&mut self, covered: SyncedRecords) {
         match covered {
-            Covered::Node(sent) => {
+            SyncedRecords::Node(sent) => {
                 self.pending.node &= *sent != self.settings.node;
                 self.was_there = true;
             }
-            Covered::Service(sent) => {
+            SyncedRecords::Service(sent) => {
                 let id = &sent.service.id;
                 if self.view.services.get(id).is_some_and(|current| current.service == sent.service) {
                     self.pending.services.remove(id);
                 }
             }
-            Covered::Check(sent) => {
+            SyncedRecords::Check(sent) => {
                 let id = &sent.check.id;
                 let is_deferred = self.timers.is_set(&Alarm::Flush(id.clone()));
                 let is_same =
@@ -202,11 +202,11 @@ impl Local {
                     self.pending.checks.remove(id);
                 }
             }
-            Covered::GoneService(id) => {
+            SyncedRecords::GoneService(id) => {
                 self.pending.gone_services.remove(&id);
                 self.parting_services.remove(&id);
             }
-            Covered::GoneCheck(id) => {
+            SyncedRecords::GoneCheck(id) => {
                 self.pending.gone_checks.remove(&id);
                 self.parting_checks.remove(&id);
             }

@@ -52,7 +52,7 @@ pub struct Root {
 /// The mesh CA.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Authority {
+pub struct MeshCaRecord {
     /// The trust domain in SPIFFE IDs.
     pub trust_domain: String,
     /// The settings, under the names of Consul's API.
@@ -66,7 +66,7 @@ pub struct Authority {
 #[derive(Clone)]
 pub struct StoredCa {
     /// The stored content.
-    pub content: Content<Authority>,
+    pub content: Content<MeshCaRecord>,
     /// When it appeared.
     pub create_index: Index,
     /// When it last changed.
@@ -75,14 +75,14 @@ pub struct StoredCa {
 
 impl State {
     /// The mesh CA, if it has been created.
-    pub fn mesh_authority(&self) -> Option<StoredCa> {
+    pub fn mesh_ca_record(&self) -> Option<StoredCa> {
         let document = self.document(Collection::MeshAuthority, ID).value?;
         let content = Content::parse(&document.text).ok()?;
         Some(StoredCa { content, create_index: document.create_index, modify_index: document.modify_index })
     }
 }
 
-impl Authority {
+impl MeshCaRecord {
     /// The root that signs.
     #[must_use]
     pub fn active(&self) -> Option<&Root> {
@@ -151,7 +151,7 @@ pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
 /// # Panics
 /// Never: it is an object.
 #[must_use]
-pub fn put(content: &Content<Authority>, cas: Index) -> DocumentOp {
+pub fn put(content: &Content<MeshCaRecord>, cas: Index) -> DocumentOp {
     let text = content.text().expect("a struct is an object");
     DocumentOp::Put { document: Box::new(Document::new(Collection::MeshAuthority, ID, text)), cas: Some(cas) }
 }
@@ -211,12 +211,12 @@ mod tests {
 
     #[test]
     fn a_root_is_trusted_as_long_as_what_it_has_signed() {
-        let mut authority = Authority::default();
+        let mut authority = MeshCaRecord::default();
         authority.config.insert("LeafCertTTL".to_owned(), "2h".into());
         let hour = 3_600_000;
         authority.activate(root(1), 0);
         authority.activate(root(2), hour);
-        let trusted = |authority: &Authority, at| authority.trusted(at).map(|root| root.serial).collect::<Vec<_>>();
+        let trusted = |authority: &MeshCaRecord, at| authority.trusted(at).map(|root| root.serial).collect::<Vec<_>>();
         assert_eq!([trusted(&authority, hour), trusted(&authority, 3 * hour)], [vec![2, 1], vec![2]]);
         assert!(authority.roots[1].private_key.is_empty(), "it signs no more");
         authority.activate(root(3), 4 * hour);
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn a_root_is_due_before_it_shortens_leaves_but_never_when_new() {
-        let (mut authority, day) = (Authority::default(), 24 * 3_600_000);
+        let (mut authority, day) = (MeshCaRecord::default(), 24 * 3_600_000);
         authority.activate(root(1), 0);
         assert_eq!([34, 33, 0].map(|days| authority.root_needs_renewal(ROOT_TTL_MS - days * day)), [false, true, true]);
         authority.config.insert("RootCertTTL".to_owned(), "96h".into());

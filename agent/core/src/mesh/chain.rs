@@ -14,7 +14,7 @@ use super::entry::{Entry, items, text_in};
 use super::namespaced::DEFAULT;
 use super::overrides::Overrides;
 use crate::state::tables::Collection;
-use crate::state::{Answer, State};
+use crate::state::{QueryResult, State};
 
 pub use graph::{Chain, Failover, MeshGateway, Node, Resolver, Route, Split, Subset, Target};
 pub use routing::Destination;
@@ -27,7 +27,7 @@ pub const KINDS: [&str; 5] =
     ["proxy-defaults", "service-defaults", "service-resolver", "service-router", "service-splitter"];
 
 /// Finds the entry of a kind with a name.
-pub type Find<'a> = dyn Fn(&str, &str) -> Option<Entry> + 'a;
+pub type EntryLookup<'a> = dyn Fn(&str, &str) -> Option<Entry> + 'a;
 
 /// The parameters of a compilation.
 #[derive(Clone, Debug, Default)]
@@ -77,7 +77,7 @@ impl TargetKey {
 ///
 /// # Errors
 /// The entries are inconsistent.
-pub fn compile(find: &Find<'_>, question: &ChainRequest<'_>) -> Result<Chain, String> {
+pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Chain, String> {
     let mut compiler = Compiler {
         find,
         question,
@@ -119,14 +119,14 @@ pub fn compile(find: &Find<'_>, question: &ChainRequest<'_>) -> Result<Chain, St
 
 impl State {
     /// Compiles a chain from the stored config entries. Topic: the `ConfigEntry` collection.
-    pub fn discovery_chain(&self, question: &ChainRequest<'_>) -> Answer<Result<Chain, String>> {
+    pub fn discovery_chain(&self, question: &ChainRequest<'_>) -> QueryResult<Result<Chain, String>> {
         let value = compile(&|kind, name| Entry::find(self, kind, name), question);
-        Answer { index: self.documents_changed(Collection::ConfigEntry).max(1), value }
+        QueryResult { index: self.documents_changed(Collection::ConfigEntry).max(1), value }
     }
 }
 
 struct Compiler<'a> {
-    find: &'a Find<'a>,
+    find: &'a EntryLookup<'a>,
     question: &'a ChainRequest<'a>,
     protocol: String,
     nodes: BTreeMap<String, Node>,

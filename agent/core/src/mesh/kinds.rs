@@ -2,8 +2,8 @@
 //!
 //! Fields that only Envoy implements are stored and returned unchanged.
 
+use super::shape::FieldVisibility::{Always, IfSet};
 use super::shape::Shape::{Any, Duration, Flag, Integer, List, Map, Number, Object, Text};
-use super::shape::Shown::{Always, IfSet};
 use super::shape::{Member, Shape};
 
 const TEXTS: Shape = List(&Text);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::authority::{Authority, Root, SpiffeId};
+use super::authority::{MeshCaRecord, Root, SpiffeId};
 use super::rotation::RootError;
 use crate::state::tables::{Index, UnixMs};
 
@@ -34,7 +34,7 @@ pub struct LeafTemplate<'a> {
     pub valid_ms: Range<UnixMs>,
 }
 
-impl Authority {
+impl MeshCaRecord {
     /// The leaf certificate to issue to a service now. It never outlives the root.
     ///
     /// # Errors
@@ -151,8 +151,10 @@ mod tests {
     const NOW: UnixMs = 1000 * HOUR;
 
     fn sign(root_until_ms: UnixMs, now_ms: UnixMs) -> Result<SignedLeaf, RootError> {
-        let mut ca =
-            Authority { roots: vec![Root { until_ms: root_until_ms, ..Root::default() }], ..Authority::default() };
+        let mut ca = MeshCaRecord {
+            roots: vec![Root { until_ms: root_until_ms, ..Root::default() }],
+            ..MeshCaRecord::default()
+        };
         ca.config.insert("LeafCertTTL".to_owned(), "1h".into());
         let valid_ms = ca.leaf_template("dc1", "web", now_ms)?.valid_ms;
         Ok(SignedLeaf { from_ms: valid_ms.start, until_ms: valid_ms.end, signed_ms: now_ms, ..SignedLeaf::default() })

@@ -8,7 +8,7 @@ use crate::state::State;
 use crate::state::tables::fold;
 
 /// Decides whether a token has one permission.
-pub type Allows<'a> = dyn Fn(Access, Resource<'_>) -> bool + 'a;
+pub type PermissionCheck<'a> = dyn Fn(Access, Resource<'_>) -> bool + 'a;
 
 /// The fields through which an entry sends traffic to another service.
 const REFERENCES: [&str; 5] = [
@@ -21,14 +21,14 @@ const REFERENCES: [&str; 5] = [
 
 /// Whether a token may read the entry with this kind and name.
 #[must_use]
-pub fn may_read(allows: &Allows<'_>, kind: &str, name: &str) -> bool {
+pub fn may_read(allows: &PermissionCheck<'_>, kind: &str, name: &str) -> bool {
     may_access(allows, Access::Read, kind, name)
 }
 
 /// Whether a token may write or delete an entry. This requires write access to the entry and to the stored entry that
 /// it replaces, and read access to every service that it routes to.
 #[must_use]
-pub fn may_write(allows: &Allows<'_>, state: &State, entry: &Entry) -> bool {
+pub fn may_write(allows: &PermissionCheck<'_>, state: &State, entry: &Entry) -> bool {
     let replaced = Entry::find(state, entry.kind, &entry.name);
     let mut referenced = REFERENCES.iter().flat_map(|path| entry.select(path)).filter_map(|name| name.as_str());
     may_access(allows, Access::Write, entry.kind, &entry.name)
@@ -36,7 +36,7 @@ pub fn may_write(allows: &Allows<'_>, state: &State, entry: &Entry) -> bool {
         && referenced.all(|service| allows(Access::Read, Resource::Service(service)))
 }
 
-fn may_access(allows: &Allows<'_>, access: Access, kind: &str, name: &str) -> bool {
+fn may_access(allows: &PermissionCheck<'_>, access: Access, kind: &str, name: &str) -> bool {
     let allows_name = |name: &str| match (kind, access) {
         (intention::KIND, _) => allows(access, Resource::Intention(&Namespaced::of_entry(name).name)),
         ("proxy-defaults" | "mesh", Access::Read) => true,

@@ -4,8 +4,8 @@
 
 use serde_json::Value;
 
+use super::shape::FieldVisibility::IfSet;
 use super::shape::Shape::{List, Object, Text};
-use super::shape::Shown::IfSet;
 use super::shape::{self, Member, Shape, select};
 
 const DIRECTION: Shape = Object(&[

@@ -8,7 +8,7 @@ use std::ops::Range;
 use agent_compat::go::format_time;
 use serde_json::{Map, Value};
 
-use super::authority::{Authority, Root};
+use super::authority::{MeshCaRecord, Root};
 use super::ca_config::{ROOT_TTL_MS, root_ttl_ms};
 use crate::state::tables::UnixMs;
 
@@ -92,7 +92,7 @@ pub struct RootTemplate<'a> {
     pub cross_signer: Option<&'a Root>,
 }
 
-impl Authority {
+impl MeshCaRecord {
     /// The parameters of a root that is created now with these settings.
     pub fn root_template(&self, config: &Map<String, Value>, now_ms: UnixMs) -> RootTemplate<'_> {
         let serial = self.roots.iter().map(|root| root.serial).max().unwrap_or(0) + 1;
@@ -168,8 +168,8 @@ mod tests {
         }
     }
 
-    fn ca(name: &str) -> Authority {
-        Authority { trust_domain: "ab-cd.consul".to_owned(), roots: vec![root(name, "key")], config: Map::new() }
+    fn ca(name: &str) -> MeshCaRecord {
+        MeshCaRecord { trust_domain: "ab-cd.consul".to_owned(), roots: vec![root(name, "key")], config: Map::new() }
     }
 
     #[test]

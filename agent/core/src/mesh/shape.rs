@@ -30,11 +30,11 @@ pub(super) enum Shape {
 }
 
 /// A member: its name, what it is, and whether it is shown when it says nothing.
-pub(super) struct Member(pub &'static str, pub Shape, pub Shown);
+pub(super) struct Member(pub &'static str, pub Shape, pub FieldVisibility);
 
 /// When a member is shown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shown {
+pub(super) enum FieldVisibility {
     /// Always.
     Always,
     /// When it says something.
@@ -119,7 +119,7 @@ impl Reader {
     fn object(&mut self, value: &Value, members: &'static [Member], path: &str) -> Map<String, Value> {
         let mut found = Map::new();
         for Member(name, shape, shown) in members {
-            if *shown == Shown::Always {
+            if *shown == FieldVisibility::Always {
                 found.insert((*name).to_owned(), nothing(shape));
             }
         }
@@ -288,7 +288,7 @@ fn duration(value: &Value) -> Result<Value, String> {
 mod tests {
     use serde_json::json;
 
-    use super::Shown::{Always, IfSet};
+    use super::FieldVisibility::{Always, IfSet};
     use super::*;
 
     const MEMBERS: &[Member] = &[

@@ -19,7 +19,7 @@ const NAMED_MAX: usize = 3;
 const OUTPUT_CHARACTERS_MAX: usize = 500;
 
 /// A check that somebody should look at.
-pub(super) struct Trouble<'a> {
+pub(super) struct FailingCheck<'a> {
     pub(super) check: &'a Check,
     pub(super) condition: Condition,
     /// Since when, if that is recorded.
@@ -67,8 +67,8 @@ fn without_figures(output: &str) -> String {
 }
 
 /// The causes of all that is in trouble, the worst first.
-pub(super) fn of(troubles: &[Trouble<'_>]) -> Vec<Cause> {
-    let mut groups: BTreeMap<_, Vec<&Trouble<'_>>> = BTreeMap::new();
+pub(super) fn of(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
+    let mut groups: BTreeMap<_, Vec<&FailingCheck<'_>>> = BTreeMap::new();
     for trouble in troubles {
         let Check { node, id, service_id, service_name, output, .. } = trouble.check;
         let same = match service_id.is_empty() {
@@ -85,8 +85,8 @@ pub(super) fn of(troubles: &[Trouble<'_>]) -> Vec<Cause> {
     causes
 }
 
-fn cause(same: &[&Trouble<'_>]) -> Cause {
-    let Trouble { check, condition, services, .. } = same[0];
+fn cause(same: &[&FailingCheck<'_>]) -> Cause {
+    let FailingCheck { check, condition, services, .. } = same[0];
     let nodes: BTreeSet<&str> = same.iter().map(|trouble| trouble.check.node.as_str()).collect();
     let named = |all: &BTreeSet<&str>| all.iter().take(NAMED_MAX).map(|name| (*name).to_owned()).collect();
     Cause {

@@ -26,7 +26,7 @@ pub use condition::{Condition, Counts};
 pub use service::{CheckDetail, InstanceDetail, ServiceDetail};
 pub use timeline::Timeline;
 
-use cause::Trouble;
+use cause::FailingCheck;
 
 /// Decides whether the caller can read a node or a service.
 pub type Visibility<'a> = &'a dyn Fn(Resource<'_>) -> bool;
@@ -114,7 +114,7 @@ struct Making<'a> {
     history: &'a History,
     services: Vec<Draft<'a>>,
     places: BTreeMap<&'a str, usize>,
-    troubles: Vec<Trouble<'a>>,
+    troubles: Vec<FailingCheck<'a>>,
 }
 
 impl Overview {
@@ -188,7 +188,12 @@ impl<'a> Making<'a> {
     fn note(&mut self, check: &'a Check, services: BTreeSet<&'a str>) {
         let condition = Condition::of_check(check, Some(check.status));
         if condition.is_trouble() {
-            self.troubles.push(Trouble { check, condition, since_ms: self.history.status_changed_ms(check), services });
+            self.troubles.push(FailingCheck {
+                check,
+                condition,
+                since_ms: self.history.status_changed_ms(check),
+                services,
+            });
         }
     }
 }

@@ -81,7 +81,7 @@ impl State {
     pub fn validate_peer_info(&self, name: &str, about: PeerInfo) -> Result<Peer, AdmissionError> {
         let PeerInfo { datacenter, trust_domain } = about;
         let is_ours = self
-            .mesh_authority()
+            .mesh_ca_record()
             .is_some_and(|ours| ours.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain));
         let is_its = |peer: &StoredPeering| {
             peer.name != name && peer.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain)

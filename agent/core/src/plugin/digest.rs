@@ -17,11 +17,11 @@ pub struct Digest([u8; 32]);
 impl Digest {
     /// The digest of these bytes.
     pub fn of(bytes: &[u8]) -> Digest {
-        Digest::of_pieces([bytes])
+        Digest::of_chunks([bytes])
     }
 
     /// The digest of a file in pieces.
-    pub fn of_pieces<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Digest {
+    pub fn of_chunks<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Digest {
         let mut context = Context::new(&SHA256);
         for piece in pieces {
             context.update(piece);
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn pieces_are_one_file() {
         assert_eq!(Digest::of(b"abc").to_string(), ABC);
-        assert_eq!(Digest::of_pieces([&b"a"[..], b"", b"bc"]), Digest::of(b"abc"));
+        assert_eq!(Digest::of_chunks([&b"a"[..], b"", b"bc"]), Digest::of(b"abc"));
     }
 
     #[test]

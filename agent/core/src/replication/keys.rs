@@ -35,7 +35,7 @@ pub struct Rule {
 /// What has changed, as `?recurse&since=` answers.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct News {
+pub struct KeyChanges {
     /// `changed` is all there is.
     reset: bool,
     /// Keys that are gone.
@@ -55,11 +55,11 @@ struct Entry {
     value: Option<String>,
 }
 
-impl News {
+impl KeyChanges {
     /// Whether an encoded response lists every key instead of the changes.
     #[must_use]
     pub fn is_reset(encoded: &[u8]) -> bool {
-        serde_json::from_slice::<News>(encoded).is_ok_and(|news| news.reset)
+        serde_json::from_slice::<KeyChanges>(encoded).is_ok_and(|news| news.reset)
     }
 }
 
@@ -84,7 +84,7 @@ impl Rule {
     ///
     /// # Errors
     /// A value can't be read.
-    pub fn plan(&self, news: News, state: &State) -> Result<Vec<Command>, String> {
+    pub fn plan(&self, news: KeyChanges, state: &State) -> Result<Vec<Command>, String> {
         let mut ops = Vec::new();
         let mut there = BTreeSet::new();
         for Entry { key, flags, value } in news.changed {
@@ -171,7 +171,7 @@ mod tests {
         Rule { datacenter, source, destination: Some("copy/".to_owned()), exclude: vec!["app/own/".to_owned()] }
     }
 
-    fn news(reset: bool, deleted: &[&str], changed: &[(&str, &str)]) -> News {
+    fn news(reset: bool, deleted: &[&str], changed: &[(&str, &str)]) -> KeyChanges {
         let entry = |(key, value): &(&str, &str)| json!({"Key": key, "Flags": 7, "Value": STANDARD.encode(value)});
         let changed: Vec<_> = changed.iter().map(entry).collect();
         let news = json!({"Reset": reset, "Deleted": deleted, "Changed": changed});
@@ -179,7 +179,7 @@ mod tests {
     }
 
     /// Carries out what is planned, and tells how many transactions that took and what is there then.
-    fn copied(trial: &mut Trial, news: News) -> (usize, Vec<String>) {
+    fn copied(trial: &mut Trial, news: KeyChanges) -> (usize, Vec<String>) {
         let commands = rule().plan(news, &trial.state).expect("the values can be read");
         let count = commands.len();
         commands.into_iter().for_each(|command| drop(trial.apply(command)));
@@ -206,7 +206,7 @@ mod tests {
         assert_eq!(copied(&mut trial, news(true, &[], &all)).0, 0, "nothing is written twice");
         let changed = news(false, &["app/b", "app/own/x", "app/never"], &[("app/a", "2")]);
         assert_eq!(copied(&mut trial, changed), (1, with(&["copy/a=2"])));
-        let unseen = News { is_partial: true, ..news(true, &[], &[]) };
+        let unseen = KeyChanges { is_partial: true, ..news(true, &[], &[]) };
         assert_eq!(copied(&mut trial, unseen).0, 0, "who may see nothing removes nothing");
         assert_eq!(copied(&mut trial, news(true, &[], &[])), (1, with(&[])));
     }

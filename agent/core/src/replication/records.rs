@@ -10,7 +10,7 @@ use crate::acl::enforcement::{BOOTSTRAP_ID, is_bootstrapped};
 use crate::acl::record::Record;
 use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
-use crate::state::{Answer, Command, State};
+use crate::state::{Command, QueryResult, State};
 
 /// What is copied of access control. Roles name policies, and tokens name both, which may come later: until then they grant less.
 pub const ACCESS: &[Collection] = &[Collection::AclPolicy, Collection::AclRole, Collection::AclToken];
@@ -26,7 +26,7 @@ const TEXT_BYTES: usize = 256 << 10;
 
 /// What has changed. Data centres of neighbouring versions send it to each other: fields are only appended.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct News {
+pub struct RecordChanges {
     /// The ids of all that there is; nothing where nobody has removed anything.
     all: Option<Vec<(Collection, String)>>,
     /// Records that are new or other.
@@ -35,7 +35,7 @@ pub struct News {
 
 /// What has changed of these collections after an index. Topics: theirs.
 #[must_use]
-pub fn news(state: &State, collections: &[Collection], since: Index) -> Answer<News> {
+pub fn news(state: &State, collections: &[Collection], since: Index) -> QueryResult<RecordChanges> {
     let lists: Vec<_> = collections.iter().map(|collection| state.document_list(*collection)).collect();
     let index = lists.iter().map(|list| list.index).max().unwrap_or(1);
     let since = if since > index { 0 } else { since };
@@ -45,7 +45,7 @@ pub fn news(state: &State, collections: &[Collection], since: Index) -> Answer<N
     let all = is_complete.then(|| records().map(|document| (document.collection, document.id.clone())).collect());
     let changed = records().filter(|document| document.modify_index > since).map(|document| Document::clone(document));
     let changed = changed.collect();
-    Answer { index, value: News { all, changed } }
+    QueryResult { index, value: RecordChanges { all, changed } }
 }
 
 /// Whether a token is for its own data centre alone.
@@ -63,7 +63,12 @@ pub fn source(record: &Record) -> Option<&str> {
 /// The writes that make the copies here what their records are in a data centre, and the names of records that can't be copied,
 /// since something else has their name here.
 #[must_use]
-pub fn plan(news: News, collections: &[Collection], datacenter: &str, state: &State) -> (Vec<Command>, Vec<String>) {
+pub fn plan(
+    news: RecordChanges,
+    collections: &[Collection],
+    datacenter: &str,
+    state: &State,
+) -> (Vec<Command>, Vec<String>) {
     let is_copy = |document: &Document| source(&Record::of(document)) == Some(datacenter);
     let (mut gone, mut written, mut in_the_way) = (BTreeSet::new(), Vec::new(), Vec::new());
     if let Some(all) = news.all {
@@ -157,7 +162,7 @@ mod tests {
     }
 
     fn copy_of(what: &[Collection], primary: &Trial, other: &mut Trial, since: Index) -> (Index, Vec<String>) {
-        let Answer { index, value } = news(&primary.state, what, since);
+        let QueryResult { index, value } = news(&primary.state, what, since);
         let sent = postcard::to_allocvec(&value).expect("it is plain data");
         let (commands, in_the_way) = plan(postcard::from_bytes(&sent).expect("the same"), what, "dc1", &other.state);
         for command in commands {

@@ -3,7 +3,7 @@
 //! As in Consul, a proposal that is in the log twice, because its proposer timed out and retried, is applied twice.
 //! Deduplication by proposal ID would belong here.
 
-use super::command::{Applied, Proposal};
+use super::command::{ApplyResult, Proposal};
 use super::tables::{Index, State};
 use super::write::Write;
 
@@ -11,10 +11,10 @@ use super::write::Write;
 ///
 /// A refused command changes nothing but [`State::index`]. `changes` come in
 /// the order of [`crate::watch::Topic`], each once.
-pub fn apply(state: &mut State, index: Index, proposal: &Proposal) -> Applied {
+pub fn apply(state: &mut State, index: Index, proposal: &Proposal) -> ApplyResult {
     state.index = index;
     let mut write = Write::new(state, index, proposal.now_ms);
     write.forget_old_restore();
     let reply = proposal.command.run(&mut write);
-    Applied { index, reply, changes: write.touched.into_iter().collect(), turns: write.turns }
+    ApplyResult { index, reply, changes: write.touched.into_iter().collect(), turns: write.turns }
 }

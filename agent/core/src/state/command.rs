@@ -13,11 +13,11 @@ pub use super::document::DocumentOp;
 pub use super::kv::{KvOp, KvWrite};
 use super::restore::Rules;
 use super::tables::{
-    AutopilotConfig, CheckId, Index, NodeName, PluginVersion, RestorePiece, ServiceId, Session, SessionId, UnixMs,
+    AutopilotConfig, CheckId, Index, NodeName, PluginVersion, RestoreChunk, ServiceId, Session, SessionId, UnixMs,
 };
 pub use super::txn::{CatalogVerb, TxnFailure, TxnOp, TxnResult};
 use super::{txn, write::Write};
-use crate::history::Turn;
+use crate::history::Transition;
 use crate::level::{Level, RECOVERY, SNAPSHOTS, TLS};
 use crate::plugin::digest::Digest;
 use crate::watch::Topic;
@@ -102,9 +102,9 @@ pub enum Command {
     /// Do all of these operations on documents, or none.
     Documents(Vec<DocumentOp>),
     /// A piece of a snapshot; with the last one that takes the place of the state.
-    Restore(RestorePiece),
+    Restore(RestoreChunk),
     /// As [`Command::Restore`], for a larger snapshot, and without locking out the agents and tokens of either state.
-    Recover(RestorePiece),
+    Recover(RestoreChunk),
 }
 
 impl Command {
@@ -168,7 +168,7 @@ impl Command {
 
 /// The result of applying a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct ApplyResult {
     /// The log index it was applied at.
     pub index: Index,
     /// The answer to the proposer.
@@ -176,7 +176,7 @@ pub struct Applied {
     /// What changed, for those who wait for it. Not part of the answer and not stored.
     pub changes: Vec<Topic>,
     /// The checks that came, went or changed their status. Not part of the answer either.
-    pub turns: Vec<Turn>,
+    pub turns: Vec<Transition>,
 }
 
 /// The state machine's answer. A refusal is an answer, not an error: the command was applied and changed nothing.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use content::Content;
 
-use super::Answer;
+use super::QueryResult;
 use super::command::{Refusal, Reply};
 use super::invariants::{ensure, indexes_in_order};
 use super::tables::{Index, Record, State, UnixMs};
@@ -199,7 +199,7 @@ pub struct Documents {
     /// The last change of each collection that ever had one.
     indexes: OrdMap<Collection, DocumentIndexes>,
     /// The last change of any that grants rights: each request asks for it.
-    rights_changed: Index,
+    permissions_index: Index,
 }
 
 /// The last change of a collection.
@@ -302,7 +302,7 @@ impl Documents {
     pub(super) fn set_indexes(&mut self, collection: Collection, indexes: DocumentIndexes) {
         self.indexes.insert(collection, indexes);
         if collection.grants_rights() {
-            self.rights_changed = self.rights_changed.max(indexes.changed);
+            self.permissions_index = self.permissions_index.max(indexes.changed);
         }
     }
 }
@@ -324,26 +324,26 @@ impl Topic {
 
 impl State {
     /// One document. Topic: `document`.
-    pub fn document(&self, collection: Collection, id: &str) -> Answer<Option<Arc<Document>>> {
+    pub fn document(&self, collection: Collection, id: &str) -> QueryResult<Option<Arc<Document>>> {
         let value = self.documents.records.get(&(collection, id.to_owned())).cloned();
         let gone = self.document_indexes(collection).extinction;
-        Answer { index: value.as_ref().map_or(gone, |document| document.modify_index).max(1), value }
+        QueryResult { index: value.as_ref().map_or(gone, |document| document.modify_index).max(1), value }
     }
 
     /// The document with a name. Topic: `documents`.
-    pub fn document_named(&self, collection: Collection, name: &str) -> Answer<Option<Arc<Document>>> {
+    pub fn document_named(&self, collection: Collection, name: &str) -> QueryResult<Option<Arc<Document>>> {
         match self.documents.names.get(&(collection, name.to_owned())) {
             Some(id) => self.document(collection, id),
-            None => Answer { index: self.document_indexes(collection).extinction.max(1), value: None },
+            None => QueryResult { index: self.document_indexes(collection).extinction.max(1), value: None },
         }
     }
 
     /// All documents of a collection, by id. Topic: `documents`.
-    pub fn document_list(&self, collection: Collection) -> Answer<Vec<Arc<Document>>> {
+    pub fn document_list(&self, collection: Collection) -> QueryResult<Vec<Arc<Document>>> {
         let from = (Bound::Included((collection, String::new())), Bound::Unbounded);
         let found = self.documents.records.range(from).take_while(|((of, _), _)| *of == collection);
         let value = found.map(|(_, document)| Arc::clone(document)).collect();
-        Answer { index: self.document_indexes(collection).changed.max(1), value }
+        QueryResult { index: self.document_indexes(collection).changed.max(1), value }
     }
 
     /// When a collection last changed; zero for never.
@@ -357,8 +357,8 @@ impl State {
     }
 
     /// When anything last changed that what tokens may do depends on; zero for never.
-    pub fn rights_changed(&self) -> Index {
-        self.documents.rights_changed
+    pub fn permissions_index(&self) -> Index {
+        self.documents.permissions_index
     }
 
     fn document_indexes(&self, collection: Collection) -> DocumentIndexes {
@@ -471,7 +471,7 @@ fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
 
 /// What must hold of documents in every state.
 pub(super) fn invariants(state: &State) -> Result<(), String> {
-    let Documents { records, names, expiries, indexes, rights_changed } = &state.documents;
+    let Documents { records, names, expiries, indexes, permissions_index } = &state.documents;
     for (key, document) in records {
         ensure(*key == document.key(), || format!("{document:?} is stored as {key:?}"))?;
         let found = |name: &String| names.get(&(document.collection, name.clone())) == Some(&document.id);
@@ -489,7 +489,7 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
     }
     let granting = indexes.iter().filter(|(collection, _)| collection.grants_rights());
     let latest = granting.map(|(_, indexes)| indexes.changed).max().unwrap_or(0);
-    ensure(latest == *rights_changed, || format!("rights changed at {latest}, not {rights_changed}"))?;
+    ensure(latest == *permissions_index, || format!("rights changed at {latest}, not {permissions_index}"))?;
     for (collection, DocumentIndexes { changed, extinction }) in indexes {
         let in_order = extinction <= changed && *changed <= state.index;
         ensure(in_order, || format!("{collection:?}: changed {changed}, extinction {extinction}"))?;

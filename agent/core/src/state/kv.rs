@@ -14,7 +14,7 @@ use imbl::OrdMap;
 pub use keys::Keys;
 pub use records::{KvEntry, KvOp, KvWrite};
 
-use super::Answer;
+use super::QueryResult;
 use super::command::{Refusal, Reply};
 use super::invariants::{ensure, indexes_in_order};
 use super::tables::{Index, SessionId, State, UnixMs};
@@ -37,26 +37,26 @@ impl State {
     }
 
     /// One key. The index is that of its last change or deletion. Topic: `KvKey`.
-    pub fn kv_get(&self, key: &str) -> Answer<Option<Arc<KvEntry>>> {
-        let Answer { index, value } = self.kv_get_ref(key);
-        Answer { index, value: value.cloned() }
+    pub fn kv_get(&self, key: &str) -> QueryResult<Option<Arc<KvEntry>>> {
+        let QueryResult { index, value } = self.kv_get_ref(key);
+        QueryResult { index, value: value.cloned() }
     }
 
     /// The same for who only looks: a reference counted up and down by every processor costs more than the lookup.
-    pub fn kv_get_ref(&self, key: &str) -> Answer<Option<&Arc<KvEntry>>> {
+    pub fn kv_get_ref(&self, key: &str) -> QueryResult<Option<&Arc<KvEntry>>> {
         let value = self.kv.get(key);
         let index = match value {
             Some(entry) => entry.modify_index,
             None => self.tombstones.get(key).copied().unwrap_or(0).max(self.indexes.tombstones_reaped).max(1),
         };
-        Answer { index, value }
+        QueryResult { index, value }
     }
 
     /// Every key that starts with `prefix`, in order. Topic: `KvPrefix`.
-    pub fn kv_list(&self, prefix: &str) -> Answer<Vec<Arc<KvEntry>>> {
+    pub fn kv_list(&self, prefix: &str) -> QueryResult<Vec<Arc<KvEntry>>> {
         let value: Vec<_> = self.kv.under(prefix).cloned().collect();
         let newest = value.iter().map(|entry| entry.modify_index).max();
-        Answer { index: self.prefix_index(prefix, newest), value }
+        QueryResult { index: self.prefix_index(prefix, newest), value }
     }
 
     /// What changed under `prefix` after an index, up to now: the entries that are new or other, and the names of those that are gone.
@@ -75,12 +75,17 @@ impl State {
     /// (an empty separator cuts nothing), without repeats, in order. Topic: `KvPrefix`.
     ///
     /// As in Consul the index moves with every change below the prefix, not only when names do.
-    pub fn kv_keys(&self, prefix: &str, separator: &str) -> Answer<Vec<String>> {
+    pub fn kv_keys(&self, prefix: &str, separator: &str) -> QueryResult<Vec<String>> {
         self.kv_keys_where(prefix, separator, &|_| true)
     }
 
     /// As [`State::kv_keys`], among the keys that are `visible`. A directory is listed if it has a visible key.
-    pub fn kv_keys_where(&self, prefix: &str, separator: &str, visible: &dyn Fn(&str) -> bool) -> Answer<Vec<String>> {
+    pub fn kv_keys_where(
+        &self,
+        prefix: &str,
+        separator: &str,
+        visible: &dyn Fn(&str) -> bool,
+    ) -> QueryResult<Vec<String>> {
         let mut value: Vec<String> = Vec::new();
         let mut newest = None;
         for entry in self.kv.under(prefix) {
@@ -90,7 +95,7 @@ impl State {
                 value.push(name.to_string());
             }
         }
-        Answer { index: self.prefix_index(prefix, newest), value }
+        QueryResult { index: self.prefix_index(prefix, newest), value }
     }
 
     fn prefix_index(&self, prefix: &str, newest_entry: Option<Index>) -> Index {

@@ -43,13 +43,13 @@ mod properties;
 pub(crate) mod trial;
 
 pub use apply::apply;
-pub use command::{Applied, Command, Proposal, Refusal, Reply};
+pub use command::{ApplyResult, Command, Proposal, Refusal, Reply};
 pub use stored::DecodeError;
 pub use tables::State;
 
 /// A query result and its index for blocking queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer<T> {
+pub struct QueryResult<T> {
     /// The last change that could have altered the value; never zero, never going back.
     pub index: tables::Index,
     /// What was found.

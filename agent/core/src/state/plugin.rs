@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use files::PluginFile;
 
-use super::Answer;
+use super::QueryResult;
 use super::command::{KvOp, KvWrite, Refusal};
 use super::invariants::{ensure, indexes_in_order};
 use super::tables::{Index, State};
@@ -115,7 +115,7 @@ pub struct PluginIndexes {
 
 /// Which file of a plugin is to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum VersionSelector {
     /// The one at this place among its versions.
     Version(usize),
     /// The key says something else: a digest that the plugin does not have, or no digest. Its value, cut to 128 bytes.
@@ -128,15 +128,15 @@ pub struct PluginFound {
     /// The record.
     pub plugin: Arc<Plugin>,
     /// Which file is to run.
-    pub wanted: Wanted,
+    pub wanted: VersionSelector,
 }
 
 impl PluginFound {
     /// The version that is to run.
     pub fn version(&self) -> Option<&PluginVersion> {
         match self.wanted {
-            Wanted::Version(at) => self.plugin.versions.get(at),
-            Wanted::Unknown(_) => None,
+            VersionSelector::Version(at) => self.plugin.versions.get(at),
+            VersionSelector::Unknown(_) => None,
         }
     }
 }
@@ -153,30 +153,33 @@ impl Topic {
 
 impl State {
     /// One plugin. Topics: `plugin`, and `KvKey` of [`key`].
-    pub fn plugin(&self, name: &str) -> Answer<Option<PluginFound>> {
+    pub fn plugin(&self, name: &str) -> QueryResult<Option<PluginFound>> {
         let wanted = self.kv_get_ref(&key(name)).index;
         let plugin = self.plugins.get(name);
         let index = plugin.map_or(self.plugin_indexes.extinction, |plugin| plugin.modify_index).max(wanted);
-        Answer { index, value: plugin.map(|plugin| self.plugin_found(plugin)) }
+        QueryResult { index, value: plugin.map(|plugin| self.plugin_found(plugin)) }
     }
 
     /// All plugins, by name. Topics: `PLUGINS`, and `KvPrefix` of [`KEY_PREFIX`].
-    pub fn plugin_list(&self) -> Answer<Vec<PluginFound>> {
+    pub fn plugin_list(&self) -> QueryResult<Vec<PluginFound>> {
         let wanted = self.kv_list(KEY_PREFIX).index;
         let value = self.plugins.values().map(|plugin| self.plugin_found(plugin)).collect();
-        Answer { index: self.plugin_indexes.changed.max(wanted), value }
+        QueryResult { index: self.plugin_indexes.changed.max(wanted), value }
     }
 
     fn plugin_found(&self, plugin: &Arc<Plugin>) -> PluginFound {
         PluginFound { plugin: Arc::clone(plugin), wanted: self.plugin_wanted(plugin) }
     }
 
-    fn plugin_wanted(&self, plugin: &Plugin) -> Wanted {
-        let Some(entry) = self.kv.get(&key(&plugin.name)) else { return Wanted::Version(0) };
+    fn plugin_wanted(&self, plugin: &Plugin) -> VersionSelector {
+        let Some(entry) = self.kv.get(&key(&plugin.name)) else { return VersionSelector::Version(0) };
         let text = String::from_utf8_lossy(&entry.value[..entry.value.len().min(128)]);
         let digest = Digest::parse(&text).ok();
         let place = digest.and_then(|digest| plugin.versions.iter().position(|version| version.digest == digest));
-        place.map_or_else(|| Wanted::Unknown(text.trim().replace(char::is_control, "?")), Wanted::Version)
+        place.map_or_else(
+            || VersionSelector::Unknown(text.trim().replace(char::is_control, "?")),
+            VersionSelector::Version,
+        )
     }
 }
 
@@ -221,7 +224,7 @@ impl Write<'_> {
     /// A plugin's versions, the one in use first: that is what one would want to go back to.
     fn plugin_versions(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
         let mut versions = plugin.versions.clone();
-        if let Wanted::Version(at) = self.state.plugin_found(plugin).wanted {
+        if let VersionSelector::Version(at) = self.state.plugin_found(plugin).wanted {
             versions[..=at].rotate_right(1);
         }
         versions

@@ -18,7 +18,7 @@ use super::catalog::{CheckState, SERF_HEALTH};
 use super::command::{CatalogVerb, Command, KvOp, KvWrite, Proposal, Register, Reply, TxnOp};
 use super::tables::{Check, Index, Node, Service, Session, SessionBehavior, State, Status};
 use super::trial::Trial;
-use super::{Answer, snapshot, trial};
+use super::{QueryResult, snapshot, trial};
 use crate::watch::Topic;
 
 const KEYS: [&str; 6] = ["a", "a/b", "a/b/c", "a/c", "ab", "b"];
@@ -151,23 +151,23 @@ pub struct Query {
     /// The topics that those who ask it wait for.
     pub topics: Vec<Topic>,
     /// The answer.
-    pub seen: Seen,
+    pub seen: Observation,
 }
 
 /// An answer in a form that can be compared.
-pub struct Seen {
+pub struct Observation {
     index: Index,
     value: String,
 }
 
-pub fn seen<T: std::fmt::Debug>(answer: Answer<T>) -> Seen {
-    Seen { index: answer.index, value: format!("{:?}", answer.value) }
+pub fn seen<T: std::fmt::Debug>(answer: QueryResult<T>) -> Observation {
+    Observation { index: answer.index, value: format!("{:?}", answer.value) }
 }
 
 /// Every query worth asking of the catalog, keys and sessions.
 fn queries(state: &State) -> Vec<Query> {
     let mut all = Vec::new();
-    let mut ask = |what: String, topic: Topic, seen: Seen| all.push(Query { what, topics: vec![topic], seen });
+    let mut ask = |what: String, topic: Topic, seen: Observation| all.push(Query { what, topics: vec![topic], seen });
     for key in KEYS {
         ask(format!("kv_get {key}"), Topic::KvKey(key.to_string()), seen(state.kv_get(key)));
     }

@@ -51,7 +51,7 @@ const PATIENCE_MS: u64 = 600_000;
 
 /// A chunk of a snapshot that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestorePiece {
+pub struct RestoreChunk {
     /// Random, the same for all pieces of a snapshot. One that begins ends what was begun before.
     pub id: u128,
     /// How many bytes the whole has.
@@ -121,20 +121,20 @@ impl State {
     pub(super) fn restore_records(&self) -> impl Iterator<Item = Record> {
         self.restoring.iter().flat_map(|draft| {
             let RestoreDraft { id, size, until_ms, pieces } = &**draft;
-            let piece = |(place, bytes): (usize, &[u8])| RestorePiece {
+            let piece = |(place, bytes): (usize, &[u8])| RestoreChunk {
                 id: *id,
                 size: *size,
                 offset: place as u64 * PIECE_BYTES,
                 bytes: bytes.into(),
             };
             let pieces = pieces.iter().flat_map(|block| block.chunks(CHUNK_LENGTH)).enumerate().map(piece);
-            pieces.map(|piece| Record::RestorePiece { piece, until_ms: *until_ms })
+            pieces.map(|piece| Record::RestoreChunk { piece, until_ms: *until_ms })
         })
     }
 
     /// Puts a piece of a restore that was under way back.
-    pub(super) fn restore_piece(&mut self, piece: RestorePiece, until_ms: UnixMs) {
-        let RestorePiece { id, size, bytes, .. } = piece;
+    pub(super) fn restore_piece(&mut self, piece: RestoreChunk, until_ms: UnixMs) {
+        let RestoreChunk { id, size, bytes, .. } = piece;
         let begun = || Arc::new(RestoreDraft { id, size, until_ms, pieces: Vec::new() });
         Arc::make_mut(self.restoring.get_or_insert_with(begun)).push(bytes);
     }
@@ -149,8 +149,8 @@ impl Write<'_> {
     }
 
     /// Takes a piece. With the last one, the whole takes the place of this state.
-    pub(super) fn restore(&mut self, piece: &RestorePiece, rules: Rules) -> Result<(), Refusal> {
-        let RestorePiece { id, size, offset, bytes } = piece;
+    pub(super) fn restore(&mut self, piece: &RestoreChunk, rules: Rules) -> Result<(), Refusal> {
+        let RestoreChunk { id, size, offset, bytes } = piece;
         let (staged, size_max) = match rules {
             Rules::Original => (self.state.restoring.take(), ORIGINAL_SIZE_BYTES_MAX),
             // A late chunk of a superseded restore must not cancel its successor.
@@ -237,7 +237,7 @@ fn renewed(record: Record, index: Index) -> Record {
         Record::DocumentIndexes(collection, _) => {
             Record::DocumentIndexes(collection, DocumentIndexes { changed: index, extinction: index })
         }
-        other @ (Record::LockDelay(..) | Record::End { .. } | Record::PluginChunk(_) | Record::RestorePiece { .. }) => {
+        other @ (Record::LockDelay(..) | Record::End { .. } | Record::PluginChunk(_) | Record::RestoreChunk { .. }) => {
             other
         }
     }
@@ -254,7 +254,7 @@ mod tests {
     fn pieces(bytes: &[u8], id: u128) -> Vec<Command> {
         let piece = |(place, part): (usize, &[u8])| {
             let offset = place as u64 * PIECE_BYTES;
-            Command::Restore(RestorePiece { id, size: bytes.len() as u64, offset, bytes: part.into() })
+            Command::Restore(RestoreChunk { id, size: bytes.len() as u64, offset, bytes: part.into() })
         };
         let size = usize::try_from(PIECE_BYTES).expect("it fits");
         bytes.chunks(size).enumerate().map(piece).collect()
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn only_the_recovery_command_accepts_more_than_a_gibibyte() {
         let bytes: Arc<[u8]> = vec![0; CHUNK_LENGTH].into();
-        let chunk = |id, offset| RestorePiece { id, size: ORIGINAL_SIZE_BYTES_MAX + 1, offset, bytes: bytes.clone() };
+        let chunk = |id, offset| RestoreChunk { id, size: ORIGINAL_SIZE_BYTES_MAX + 1, offset, bytes: bytes.clone() };
         let mut trial = Trial::new();
         assert_ne!(trial.apply(Command::Restore(chunk(1, 0))), Reply::Done);
         assert_eq!(trial.apply(Command::Recover(chunk(2, 0))), Reply::Done);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Answer;
+use super::QueryResult;
 use super::command::Refusal;
 use super::invariants::{ensure, indexes_in_order};
 use super::tables::{CheckId, Collection, Index, NodeName, State, Status, fold};
@@ -69,21 +69,21 @@ impl Topic {
 
 impl State {
     /// One session. Topic: `session`.
-    pub fn session(&self, id: &str) -> Answer<Option<Arc<Session>>> {
+    pub fn session(&self, id: &str) -> QueryResult<Option<Arc<Session>>> {
         let value = self.sessions.get(id).cloned();
         let index = value.as_ref().map_or(self.indexes.session_extinction, |session| session.modify_index);
-        Answer { index: index.max(1), value }
+        QueryResult { index: index.max(1), value }
     }
 
     /// All sessions, by id. Topic: `SESSIONS`.
-    pub fn session_list(&self) -> Answer<Vec<Arc<Session>>> {
-        Answer { index: self.indexes.sessions.max(1), value: self.sessions.values().cloned().collect() }
+    pub fn session_list(&self) -> QueryResult<Vec<Arc<Session>>> {
+        QueryResult { index: self.indexes.sessions.max(1), value: self.sessions.values().cloned().collect() }
     }
 
     /// The sessions of one node, by id. Topic: `SESSIONS`.
-    pub fn node_sessions(&self, node: &str) -> Answer<Vec<Arc<Session>>> {
+    pub fn node_sessions(&self, node: &str) -> QueryResult<Vec<Arc<Session>>> {
         let value = self.sessions_of(&fold(node)).filter_map(|id| self.sessions.get(id).cloned()).collect();
-        Answer { index: self.indexes.sessions.max(1), value }
+        QueryResult { index: self.indexes.sessions.max(1), value }
     }
 
     /// The ids of the sessions of a node, given its folded name.

@@ -17,7 +17,7 @@ pub use super::document::{Collection, Document, DocumentIndexes, DocumentOp, Doc
 use super::kv::Keys;
 pub use super::kv::KvEntry;
 pub use super::plugin::{Plugin, PluginFile, PluginIndexes, PluginVersion};
-pub use super::restore::{RestoreDraft, RestorePiece};
+pub use super::restore::{RestoreChunk, RestoreDraft};
 pub use super::session::{Session, SessionBehavior, SessionId};
 use super::{autopilot, catalog, document, kv, plugin, session};
 use crate::plugin::digest::Digest;
@@ -175,7 +175,8 @@ pub(super) enum Record {
     /// The last change of a collection of documents.
     DocumentIndexes(Collection, DocumentIndexes),
     /// A piece of a snapshot that is being restored, and when that is given up.
-    RestorePiece { piece: RestorePiece, until_ms: UnixMs },
+    #[serde(rename = "RestorePiece")]
+    RestoreChunk { piece: RestoreChunk, until_ms: UnixMs },
 }
 
 /// Bytes in one piece.
@@ -260,7 +261,7 @@ impl Restore {
             Record::PluginChunk(Chunk(bytes)) => self.add_plugin_chunk(bytes)?,
             Record::Document(document) => state.documents.restore(document),
             Record::DocumentIndexes(collection, indexes) => state.documents.set_indexes(collection, indexes),
-            Record::RestorePiece { piece, until_ms } => state.restore_piece(piece, until_ms),
+            Record::RestoreChunk { piece, until_ms } => state.restore_piece(piece, until_ms),
             Record::End { .. } => return Err("unexpected record after the end marker".to_string()),
         }
         Ok(())

@@ -118,7 +118,7 @@ pub struct TxnFailure {
 
 /// Runs a transaction.
 pub(super) fn run(write: &mut Write<'_>, ops: &[TxnOp]) -> Reply {
-    let malformed = vet(ops);
+    let malformed = validate_ops(ops);
     if !malformed.is_empty() {
         return Reply::TxnRefused(malformed);
     }
@@ -136,7 +136,7 @@ pub(super) fn run(write: &mut Write<'_>, ops: &[TxnOp]) -> Reply {
 }
 
 /// What is wrong with operations whatever the state. Consul reports these alone, before it tries anything.
-pub fn vet(ops: &[TxnOp]) -> Vec<TxnFailure> {
+pub fn validate_ops(ops: &[TxnOp]) -> Vec<TxnFailure> {
     let faults = ops.iter().enumerate().filter_map(|(op_index, op)| Some(failure(op_index, fault(op)?.to_string())));
     faults.collect()
 }

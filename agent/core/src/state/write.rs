@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use super::tables::{Index, State, UnixMs};
-use crate::history::Turn;
+use crate::history::Transition;
 use crate::watch::Topic;
 
 /// A command at work on a state.
@@ -22,7 +22,7 @@ pub(super) struct Write<'a> {
     /// What it has touched.
     pub touched: BTreeSet<Topic>,
     /// The checks that it made come, go or change their status.
-    pub turns: Vec<Turn>,
+    pub turns: Vec<Transition>,
 }
 
 impl<'a> Write<'a> {

@@ -39,7 +39,7 @@ pub enum Origin {
     /// It is configured, and tried for as long as the agent runs.
     Configured,
     /// An operator asked for it, who hears whether it failed. Once open it is kept.
-    Asked,
+    Operator,
     /// It follows from the members, and goes with them.
     Members,
 }
@@ -48,9 +48,9 @@ pub enum Origin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// A link is open with the server of this name.
-    Linked(Arc<str>),
+    Connected(Arc<str>),
     /// The address is our own: the same configuration is on all servers.
-    Ourselves,
+    OwnAddress,
     /// Nobody answered, or we were not let in.
     Failed(String),
 }
@@ -157,9 +157,9 @@ impl DialSchedule {
             let Some(server) = others.values().find(|other| Some(&other.name) == reached.server.as_ref()) else {
                 continue;
             };
-            let of_site = || others.iter().filter(|(_, other)| other.datacenter == server.datacenter);
-            if of_site().filter(is_wanted).count() < LINKS_PER_SITE
-                && let Some((address, _)) = of_site().find(|other| !is_wanted(other))
+            let of_wan_server = || others.iter().filter(|(_, other)| other.datacenter == server.datacenter);
+            if of_wan_server().filter(is_wanted).count() < LINKS_PER_SITE
+                && let Some((address, _)) = of_wan_server().find(|other| !is_wanted(other))
             {
                 let target = Target { address: address.clone(), invitation: reached.target.invitation.clone() };
                 found.insert(&server.datacenter, target);
@@ -201,17 +201,17 @@ impl DialSchedule {
         let wanted = &mut self.wanted[place];
         wanted.is_under_way = false;
         match outcome {
-            Outcome::Linked(server) => {
+            Outcome::Connected(server) => {
                 wanted.server = Some(server);
                 wanted.told.clear();
                 (wanted.pause, wanted.not_before) = (PAUSE, now + PAUSE);
                 true
             }
-            Outcome::Ourselves => {
+            Outcome::OwnAddress => {
                 self.wanted.remove(place);
                 false
             }
-            Outcome::Failed(_) if wanted.origin == Origin::Asked && wanted.server.is_none() => {
+            Outcome::Failed(_) if wanted.origin == Origin::Operator && wanted.server.is_none() => {
                 self.wanted.remove(place);
                 true
             }
@@ -288,8 +288,8 @@ mod tests {
             dialling.add(address, Origin::Configured).expect("an address");
         }
         dialling.due(at(0), &BTreeSet::new());
-        assert!(!dialling.ended(at(0), "here", Outcome::Ourselves));
-        dialling.ended(at(0), "hub", Outcome::Linked("s1.hub".into()));
+        assert!(!dialling.ended(at(0), "here", Outcome::OwnAddress));
+        dialling.ended(at(0), "hub", Outcome::Connected("s1.hub".into()));
         assert_eq!(dialling.due(at(9), &BTreeSet::from(["s1.hub".into()])), []);
         assert_eq!(addresses(&dialling.due(at(9), &BTreeSet::new())), ["hub"]);
     }
@@ -300,7 +300,7 @@ mod tests {
         dialling.add("hub", Origin::Configured).expect("an address");
         let (nobody, linked) = (BTreeSet::new(), BTreeSet::from(["s1.hub".into()]));
         dialling.due(at(0), &nobody);
-        dialling.ended(at(0), "hub", Outcome::Linked("s1.hub".into()));
+        dialling.ended(at(0), "hub", Outcome::Connected("s1.hub".into()));
         dialling.due(at(1_000), &linked);
         let mut pause_at = |seconds: u64| {
             dialling.due(at(seconds), &nobody);
@@ -320,7 +320,7 @@ mod tests {
         let mut dialling = DialSchedule::new(PAUSE);
         dialling.add("hub", Origin::Configured).expect("an address");
         dialling.due(at(0), &BTreeSet::new());
-        dialling.ended(at(0), "hub", Outcome::Linked("s1.hub".into()));
+        dialling.ended(at(0), "hub", Outcome::Connected("s1.hub".into()));
         let linked = BTreeSet::from(["s1.hub".into()]);
         let others: BTreeMap<_, _> = [server(1, "hub"), server(2, "hub"), server(3, "hub"), server(4, "far")].into();
         dialling.follow(&BTreeSet::from(["10.1.0.1:8302".to_owned()]), &others);
@@ -335,10 +335,12 @@ mod tests {
     #[test]
     fn what_an_operator_asked_for_is_tried_once() {
         let mut dialling = DialSchedule::new(PAUSE);
-        dialling.add("hub", Origin::Asked).expect("an address");
+        dialling.add("hub", Origin::Operator).expect("an address");
         dialling.due(at(0), &BTreeSet::new());
         assert!(dialling.ended(at(0), "hub", Outcome::Failed("no answer".to_owned())));
         assert_eq!(dialling.deadline(&BTreeSet::new()), None);
-        assert!(dialling.add("lictor-invitation:x", Origin::Asked).expect_err("it is cut off").contains("truncated"));
+        assert!(
+            dialling.add("lictor-invitation:x", Origin::Operator).expect_err("it is cut off").contains("truncated")
+        );
     }
 }

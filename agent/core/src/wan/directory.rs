@@ -30,7 +30,7 @@ pub struct Notice {
 
 /// A way to a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct WanRoute {
     /// The servers on it, the destination last.
     pub through: Vec<Arc<str>>,
     /// The round trips of its links together, in microseconds.
@@ -59,7 +59,7 @@ pub struct Directory {
 
 /// The best ways from one server to all others. They hold for the directory that they were found in.
 #[derive(Clone, Debug, Default)]
-pub struct Ways(Vec<Option<Found>>);
+pub struct WanRoutes(Vec<Option<Found>>);
 
 #[derive(Clone, Copy, Debug)]
 struct Found {
@@ -120,9 +120,9 @@ impl Directory {
     /// The best way from `me` to every server that can be reached, without the links in `broken`.
     ///
     /// A link counts when both of its ends tell of it; of our own we know best.
-    pub fn ways(&self, me: &str, broken: &BTreeSet<(Arc<str>, Arc<str>)>) -> Ways {
+    pub fn ways(&self, me: &str, broken: &BTreeSet<(Arc<str>, Arc<str>)>) -> WanRoutes {
         let mut ways: Vec<Option<Found>> = vec![None; self.servers.len()];
-        let Some(me) = self.places.get(me) else { return Ways(ways) };
+        let Some(me) = self.places.get(me) else { return WanRoutes(ways) };
         let broken: BTreeSet<(Place, Place)> =
             broken.iter().filter_map(|(one, other)| Some((*self.places.get(one)?, *self.places.get(other)?))).collect();
         ways[*me as usize] = Some(Found { rtt_us: 0, links: 0, through: [0; LINKS_MAX] });
@@ -148,14 +148,14 @@ impl Directory {
             }
         }
         ways[*me as usize] = None;
-        Ways(ways)
+        WanRoutes(ways)
     }
 
     /// One of the ways.
-    pub fn way(&self, ways: &Ways, to: &str) -> Option<Way> {
+    pub fn way(&self, ways: &WanRoutes, to: &str) -> Option<WanRoute> {
         let found = ways.0.get(*self.places.get(to)? as usize)?.as_ref()?;
         let through = found.through[..found.links].iter().map(|place| Arc::clone(&self.servers[*place as usize].name));
-        Some(Way { through: through.collect(), rtt_us: found.rtt_us })
+        Some(WanRoute { through: through.collect(), rtt_us: found.rtt_us })
     }
 }
 

@@ -17,5 +17,5 @@ mod simulated_tests;
 pub mod target;
 
 pub use dialling::{DialSchedule, Origin, Outcome, Target};
-pub use directory::{Directory, Notice, Way};
+pub use directory::{Directory, Notice, WanRoute};
 pub use pool::{Exchange, Input, Output, Pool, Server};

@@ -18,7 +18,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 
-use super::directory::{Directory, Notice, Way, Ways};
+use super::directory::{Directory, Notice, WanRoute, WanRoutes};
 use crate::Instant;
 
 /// How long a server is remembered that has failed or left.
@@ -134,7 +134,7 @@ pub struct Pool {
     version: u64,
     has_left: bool,
     /// The ways from here, and which state of the directory they follow from.
-    ways: (u64, Ways),
+    ways: (u64, WanRoutes),
 }
 
 impl std::fmt::Debug for Pool {
@@ -264,7 +264,7 @@ impl Pool {
     }
 
     /// The best way to a server.
-    pub fn way(&mut self, to: &str) -> Option<Way> {
+    pub fn way(&mut self, to: &str) -> Option<WanRoute> {
         let directory = self.links.directory();
         if self.ways.0 != directory.changes() {
             self.ways = (directory.changes(), directory.ways(&self.foca.identity().name, &BTreeSet::new()));

@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemoteTarget<'a> {
     /// Another data centre.
-    Site(&'a str),
+    Datacenter(&'a str),
     /// A peer.
     Peer(&'a str),
 }
@@ -14,7 +14,7 @@ pub enum RemoteTarget<'a> {
 impl fmt::Display for RemoteTarget<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RemoteTarget::Site(name) => write!(f, "datacenter {name}"),
+            RemoteTarget::Datacenter(name) => write!(f, "datacenter {name}"),
             RemoteTarget::Peer(name) => write!(f, "peer {name}"),
         }
     }

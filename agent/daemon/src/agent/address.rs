@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use agent_compat::goflag::Parsed;
+use agent_compat::goflag::ParsedFlags;
 use tokio::time::interval;
 
 use super::host_addresses::HostAddresses;
@@ -18,11 +18,11 @@ use crate::config::checked::NetworkConfig;
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// Resolves with the address that an agent which was started with `given` should begin again with, where it knows `network`.
-pub async fn another(given: &Parsed, network: &NetworkConfig) -> IpAddr {
+pub async fn another(given: &ParsedFlags, network: &NetworkConfig) -> IpAddr {
     if network.is_fallback { better_than_fallback(given).await } else { next_after(given, network.advertise).await }
 }
 
-async fn better_than_fallback(given: &Parsed) -> IpAddr {
+async fn better_than_fallback(given: &ParsedFlags) -> IpAddr {
     let mut looks = interval(LOOK_EVERY);
     loop {
         looks.tick().await;
@@ -33,7 +33,7 @@ async fn better_than_fallback(given: &Parsed) -> IpAddr {
 }
 
 /// The address after `current`, once the host has that no more; never where the operator wrote down which to tell.
-async fn next_after(given: &Parsed, current: IpAddr) -> IpAddr {
+async fn next_after(given: &ParsedFlags, current: IpAddr) -> IpAddr {
     let mut addresses = HostAddresses::listen();
     loop {
         // One more address is no reason to leave the one that others know.
@@ -46,7 +46,7 @@ async fn next_after(given: &Parsed, current: IpAddr) -> IpAddr {
 }
 
 /// What others would be told by an agent that starts now.
-async fn by_now(given: &Parsed) -> Option<IpAddr> {
+async fn by_now(given: &ParsedFlags) -> Option<IpAddr> {
     let given = given.clone();
     tokio::task::spawn_blocking(move || config::current_advertise_address(&given)).await.ok().flatten()
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_compat::goflag::Parsed;
+use agent_compat::goflag::ParsedFlags;
 use agent_runtime::file_watch::FileWatch;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -24,7 +24,7 @@ pub struct ChangedFiles {
 
 impl ChangedFiles {
     /// Those of an agent that was started with `given`; none unless its configuration says so.
-    pub fn of(given: &Parsed, config: &Config) -> ChangedFiles {
+    pub fn of(given: &ParsedFlags, config: &Config) -> ChangedFiles {
         let (sender, changed) = mpsc::channel(1);
         let mut watches = JoinSet::new();
         for path in if config.auto_reload { paths(given, config) } else { Vec::new() } {
@@ -62,7 +62,7 @@ async fn tell(watch: FileWatch, changed: mpsc::Sender<()>) {
     }
 }
 
-fn paths(given: &Parsed, config: &Config) -> Vec<PathBuf> {
+fn paths(given: &ParsedFlags, config: &Config) -> Vec<PathBuf> {
     let (agents, https) = (&config.agent_tls, &config.https_tls);
     let certificates = [&agents.cert_file, &agents.key_file, &agents.ca_file, &agents.ca_path].into_iter().chain([
         &https.cert_file,

@@ -10,9 +10,9 @@ use std::time::Duration;
 use std::{fs, io};
 
 use agent_cluster::gossip::{GossipHandle, RetryJoin, retry_join};
-use agent_compat::goflag::Parsed;
+use agent_compat::goflag::ParsedFlags;
 use agent_local::checks::SystemProber;
-use agent_local::persist::Persist;
+use agent_local::persist::RecordStore;
 use agent_local::plugin::Plugins;
 use agent_raft::disk::open::OnDamage;
 use agent_runtime::control::Control;
@@ -28,11 +28,11 @@ use super::changed_files::ChangedFiles;
 use super::settings::{self, Settings};
 use super::{Agent, Parts, address, banner};
 use crate::agent::disks::SystemDisks;
-use crate::config::{self, Config, Loaded, Reloadable};
+use crate::config::{self, Config, LoadedConfig, Reloadable};
 
 /// Runs an agent until it leaves or is stopped, and returns the exit code: zero only after leaving. `program` is the name
 /// it was called by.
-pub fn run(given: &Parsed, program: &str) -> u8 {
+pub fn run(given: &ParsedFlags, program: &str) -> u8 {
     let name = banner::name(program);
     match prepare(given, name) {
         Ok((loaded, runtime, log)) => {
@@ -44,7 +44,7 @@ pub fn run(given: &Parsed, program: &str) -> u8 {
             log.flush();
             runtime.shutdown_background();
             if matches!(end, End::Again) {
-                eprintln!("==> could not restart: {}", reexec::as_before());
+                eprintln!("==> could not restart: {}", reexec::restart_process());
             }
             code
         }
@@ -56,7 +56,7 @@ pub fn run(given: &Parsed, program: &str) -> u8 {
 }
 
 /// Everything that can fail before there is a log to say it in.
-fn prepare(given: &Parsed, name: &str) -> Result<(Loaded, Runtime, LogStream), String> {
+fn prepare(given: &ParsedFlags, name: &str) -> Result<(LoadedConfig, Runtime, LogStream), String> {
     if !given.positional.is_empty() {
         return Err(format!("Unexpected extra arguments: [{}]", given.positional.join(" ")));
     }
@@ -112,21 +112,21 @@ enum End {
     Again,
 }
 
-async fn live(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -> End {
+async fn live(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &LogStream) -> End {
     run_agent(given, loaded, name, log).await.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
         End::Stopped
     })
 }
 
-async fn run_agent(given: Parsed, loaded: Loaded, name: &str, log: &LogStream) -> Result<End, String> {
-    let Loaded { config, warnings, ignored, definitions, watches, templates } = loaded;
+async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &LogStream) -> Result<End, String> {
+    let LoadedConfig { config, warnings, ignored, definitions, watches, templates } = loaded;
     let manager = ServiceManager::from_environment()?;
     let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
     let on_damage = OnDamage::Repair { expects_other_voters };
     let env = Env::real();
     let disks = Arc::new(SystemDisks { tuning: config.resources.log, on_damage });
-    let persist = config.data_dir.clone().map(Persist::new);
+    let persist = config.data_dir.clone().map(RecordStore::new);
     let node_id = settings::node_id(&config, persist.as_ref(), &env).map_err(|error| error.to_string())?;
     log.print(&banner::text(name, &config, &node_id));
     for warning in &warnings {
@@ -229,7 +229,7 @@ fn announce(agent: &Agent) {
 
 /// What the main loop remembers.
 struct Running {
-    given: Parsed,
+    given: ParsedFlags,
     config: Config,
     files: ChangedFiles,
     manager: ServiceManager,
@@ -295,7 +295,7 @@ impl Running {
     async fn read_again(&mut self, agent: &mut Agent) -> Result<(), String> {
         let given = self.given.clone();
         let loaded = tokio::task::spawn_blocking(move || config::load(&given)).await;
-        let Loaded { config, warnings, ignored, definitions, watches, templates } = loaded
+        let LoadedConfig { config, warnings, ignored, definitions, watches, templates } = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
             .map_err(|error| error.with_hints())?;
         let (old, new) = (Reloadable::of(&self.config), Reloadable::of(&config));

@@ -41,8 +41,8 @@ use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::plugin::fetch::Fetcher;
 use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions};
 use agent_local::checks::Prober;
-use agent_local::persist::Persist;
-use agent_local::plugin::{Declared, Plugins};
+use agent_local::persist::RecordStore;
+use agent_local::plugin::{PluginDeclarations, Plugins};
 use agent_local::sync::{self, LocalHandle};
 use agent_runtime::control::{self, Control};
 use agent_runtime::env::{BoxFuture, Env, ListenAddress, Listener};
@@ -318,7 +318,7 @@ impl Agent {
     }
 
     /// Replaces the plugin declarations. Loaded versions keep running.
-    pub async fn declare_plugins(&mut self, declared: Declared) {
+    pub async fn declare_plugins(&mut self, declared: PluginDeclarations) {
         let Some(plugins) = &self.api.plugins else { return };
         plugins.declare(declared);
         // An agent that is shutting down registers nothing any more.
@@ -492,7 +492,7 @@ async fn start_dns(
 async fn start_gossip(
     settings: &Settings,
     env: &Env,
-    bound: gossip::Bound,
+    bound: gossip::GossipSockets,
     local: &LocalHandle,
     running: &mut Running,
 ) -> Result<GossipHandle, AgentError> {
@@ -519,7 +519,7 @@ async fn start_local(
         env: env.clone(),
         catalog,
         prober: Arc::clone(prober),
-        persist: settings.data_dir.clone().map(Persist::new),
+        persist: settings.data_dir.clone().map(RecordStore::new),
         settings: settings.local.clone(),
         config: settings.definitions.clone(),
     })

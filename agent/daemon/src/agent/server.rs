@@ -4,11 +4,11 @@ use std::sync::{Arc, OnceLock};
 
 use agent_cluster::acl::AccessControl;
 use agent_cluster::catalog::Catalog;
-use agent_cluster::leader::levels::Levels;
+use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::{self, propose, servers};
 use agent_cluster::wan::{self, Wan};
 use agent_cluster::{gossip, replication, rpc};
-use agent_core::ca::enrollment::Authority;
+use agent_core::ca::enrollment::AgentCa;
 use agent_core::state::State;
 use agent_core::store::Store;
 use agent_dns::DnsResponder;
@@ -31,7 +31,7 @@ const RENEWALS: usize = 1024;
 /// What a server needs before Raft starts: all that can be refused by the system.
 pub(super) struct Prepared {
     pub(super) store: Arc<Store>,
-    levels: Arc<Levels>,
+    levels: Arc<FeatureLevels>,
     listener: Box<dyn Listener>,
     identity: rpc::PeerIdentity,
     pool: rpc::Pool,
@@ -49,7 +49,7 @@ pub(super) struct ServerParts {
     consensus: Consensus,
     catalog: Arc<RaftCatalog>,
     /// The built-in CA, if it is in the log but not yet in the state.
-    logged_ca: Option<Authority>,
+    logged_ca: Option<AgentCa>,
     acl: AclStartup,
 }
 
@@ -73,7 +73,7 @@ impl Prepared {
         };
         let pool = rpc::Pool::new(env.clone(), identity.clone());
         let (store, book) = (Arc::new(Store::new(State::default())), Arc::default());
-        let levels = Arc::new(Levels::new(Arc::clone(&store)));
+        let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let who = &settings.identity;
         let wan_identity = wan::Identity {
             node: who.node_name.clone(),
@@ -189,7 +189,7 @@ impl ServerParts {
             store,
             consensus: consensus.clone(),
             servers: pool,
-            encoded: agent_endpoints::Encoded::default(),
+            encoded: agent_endpoints::BodyCache::default(),
             renewed,
             server_health,
             levels,
@@ -206,7 +206,8 @@ impl ServerParts {
         run_beside(&api, &identity.tls, &access, running);
         running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);
-        let requests: Arc<dyn rpc::Serve> = Arc::new(AgentRequests { consensus, api: Arc::clone(&api), catalog, dns });
+        let requests: Arc<dyn rpc::RpcHandlers> =
+            Arc::new(AgentRequests { consensus, api: Arc::clone(&api), catalog, dns });
         running.spawn_until_stopped(link_sites(
             Arc::clone(&api),
             Arc::clone(&identity.tls),
@@ -235,7 +236,12 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
 }
 
 /// Keeps this server linked with other data centres, once there are any.
-async fn link_sites(api: Arc<ServerApi>, tls: Arc<AgentTls>, serve: Arc<dyn rpc::Serve>, cluster: Arc<OnceLock<u128>>) {
+async fn link_sites(
+    api: Arc<ServerApi>,
+    tls: Arc<AgentTls>,
+    serve: Arc<dyn rpc::RpcHandlers>,
+    cluster: Arc<OnceLock<u128>>,
+) {
     let store = Arc::clone(&api.store);
     let deps = wan::Deps {
         tls,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::{AccessSettings, Secret};
-use agent_cluster::ca::joining::Applicant;
+use agent_cluster::ca::joining::Enrollee;
 use agent_cluster::gossip;
 use agent_cluster::load_shedding::rate::RateLimiter;
 use agent_cluster::replication::Replication;
@@ -21,7 +21,7 @@ use agent_core::replication::keys::Rule;
 use agent_core::state::tables::{AutopilotConfig, Node};
 use agent_dns::EncryptedAddresses;
 use agent_endpoints::{AgentIdentity, Limits, ReloadableSettings, Ui};
-use agent_local::persist::Persist;
+use agent_local::persist::RecordStore;
 use agent_local::plugin::HostOptions;
 use agent_raft::Timing;
 use agent_runtime::env::{Env, ListenAddress, hostname};
@@ -119,7 +119,7 @@ pub struct Settings {
 ///
 /// # Errors
 /// The data directory can't be read or written. The text names the file.
-pub fn node_id(config: &Config, persist: Option<&Persist>, env: &Env) -> io::Result<String> {
+pub fn node_id(config: &Config, persist: Option<&RecordStore>, env: &Env) -> io::Result<String> {
     match (&config.identity.node_id, persist) {
         (Some(id), _) => Ok(id.clone()),
         (None, Some(persist)) if config.server.enabled => persist.server_id(|| env.uuid()),
@@ -233,9 +233,9 @@ impl Settings {
     }
 
     /// The identity under which this agent requests certificates.
-    pub fn applicant(&self) -> Applicant {
+    pub fn applicant(&self) -> Enrollee {
         let AgentIdentity { node_name, server, .. } = &self.identity;
-        Applicant { node: node_name.clone(), server: *server, server_name: self.agent_tls.server_name() }
+        Enrollee { node: node_name.clone(), server: *server, server_name: self.agent_tls.server_name() }
     }
 
     /// A lone server called `node_name` that keeps nothing on disk, for tests and the simulator.

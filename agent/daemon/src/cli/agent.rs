@@ -65,14 +65,14 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let format = Format::parse(invocation.flags.last("config-format").unwrap_or_default())
         // The missing quote is Consul's, and only here.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
-    let config::Loaded { config, mut warnings, .. } =
+    let config::LoadedConfig { config, mut warnings, .. } =
         config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;
     warnings.extend(missing_certificates(&config));
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls)).map_err(invalid)?,
     );
     for warning in warnings {
-        invocation.remark(&warning);
+        invocation.eprint_line(&warning);
     }
     if !invocation.flags.bool("quiet") {
         invocation.line("Configuration is valid!");

@@ -72,7 +72,7 @@ pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Wr
         Request::Help(command) => (0, help::of(program, command)),
         Request::Group(command) => (1, help::of(program, command)),
         Request::EarlyFlags(command) => (1, help::early_flags(program, command)),
-        Request::Run(command, rest) => return carry_out(command, rest, shell, out, err),
+        Request::Run(command, rest) => return execute(command, rest, shell, out, err),
     };
     let text = text.trim_end_matches('\n');
     // Nobody may be reading; that changes nothing about the exit code.
@@ -115,13 +115,7 @@ fn is_help(word: &str) -> bool {
     matches!(word, "-h" | "-help" | "--help")
 }
 
-fn carry_out(
-    command: &'static Command,
-    args: &[String],
-    shell: &Shell,
-    out: &mut dyn Write,
-    err: &mut dyn Write,
-) -> u8 {
+fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Write) -> u8 {
     let table = help::flags(command);
     let help = help::of(shell.program, command);
     let parsed = match command.takes_flags_anywhere() {

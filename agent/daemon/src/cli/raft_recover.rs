@@ -9,7 +9,7 @@ use std::sync::Arc;
 use agent_cli::command::{BASE, Command, Failure, Invocation};
 use agent_cli::options::Http;
 use agent_compat::goflag::FlagSpec;
-use agent_local::persist::Persist;
+use agent_local::persist::RecordStore;
 use agent_raft::Server;
 use agent_raft::disk::Disk;
 use agent_raft::disk::file::FileDisk;
@@ -93,7 +93,7 @@ fn node_id(run: &Invocation, data_dir: &Path) -> Result<String, String> {
     if !file.exists() {
         return Err(format!("{} does not exist: specify the server's node ID with -node-id", file.display()));
     }
-    Persist::new(data_dir.to_owned()).node_id(String::new).map_err(|error| error.to_string())
+    RecordStore::new(data_dir.to_owned()).node_id(String::new).map_err(|error| error.to_string())
 }
 
 /// Shows what is there and, with `-yes`, does it.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use agent_cli::command::{BASE, Command, Failure, Invocation};
 use agent_cli::options::Http;
 use agent_compat::goflag::FlagSpec;
-use agent_local::persist::Persist;
+use agent_local::persist::RecordStore;
 use agent_raft::disk::open::has_log;
 use agent_raft::disk::verify::{Finding, Inspection, Salvage};
 
@@ -51,7 +51,7 @@ fn verify(run: &mut Invocation) -> Result<(), Failure> {
     let data_dir = data_dir.ok_or_else(|| failed("-data-dir is required"))?;
     let is_server = has_log(&data_dir).map_err(|error| failed(format!("{}: {error}", data_dir.display())))?;
     let inspection = is_server.then(|| Inspection::open(&data_dir)).transpose().map_err(failed)?;
-    let local = Persist::new(&data_dir).verify();
+    let local = RecordStore::new(&data_dir).verify();
     let raft = match &inspection {
         Some(inspection) => inspection.verify().map_err(failed)?,
         None if local.is_empty() => return Err(failed(format!("{} has no agent data", data_dir.display()))),

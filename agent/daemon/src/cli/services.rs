@@ -70,7 +70,7 @@ fn register(run: &mut Invocation) -> Result<(), Failure> {
     }
     let services = if name.is_empty() { from_files(run)? } else { vec![from_flags(run, &name)?] };
     for warning in definition::warnings_of(&services, &[], Source::File) {
-        run.remark(&warning);
+        run.eprint_line(&warning);
     }
     let client = run.client()?;
     for service in services {
@@ -141,7 +141,7 @@ fn from_files(run: &mut Invocation) -> Result<Vec<Value>, Failure> {
     let (services, warnings) =
         config::service_definitions(&paths).map_err(|error| Failure::new(format!("Error: {error}")))?;
     for warning in warnings {
-        run.remark(&warning);
+        run.eprint_line(&warning);
     }
     Ok(services.into_iter().map(for_the_api).collect())
 }

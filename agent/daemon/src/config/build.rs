@@ -15,7 +15,7 @@ use agent_compat::go::{error_list, uuid_error};
 use agent_core::dns::DnsConfig;
 use agent_core::dns::config::{RecursorStrategy, SoaConfig};
 use agent_core::state::tables::AutopilotConfig;
-use agent_local::plugin::{Declared, settings, trust};
+use agent_local::plugin::{PluginDeclarations, settings, trust};
 use agent_runtime::env::hostname;
 use agent_runtime::interfaces::Interface;
 use agent_runtime::telemetry::{Level, SyslogOptions};
@@ -296,7 +296,7 @@ fn plugins(reader: &mut Reader<'_>, resources: &Resources) -> Plugins {
     let mut mistakes = Vec::new();
     let declared = settings::declared(&document.definitions("plugins")).unwrap_or_else(|mistake| {
         mistakes.push(mistake);
-        Declared::new()
+        PluginDeclarations::new()
     });
     let memory_bytes_max = match document.size("plugin_memory_max") {
         None => resources.plugin_memory_bytes_max,

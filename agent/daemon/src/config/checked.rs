@@ -24,7 +24,7 @@ use crate::backup::BackupSettings;
 pub use agent_cluster::gossip::RetryJoin;
 use agent_cluster::load_shedding::rate::RateLimits;
 use agent_endpoints::MeshSwitches;
-use agent_local::plugin::Declared;
+use agent_local::plugin::PluginDeclarations;
 use agent_runtime::telemetry::{Level, SyslogOptions};
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
@@ -116,7 +116,7 @@ pub struct NodeIdentity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plugins {
     /// The declared plugins, by name.
-    pub declared: Declared,
+    pub declared: PluginDeclarations,
     /// The memory limit of all plugin runs together, in bytes (`plugin_memory_max`).
     pub memory_bytes_max: u64,
     /// The keys that may sign published plugins (`plugin_trust`); empty requires no signature.

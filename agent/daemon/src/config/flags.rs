@@ -3,7 +3,7 @@
 //! Converts flag values to settings. [`agent_compat::goflag`] parses the command line.
 
 use agent_compat::go::{atoi, quote};
-use agent_compat::goflag::{FlagSpec, Parsed};
+use agent_compat::goflag::{FlagSpec, ParsedFlags};
 use serde_json::{Map, Value};
 
 use super::ConfigError;
@@ -153,7 +153,7 @@ fn spec(name: &'static str, key: &str, help: &'static str) -> FlagSpec {
 }
 
 /// The keys that the flags set.
-pub(super) fn document(given: &Parsed) -> Result<Document, ConfigError> {
+pub(super) fn document(given: &ParsedFlags) -> Result<Document, ConfigError> {
     let mut document = Document::default();
     if !given.positional.is_empty() {
         let all = given.positional.join(" ");

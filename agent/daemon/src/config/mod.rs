@@ -45,7 +45,7 @@ pub(crate) use unsupported::REJECTED_SETTINGS;
 
 use agent_api::definition::{self, DecodeError, Defaults, Source};
 use agent_api::watch::Watch;
-use agent_compat::goflag::Parsed;
+use agent_compat::goflag::ParsedFlags;
 use interfaces::Interface;
 use raw::Document;
 
@@ -71,7 +71,7 @@ impl ConfigError {
 
 /// A valid configuration.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// The values.
     pub config: Config,
     /// Warnings for the operator, such as skipped files and ignored keys.
@@ -114,7 +114,7 @@ impl Format {
 ///
 /// # Errors
 /// The first source that cannot be read, or what is wrong with the values taken together.
-pub fn load(given: &Parsed) -> Result<Loaded, ConfigError> {
+pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
     let format = Format::parse(given.last("config-format").unwrap_or_default())?;
     let mut paths: Vec<PathBuf> = given.all("config-file").iter().map(PathBuf::from).collect();
     paths.extend(given.all("config-dir").iter().map(PathBuf::from));
@@ -132,7 +132,7 @@ pub fn load(given: &Parsed) -> Result<Loaded, ConfigError> {
 
 /// The address that others would be told by an agent that is started now, unless that or one it needs is still a fallback.
 /// Whoever began without a network asks this until there is one.
-pub(crate) fn current_advertise_address(given: &Parsed) -> Option<IpAddr> {
+pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
     if agent_core::host_address::is_offline(&interfaces::candidates(&interfaces::all())) {
         return None;
     }
@@ -147,7 +147,7 @@ pub(crate) fn current_advertise_address(given: &Parsed) -> Option<IpAddr> {
 ///
 /// # Errors
 /// As [`load`].
-pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<Loaded, ConfigError> {
+pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfig, ConfigError> {
     let mut warnings = Vec::new();
     let mut document = Document::default();
     files::read(paths, format, &mut document, &mut warnings)?;
@@ -210,7 +210,7 @@ fn finish(
     dev: bool,
     host: &[Interface],
     mut warnings: Vec<String>,
-) -> Result<Loaded, ConfigError> {
+) -> Result<LoadedConfig, ConfigError> {
     let config = build::config(document, dev, host, &mut warnings)?;
     unsupported::check(document, &config)?;
     let services = definitions(document, "services", definition::decode_services)?.into_iter().flatten().collect();
@@ -221,7 +221,7 @@ fn finish(
     warnings.extend(ignored.iter().map(|path| format!("key {path:?} is accepted but not implemented yet: ignored")));
     let written = (document.definitions("services"), document.definitions("checks"));
     warnings.extend(definition::warnings_of(&written.0, &written.1, Source::File));
-    Ok(Loaded { config, warnings, ignored, definitions: Definitions { services, checks }, watches, templates })
+    Ok(LoadedConfig { config, warnings, ignored, definitions: Definitions { services, checks }, watches, templates })
 }
 
 /// The blocks of consul-template, which mean the same in the agent's own files.

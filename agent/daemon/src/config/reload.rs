@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use agent_cluster::acl::AgentTokens;
 use agent_core::dns::DnsConfig;
-use agent_local::plugin::Declared;
+use agent_local::plugin::PluginDeclarations;
 use agent_runtime::telemetry::Level;
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
@@ -32,7 +32,7 @@ pub struct Reloadable {
     /// DNS policy, domains and recursors.
     pub dns: DnsConfig,
     /// Plugins by name.
-    pub plugins: Declared,
+    pub plugins: PluginDeclarations,
     /// Certificates of the HTTPS port. Their files are read again with every reload.
     pub https_tls: PortTlsSettings,
     /// Certificates between agents, likewise.

@@ -35,7 +35,7 @@ pub(crate) enum Tier {
     /// It has none; a value other than the default is worth a warning.
     Ignored,
     /// It has none and needs none: what it asks for is always so, or never was more than a hint.
-    Moot,
+    NotApplicable,
 }
 
 /// A key as the table has it.
@@ -51,7 +51,7 @@ pub(crate) struct Key {
 struct Row(&'static str, Kind, Tier, &'static [&'static str]);
 
 use Kind::{Any, Bool, Float, Int, List, Map, Size, Text};
-use Tier::{Ignored, Moot, Used};
+use Tier::{Ignored, NotApplicable, Used};
 
 static ROWS: &[Row] = &[
     // Who the agent is and where it listens.
@@ -99,7 +99,7 @@ static ROWS: &[Row] = &[
     Row("telemetry", List, Used, &["prefix_filter"]),
     Row("telemetry", Text, Used, &["metrics_prefix"]),
     // In Consul it switches Prometheus' format on, which is always there.
-    Row("telemetry", Text, Moot, &["prometheus_retention_time"]),
+    Row("telemetry", Text, NotApplicable, &["prometheus_retention_time"]),
     Row("telemetry", Text, Used, &["statsd_address", "statsite_address", "dogstatsd_addr"]),
     Row("telemetry", List, Used, &["dogstatsd_tags"]),
     Row("telemetry", Bool, Ignored, &["enable_host_metrics", "retry_failed_connection=true"]),
@@ -119,11 +119,11 @@ static ROWS: &[Row] = &[
     Row("telemetry", Text, Ignored, &["circonus_check_search_tag", "circonus_check_tags", "circonus_submission_url"]),
     Row("telemetry", Text, Ignored, &["circonus_submission_interval"]),
     // What never happens here: phoning home, remote execution.
-    Row("", Bool, Moot, &["disable_anonymous_signature", "disable_update_check", "disable_remote_exec"]),
-    Row("", Bool, Moot, &["disable_coordinates", "disable_host_node_id"]),
-    Row("", Bool, Moot, &["use_streaming_backend", "enable_central_service_config"]),
+    Row("", Bool, NotApplicable, &["disable_anonymous_signature", "disable_update_check", "disable_remote_exec"]),
+    Row("", Bool, NotApplicable, &["disable_coordinates", "disable_host_node_id"]),
+    Row("", Bool, NotApplicable, &["use_streaming_backend", "enable_central_service_config"]),
     Row("", Bool, Ignored, &["disable_http_unprintable_char_filter", "disable_kv_key_validation"]),
-    Row("rpc", Bool, Moot, &["enable_streaming"]),
+    Row("rpc", Bool, NotApplicable, &["enable_streaming"]),
     Row("", List, Ignored, &["experiments"]),
     Row("cache", Int, Ignored, &["entry_fetch_max_burst=2"]),
     Row("cache", Float, Ignored, &["entry_fetch_rate"]),
@@ -147,7 +147,7 @@ static ROWS: &[Row] = &[
     // Files that are rendered, in the words of consul-template. The others count beside a template; the agent needs neither an
     // address of itself nor to share what it asks.
     Row("", Any, Used, &["template", "templates"]),
-    Row("", Any, Moot, &["exec", "template_group", "wait", "consul", "deduplicate"]),
+    Row("", Any, NotApplicable, &["exec", "template_group", "wait", "consul", "deduplicate"]),
     // DNS.
     Row("", List, Used, &["recursors"]),
     Row("dns_config", Bool, Used, &["only_passing", "enable_truncate", "disable_compression"]),
@@ -161,7 +161,7 @@ static ROWS: &[Row] = &[
     // HTTP.
     Row("http_config", List, Used, &["block_endpoints", "allow_write_http_from"]),
     Row("http_config", Map, Used, &["response_headers"]),
-    Row("http_config", Bool, Moot, &["use_cache"]),
+    Row("http_config", Bool, NotApplicable, &["use_cache"]),
     Row("http_config", Int, Used, &["max_header_bytes"]),
     Row("limits", Size, Used, &["memory"]),
     Row("limits", Int, Used, &["http_max_conns_per_client", "kv_max_value_size", "txn_max_req_len"]),
@@ -190,12 +190,12 @@ static ROWS: &[Row] = &[
     Row("", Int, Ignored, &["raft_snapshot_threshold=16384", "raft_trailing_logs=10240"]),
     Row("", Text, Ignored, &["raft_snapshot_interval=30s"]),
     Row("", Bool, Ignored, &["raft_prevote_disabled"]),
-    Row("raft_logstore", Text, Moot, &["backend"]),
-    Row("raft_logstore", Bool, Moot, &["disable_log_cache"]),
-    Row("raft_logstore.wal", Int, Moot, &["segment_size_mb"]),
-    Row("raft_logstore.boltdb", Bool, Moot, &["no_freelist_sync"]),
-    Row("raft_logstore.verification", Bool, Moot, &["enabled"]),
-    Row("raft_logstore.verification", Text, Moot, &["interval"]),
+    Row("raft_logstore", Text, NotApplicable, &["backend"]),
+    Row("raft_logstore", Bool, NotApplicable, &["disable_log_cache"]),
+    Row("raft_logstore.wal", Int, NotApplicable, &["segment_size_mb"]),
+    Row("raft_logstore.boltdb", Bool, NotApplicable, &["no_freelist_sync"]),
+    Row("raft_logstore.verification", Bool, NotApplicable, &["enabled"]),
+    Row("raft_logstore.verification", Text, NotApplicable, &["interval"]),
     Row("autopilot", Bool, Used, &["cleanup_dead_servers"]),
     Row("autopilot", Text, Used, &["last_contact_threshold", "server_stabilization_time"]),
     Row("autopilot", Int, Used, &["max_trailing_logs", "min_quorum"]),
@@ -219,35 +219,35 @@ static ROWS: &[Row] = &[
         &["enabled", "enable_token_persistence", "enable_key_list_policy", "enable_token_replication"],
     ),
     Row("acl", Text, Used, &["default_policy", "down_policy", "token_ttl", "policy_ttl", "role_ttl"]),
-    Row("acl", Text, Moot, &["disabled_ttl"]),
+    Row("acl", Text, NotApplicable, &["disabled_ttl"]),
     Row("acl.tokens", Text, Used, &["initial_management", "default", "agent", "agent_recovery", "replication", "dns"]),
     Row("acl.tokens", Text, Used, &["config_file_service_registration", "master", "agent_master"]),
     Row("acl.tokens", Any, Ignored, &["managed_service_provider"]),
     Row("", Text, Used, &["acl_agent_master_token", "acl_agent_token", "acl_datacenter", "acl_master_token"]),
     Row("", Text, Used, &["acl_default_policy", "acl_down_policy", "acl_replication_token", "acl_token", "acl_ttl"]),
-    Row("", Text, Moot, &["acl_disabled_ttl"]),
+    Row("", Text, NotApplicable, &["acl_disabled_ttl"]),
     Row("", Bool, Used, &["acl_enable_key_list_policy", "enable_acl_replication"]),
-    Row("", Bool, Moot, &["acl_enforce_version_8"]),
+    Row("", Bool, NotApplicable, &["acl_enforce_version_8"]),
     // TLS.
     Row("", Text, Used, &["certificate_lifetime"]),
     Row("", Text, Used, TLS_FILES),
     Row("", Text, Used, &["server_name", "tls_cipher_suites"]),
     Row("", Bool, Used, &["verify_incoming", "verify_incoming_https", "verify_incoming_rpc"]),
     Row("", Bool, Used, &["verify_outgoing", "verify_server_hostname"]),
-    Row("", Bool, Moot, &["tls_prefer_server_cipher_suites"]),
+    Row("", Bool, NotApplicable, &["tls_prefer_server_cipher_suites"]),
     Row("tls", Bool, Used, &["enable_agent_tls_for_checks"]),
     Row("tls.defaults", Text, Used, TLS_FILES),
     Row("tls.defaults", Text, Used, &["tls_cipher_suites"]),
     Row("tls.defaults", Bool, Used, TLS_SWITCHES),
-    Row("tls.defaults", Bool, Moot, &["use_auto_cert"]),
+    Row("tls.defaults", Bool, NotApplicable, &["use_auto_cert"]),
     Row("tls.internal_rpc", Text, Used, TLS_FILES),
     Row("tls.internal_rpc", Text, Used, &["tls_cipher_suites"]),
     Row("tls.internal_rpc", Bool, Used, TLS_SWITCHES),
-    Row("tls.internal_rpc", Bool, Moot, &["use_auto_cert"]),
+    Row("tls.internal_rpc", Bool, NotApplicable, &["use_auto_cert"]),
     Row("tls.https", Text, Used, TLS_FILES),
     Row("tls.https", Text, Used, &["tls_cipher_suites"]),
     Row("tls.https", Bool, Used, &["verify_incoming"]),
-    Row("tls.https", Bool, Moot, &["verify_outgoing", "verify_server_hostname", "use_auto_cert"]),
+    Row("tls.https", Bool, NotApplicable, &["verify_outgoing", "verify_server_hostname", "use_auto_cert"]),
     Row("tls.grpc", Text, Ignored, TLS_TEXTS),
     Row("tls.grpc", Bool, Ignored, TLS_BOOLS),
     Row("auto_encrypt", Bool, Used, &["tls", "allow_tls"]),
@@ -260,7 +260,7 @@ static ROWS: &[Row] = &[
     Row("connect", Bool, Used, &["enabled"]),
     Row("connect", Bool, Ignored, &["enable_mesh_gateway_wan_federation"]),
     Row("connect", Bool, Used, &["sidecars"]),
-    Row("connect", Text, Moot, &["ca_provider"]),
+    Row("connect", Text, NotApplicable, &["ca_provider"]),
     Row("connect", Any, Used, &["ca_config"]),
     Row("config_entries", Any, Used, &["bootstrap"]),
     Row("peering", Bool, Used, &["enabled"]),

@@ -15,12 +15,12 @@ fn testdata(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/config/testdata").join(name)
 }
 
-fn load_with(words: &[&str]) -> Result<Loaded, ConfigError> {
+fn load_with(words: &[&str]) -> Result<LoadedConfig, ConfigError> {
     let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
     load(&goflag::parse(&agent_flags(), &words).expect("the flags of the test are right"))
 }
 
-fn loaded_file(name: &str) -> Loaded {
+fn loaded_file(name: &str) -> LoadedConfig {
     let file = testdata(name);
     load_with(&["-config-file", &file.display().to_string()]).expect("an accepted file")
 }
@@ -49,7 +49,7 @@ fn what_consul_refuses_is_refused_in_its_words() {
 
 #[test]
 fn a_server_file_becomes_values() {
-    let Loaded { config, warnings, definitions, .. } = loaded_file("accepted/server.hcl");
+    let LoadedConfig { config, warnings, definitions, .. } = loaded_file("accepted/server.hcl");
     assert_eq!(warnings, vec!["bootstrap = true: do not enable unless necessary"]);
     assert_eq!((config.identity.node_name.as_str(), config.identity.datacenter.as_str()), ("attic", "office-1"));
     assert_eq!((config.server.enabled, config.server.bootstrap, config.server.raft_multiplier), (true, true, 5));
@@ -132,7 +132,7 @@ fn what_autopilot_goes_by_is_read() {
 }
 
 /// What `text` becomes, in a file called `name`, however Windows' programs and old ones save it.
-fn saved(name: &str, text: &str) -> Loaded {
+fn saved(name: &str, text: &str) -> LoadedConfig {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join(name);
     let marked = format!("\u{feff}{text}");

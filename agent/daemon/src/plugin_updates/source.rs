@@ -10,7 +10,7 @@ use std::time::Duration;
 use agent_api::BlockingQuery;
 use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::PluginVersion;
-use agent_endpoints::plugin::fetch::{FetchError, Fetcher, Published};
+use agent_endpoints::plugin::fetch::{FetchError, Fetcher, PublishedPlugin};
 use agent_local::plugin::VersionFile;
 use agent_runtime::file_watch::FileWatch;
 use agent_wasm::COMPILED_BYTES_MAX;
@@ -71,7 +71,7 @@ pub(super) struct StoreSource {
     fetcher: Arc<Fetcher>,
     name: String,
     pinned: Option<Digest>,
-    query: BlockingQuery<Option<Published>>,
+    query: BlockingQuery<Option<PublishedPlugin>>,
     is_first_query: bool,
     /// The version told last.
     told: Option<Digest>,
@@ -112,7 +112,7 @@ impl StoreSource {
         }
     }
 
-    async fn ask(&mut self) -> Result<Option<Published>, String> {
+    async fn ask(&mut self) -> Result<Option<PublishedPlugin>, String> {
         let is_first = std::mem::take(&mut self.is_first_query);
         match self.fetcher.next(&self.name, &mut self.query).await {
             Ok(published) => Ok(published),
@@ -124,7 +124,7 @@ impl StoreSource {
         }
     }
 
-    fn choose(&self, published: Option<Published>) -> Result<PluginVersion, String> {
+    fn choose(&self, published: Option<PublishedPlugin>) -> Result<PluginVersion, String> {
         let name = &self.name;
         let Some(published) = published else {
             return Err(format!(

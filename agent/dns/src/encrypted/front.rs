@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::slots::Places;
+use super::slots::ConnectionSlots;
 use crate::stream::IDLE;
 use crate::tcp::ACCEPT_RETRY;
 
@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 2 << 10;
 
 /// Relays every connection to the listener at `behind`, for as long as the task lives.
 pub(super) async fn relay(listener: TcpListener, behind: SocketAddr) {
-    let (mut silent, mut speaking) = (Places::default(), Places::default());
+    let (mut silent, mut speaking) = (ConnectionSlots::default(), ConnectionSlots::default());
     let (speaks, mut spoken) = mpsc::channel(1);
     loop {
         tokio::select! {

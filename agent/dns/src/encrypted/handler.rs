@@ -5,10 +5,10 @@ use hickory_server::proto::op::{Header, HeaderCounts, Message};
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
 
-use crate::stream::Answers;
+use crate::stream::StreamHandler;
 
 /// Answers what hickory-server has received.
-pub(super) struct Handler(pub Answers);
+pub(super) struct Handler(pub StreamHandler);
 
 #[async_trait::async_trait]
 impl RequestHandler for Handler {

@@ -23,7 +23,7 @@ use hickory_server::Server;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use super::stream::{Answers, IDLE};
+use super::stream::{IDLE, StreamHandler};
 use handler::Handler;
 
 /// The path of DNS over HTTPS (RFC 8484 leaves it open; clients assume this one).
@@ -65,7 +65,7 @@ pub struct EncryptedDns {
 /// An address can't be bound; the text names it.
 pub(super) async fn start(
     settings: &EncryptedDns,
-    answers: &Answers,
+    answers: &StreamHandler,
     loops: &mut JoinSet<()>,
 ) -> io::Result<Vec<(&'static str, SocketAddr)>> {
     let EncryptedDns { addresses, certificate, protocols } = settings;

@@ -10,8 +10,8 @@ use quinn::{Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, TokioRun
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::slots::{CONNECTIONS_MAX, Places};
-use crate::stream::{Answers, IDLE, read, write};
+use super::slots::{CONNECTIONS_MAX, ConnectionSlots};
+use crate::stream::{IDLE, StreamHandler, read, write};
 
 /// Questions of one connection that are answered at a time.
 const QUESTIONS_MAX: u32 = 16;
@@ -41,8 +41,8 @@ pub(super) fn listen(address: SocketAddr, tls: Arc<rustls::ServerConfig>) -> io:
 }
 
 /// Answers whoever connects, for as long as the task lives.
-pub(super) async fn serve(endpoint: Endpoint, answers: Answers) {
-    let mut places = Places::default();
+pub(super) async fn serve(endpoint: Endpoint, answers: StreamHandler) {
+    let mut places = ConnectionSlots::default();
     while let Some(incoming) = endpoint.accept().await {
         // A spoofed source address must cost no handshake and no connection slot.
         if !incoming.remote_address_validated() {
@@ -57,7 +57,7 @@ pub(super) async fn serve(endpoint: Endpoint, answers: Answers) {
     }
 }
 
-async fn converse(incoming: Incoming, answers: &Answers) -> Result<(), quinn::ConnectionError> {
+async fn converse(incoming: Incoming, answers: &StreamHandler) -> Result<(), quinn::ConnectionError> {
     let connection = incoming.await?;
     let mut questions = JoinSet::new();
     loop {
@@ -71,7 +71,7 @@ async fn converse(incoming: Incoming, answers: &Answers) -> Result<(), quinn::Co
     }
 }
 
-async fn answer(mut to: SendStream, mut from: RecvStream, answers: &Answers) -> io::Result<()> {
+async fn answer(mut to: SendStream, mut from: RecvStream, answers: &StreamHandler) -> io::Result<()> {
     let (mut request, mut reply) = (Vec::new(), Vec::new());
     timeout(IDLE, read(&mut from, &mut request)).await??;
     if answers.answer(&request, &mut reply).await {

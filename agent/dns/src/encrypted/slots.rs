@@ -10,13 +10,13 @@ pub(super) const CONNECTIONS_MAX: usize = 512;
 
 /// The connections of one address. Dropping it closes them.
 #[derive(Default)]
-pub(super) struct Places {
+pub(super) struct ConnectionSlots {
     open: JoinSet<()>,
     /// In the order of their arrival, some that have ended among them.
     by_age: VecDeque<AbortHandle>,
 }
 
-impl Places {
+impl ConnectionSlots {
     /// Whether the next connection costs another one its place.
     fn are_taken(&mut self) -> bool {
         while self.open.try_join_next().is_some() {}
@@ -55,7 +55,7 @@ mod tests {
                 self.0.fetch_add(1, Ordering::Relaxed);
             }
         }
-        let (mut places, old, new) = (Places::default(), Arc::default(), Arc::default());
+        let (mut places, old, new) = (ConnectionSlots::default(), Arc::default(), Arc::default());
         let waiting = |ended: &Arc<AtomicUsize>| {
             let counted = Counted(Arc::clone(ended));
             async move {

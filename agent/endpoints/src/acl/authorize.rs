@@ -1,6 +1,6 @@
 //! `/v1/internal/acl`: permission lookups for user interfaces and client agents.
 
-use agent_core::acl::Resolved;
+use agent_core::acl::ResolvedToken;
 use agent_core::acl::rules::Kind;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{first_value, text_of};
@@ -63,7 +63,7 @@ pub(super) async fn rights(_: &ServerApi, request: &Request) -> Result<Response,
     let resolved = request
         .authorizer
         .resolved()
-        .map(|known| Resolved { rights: known.rights.for_older_agents(), ..(**known).clone() });
+        .map(|known| ResolvedToken { rights: known.rights.for_older_agents(), ..(**known).clone() });
     let body = postcard::to_allocvec(&resolved);
     let mut response = Response::text(StatusCode::OK, body.map_err(|error| ApiError::internal(error.to_string()))?);
     response.set_header("content-type", "application/octet-stream");

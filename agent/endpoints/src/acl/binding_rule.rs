@@ -67,7 +67,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     let names = mappings.filter_map(|(_, name)| Some((name.as_str()?.to_owned(), "x".to_owned())));
     let identity = Identity { values: names.collect(), ..Identity::default() };
     if let Err(error) = Filter::compile(Family::Login, rule.text("Selector")) {
-        let (FilterError::Malformed(why) | FilterError::Unfit(why)) = error;
+        let (FilterError::Malformed(why) | FilterError::SchemaMismatch(why)) = error;
         return Err(ApiError::internal(format!("invalid Binding Rule: Selector is invalid: {why}")));
     }
     let kind = rule.text("BindType");

@@ -24,7 +24,7 @@ use agent_core::acl::login::is_name;
 use agent_core::acl::record::{ANONYMOUS_ID, MANAGEMENT_ID, Record, members};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::{Collection, DocumentOp, Index};
-use agent_core::state::{Answer, Command, Reply, State};
+use agent_core::state::{Command, QueryResult, Reply, State};
 use agent_core::watch::Topic;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -33,7 +33,7 @@ use serde_json::{Map, Value};
 
 pub use bootstrap::create_configured_token;
 pub(super) use replication::belongs_to;
-pub(super) use replication::news_of;
+pub(super) use replication::changes_since;
 pub use secondary::PrimaryOverWan;
 pub(super) use secondary::delegated_to;
 
@@ -264,7 +264,7 @@ async fn show(
     enabled(api)?;
     let options = ReadOptions::parse(api, request)?;
     let topics = || COLLECTIONS.map(Topic::documents).to_vec();
-    let found = read(api, &options, topics, |state| Answer { index: changed(state), value: ask(state) }).await?;
+    let found = read(api, &options, topics, |state| QueryResult { index: changed(state), value: ask(state) }).await?;
     match (&found.value, missing) {
         (Some(view), _) => Ok(found.json(api, request, view)),
         (None, Missing::Unknown) => Err(UnknownToken.into()),

@@ -18,11 +18,15 @@ use crate::{ServerApi, view};
 /// What has changed since an index, for other data centres: with the secrets.
 pub(super) async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
-    news_of(api, request, ACCESS).await
+    changes_since(api, request, ACCESS).await
 }
 
 /// What has changed of these collections since an index.
-pub async fn news_of(api: &ServerApi, request: &Request, collections: &[Collection]) -> Result<Response, ApiError> {
+pub async fn changes_since(
+    api: &ServerApi,
+    request: &Request,
+    collections: &[Collection],
+) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let since = uint(request, "since")?.unwrap_or(0);
     let topics = || collections.iter().copied().map(Topic::documents).collect();

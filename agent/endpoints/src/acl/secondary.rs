@@ -6,7 +6,7 @@ use agent_cluster::acl::{Lookup, Primary, UnknownToken};
 use agent_compat::go::encode_query;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::record::Record;
-use agent_core::acl::resolve::{Place, resolve};
+use agent_core::acl::resolve::{TokenScope, resolve};
 use agent_core::replication::records::is_local;
 use agent_core::state::Command;
 use agent_core::state::tables::{Collection, Index};
@@ -46,7 +46,7 @@ impl PrimaryOverWan {
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).ok()?;
         let request = Request { authorizer: Authorizer::new(secret.to_owned()), ..request };
         let response =
-            api.wan.http(RemoteTarget::Site(&api.access.settings.primary), &request, is_cached).await.ok()?;
+            api.wan.http(RemoteTarget::Datacenter(&api.access.settings.primary), &request, is_cached).await.ok()?;
         match response.status {
             StatusCode::OK => {
                 let body = response.body.whole_within(RULES_BYTES_MAX).await.ok()?;
@@ -64,7 +64,7 @@ impl PrimaryOverWan {
 pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
     let datacenter = request.parameter("for").ok_or_else(|| bad_request("Missing datacenter name in ?for="))?;
-    let place = Place { datacenter: datacenter.to_owned(), default: api.access.settings.default };
+    let place = TokenScope { datacenter: datacenter.to_owned(), default: api.access.settings.default };
     let (state, secret) = (api.store.snapshot(), request.authorizer.token());
     let is_local = Record::named(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token));
     // Any caller can create a token in a datacenter that was left open.

@@ -15,7 +15,7 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::{Value, json};
 
-use crate::routes::{self, Right};
+use crate::routes::{self, RoutePermission};
 use crate::tests::api_with;
 use crate::{Api, handle};
 
@@ -107,7 +107,7 @@ async fn without_rights_every_route_refuses_or_lists_nothing() {
     let own = ["/v1/acl/token/self", "/v1/internal/acl/rights"];
     for route in routes::all() {
         let is_register = route.pattern.starts_with("/v1/catalog/") && route.method == Method::PUT;
-        let is_open = route.right == Right::Nothing && !is_register;
+        let is_open = route.right == RoutePermission::Nothing && !is_register;
         for rest in ["", "web", "web1", "n1", "n2", "a/b", "c1", "?recurse", "?keys"] {
             let is_prefix = route.pattern.ends_with('/') && route.pattern.len() > 1;
             if is_open || own.contains(&route.pattern) || !is_prefix && !rest.is_empty() {

@@ -39,8 +39,8 @@ async fn checks(api: &Api, request: &Request) -> Result<Response, ApiError> {
     listed.retain(|check| request.authorizer.allows(Access::Read, resource(api, check)));
     match Filter::compile(Family::Checks, request.parameter("filter").unwrap_or_default()) {
         Ok(filter) => listed.retain(|check| filter.matches(*check)),
-        Err(FilterError::Unfit(_)) if listed.is_empty() => {}
-        Err(FilterError::Unfit(reason)) => return Err(ApiError::internal(reason)),
+        Err(FilterError::SchemaMismatch(_)) if listed.is_empty() => {}
+        Err(FilterError::SchemaMismatch(reason)) => return Err(ApiError::internal(reason)),
         Err(error @ FilterError::Malformed(_)) => return Err(ApiError::internal(error.to_string())),
     }
     let views = ById(listed.into_iter().map(|check| (check.id.as_str(), CheckView::new(check))).collect());

@@ -4,7 +4,7 @@ use agent_http::message::authorize::Access;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::plugin::Slot;
 use agent_local::plugin::settings::Origin;
-use agent_wasm::Wants;
+use agent_wasm::RequestedGrants;
 use serde::Serialize;
 
 use crate::Api;
@@ -76,8 +76,8 @@ async fn plugins(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 
-fn wants(wants: &Wants) -> WantsView {
-    let Wants { network, urls, directories, environment } = wants.clone();
+fn wants(wants: &RequestedGrants) -> WantsView {
+    let RequestedGrants { network, urls, directories, environment } = wants.clone();
     WantsView { network, urls, directories, environment }
 }
 

@@ -28,7 +28,8 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
         };
         let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Node(name));
         let servers = servers.iter().filter(|(server, _)| may_read(&server.name));
-        let views: Vec<MemberView> = servers.map(|(server, status)| MemberView::of_site(server, *status)).collect();
+        let views: Vec<MemberView> =
+            servers.map(|(server, status)| MemberView::of_wan_server(server, *status)).collect();
         return Ok(Response::json(request, api.limits.pretty, &views));
     }
     let mut members = api.gossip.look(|pool| pool.members().collect::<Vec<_>>()).await?;

@@ -7,7 +7,7 @@
 //! | `auto_encrypt`, with `node:write` if ACLs are enabled | a client, and optionally an HTTPS certificate |
 
 use agent_cluster::acl::DENIED;
-use agent_cluster::ca::{EnrolRequest, EnrolResponse, Invited, Renewed, names, validity};
+use agent_cluster::ca::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential, names, validity};
 use agent_cluster::gossip::encode_key;
 use agent_core::acl::{Access, Resource};
 use agent_core::ca::enrollment::{AlternativeNames, Refusal, check_node_name, invite, readmit};
@@ -15,7 +15,7 @@ use agent_core::ca::identity::{Name, Principal};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::document::Content;
 use agent_core::state::{Command, Reply, State};
-use agent_tls::issue::{Authority, Names};
+use agent_tls::issue::{Names, SigningCa};
 use agent_tls::names_of_signer;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -34,12 +34,12 @@ enum Credential {
     AutoEncrypt,
 }
 
-/// Answers an [`EnrolRequest`] with an [`EnrolResponse`].
+/// Answers an [`EnrollRequest`] with an [`EnrollResponse`].
 ///
 /// # Errors
 /// Why there is no certificate, for the log of the applicant.
 pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> {
-    let request: EnrolRequest = serde_json::from_slice(request)
+    let request: EnrollRequest = serde_json::from_slice(request)
         .map_err(|error| format!("could not decode the certificate request: {error}"))?;
     let public_key = STANDARD
         .decode(&request.public_key)
@@ -50,7 +50,7 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
     let authority = api.store.read(|state| issuer(state, &request)).ok_or("this datacenter has no built-in CA")?;
     let credential = authorize(api, &authority.certificate, &request, &public_key).await?;
 
-    let signer = Authority::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
+    let signer = SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
     let mut names = names(&request.node, request.server, &api.identity.datacenter, &api.identity.domain);
     let (mut gossip_keys, mut https_chain) = (Vec::new(), None);
     match credential {
@@ -73,20 +73,20 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
     let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
     let certificate = signer.sign(&public_key, &names, validity)?;
     tracing::info!(node = request.node, server = request.server, ?credential, "issued a certificate");
-    let answer = EnrolResponse { certificate, authority: authority.certificate, gossip_keys, https_chain };
+    let answer = EnrollResponse { certificate, authority: authority.certificate, gossip_keys, https_chain };
     serde_json::to_vec(&answer).map_err(|error| error.to_string())
 }
 
 /// The CA for a request. A client pins its CA, so it renews with that one even after a restore has replaced it.
-fn issuer(state: &State, request: &EnrolRequest) -> Option<agent_core::ca::enrollment::Authority> {
+fn issuer(state: &State, request: &EnrollRequest) -> Option<agent_core::ca::enrollment::AgentCa> {
     let chain = request.renewal.as_ref().map_or("", |renewed| &renewed.certificate);
     let former = state.former_cas().into_iter().find(|former| chain.ends_with(&former.certificate));
     former.or_else(|| state.authority())
 }
 
 /// Rejects roles and names that the applicant may not have, before an invitation is used up.
-fn check_request(api: &ServerApi, request: &EnrolRequest) -> Result<(), String> {
-    let EnrolRequest { node, server, invitation, https, .. } = request;
+fn check_request(api: &ServerApi, request: &EnrollRequest) -> Result<(), String> {
+    let EnrollRequest { node, server, invitation, https, .. } = request;
     check_node_name(node)?;
     // Servers renew their certificates themselves.
     if *server && invitation.is_none() {
@@ -101,7 +101,7 @@ fn check_request(api: &ServerApi, request: &EnrolRequest) -> Result<(), String> 
 async fn authorize(
     api: &ServerApi,
     authority: &str,
-    request: &EnrolRequest,
+    request: &EnrollRequest,
     public_key: &[u8],
 ) -> Result<Credential, String> {
     if let Some(invited) = &request.invitation {
@@ -116,7 +116,7 @@ async fn authorize(
     check_not_revoked(api, &request.node).map(|()| credential)
 }
 
-async fn authorize_auto_encrypt(api: &ServerApi, request: &EnrolRequest) -> Result<(), String> {
+async fn authorize_auto_encrypt(api: &ServerApi, request: &EnrollRequest) -> Result<(), String> {
     if !api.servers.tls().settings().gives_certificates {
         return Err(
             "an agent needs an invitation to get a certificate: run `lictor invite` on a cluster member".to_owned()
@@ -134,7 +134,12 @@ fn check_not_revoked(api: &ServerApi, node: &str) -> Result<(), String> {
 }
 
 /// Uses an invitation up.
-async fn redeem(api: &ServerApi, invited: &Invited, request: &EnrolRequest, key: Digest) -> Result<(), String> {
+async fn redeem(
+    api: &ServerApi,
+    invited: &InvitationCredential,
+    request: &EnrollRequest,
+    key: Digest,
+) -> Result<(), String> {
     loop {
         let known = api.store.read(|state| state.invitation(invited.id)).ok_or(Refusal::Unknown.to_string())?;
         let now_ms = api.env.clock.wall_ms();
@@ -157,7 +162,7 @@ async fn redeem(api: &ServerApi, invited: &Invited, request: &EnrolRequest, key:
 fn is_invited_client(
     api: &ServerApi,
     authority: &str,
-    renewed: &Renewed,
+    renewed: &RenewalCredential,
     node: &str,
     public_key: &[u8],
 ) -> Result<bool, String> {
@@ -177,7 +182,7 @@ fn is_invited_client(
 /// Signs with the mesh CA if there is a mesh, so that `/v1/connect/ca/roots` verifies the certificate as in Consul.
 async fn sign_for_https(
     api: &ServerApi,
-    agent_ca: &Authority,
+    agent_ca: &SigningCa,
     public_key: &[u8],
     mut names: Names,
     alternative: &AlternativeNames,
@@ -191,7 +196,7 @@ async fn sign_for_https(
         let root = mesh.active().ok_or("the mesh CA has no active root certificate")?;
         // A replaced root stays trusted for one leaf TTL.
         let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
-        let signer = Authority::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
+        let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
         return Ok(signer.sign(public_key, &names, validity(now_ms, lifetime))? + root.cross_signed.as_str());
     }
     agent_ca.sign(public_key, &names, validity(now_ms, lifetime))

@@ -10,14 +10,14 @@ use std::time::Duration;
 use agent_cluster::ca::creation::agent_ca;
 use agent_cluster::ca::kept::CertificateFile;
 use agent_cluster::ca::{RenewalTimer, names, validity};
-use agent_core::ca::enrollment::{AUTHORITY_ID, Authority};
+use agent_core::ca::enrollment::{AUTHORITY_ID, AgentCa};
 use agent_core::ca::renewal::jittered_half;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_raft::disk::Disk;
 use agent_raft::recover::Survivor;
-use agent_tls::{AgentTls, Holders, IssuedCertificate, issue};
+use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, issue};
 use tokio::time::{Instant, sleep};
 
 use crate::ServerApi;
@@ -32,7 +32,7 @@ const GRACE: Duration = Duration::from_secs(5);
 const REPORT_EVERY: Duration = Duration::from_secs(60);
 
 /// The CA in this server's Raft log, including entries that it does not know to be committed.
-pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<Authority> {
+pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
     let examined = Survivor::examine(disk, node_id).await;
     examined
         .inspect_err(|error| tracing::debug!(%error, "found no built-in CA in the Raft log"))
@@ -42,14 +42,14 @@ pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<Authority> 
 }
 
 /// Runs for as long as it is polled. `logged` comes from [`logged_ca`], and is used until the state has a CA.
-pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<Authority>) {
+pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<AgentCa>) {
     // An entry that was never committed must not override a later invitation.
     let logged = logged.filter(|logged| tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
     if api.store.is_behind()
         && api.store.read(State::authority).is_none()
         && let Some(file) = certificate_file(&api)
         && let Some(stored) = file.recall().await
-        && let Err(error) = tls.hold(IssuedCertificate { holders: Holders::MostServers, ..stored }).await
+        && let Err(error) = tls.hold(IssuedCertificate { holders: CaCoverage::InitialServers, ..stored }).await
     {
         tracing::error!(%error, "could not use this server's stored certificate");
     }
@@ -110,8 +110,8 @@ async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
     }
 }
 
-async fn certify(api: &ServerApi, tls: &AgentTls, authority: &Authority) -> Result<(), String> {
-    let signer = issue::Authority::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
+async fn certify(api: &ServerApi, tls: &AgentTls, authority: &AgentCa) -> Result<(), String> {
+    let signer = issue::SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
     let identity = &api.identity;
     let names = names(&identity.node_name, true, &identity.datacenter, &identity.domain);
     let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
@@ -120,12 +120,12 @@ async fn certify(api: &ServerApi, tls: &AgentTls, authority: &Authority) -> Resu
     let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
     // After a restore, some agents know only the CA that it replaced. So does a follower that has not applied it yet.
     for former in api.store.read(State::former_cas) {
-        let cross_signer = issue::Authority::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
+        let cross_signer = issue::SigningCa::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
         chain.push_str(&cross_signer.cross_sign(&signer, validity)?);
         chain.push_str(&former.certificate);
         authority.push_str(&former.certificate);
     }
-    let mut issued = IssuedCertificate { chain, key: made.key, authority, holders: Holders::MostServers };
+    let mut issued = IssuedCertificate { chain, key: made.key, authority, holders: CaCoverage::InitialServers };
     tls.hold(issued.clone()).await?;
     if let Some(file) = certificate_file(api) {
         // The last certificate in the file is the one that is trusted.

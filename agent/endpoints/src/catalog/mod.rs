@@ -6,7 +6,7 @@ pub(super) mod write;
 
 use agent_core::filter::Family;
 use agent_core::state::tables::{Service, fold};
-use agent_core::state::{Answer, State};
+use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
@@ -14,7 +14,7 @@ use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
 
 use super::ServerApi;
-use super::read::{Found, ReadOptions, check_namespace, read, read_shared};
+use super::read::{ReadOptions, ReadResult, check_namespace, read, read_shared};
 use super::routes::{Reach, Route, route};
 use super::view::{ById, CatalogServiceView, NodeView, ServiceView};
 
@@ -41,7 +41,7 @@ pub(super) fn named<'a>(request: &'a Request, what: &str) -> Result<&'a str, Api
 }
 
 /// The answer of a read of these families, which name their consistency.
-pub(super) fn answer<T, V: Serialize>(api: &ServerApi, request: &Request, found: &Found<T>, view: &V) -> Response {
+pub(super) fn answer<T, V: Serialize>(api: &ServerApi, request: &Request, found: &ReadResult<T>, view: &V) -> Response {
     let mut response = found.json(api, request, view);
     response.header(&names::CONSISTENCY, found.effective_consistency());
     response
@@ -173,6 +173,6 @@ async fn gateway_services(api: &ServerApi, request: &Request) -> Result<Response
     if !request.authorizer.allows(Access::Read, Resource::Service(name)) {
         return Err(ApiError::denied());
     }
-    let found = read(api, &options, Vec::new, |_| Answer { index: 1, value: () }).await?;
+    let found = read(api, &options, Vec::new, |_| QueryResult { index: 1, value: () }).await?;
     Ok(answer(api, request, &found, &found.value))
 }

@@ -5,7 +5,7 @@ use agent_core::mesh::authority::{Root, StoredCa};
 use agent_core::mesh::ca_config;
 use agent_core::mesh::rotation::{PRIVATE_KEY, timestamp};
 use agent_core::state::tables::Collection;
-use agent_core::state::{Answer, State};
+use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{first_value, member_of, text_of};
@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 
 use crate::ServerApi;
 use crate::import_id::import_id;
-use crate::read::{Found, ReadOptions, read};
+use crate::read::{ReadOptions, ReadResult, read};
 use crate::routes::{Reach, Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
@@ -47,12 +47,12 @@ fn view(root: &Root, stored: &StoredCa) -> Value {
 }
 
 /// Reads the CA, creating it if necessary. The result contains the root's private key.
-pub(super) async fn read_ca(api: &ServerApi, options: &ReadOptions) -> Result<Found<StoredCa>, ApiError> {
+pub(super) async fn read_ca(api: &ServerApi, options: &ReadOptions) -> Result<ReadResult<StoredCa>, ApiError> {
     Box::pin(api.mesh_ca().get_or_create()).await?;
     let topics = || vec![Topic::documents(Collection::MeshAuthority)];
-    let query = |state: &State| Answer {
+    let query = |state: &State| QueryResult {
         index: state.documents_changed(Collection::MeshAuthority).max(1),
-        value: state.mesh_authority(),
+        value: state.mesh_ca_record(),
     };
     read(api, options, topics, query).await?.try_map(|stored| stored.ok_or_else(|| ServerError::Conflict.into()))
 }

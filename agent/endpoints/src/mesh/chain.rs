@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::require;
 use crate::ServerApi;
-use crate::read::{Found, ReadOptions, check_namespace, read};
+use crate::read::{ReadOptions, ReadResult, check_namespace, read};
 use crate::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] =
@@ -52,7 +52,7 @@ pub(super) async fn read_chain(
     token: &Authorizer,
     options: &ReadOptions,
     question: ChainRequest<'_>,
-) -> Result<Found<Chain>, ApiError> {
+) -> Result<ReadResult<Chain>, ApiError> {
     require(token, Access::Read, Resource::Service(question.service))?;
     let trust_domain = Box::pin(api.mesh_ca().get_or_create()).await?.content.known.trust_domain;
     let here = api.identity.datacenter.as_str();

@@ -5,7 +5,7 @@ use agent_cluster::mesh::config_entry;
 use agent_core::mesh::check;
 use agent_core::mesh::entry::{Entry, kind};
 use agent_core::state::tables::Collection;
-use agent_core::state::{Answer, State};
+use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::decode::first_value;
@@ -16,7 +16,7 @@ use serde_json::json;
 use super::{may_read, require_write};
 use crate::ServerApi;
 use crate::kv::uint;
-use crate::read::{Found, ReadOptions, check_namespace, read};
+use crate::read::{ReadOptions, ReadResult, check_namespace, read};
 use crate::routes::{Reach, Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
@@ -44,7 +44,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let kind = if wanted.is_empty() { None } else { Some(kind(wanted).map_err(ApiError::internal)?) };
     let Some(kind) = kind.filter(|_| !name.is_empty()) else {
         let topics = || vec![Topic::documents(Collection::ConfigEntry)];
-        let ask = |state: &State| Answer {
+        let ask = |state: &State| QueryResult {
             index: state.documents_changed(Collection::ConfigEntry).max(1),
             value: Entry::list(state, kind),
         };
@@ -70,15 +70,15 @@ pub(super) async fn read_entry(
     options: &ReadOptions,
     kind: &str,
     name: &str,
-) -> Result<Found<Option<Entry>>, ApiError> {
+) -> Result<ReadResult<Option<Entry>>, ApiError> {
     if !may_read(token, kind, name) {
         return Err(ApiError::denied());
     }
     let id = Entry::id(kind, name);
     let topics = || vec![Topic::document(Collection::ConfigEntry, &id)];
     let ask = |state: &State| {
-        let Answer { index, value } = state.document(Collection::ConfigEntry, &id);
-        Answer { index, value: value.as_deref().and_then(Entry::of) }
+        let QueryResult { index, value } = state.document(Collection::ConfigEntry, &id);
+        QueryResult { index, value: value.as_deref().and_then(Entry::of) }
     };
     let found = read(api, options, topics, ask).await?;
     match &found.value {

@@ -7,7 +7,7 @@ use agent_core::mesh::intention::{Intention, KIND, decide};
 use agent_core::mesh::namespaced::Namespaced;
 use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::Collection;
-use agent_core::state::{Answer, State};
+use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::first_value;
@@ -95,7 +95,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let options = ReadOptions::parse(api, request)?;
     let filter =
         Filter::compile(Family::Intentions, &options.filter).map_err(|error| ApiError::internal(error.to_string()))?;
-    let ask = |state: &State| Answer {
+    let ask = |state: &State| QueryResult {
         index: state.documents_changed(Collection::ConfigEntry).max(1),
         value: Intention::all(state),
     };
@@ -175,7 +175,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let id = request.rest();
     check_id(id).map_err(|why| ApiError::bad_request(format!("Bad request: {why}")))?;
     let options = ReadOptions::parse(api, request)?;
-    let ask = |state: &State| Answer {
+    let ask = |state: &State| QueryResult {
         index: state.documents_changed(Collection::ConfigEntry).max(1),
         value: Intention::by_id(state, id),
     };
@@ -294,7 +294,7 @@ async fn matching(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
             ((*name).to_owned(), found.iter().map(view).collect())
         };
         let value: Map<String, Value> = names.iter().map(of).collect();
-        Answer { index: state.documents_changed(Collection::ConfigEntry).max(1), value }
+        QueryResult { index: state.documents_changed(Collection::ConfigEntry).max(1), value }
     };
     let found = read(api, &options, topics, ask).await?;
     Ok(found.json(api, request, &found.value))

@@ -51,7 +51,7 @@ fn may_read(token: &Authorizer, kind: &str, name: &str) -> bool {
 
 /// Fails unless the request's token may write or delete a config entry.
 fn require_write(api: &ServerApi, request: &Request, entry: &Entry) -> Result<(), ApiError> {
-    let allows: &permission::Allows<'_> = &|access, resource| request.authorizer.allows(access, resource);
+    let allows: &permission::PermissionCheck<'_> = &|access, resource| request.authorizer.allows(access, resource);
     if api.store.read(|state| permission::may_write(allows, state, entry)) { Ok(()) } else { Err(request.refusal()) }
 }
 

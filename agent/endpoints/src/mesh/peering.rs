@@ -7,7 +7,7 @@ use agent_cluster::peering;
 use agent_cluster::wan::PORT_DISABLED;
 use agent_core::peering::{Disconnect, PROTOCOL, Remote, StoredPeering, Token, check_name, delete};
 use agent_core::state::tables::Collection;
-use agent_core::state::{Answer, State};
+use agent_core::state::{QueryResult, State};
 use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
@@ -172,7 +172,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let name = request.rest();
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::documents(Collection::Authority)];
-    let ask = |state: &State| Answer {
+    let ask = |state: &State| QueryResult {
         index: state.documents_changed(Collection::Authority).max(1),
         value: state.peer(name),
     };
@@ -189,8 +189,10 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     check_namespace(request)?;
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::documents(Collection::Authority)];
-    let ask =
-        |state: &State| Answer { index: state.documents_changed(Collection::Authority).max(1), value: state.peers() };
+    let ask = |state: &State| QueryResult {
+        index: state.documents_changed(Collection::Authority).max(1),
+        value: state.peers(),
+    };
     let found = read(api, &options, topics, ask).await?;
     let mut views = Vec::new();
     for peer in &found.value {

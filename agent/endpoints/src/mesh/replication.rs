@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::may_read;
 use crate::ServerApi;
-use crate::acl::news_of;
+use crate::acl::changes_since;
 use crate::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] =
@@ -20,7 +20,7 @@ pub(super) const ROUTES: &[Route] =
 
 /// The changes since an index, for other datacenters. The result is all or nothing: a filtered copy would lack denies.
 async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let response = news_of(api, request, ENTRIES).await?;
+    let response = changes_since(api, request, ENTRIES).await?;
     let reads_all = || {
         let entries = api.store.read(|state| Entry::list(state, None));
         entries.iter().all(|entry| may_read(&request.authorizer, entry.kind, &entry.name))

@@ -37,7 +37,7 @@ pub enum FetchError {
 
 /// What the servers say about a plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Published {
+pub struct PublishedPlugin {
     /// What the key `lictor/plugins/<name>` says, for people.
     pub wanted_text: String,
     /// The file that is to run; `None` when the key names none of the plugin's files.
@@ -48,13 +48,13 @@ pub struct Published {
     body: Bytes,
 }
 
-impl Published {
-    fn read(body: Bytes) -> Result<Published, String> {
+impl PublishedPlugin {
+    fn read(body: Bytes) -> Result<PublishedPlugin, String> {
         let view: PluginView = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         let versions = view.versions.iter().map(|version| version.record()).collect::<Result<Vec<_>, _>>()?;
         let digest = Digest::parse(&view.digest).ok();
         let wanted = digest.and_then(|digest| versions.iter().find(|version| version.digest == digest).cloned());
-        Ok(Published { wanted_text: view.digest.clone(), wanted, versions, body })
+        Ok(PublishedPlugin { wanted_text: view.digest.clone(), wanted, versions, body })
     }
 
     /// The file with this digest, for who is told to run that one.
@@ -89,11 +89,11 @@ impl Fetcher {
     }
 
     /// Reads a plugin's record. `None` if it is not published.
-    pub fn published(&self, name: &str) -> Request<Option<Published>> {
+    pub fn published(&self, name: &str) -> Request<Option<PublishedPlugin>> {
         self.client.request(Call::get(format!("/v1/plugin/name/{name}")), |raw| match raw.status {
             // Without an index, it is the endpoint that is missing.
             404 if raw.number("x-consul-index").is_some() => Ok(None),
-            _ => Published::read(raw.ok()?.body).map(Some).map_err(Error::Decode),
+            _ => PublishedPlugin::read(raw.ok()?.body).map(Some).map_err(Error::Decode),
         })
     }
 
@@ -104,17 +104,17 @@ impl Fetcher {
     pub async fn next(
         &self,
         name: &str,
-        query: &mut BlockingQuery<Option<Published>>,
-    ) -> Result<Option<Published>, FetchError> {
+        query: &mut BlockingQuery<Option<PublishedPlugin>>,
+    ) -> Result<Option<PublishedPlugin>, FetchError> {
         let published = query.next_response().await?.value;
         self.cache(name, published.as_ref()).await;
         Ok(published)
     }
 
-    async fn cache(&self, name: &str, published: Option<&Published>) {
+    async fn cache(&self, name: &str, published: Option<&PublishedPlugin>) {
         let Some(files) = &self.files else { return };
         let result = match published {
-            Some(published) => files.keep_record(name, published.body.clone()).await,
+            Some(published) => files.store_record(name, published.body.clone()).await,
             None => files.forget_record(name).await,
         };
         if let Err(error) = result {
@@ -123,9 +123,9 @@ impl Fetcher {
     }
 
     /// What the servers last said about a plugin, as kept on this agent's disk.
-    pub async fn last_published(&self, name: &str) -> Option<Published> {
+    pub async fn last_published(&self, name: &str) -> Option<PublishedPlugin> {
         let bytes = self.files.as_ref()?.record(name).await?;
-        Published::read(bytes.into()).ok()
+        PublishedPlugin::read(bytes.into()).ok()
     }
 
     /// The whole file of a version: from this agent's disk, or else from the servers.

@@ -75,7 +75,7 @@ impl Files {
     ///
     /// # Errors
     /// As the operating system says, with the file's name.
-    pub async fn keep_record(&self, name: &str, bytes: Bytes) -> io::Result<()> {
+    pub async fn store_record(&self, name: &str, bytes: Bytes) -> io::Result<()> {
         let path = self.record_path(name);
         let known = move || match mirrored::read(&path) {
             Ok(known) if known == bytes => Ok(()),
@@ -202,7 +202,7 @@ mod tests {
     async fn a_record_is_kept_until_it_is_forgotten() {
         let folder = tempfile::tempdir().unwrap();
         let files = Files::new(folder.path());
-        files.keep_record("p", Bytes::from_static(b"{}")).await.unwrap();
+        files.store_record("p", Bytes::from_static(b"{}")).await.unwrap();
         assert_eq!(files.record("p").await.as_deref(), Some(&b"{}"[..]));
         for _ in 0..2 {
             files.forget_record("p").await.unwrap();

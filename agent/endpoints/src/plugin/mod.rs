@@ -25,7 +25,7 @@ use hyper::StatusCode;
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
 use super::routes::{Route, route};
-use view::{HaveView, PluginView, Publication};
+use view::{PluginView, Publication, UploadProgressView};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/plugins" => list),
@@ -126,10 +126,10 @@ async fn chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     Ok(response)
 }
 
-fn have(state: &State, digest: &Digest) -> HaveView {
+fn have(state: &State, digest: &Digest) -> UploadProgressView {
     let file = state.plugin_files.get(digest);
     let (have, complete) = file.map_or((0, false), |file| (file.have(), file.is_complete()));
-    HaveView { digest: digest.to_string(), have, complete }
+    UploadProgressView { digest: digest.to_string(), have, complete }
 }
 
 /// The size of a complete file, and its chunk at an offset. The bytes are the state's own.

@@ -2,7 +2,7 @@
 
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::Signature;
-use agent_core::state::plugin::{PluginFound, Wanted};
+use agent_core::state::plugin::{PluginFound, VersionSelector};
 use agent_core::state::tables::PluginVersion;
 use agent_local::plugin::trust::{key_text, parse_signature, signature_text};
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,7 @@ pub struct VersionView {
 /// How much of a file there is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct HaveView {
+pub struct UploadProgressView {
     /// Which file.
     pub digest: String,
     /// How many bytes there are; the next chunk is the one at this offset.
@@ -87,8 +87,8 @@ impl PluginView {
     pub fn new(found: &PluginFound) -> Self {
         let plugin = &found.plugin;
         let wanted = match &found.wanted {
-            Wanted::Version(_) => found.version().map(VersionView::new).unwrap_or_default(),
-            Wanted::Unknown(text) => VersionView { digest: text.clone(), ..VersionView::default() },
+            VersionSelector::Version(_) => found.version().map(VersionView::new).unwrap_or_default(),
+            VersionSelector::Unknown(text) => VersionView { digest: text.clone(), ..VersionView::default() },
         };
         let VersionView { digest, version, summary, size, key, signature, publish_index: _ } = wanted;
         PluginView {

@@ -6,7 +6,7 @@ use agent_compat::go::{Fault, strconv_error, uuid_error};
 use agent_core::query::{Dns, HIDDEN, Query};
 use agent_core::split_mix::shuffle;
 use agent_core::state::tables::{Collection, DocumentOp};
-use agent_core::state::{Answer, Command, Reply, State};
+use agent_core::state::{Command, QueryResult, Reply, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::decode::request_body;
@@ -68,8 +68,10 @@ fn shown(request: &Request, query: &Query) -> Query {
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::documents(Collection::Query)];
-    let ask =
-        |state: &State| Answer { index: state.documents_changed(Collection::Query).max(1), value: Query::all(state) };
+    let ask = |state: &State| QueryResult {
+        index: state.documents_changed(Collection::Query).max(1),
+        value: Query::all(state),
+    };
     let found = read(api, &options, topics, ask).await?;
     let is_seen = |query: &&Query| match query.name.is_empty() && !query.is_template() {
         true => request.authorizer.allows(Access::Write, Resource::Acl),
@@ -96,8 +98,10 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     check_id(id).map_err(ApiError::internal)?;
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::document(Collection::Query, id)];
-    let ask =
-        |state: &State| Answer { index: state.document(Collection::Query, id).index, value: Query::by_id(state, id) };
+    let ask = |state: &State| QueryResult {
+        index: state.document(Collection::Query, id).index,
+        value: Query::by_id(state, id),
+    };
     let found = read(api, &options, topics, ask).await?;
     let query = found.value.as_ref().ok_or_else(not_found)?;
     if !allows(request, Access::Read, query) {
@@ -211,7 +215,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
         serde_json::from_slice(&found).map_err(|error| ApiError::internal(error.to_string()))?;
     let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
     if found.is_empty() && query.has_failover_targets() {
-        let elsewhere = api.wan.carry_out(&query, request.authorizer.token()).await;
+        let elsewhere = api.wan.execute(&query, request.authorizer.token()).await;
         (found, failovers) = (elsewhere.instances, elsewhere.failovers);
         datacenter = elsewhere.datacenter.unwrap_or(datacenter);
         if api.limits.wan_addresses {

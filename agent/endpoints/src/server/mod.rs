@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use agent_cluster::load_shedding::BODY_TIMEOUT;
 use agent_compat::go::unescape_path;
-use agent_http::Answer;
+use agent_http::ResponseFuture;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::accept;
@@ -56,13 +56,13 @@ pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future
 }
 
 async fn connection(stream: Box<dyn Stream>, peer: Option<SocketAddr>, api: Arc<Api>, place: Option<Place>) {
-    let service = |message: hyper::Request<Incoming>| -> Answer<'_> {
+    let service = |message: hyper::Request<Incoming>| -> ResponseFuture<'_> {
         let api = &api;
         let (head, body) = message.into_parts();
         let request = origin::check(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
             request.follows = stream::wanted(&request, &head.headers).map(Box::new);
-            api.sessions.recognise(&mut request, &head.headers)?;
+            api.sessions.attach_session_token(&mut request, &head.headers)?;
             Ok(request)
         });
         Box::pin(answer(api, request, body))
@@ -148,7 +148,7 @@ async fn read_body<'a>(
         true => Box::pin(upload::admit(api, request, route, bytes)).await?,
         false => None,
     };
-    let room = [api.shedding.room_for(bytes)?, unverified];
+    let room = [api.shedding.reserve_body(bytes)?, unverified];
     // In a box, so that the many requests without a body don't carry room for reading one.
     let read = Box::pin(async {
         let body = Limited::new(body, max).collect();
@@ -178,7 +178,7 @@ async fn defer_body<'a>(
 ) -> Result<[Option<SemaphorePermit<'a>>; 2], ApiError> {
     let unverified = upload::admit(api, request, route, BUFFERED_BYTES_MAX).await?;
     request.upload = Some(Box::new(body));
-    Ok([api.shedding.room_for(BUFFERED_BYTES_MAX)?, unverified])
+    Ok([api.shedding.reserve_body(BUFFERED_BYTES_MAX)?, unverified])
 }
 
 /// Open connections by client address.

@@ -7,8 +7,8 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use agent_api::snapshot::archive;
-use agent_core::state::Answer;
-use agent_http::message::response::{Content, Pieces};
+use agent_core::state::QueryResult;
+use agent_http::message::response::{Chunks, Content};
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use futures_util::stream::unfold;
@@ -32,7 +32,7 @@ static WRITER_THREADS: Semaphore = Semaphore::const_new(4);
 
 pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions { index: 0, ..ReadOptions::parse(api, request)? };
-    let found = read(api, &options, Vec::new, |state| Answer { index: state.index, value: state.clone() }).await?;
+    let found = read(api, &options, Vec::new, |state| QueryResult { index: state.index, value: state.clone() }).await?;
     let (state, term, now_ms) = (found.value.clone(), api.consensus.stats().term, api.env.clock.wall_ms());
     let pack = move |out: &mut dyn Write| archive::pack(&state, term, now_ms, out);
     let mut response = found.with_headers(Response::empty(StatusCode::OK));
@@ -87,7 +87,7 @@ async fn with_body(mut response: Response, spool: Spool) -> Result<Response, Api
         let read = read.inspect_err(|error| tracing::warn!(%error, "could not send the snapshot"));
         read.ok().filter(|(batch, _)| !batch.is_empty())
     });
-    Ok(Response { body: Content::Stream(Pieces::new(batches)), ..response })
+    Ok(Response { body: Content::Stream(Chunks::new(batches)), ..response })
 }
 
 /// The number of bytes that `write` produces.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_cluster::leader::levels::OutdatedAgents;
 use agent_core::level::{MESH, RECOVERY};
-use agent_core::state::restore::{CHUNK_LENGTH, ORIGINAL_SIZE_BYTES_MAX, PIECE_BYTES, RestorePiece};
+use agent_core::state::restore::{CHUNK_LENGTH, ORIGINAL_SIZE_BYTES_MAX, PIECE_BYTES, RestoreChunk};
 use agent_core::state::{Command, snapshot};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::draft_file::check_space;
@@ -82,7 +82,7 @@ pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Respon
 
 /// Frees the staged chunks of an interrupted restore, which would otherwise stay until they expire.
 pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let empty = RestorePiece { id: Position::of(request)?.id.into(), size: 0, offset: 1, bytes: [].into() };
+    let empty = RestoreChunk { id: Position::of(request)?.id.into(), size: 0, offset: 1, bytes: [].into() };
     let command = if api.levels.reached(RECOVERY) { Command::Recover } else { Command::Restore };
     // The state machine rejects an empty chunk, and drops its restore.
     let _ = api.write(command(empty)).await;
@@ -101,7 +101,7 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
     }
     let command = if older.is_none() { Command::Recover } else { Command::Restore };
     for chunk in part.chunks(CHUNK_LENGTH) {
-        api.write(command(RestorePiece { id: id.into(), size, offset, bytes: chunk.into() })).await?;
+        api.write(command(RestoreChunk { id: id.into(), size, offset, bytes: chunk.into() })).await?;
         offset += chunk.len() as u64;
     }
     if offset == size {

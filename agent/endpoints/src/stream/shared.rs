@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 /// What streams are told.
 #[derive(Clone, Debug)]
-pub struct Told {
+pub struct StreamEvent {
     /// From where on they ask next.
     pub place: u64,
     /// As it is sent.
@@ -25,17 +25,17 @@ pub struct Told {
 }
 
 /// A place, and the path and token by which streams ask from there on.
-pub type Asked = (u64, Arc<(String, String)>);
+pub type EventKey = (u64, Arc<(String, String)>);
 
 /// The events that streams wait for.
 #[derive(Clone, Default)]
 pub struct NextEvents {
-    awaited: Arc<Mutex<BTreeMap<Asked, WeakShared<NextEvent>>>>,
+    awaited: Arc<Mutex<BTreeMap<EventKey, WeakShared<NextEvent>>>>,
 }
 
 impl NextEvents {
     /// The event that is `asked` for; `ask` begins to look for it unless somebody waits for it already. `None` if that failed.
-    pub fn get_or_ask(&self, asked: Asked, ask: impl FnOnce() -> JoinHandle<Told>) -> Shared<NextEvent> {
+    pub fn get_or_fetch(&self, asked: EventKey, ask: impl FnOnce() -> JoinHandle<StreamEvent>) -> Shared<NextEvent> {
         let mut awaited = self.lock();
         if let Some(event) = awaited.get(&asked).and_then(WeakShared::upgrade) {
             return event;
@@ -46,22 +46,22 @@ impl NextEvents {
     }
 
     /// Every change of the map is complete in itself, so a panic elsewhere leaves it usable.
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Asked, WeakShared<NextEvent>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<EventKey, WeakShared<NextEvent>>> {
         self.awaited.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// An event that somebody waits for.
 pub struct NextEvent {
-    task: JoinHandle<Told>,
-    asked: Asked,
+    task: JoinHandle<StreamEvent>,
+    asked: EventKey,
     all: NextEvents,
 }
 
 impl Future for NextEvent {
-    type Output = Option<Told>;
+    type Output = Option<StreamEvent>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Told>> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<StreamEvent>> {
         self.task.poll_unpin(context).map(Result::ok)
     }
 }
@@ -77,8 +77,8 @@ impl Drop for NextEvent {
 mod tests {
     use super::*;
 
-    fn told(place: u64) -> Told {
-        Told { place, event: Bytes::new(), goes_on: true }
+    fn told(place: u64) -> StreamEvent {
+        StreamEvent { place, event: Bytes::new(), goes_on: true }
     }
 
     #[tokio::test]
@@ -86,10 +86,10 @@ mod tests {
         let events = NextEvents::default();
         let asked = |place| (place, Arc::new(("/v1/kv/a".to_owned(), String::new())));
         let (tell, news) = tokio::sync::oneshot::channel();
-        let first = events.get_or_ask(asked(1), || tokio::spawn(async { news.await.expect("it is told") }));
-        let second = events.get_or_ask(asked(1), || unreachable!("somebody asks already"));
+        let first = events.get_or_fetch(asked(1), || tokio::spawn(async { news.await.expect("it is told") }));
+        let second = events.get_or_fetch(asked(1), || unreachable!("somebody asks already"));
         let (gone, is_gone) = tokio::sync::oneshot::channel::<()>();
-        let other = events.get_or_ask(asked(2), || {
+        let other = events.get_or_fetch(asked(2), || {
             tokio::spawn(async {
                 let _gone = gone;
                 std::future::pending().await

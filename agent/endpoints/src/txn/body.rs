@@ -9,7 +9,7 @@ use agent_api::definition::{DecodeError, Fields, Source};
 use agent_compat::go::{base64, json_type_error};
 use agent_core::state::command::{CatalogVerb, KvOp, KvWrite, TxnFailure, TxnOp};
 use agent_core::state::tables::Node;
-use agent_core::state::txn::vet;
+use agent_core::state::txn::validate_ops;
 use serde_json::Value;
 
 use crate::catalog::body::{transacted_check, transacted_service};
@@ -48,7 +48,7 @@ pub fn decode_ops(body: &Value) -> Result<Body, DecodeError> {
             Err(what) => decoded.failures.push(TxnFailure { op_index, what }),
         }
     }
-    let malformed = vet(&decoded.ops);
+    let malformed = validate_ops(&decoded.ops);
     if decoded.failures.is_empty() {
         decoded.failures = malformed;
     }

@@ -97,7 +97,7 @@ impl Sessions {
     ///
     /// # Errors
     /// 403 for a request that a session may not make.
-    pub fn recognise(&self, request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
+    pub fn attach_session_token(&self, request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
         if !request.authorizer.token().is_empty() {
             return Ok(());
         }
@@ -134,7 +134,7 @@ mod tests {
         }
         let uri = "/v1/agent/self".parse().expect("a URI");
         let mut request = Request::new(Method::GET, &uri, &map, Bytes::new(), None).expect("a good request");
-        sessions.recognise(&mut request, &map).expect("a session may read this");
+        sessions.attach_session_token(&mut request, &map).expect("a session may read this");
         request.authorizer.token().to_owned()
     }
 

@@ -9,18 +9,18 @@ use serde::{Serialize, Serializer};
 use super::{is_false, some_tags};
 
 /// A check as the catalog prints it, and the agent under `/v1/agent/checks`.
-pub type CheckView<'a> = Printed<'a, &'a [String], DefinitionView<'a>>;
+pub type CheckView<'a> = GenericCheckView<'a, &'a [String], DefinitionView<'a>>;
 
 /// A check as `/v1/agent/health/service` prints it: without type and tags, with a definition that is spelled out and empty.
-pub type AgentCheckView<'a> = Printed<'a, Option<&'a [String]>, SpelledOutDefinition>;
+pub type AgentCheckView<'a> = GenericCheckView<'a, Option<&'a [String]>, SpelledOutDefinition>;
 
 /// A check as the result of a transaction: with `null` instead of no tags.
-pub type TxnCheckView<'a> = Printed<'a, Option<&'a [String]>, DefinitionView<'a>>;
+pub type TxnCheckView<'a> = GenericCheckView<'a, Option<&'a [String]>, DefinitionView<'a>>;
 
 /// A check, whatever its tags and its definition look like.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Printed<'a, Tags, Definition> {
+pub struct GenericCheckView<'a, Tags, Definition> {
     node: &'a str,
     #[serde(rename = "CheckID")]
     check_id: &'a str,
@@ -38,9 +38,9 @@ pub struct Printed<'a, Tags, Definition> {
     modify_index: Index,
 }
 
-impl<'a, Tags, Definition> Printed<'a, Tags, Definition> {
+impl<'a, Tags, Definition> GenericCheckView<'a, Tags, Definition> {
     fn of(check: &'a Check, service_tags: Tags, definition: Definition) -> Self {
-        Printed {
+        GenericCheckView {
             node: &check.node,
             check_id: &check.id,
             name: &check.name,
@@ -61,22 +61,22 @@ impl<'a, Tags, Definition> Printed<'a, Tags, Definition> {
 impl<'a> CheckView<'a> {
     /// A check of the catalog or of this agent.
     pub fn new(check: &'a Check) -> Self {
-        Printed::of(check, &*check.service_tags, DefinitionView::new(&check.definition))
+        GenericCheckView::of(check, &*check.service_tags, DefinitionView::new(&check.definition))
     }
 }
 
 impl<'a> TxnCheckView<'a> {
     /// A check of the catalog.
     pub fn new(check: &'a Check) -> Self {
-        Printed::of(check, some_tags(&check.service_tags), DefinitionView::new(&check.definition))
+        GenericCheckView::of(check, some_tags(&check.service_tags), DefinitionView::new(&check.definition))
     }
 }
 
 impl<'a> AgentCheckView<'a> {
     /// A check of this agent.
     pub fn new(check: &'a Check) -> Self {
-        let printed = Printed::of(check, some_tags(&check.service_tags), SpelledOutDefinition::EMPTY);
-        Printed { r#type: "", create_index: 0, modify_index: 0, ..printed }
+        let printed = GenericCheckView::of(check, some_tags(&check.service_tags), SpelledOutDefinition::EMPTY);
+        GenericCheckView { r#type: "", create_index: 0, modify_index: 0, ..printed }
     }
 }
 

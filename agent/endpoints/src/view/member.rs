@@ -27,7 +27,7 @@ pub struct MemberView {
 
 impl MemberView {
     /// A server of any data centre.
-    pub fn of_site(server: &Server, status: Status) -> Self {
+    pub fn of_wan_server(server: &Server, status: Status) -> Self {
         let status = match status {
             Status::Alive => gossip::Status::Alive,
             Status::Left => gossip::Status::Left,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use agent_core::acl::Resolved;
+use agent_core::acl::ResolvedToken;
 pub use agent_core::acl::{Access, Resource};
 
 /// What is said to who may not do something.
@@ -17,7 +17,7 @@ pub const DENIED: &str = "Permission denied";
 pub struct UnknownToken;
 
 /// The permissions of a token; `None` if unrestricted.
-pub type Rights = Option<Arc<Resolved>>;
+pub type TokenPermissions = Option<Arc<ResolvedToken>>;
 
 /// Authorizes one request by its token.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub struct Authorizer {
 #[derive(Debug)]
 struct Limits {
     /// Nothing where there is no such token.
-    resolved: Option<Arc<Resolved>>,
+    resolved: Option<Arc<ResolvedToken>>,
     /// Whether something was refused, so that a list may lack it.
     refused: AtomicBool,
 }
@@ -48,7 +48,7 @@ impl Authorizer {
     }
 
     /// Restricts the request to the resolved permissions.
-    pub fn limit(&mut self, found: Result<Rights, UnknownToken>) {
+    pub fn limit(&mut self, found: Result<TokenPermissions, UnknownToken>) {
         let limits = |resolved| Limits { resolved, refused: AtomicBool::new(false) };
         self.limits = match found {
             Ok(None) => None,
@@ -70,7 +70,7 @@ impl Authorizer {
     }
 
     /// The permissions; `None` if unrestricted or if the token is unknown.
-    pub fn resolved(&self) -> Option<&Arc<Resolved>> {
+    pub fn resolved(&self) -> Option<&Arc<ResolvedToken>> {
         self.limits.as_ref()?.resolved.as_ref()
     }
 

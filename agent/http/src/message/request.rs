@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use agent_compat::go;
-use agent_core::acl::Resolved;
+use agent_core::acl::ResolvedToken;
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName};
@@ -125,7 +125,7 @@ impl Request {
     ///
     /// # Errors
     /// 403 for an unknown token.
-    pub fn limits(&self) -> Result<Option<&Arc<Resolved>>, ApiError> {
+    pub fn limits(&self) -> Result<Option<&Arc<ResolvedToken>>, ApiError> {
         if self.authorizer.is_unknown() { Err(self.refusal()) } else { Ok(self.authorizer.resolved()) }
     }
 

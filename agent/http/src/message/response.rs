@@ -6,7 +6,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use serde::Serialize;
 
 use super::{Request, json};
-pub use crate::{Content, Pieces};
+pub use crate::{Chunks, Content};
 
 /// How many headers most answers carry: their map is made with room for them.
 const HEADERS_OF_A_READ: usize = 6;
@@ -71,7 +71,7 @@ impl Response {
     }
 
     /// A body that is sent as it comes.
-    pub fn stream(pieces: impl Into<Pieces>) -> Self {
+    pub fn stream(pieces: impl Into<Chunks>) -> Self {
         Response { body: Content::Stream(pieces.into()), ..Response::empty(StatusCode::OK) }
     }
 

@@ -35,7 +35,7 @@ pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: 
     let mut tail = Tail::new(output_bytes_max);
     match timeout_at(deadline, run(&mut child, &mut output, &mut tail)).await {
         Ok(Ok(exit)) => {
-            group.leave_alone();
+            group.detach();
             Outcome { status: status_of(exit.code()), output: printed(&tail, output_bytes_max) }
         }
         Ok(Err(error)) => critical(explain(program, &error)),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::{Persisted, Record, TtlState};
+use agent_core::local::{PersistedState, Record, TtlState};
 use agent_core::state::tables::{Service, Status};
 use agent_raft::disk::verify::Finding;
 use agent_runtime::mirrored::{self, COPY_EXTENSIONS};
@@ -15,7 +15,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::{Persist, file_name, files};
+use super::{RecordStore, file_name, files};
 
 const NAMES: [&str; 9] = [
     "node-id",
@@ -36,7 +36,7 @@ type Image = Vec<(PathBuf, Vec<u8>, SystemTime)>;
 fn a_damaged_file_yields_its_correct_content_or_an_error() {
     let variable = |name, default| std::env::var(name).map_or(default, |value| value.parse::<u64>().unwrap());
     let directory = tempfile::tempdir().unwrap();
-    let persist = Persist::new(directory.path());
+    let persist = RecordStore::new(directory.path());
     populate(&persist);
     let (intact, records) = (image(&persist), persist.load(0));
     assert_eq!(persist.verify().iter().filter(|(_, finding)| *finding == Finding::Intact).count(), NAMES.len() + 6);
@@ -55,7 +55,7 @@ fn a_damaged_file_yields_its_correct_content_or_an_error() {
             assert_eq!(findings[&path] != Finding::Intact, damaged.contains(&path), "seed {seed}: {path:?}");
             !damaged.contains(&path)
         };
-        let Persisted { mut services, mut checks, mut ttl } = records.clone();
+        let PersistedState { mut services, mut checks, mut ttl } = records.clone();
         services.retain(|spec| is_intact(persist.services(), &spec.service.id));
         checks.retain(|spec| is_intact(persist.checks(), &spec.id));
         ttl.retain(|id, _| is_intact(persist.states(), id));
@@ -68,7 +68,7 @@ fn a_damaged_file_yields_its_correct_content_or_an_error() {
 #[test]
 fn a_misplaced_ttl_state_is_not_loaded_as_its_check() {
     let directory = tempfile::tempdir().unwrap();
-    let persist = Persist::new(directory.path());
+    let persist = RecordStore::new(directory.path());
     populate(&persist);
     fs::copy(persist.states().join(file_name("a")), persist.checks().join(file_name("a"))).unwrap();
 
@@ -92,7 +92,7 @@ fn content(path: &Path) -> Vec<u8> {
     path.file_name().unwrap().as_encoded_bytes().repeat(5)
 }
 
-fn populate(persist: &Persist) {
+fn populate(persist: &RecordStore) {
     for path in NAMES.map(|name| persist.data_dir.join(name)) {
         mirrored::write(&path, &content(&path)).unwrap();
     }
@@ -109,7 +109,7 @@ fn populate(persist: &Persist) {
     }
 }
 
-fn image(persist: &Persist) -> Image {
+fn image(persist: &RecordStore) -> Image {
     let directories = ["", "serf", "tls", "plugins/names", "services", "checks", "checks/state"];
     let paths = directories.iter().flat_map(|name| files(&persist.data_dir.join(name)));
     paths.map(|path| (path.clone(), fs::read(&path).unwrap(), path.metadata().unwrap().modified().unwrap())).collect()

@@ -11,7 +11,7 @@ use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_raft::disk::verify::Finding;
 use agent_runtime::mirrored::{self, COPY_EXTENSIONS, Condition};
 
-use super::{Identified, Persist, StoredTtl, files, read_record};
+use super::{Identified, RecordStore, StoredTtl, files, read_record};
 
 /// The mirrored files at the top of the data directory.
 const MIRRORED_FILES: [&str; 2] = ["node-id", "acl-tokens.json"];
@@ -19,7 +19,7 @@ const MIRRORED_FILES: [&str; 2] = ["node-id", "acl-tokens.json"];
 /// The directories that hold mirrored files.
 const MIRRORED_DIRECTORIES: [&str; 3] = ["serf", "tls", "plugins/names"];
 
-impl Persist {
+impl RecordStore {
     /// Checks the node ID, keys, certificates, tokens, registrations and cached plugins.
     pub fn verify(&self) -> Vec<(PathBuf, Finding)> {
         let mut findings = Vec::new();

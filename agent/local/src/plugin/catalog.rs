@@ -3,7 +3,7 @@
 use agent_api::health::{CheckStatus, ServiceEntry};
 use agent_api::kv::KvEntry;
 use agent_api::{Client, Error, Request};
-use agent_wasm::catalog::{Answer, Catalog, CatalogFailure, Entry, Health, Instance, Node};
+use agent_wasm::catalog::{Catalog, CatalogFailure, CatalogFuture, Entry, Health, Instance, Node};
 
 /// The catalog behind an agent's API.
 pub struct AgentCatalog {
@@ -24,7 +24,7 @@ impl Catalog for AgentCatalog {
         tag: &'a str,
         passing: bool,
         datacenter: &'a str,
-    ) -> Answer<'a, Vec<Instance>> {
+    ) -> CatalogFuture<'a, Vec<Instance>> {
         Box::pin(async move {
             let request = self.client.health().service(service).tag(tag);
             let mut entries = read(if passing { request.passing() } else { request }, datacenter).await?;
@@ -33,11 +33,11 @@ impl Catalog for AgentCatalog {
         })
     }
 
-    fn services<'a>(&'a self, datacenter: &'a str) -> Answer<'a, Vec<(String, Vec<String>)>> {
+    fn services<'a>(&'a self, datacenter: &'a str) -> CatalogFuture<'a, Vec<(String, Vec<String>)>> {
         Box::pin(async move { Ok(read(self.client.catalog().services(), datacenter).await?.into_iter().collect()) })
     }
 
-    fn nodes<'a>(&'a self, datacenter: &'a str) -> Answer<'a, Vec<Node>> {
+    fn nodes<'a>(&'a self, datacenter: &'a str) -> CatalogFuture<'a, Vec<Node>> {
         Box::pin(async move {
             let mut nodes = read(self.client.catalog().nodes(), datacenter).await?;
             nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -45,11 +45,11 @@ impl Catalog for AgentCatalog {
         })
     }
 
-    fn key<'a>(&'a self, path: &'a str, datacenter: &'a str) -> Answer<'a, Option<Entry>> {
+    fn key<'a>(&'a self, path: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Option<Entry>> {
         Box::pin(async move { Ok(read(self.client.kv().get(path), datacenter).await?.map(entry)) })
     }
 
-    fn tree<'a>(&'a self, prefix: &'a str, datacenter: &'a str) -> Answer<'a, Vec<Entry>> {
+    fn tree<'a>(&'a self, prefix: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Vec<Entry>> {
         Box::pin(
             async move { Ok(read(self.client.kv().list(prefix), datacenter).await?.into_iter().map(entry).collect()) },
         )

@@ -24,7 +24,7 @@ use tokio::sync::OnceCell;
 
 pub use catalog::AgentCatalog;
 pub use metrics::PluginMetric;
-pub use settings::Declared;
+pub use settings::PluginDeclarations;
 pub use slot::{LoadedVersion, Slot, State};
 
 use agent_tls::TlsConnector;
@@ -88,14 +88,14 @@ impl<'a> Run<'a> {
 
 impl Plugins {
     /// The plugins that are declared; none of them has a version yet.
-    pub fn new(options: HostOptions, declared: Declared) -> Arc<Plugins> {
+    pub fn new(options: HostOptions, declared: PluginDeclarations) -> Arc<Plugins> {
         let slots = declared.into_iter().map(|(name, settings)| (name.clone(), Slot::new(name, settings))).collect();
         let slots = ArcSwap::from_pointee(slots);
         Arc::new(Plugins { options, host: OnceCell::new(), slots, measured: Measurements::default() })
     }
 
     /// Replaces the declarations. A plugin with the same name keeps its active version. Restart the update loops afterwards.
-    pub fn declare(&self, declared: Declared) {
+    pub fn declare(&self, declared: PluginDeclarations) {
         let old = self.slots.load();
         let slot = |(name, settings): (String, _)| {
             let slot = match old.get(&name) {

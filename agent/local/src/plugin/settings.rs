@@ -44,14 +44,14 @@ pub struct PluginSettings {
 }
 
 /// The plugins of one agent, by name.
-pub type Declared = BTreeMap<String, PluginSettings>;
+pub type PluginDeclarations = BTreeMap<String, PluginSettings>;
 
 /// Reads the `plugin` blocks: each an object of one or more names with their settings.
 ///
 /// # Errors
 /// What is wrong, with the plugin and the key named.
-pub fn declared(written: &[Value]) -> Result<Declared, String> {
-    let mut declared = Declared::new();
+pub fn declared(written: &[Value]) -> Result<PluginDeclarations, String> {
+    let mut declared = PluginDeclarations::new();
     for (name, block) in written.iter().filter_map(Value::as_object).flatten() {
         let explain = |reason: &str| format!("plugin {name:?}: {reason}");
         check_name(name).map_err(|reason| explain(&reason))?;
@@ -187,7 +187,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<Declared, String> {
+    fn read(text: &str) -> Result<PluginDeclarations, String> {
         let written = hcl::parse(text).unwrap();
         match &written["plugin"] {
             Value::Array(blocks) => declared(blocks),

@@ -107,7 +107,7 @@ pub struct LoadedVersion {
 }
 
 /// What a run of a check gave: an outcome, or the reason why there is none; and what it measured.
-pub type Ran = (Result<Outcome, String>, Vec<Metric>);
+pub type CheckRun = (Result<Outcome, String>, Vec<Metric>);
 
 impl LoadedVersion {
     /// A version of which nothing was asked yet.
@@ -122,7 +122,7 @@ impl LoadedVersion {
     }
 
     /// Runs a check with what `slot` grants.
-    pub async fn run(&self, slot: &Slot, run: &Run<'_>) -> Ran {
+    pub async fn run(&self, slot: &Slot, run: &Run<'_>) -> CheckRun {
         if self.plugin.world() != World::HealthCheck {
             let reason = format!("plugin {:?} is a template renderer, not a health check", slot.name);
             return (Err(reason), Vec::new());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use agent_cluster::acl::{AccessControl, DENIED, UnknownToken};
 use agent_cluster::catalog::{Catalog, sync_result};
-use agent_cluster::leader::levels::Levels;
+use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::propose::propose;
 use agent_core::acl::effect::Writer;
 use agent_core::acl::{Access, Resource};
@@ -30,7 +30,7 @@ pub struct RaftCatalog {
     /// Writes go here.
     pub consensus: Consensus,
     /// What the agents of the data centre understand.
-    pub levels: Arc<Levels>,
+    pub levels: Arc<FeatureLevels>,
     /// Reads come from here.
     pub store: Arc<Store>,
     /// Both are counted here.

@@ -79,13 +79,13 @@ impl Prober for ClumsyProber {
     }
 }
 
-fn deps(catalog: &Arc<MemoryCatalog>, persist: Option<Persist>, config: Definitions) -> Deps {
+fn deps(catalog: &Arc<MemoryCatalog>, persist: Option<RecordStore>, config: Definitions) -> Deps {
     let node = Node { id: "id-1".into(), name: "n1".into(), address: "10.0.0.1".into(), ..Node::default() };
     let (catalog, prober) = (catalog.clone(), Arc::new(ClumsyProber::default()));
     Deps { env: Env::real(), catalog, prober, persist, settings: Settings::new(node, 1), config }
 }
 
-async fn launch(persist: Option<Persist>) -> (LocalHandle, JoinHandle<()>, Arc<MemoryCatalog>) {
+async fn launch(persist: Option<RecordStore>) -> (LocalHandle, JoinHandle<()>, Arc<MemoryCatalog>) {
     let catalog = Arc::new(MemoryCatalog::default());
     let started = start(deps(&catalog, persist, Definitions::default())).await;
     let (handle, task) = started.expect("no file defines anything");
@@ -139,7 +139,7 @@ async fn what_the_catalog_lost_is_there_again_within_seconds() {
 #[tokio::test]
 async fn what_the_api_registered_survives_a_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let persist = || Some(Persist::new(folder.path()));
+    let persist = || Some(RecordStore::new(folder.path()));
     let (handle, task, _catalog) = launch(persist()).await;
     handle.send(web()).await.unwrap();
     drop(handle);
@@ -156,7 +156,7 @@ async fn what_the_api_registered_survives_a_restart() {
 async fn a_registration_that_cannot_be_kept_is_told_so() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("services"), "in the way").unwrap();
-    let (handle, _task, _catalog) = launch(Some(Persist::new(folder.path()))).await;
+    let (handle, _task, _catalog) = launch(Some(RecordStore::new(folder.path()))).await;
     let error = handle.send(web()).await.unwrap_err();
     assert!(matches!(error, LocalError::NotPersisted(_)), "{error}");
     assert!(handle.view().services.contains_key("web"));

@@ -1,6 +1,6 @@
 //! Writes local state to disk in order, in a background task. A request completes once its records are written.
 
-use agent_core::local::{Persisted, Record};
+use agent_core::local::{PersistedState, Record};
 use agent_core::state::tables::{CheckId, ServiceId};
 use agent_runtime::env::Env;
 use tokio::sync::mpsc;
@@ -8,7 +8,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::error;
 
 use super::{LocalError, ReplySender};
-use crate::persist::Persist;
+use crate::persist::RecordStore;
 
 /// How many steps may wait for the disk before the loop does.
 const JOBS_MAX: usize = 256;
@@ -35,13 +35,13 @@ pub(super) struct StateWriter {
 
 impl StateWriter {
     /// Loads what was kept and starts the writer.
-    pub(super) async fn start(persist: Option<Persist>, env: Env) -> (Self, Persisted) {
-        let Some(persist) = persist else { return (StateWriter { worker: None }, Persisted::default()) };
+    pub(super) async fn start(persist: Option<RecordStore>, env: Env) -> (Self, PersistedState) {
+        let Some(persist) = persist else { return (StateWriter { worker: None }, PersistedState::default()) };
         let now_ms = env.clock.wall_ms();
         let loading = persist.clone();
         let persisted = spawn_blocking(move || loading.load(now_ms)).await.unwrap_or_else(|panic| {
             error!("could not load registered services and checks: {panic}");
-            Persisted::default()
+            PersistedState::default()
         });
         let (jobs, incoming) = mpsc::channel(JOBS_MAX);
         let worker = tokio::spawn(work(persist, env, incoming));
@@ -87,7 +87,7 @@ impl Job {
     }
 }
 
-async fn work(persist: Persist, env: Env, mut incoming: mpsc::Receiver<Job>) {
+async fn work(persist: RecordStore, env: Env, mut incoming: mpsc::Receiver<Job>) {
     while let Some(mut job) = incoming.recv().await {
         let changes = std::mem::take(&mut job.changes);
         let (persist, now_ms) = (persist.clone(), env.clock.wall_ms());
@@ -100,7 +100,7 @@ async fn work(persist: Persist, env: Env, mut incoming: mpsc::Receiver<Job>) {
     }
 }
 
-fn apply(persist: &Persist, change: &Change, now_ms: u64) -> Result<(), String> {
+fn apply(persist: &RecordStore, change: &Change, now_ms: u64) -> Result<(), String> {
     let applied = match change {
         Change::Store(record) => persist.store(record, now_ms),
         Change::ForgetService(id) => persist.forget_service(id),

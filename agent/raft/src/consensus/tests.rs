@@ -11,7 +11,7 @@ use agent_core::store::Store;
 use super::*;
 use crate::disk::file::FileDisk;
 use crate::disk::memory::MemoryDisk;
-use crate::network::Alone;
+use crate::network::NoPeers;
 use crate::start::{Config, StartError, Timing};
 
 fn server(id: &str) -> Server {
@@ -26,7 +26,7 @@ fn config(disk: Arc<dyn Disk>, store: &Arc<Store>) -> Config {
         timing: Timing::default(),
         hold_time: Duration::from_secs(7),
         disk,
-        transport: Arc::new(Alone),
+        transport: Arc::new(NoPeers),
         store: store.clone(),
         stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
     }

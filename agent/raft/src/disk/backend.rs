@@ -1,7 +1,7 @@
 //! Storage backends that make redb safe on a disk that damages data.
 //!
 //! On its own, redb rewrites its only header in place, trusts its pages after a clean shutdown, and falls back to the
-//! previous commit when the newest one is damaged. [`Guarded`] stores the header in the manifest after the pages are
+//! previous commit when the newest one is damaged. [`GuardedFile`] stores the header in the manifest after the pages are
 //! durable, so the newest commit is always complete. [`verify_on_open`] then makes redb check every page of that
 //! commit and accept no other. This is the only file that knows the header layout of redb's file format 3.
 
@@ -38,20 +38,20 @@ pub(super) fn is_two_phase(header: &[u8]) -> bool {
 
 /// A database file whose header is in the manifest.
 #[derive(Debug)]
-pub(super) struct Guarded {
+pub(super) struct GuardedFile {
     file: File,
     manifest: Manifest,
     header: Mutex<Vec<u8>>,
 }
 
-impl Guarded {
-    pub fn new(file: File, manifest: Manifest) -> Guarded {
+impl GuardedFile {
+    pub fn new(file: File, manifest: Manifest) -> GuardedFile {
         let mut header = manifest.get(|contents| contents.header.clone());
         match header.len() {
             HEADER_BYTES => verify_on_open(&mut header),
             _ => header = vec![0; HEADER_BYTES],
         }
-        Guarded { file, manifest, header: Mutex::new(header) }
+        GuardedFile { file, manifest, header: Mutex::new(header) }
     }
 }
 
@@ -61,7 +61,7 @@ fn in_header(offset: u64, length: usize) -> std::ops::Range<usize> {
     start..(start + length).min(HEADER_BYTES)
 }
 
-impl StorageBackend for Guarded {
+impl StorageBackend for GuardedFile {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }

@@ -6,11 +6,11 @@ use std::io;
 
 use redb::{ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
 
-use super::backend::Guarded;
+use super::backend::GuardedFile;
 use super::checksum::{Frame, NO_INDEX};
 use super::directory::{File, damage};
 use super::manifest::Manifest;
-use super::{Bytes, Loaded, Op};
+use super::{Bytes, DiskState, Op};
 
 pub(super) const NAME: &str = "log.redb";
 
@@ -36,7 +36,7 @@ impl Database {
         if !is_new && file.len()? == 0 {
             return Err(damage("the file is empty"));
         }
-        Ok(Database { redb: open_redb(Guarded::new(file, manifest.clone()), cache_bytes)?, log_id })
+        Ok(Database { redb: open_redb(GuardedFile::new(file, manifest.clone()), cache_bytes)?, log_id })
     }
 
     /// Applies `ops`, whose entries are frames, in one transaction, and records the next journal round.
@@ -89,8 +89,8 @@ impl Database {
         attempt(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
     }
 
-    /// The database's part of [`Loaded`].
-    pub fn load(&self) -> io::Result<Loaded> {
+    /// The database's part of [`DiskState`].
+    pub fn load(&self) -> io::Result<DiskState> {
         attempt(|| {
             let log = self.redb.begin_read()?.open_table(LOG)?;
             let mut log_bytes = 0;
@@ -100,7 +100,7 @@ impl Database {
             }
             let last = log.last()?.map(|(index, frame)| Frame::value(frame.value(), index.value()).map(Bytes::from));
             let (committed, purged, snapshot) = (self.meta(COMMITTED)?, self.meta(PURGED)?, self.meta(SNAPSHOT)?);
-            Ok(Loaded { committed, purged, last: last.transpose()?, log_bytes, snapshot, ..Loaded::default() })
+            Ok(DiskState { committed, purged, last: last.transpose()?, log_bytes, snapshot, ..DiskState::default() })
         })
     }
 

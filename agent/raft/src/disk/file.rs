@@ -15,7 +15,7 @@ use super::directory::{Dir, Directory};
 use super::open::{self, OnDamage, OpenError};
 use super::snapshot_file::SnapshotFile;
 use super::storage::Storage;
-use super::{BoxFuture, Bytes, Disk, Done, Loaded, Op, Spool, StoredSnapshot, closed};
+use super::{BoxFuture, Bytes, Completion, Disk, DiskState, Op, Spool, StoredSnapshot, closed};
 
 /// Ops that may wait in the queue before submitters wait.
 const QUEUE_MAX: usize = 256;
@@ -27,7 +27,7 @@ const BATCH_OPS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 enum Request {
-    Write { committed: Option<Op>, op: Op, done: Done, _queued: Option<OwnedSemaphorePermit> },
+    Write { committed: Option<Op>, op: Op, done: Completion, _queued: Option<OwnedSemaphorePermit> },
     Read(Box<dyn FnOnce(&mut Writer) + Send>),
     Close(oneshot::Sender<()>),
 }
@@ -142,11 +142,11 @@ impl FileDisk {
 }
 
 impl Disk for FileDisk {
-    fn load(&self) -> BoxFuture<'_, io::Result<Loaded>> {
+    fn load(&self) -> BoxFuture<'_, io::Result<DiskState>> {
         Box::pin(self.query(Storage::load))
     }
 
-    fn submit(&self, op: Op, done: Done) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some((committed, op)) = self.committed.combine(op) else { return done.complete(Ok(())) };
             let size = u32::try_from(op.size_bytes()).unwrap_or(u32::MAX).min(QUEUE_BYTES_MAX);
@@ -170,7 +170,7 @@ impl Disk for FileDisk {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            self.submit(Op::Sync, Done::nobody()).await;
+            self.submit(Op::Sync, Completion::detached()).await;
             let (tx, rx) = oneshot::channel();
             if self.requests.send(Request::Close(tx)).await.is_ok() {
                 // An error means that the thread is gone, and the files with it.
@@ -185,7 +185,7 @@ pub(super) struct Writer {
     storage: Storage,
     batch: Vec<Op>,
     batch_bytes: usize,
-    waiting: Vec<Done>,
+    waiting: Vec<Completion>,
     /// For how many more batches concurrent writers are expected.
     busy_batches: u8,
     failed: Option<(io::ErrorKind, String)>,
@@ -220,7 +220,7 @@ impl Writer {
         }
     }
 
-    pub(super) fn push(&mut self, committed: Option<Op>, op: Op, done: Done) {
+    pub(super) fn push(&mut self, committed: Option<Op>, op: Op, done: Completion) {
         self.batch_bytes += op.size_bytes();
         self.batch.extend(committed.into_iter().chain([op]));
         self.waiting.push(done);

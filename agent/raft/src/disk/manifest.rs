@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use super::Standing;
+use super::RoleState;
 use super::checksum::{CHECKSUM_BYTES, seal, unseal};
 use super::directory::{BLOCK_BYTES, Dir, File, Mode, damage, if_intact, read_at};
 use super::open::{FORMAT_VERSION, InFile, OpenError};
@@ -25,7 +25,7 @@ pub(super) struct Contents {
     /// Counts updates.
     pub sequence: u64,
     pub vote: Option<Vec<u8>>,
-    pub standing: Standing,
+    pub standing: RoleState,
     /// The header of the database; see [`super::backend`].
     pub header: Vec<u8>,
     pub lineage: Lineage,

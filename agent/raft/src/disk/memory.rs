@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{BoxFuture, Bytes, Disk, Done, Loaded, Op, Standing, StoredSnapshot};
+use super::{BoxFuture, Bytes, Completion, Disk, DiskState, Op, RoleState, StoredSnapshot};
 
 /// What a disk holds, as plain maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub struct Records {
     purged: Option<Bytes>,
     chunks: BTreeMap<(u64, u32), Bytes>,
     snapshot: Option<(u64, Bytes)>,
-    standing: Standing,
+    standing: RoleState,
 }
 
 impl Records {
@@ -41,8 +41,8 @@ impl Records {
     }
 
     /// What is held beside the entries.
-    pub fn load(&self) -> Loaded {
-        Loaded {
+    pub fn load(&self) -> DiskState {
+        DiskState {
             standing: self.standing,
             vote: self.vote.clone(),
             committed: self.committed.clone(),
@@ -92,12 +92,12 @@ impl MemoryDisk {
 }
 
 impl Disk for MemoryDisk {
-    fn load(&self) -> BoxFuture<'_, io::Result<Loaded>> {
+    fn load(&self) -> BoxFuture<'_, io::Result<DiskState>> {
         let loaded = self.records().load();
         Box::pin(async move { Ok(loaded) })
     }
 
-    fn submit(&self, op: Op, done: Done) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
         self.records().apply(op);
         done.complete(Ok(()));
         Box::pin(async {})

@@ -44,7 +44,7 @@ pub use crate::record::Bytes;
 
 /// What a server must know about its role in the cluster even if its log is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct RoleState {
     /// The cluster ID; zero if unknown.
     pub cluster: u128,
     /// Whether the cluster has other voters to repair from; `None` before the server is a member.
@@ -94,7 +94,7 @@ pub enum Op {
     /// Writes a committed log id that is still waiting.
     Sync,
     /// Replaces the standing.
-    Standing(Standing),
+    Standing(RoleState),
     /// Keeps a piece of the snapshot `id` that is being written.
     SnapshotChunk {
         /// Which snapshot.
@@ -127,17 +127,17 @@ impl Op {
 
 /// Who waits for an [`Op`] to be durable. Answered exactly once: dropping it says that it never will be.
 #[must_use]
-pub struct Done(Option<Box<dyn FnOnce(io::Result<()>) + Send>>);
+pub struct Completion(Option<Box<dyn FnOnce(io::Result<()>) + Send>>);
 
-impl Done {
+impl Completion {
     /// Calls `answer` from whatever thread the disk works on.
     pub fn new(answer: impl FnOnce(io::Result<()>) + Send + 'static) -> Self {
-        Done(Some(Box::new(answer)))
+        Completion(Some(Box::new(answer)))
     }
 
-    /// Nobody waits.
-    pub fn nobody() -> Self {
-        Done(None)
+    /// A completion without a receiver.
+    pub fn detached() -> Self {
+        Completion(None)
     }
 
     /// Says that the op is durable, or why it is not.
@@ -148,7 +148,7 @@ impl Done {
     }
 }
 
-impl Drop for Done {
+impl Drop for Completion {
     fn drop(&mut self) {
         if let Some(answer) = self.0.take() {
             answer(Err(closed()));
@@ -160,7 +160,7 @@ impl Drop for Done {
 pub(crate) async fn write_durably(disk: &dyn Disk, op: Op) -> io::Result<()> {
     let (tx, rx) = oneshot::channel();
     // The caller may have been dropped meanwhile.
-    disk.submit(op, Done::new(move |result| drop(tx.send(result)))).await;
+    disk.submit(op, Completion::new(move |result| drop(tx.send(result)))).await;
     rx.await.map_err(|_| closed())?
 }
 
@@ -171,7 +171,7 @@ pub fn closed() -> io::Error {
 
 /// What a disk holds beside the entries themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Loaded {
+pub struct DiskState {
     /// The vote.
     pub vote: Option<Bytes>,
     /// The committed log id, at most as new as the truth.
@@ -185,7 +185,7 @@ pub struct Loaded {
     /// What the snapshot is.
     pub snapshot: Option<Bytes>,
     /// The standing.
-    pub standing: Standing,
+    pub standing: RoleState,
 }
 
 /// The current snapshot, as one read found it: a newer one may take its place right after.
@@ -207,10 +207,10 @@ pub trait Disk: Send + Sync + 'static {
     ///
     /// # Errors
     /// The disk failed.
-    fn load(&self) -> BoxFuture<'_, io::Result<Loaded>>;
+    fn load(&self) -> BoxFuture<'_, io::Result<DiskState>>;
 
     /// Queues `op`; waits only while the queue is full. `done` is told when it is durable.
-    fn submit(&self, op: Op, done: Done) -> BoxFuture<'_, ()>;
+    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()>;
 
     /// The entries from `from` to before `to`, in order: at least one if there is one, then as many as fit `bytes_max`.
     ///
@@ -246,7 +246,7 @@ mod tests {
     fn a_dropped_done_says_that_it_failed() {
         let (sender, answers) = mpsc::channel();
 
-        drop(Done::new(move |result| sender.send(result).unwrap()));
+        drop(Completion::new(move |result| sender.send(result).unwrap()));
 
         assert_eq!(answers.recv().unwrap().unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }

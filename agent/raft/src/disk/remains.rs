@@ -15,7 +15,7 @@ use super::{Bytes, StoredSnapshot, database, journal};
 use crate::wire::MESSAGE_BYTES_MAX;
 
 /// What is readable in one set of files.
-pub(super) struct Remains {
+pub(super) struct ReadableData {
     pub snapshot: Option<(u64, StoredSnapshot)>,
     /// The highest index for which there is any evidence.
     pub newest_index: Option<u64>,
@@ -31,16 +31,16 @@ struct Location {
     size: usize,
 }
 
-impl Remains {
+impl ReadableData {
     /// Without a `lineage`, the journal supplies the log ID.
-    pub fn search(dir: &Dir, lineage: Option<&Lineage>) -> io::Result<Remains> {
+    pub fn search(dir: &Dir, lineage: Option<&Lineage>) -> io::Result<ReadableData> {
         let journal = if_intact(dir.open(journal::NAME, Mode::Read).and_then(|file| journal::raw(&file)))?;
         let (log_id, payloads) = journal.unwrap_or_default();
         let journal: File = Box::new(InMemoryBackend::new());
         journal.set_len(payloads.len() as u64)?;
         journal.write(0, &payloads)?;
         let files = if_intact(dir.open(database::NAME, Mode::Read))?.into_iter().chain([journal]).collect();
-        let mut remains = Remains { snapshot: None, newest_index: None, files, entries: BTreeMap::new() };
+        let mut remains = ReadableData { snapshot: None, newest_index: None, files, entries: BTreeMap::new() };
         if let Some(lineage) = lineage.cloned().or(log_id.map(Lineage::new)) {
             (0..remains.files.len()).try_for_each(|file| remains.search_file(file, &lineage))?;
         }

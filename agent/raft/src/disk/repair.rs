@@ -12,10 +12,10 @@ use super::legacy::Legacy;
 use super::manifest::{Contents, Manifest};
 use super::open::{InFile, OpenError};
 use super::rebuild::{DAMAGED, Phase, Rebuild};
-use super::remains::Remains;
-use super::{Bytes, Integrity, Op, Standing, StoredSnapshot};
+use super::remains::ReadableData;
+use super::{Bytes, Integrity, Op, RoleState, StoredSnapshot};
 use crate::record::{decode_entry, decode_snapshot_head, decode_vote, encode_log_id, encode_vote};
-use crate::types::{LogId, Payload, Proposed, Vote};
+use crate::types::{LogId, Payload, SharedProposal, Vote};
 
 /// What salvage keeps and loses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Salvage {
         let entry = decode_entry(bytes)?;
         if entry.log_id.index <= self.next_index() && Some(position(entry.log_id)) > self.kept {
             self.kept = Some(position(entry.log_id));
-            if let Payload::Normal(Proposed(proposal)) = &entry.payload {
+            if let Payload::Normal(SharedProposal(proposal)) = &entry.payload {
                 self.kept_until_ms = Some(proposal.now_ms);
             }
         }
@@ -62,8 +62,8 @@ impl Salvage {
         Salvage { lost: newest_index.filter(|last| *last >= first).map(|last| (first, last)), ..self }
     }
 
-    fn standing(&self, before: Standing) -> Standing {
-        Standing { integrity: if self.has_other_voters { Integrity::Damaged } else { Integrity::Intact }, ..before }
+    fn standing(&self, before: RoleState) -> RoleState {
+        RoleState { integrity: if self.has_other_voters { Integrity::Damaged } else { Integrity::Intact }, ..before }
     }
 }
 
@@ -73,7 +73,7 @@ fn position(id: LogId) -> (u64, u64) {
 
 /// Replaces the log with an empty one. `old` is the manifest, unless it is lost.
 pub(super) fn reset(dir: &Dir, old: Option<&Contents>) -> Result<Manifest, OpenError> {
-    let standing = Standing { integrity: Integrity::Damaged, ..old.map(|old| old.standing).unwrap_or_default() };
+    let standing = RoleState { integrity: Integrity::Damaged, ..old.map(|old| old.standing).unwrap_or_default() };
     commit(dir, Rebuild::begin(dir)?, old, standing)
 }
 
@@ -91,9 +91,9 @@ pub(super) fn salvage(dir: &Dir, old: Option<&Contents>, apply: bool) -> Result<
 }
 
 /// Searches the current files and, during a repair, those that were set aside.
-fn longest_prefix(dir: &Dir, old: Option<&Contents>) -> io::Result<(Salvage, Remains)> {
+fn longest_prefix(dir: &Dir, old: Option<&Contents>) -> io::Result<(Salvage, ReadableData)> {
     let search = |dir: &Dir, lineage| {
-        let remains = Remains::search(dir, lineage)?;
+        let remains = ReadableData::search(dir, lineage)?;
         let mut plan = Salvage::after(remains.snapshot.as_ref())?;
         remains.entries().try_for_each(|entry| plan.add(&entry?.1))?;
         io::Result::Ok((plan, remains))
@@ -110,7 +110,7 @@ fn longest_prefix(dir: &Dir, old: Option<&Contents>) -> io::Result<(Salvage, Rem
     Ok((plan.ending_at(newest_index), remains))
 }
 
-fn copy(remains: &Remains, end: u64, rebuild: &mut Rebuild) -> io::Result<()> {
+fn copy(remains: &ReadableData, end: u64, rebuild: &mut Rebuild) -> io::Result<()> {
     if let Some((id, snapshot)) = &remains.snapshot {
         rebuild.copy_snapshot(*id, snapshot)?;
         let last = decode_snapshot_head(&snapshot.record)?.meta.last_log_id;
@@ -119,7 +119,7 @@ fn copy(remains: &Remains, end: u64, rebuild: &mut Rebuild) -> io::Result<()> {
     rebuild.copy_entries(remains.entries().take_while(|entry| !matches!(entry, Ok((index, _)) if *index >= end)))
 }
 
-fn commit(dir: &Dir, mut rebuild: Rebuild, old: Option<&Contents>, standing: Standing) -> Result<Manifest, OpenError> {
+fn commit(dir: &Dir, mut rebuild: Rebuild, old: Option<&Contents>, standing: RoleState) -> Result<Manifest, OpenError> {
     let vote = vote(dir, old).at(dir.path(""))?.map(Op::Vote);
     rebuild.storage.write(vote.into_iter().chain([Op::Standing(standing)])).at(dir.path(""))?;
     match old {
@@ -136,7 +136,7 @@ fn vote(dir: &Dir, old: Option<&Contents>) -> io::Result<Option<Bytes>> {
     let leader_id = match old {
         Some(old) => old.vote.as_deref().map(decode_vote).transpose()?.map(|vote| vote.leader_id),
         None => {
-            let remains = Remains::search(dir, None)?;
+            let remains = ReadableData::search(dir, None)?;
             let mut newest = Salvage::after(remains.snapshot.as_ref())?.kept;
             for entry in remains.entries() {
                 newest = newest.max(Some(position(decode_entry(&entry?.1)?.log_id)));
@@ -155,7 +155,7 @@ pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<Salvage, OpenErro
     if apply && plan.kept.is_some() {
         let mut rebuild = Rebuild::begin(dir)?;
         legacy.copy_to(&mut rebuild).at(dir.path(""))?;
-        rebuild.storage.write([Op::Standing(plan.standing(Standing::default()))]).at(dir.path(""))?;
+        rebuild.storage.write([Op::Standing(plan.standing(RoleState::default()))]).at(dir.path(""))?;
         rebuild.commit_migration(Phase::SetAside)?;
     }
     Ok(plan)

@@ -14,7 +14,7 @@ use super::manifest::{Contents, Lineage, Manifest};
 use super::open::{InFile, OpenError};
 use super::snapshot_data::Spool;
 use super::snapshot_file::{self, SnapshotFile};
-use super::{Bytes, Integrity, Loaded, Op, StoredSnapshot};
+use super::{Bytes, DiskState, Integrity, Op, StoredSnapshot};
 
 /// A database above this size is compacted after a purge. A smaller one is about to be filled again by the same load.
 const SHRINK_BYTES_MIN: u64 = 64 << 20;
@@ -167,9 +167,9 @@ impl Storage {
         Ok(read(&self.database).at(self.dir.path(database::NAME))?)
     }
 
-    pub fn load(&mut self) -> io::Result<Loaded> {
+    pub fn load(&mut self) -> io::Result<DiskState> {
         let (vote, standing) = self.manifest.get(|contents| (contents.vote.clone(), contents.standing));
-        Ok(Loaded { vote: vote.map(Bytes::from), standing, ..self.query(Database::load)? })
+        Ok(DiskState { vote: vote.map(Bytes::from), standing, ..self.query(Database::load)? })
     }
 
     pub fn read(&mut self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Bytes>> {

@@ -13,7 +13,7 @@ use crate::disk::faults::file_system::FileSystem;
 use crate::disk::memory::MemoryDisk;
 use crate::machine::Machine;
 use crate::snapshot::SnapshotStore;
-use crate::types::{Proposed, log_id};
+use crate::types::{SharedProposal, log_id};
 
 struct InMemory;
 struct InRedb;
@@ -52,7 +52,7 @@ async fn the_redb_disk_passes_openrafts_suite() {
 fn big(index: u64) -> Entry {
     let write = KvWrite { key: "k".into(), value: vec![index as u8; 400 << 10].into(), flags: 0 };
     let proposal = Proposal { id: 0, now_ms: 0, command: Command::Kv(KvOp::Set(write)) };
-    Entry { log_id: log_id(1, index), payload: Payload::Normal(Proposed(Arc::new(proposal))) }
+    Entry { log_id: log_id(1, index), payload: Payload::Normal(SharedProposal(Arc::new(proposal))) }
 }
 
 fn indexes(entries: &[Entry]) -> Vec<u64> {

@@ -13,10 +13,10 @@ use openraft::raft::AppendEntriesRequest;
 use super::*;
 use crate::consensus::{ReadMode, WriteError};
 use crate::disk::memory::MemoryDisk;
-use crate::network::{Answering, Transport, TransportError};
+use crate::network::{ResponseFuture, Transport, TransportError};
 use crate::start::{Config, Timing};
 use crate::types::TypeConfig;
-use crate::wire::{Envelope, Refused, WIRE_VERSION, seal};
+use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, seal};
 
 /// Everyone who can be reached, and how many messages of each kind went through.
 #[derive(Default)]
@@ -39,7 +39,7 @@ struct Wire {
 }
 
 impl Transport for Wire {
-    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> Answering<'a> {
+    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move {
             *self.wires.sent.lock().unwrap().entry(rpc).or_default() += 1;
             let server = self.wires.servers.lock().unwrap().get(&target.id).and_then(Weak::upgrade);
@@ -472,11 +472,11 @@ async fn messages_that_are_not_for_us_are_refused() {
     long.push(0);
 
     let cases = [
-        (heartbeat(Envelope { cluster: 9, ..ours }), Refused::OtherCluster),
-        (heartbeat(Envelope { to: 9, ..ours }), Refused::OtherServer),
-        (newer, Refused::Version(WIRE_VERSION + 1)),
-        (long, Refused::Damaged("1 unexpected bytes after its end".into())),
-        (Vec::new(), Refused::Damaged("the message is empty".into())),
+        (heartbeat(Envelope { cluster: 9, ..ours }), RpcRejection::OtherCluster),
+        (heartbeat(Envelope { to: 9, ..ours }), RpcRejection::OtherServer),
+        (newer, RpcRejection::Version(WIRE_VERSION + 1)),
+        (long, RpcRejection::Damaged("1 unexpected bytes after its end".into())),
+        (Vec::new(), RpcRejection::Damaged("the message is empty".into())),
     ];
 
     for (message, refused) in cases {
@@ -484,7 +484,7 @@ async fn messages_that_are_not_for_us_are_refused() {
     }
     for rpc in [Rpc::Append, Rpc::Vote, Rpc::PreVote, Rpc::Snapshot, Rpc::TransferLeader, Rpc::Forward, Rpc::Change] {
         let refused = a.handle(rpc, &seal(ours, &[0xff_u8; 3])).await;
-        assert!(matches!(refused, Err(Refused::Damaged(_))), "{rpc:?}");
+        assert!(matches!(refused, Err(RpcRejection::Damaged(_))), "{rpc:?}");
     }
     a.write(put("k", 1)).await.unwrap();
 }
@@ -517,14 +517,14 @@ async fn a_snapshot_that_was_interrupted_goes_on_where_it_stopped_and_is_forgott
     let send = async |chunk: crate::wire::Chunk| {
         let answer = a.handle(Rpc::Snapshot, &seal(envelope, &chunk)).await?;
         match crate::wire::read(&answer)? {
-            crate::wire::Received::From(offset) => Ok(offset),
-            crate::wire::Received::Whole(_) => panic!("it is not whole"),
+            crate::wire::ChunkResponse::From(offset) => Ok(offset),
+            crate::wire::ChunkResponse::Whole(_) => panic!("it is not whole"),
         }
     };
 
     assert_eq!(send(chunk(0, 4)).await, Ok(4));
     assert_eq!(send(chunk(0, 4)).await, Ok(4), "it goes on where it stopped");
-    assert!(matches!(send(chunk(4, 7)).await, Err(Refused::Damaged(_))), "more than it is");
+    assert!(matches!(send(chunk(4, 7)).await, Err(RpcRejection::Damaged(_))), "more than it is");
     tokio::time::sleep(Duration::from_secs(61)).await;
     assert!(a.inner.receiving.lock().unwrap().is_none());
     assert_eq!(send(chunk(4, 4)).await, Ok(0), "it is sent again from the start");

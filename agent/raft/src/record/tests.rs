@@ -18,7 +18,7 @@ fn membership_of(cluster: u128) -> Membership {
 fn put() -> Entry {
     let write = KvWrite { key: "k".into(), value: Arc::from(*b"v"), flags: 7 };
     let proposal = Proposal { id: 1, now_ms: 1000, command: Command::Kv(KvOp::Set(write)) };
-    Entry { log_id: log_id(2, 300), payload: Payload::Normal(Proposed(Arc::new(proposal))) }
+    Entry { log_id: log_id(2, 300), payload: Payload::Normal(SharedProposal(Arc::new(proposal))) }
 }
 
 #[test]

@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::consensus::Consensus;
 use crate::disk::file::FileDisk;
-use crate::disk::{Done, Op};
-use crate::network::Alone;
+use crate::disk::{Completion, Op};
+use crate::network::NoPeers;
 use crate::record::{encode_entry, encode_vote};
 use crate::start::{Config, Timing};
 use crate::types::Entry;
@@ -32,12 +32,12 @@ fn members(ids: &[&str]) -> Payload {
 
 fn put(key: &str) -> Payload {
     let write = KvWrite { key: key.into(), value: b"v".as_slice().into(), flags: 0 };
-    Payload::Normal(Proposed(Arc::new(Proposal { id: 1, now_ms: 1, command: Command::Kv(KvOp::Set(write)) })))
+    Payload::Normal(SharedProposal(Arc::new(Proposal { id: 1, now_ms: 1, command: Command::Kv(KvOp::Set(write)) })))
 }
 
 async fn write(disk: &FileDisk, op: Op) {
     let (sender, done) = oneshot::channel();
-    disk.submit(op, Done::new(|result| sender.send(result).unwrap())).await;
+    disk.submit(op, Completion::new(|result| sender.send(result).unwrap())).await;
     done.await.unwrap().unwrap();
 }
 
@@ -61,7 +61,7 @@ async fn start(disk: Arc<dyn Disk>) -> (Consensus, Arc<Store>) {
         timing: Timing::default(),
         hold_time: Duration::from_secs(7),
         disk,
-        transport: Arc::new(Alone),
+        transport: Arc::new(NoPeers),
         store: store.clone(),
         stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
     };

@@ -6,7 +6,7 @@ use tokio::sync::Semaphore;
 
 use super::*;
 use crate::disk::memory::MemoryDisk;
-use crate::disk::{BoxFuture, Done, Loaded};
+use crate::disk::{BoxFuture, Completion, DiskState};
 use crate::types::{StoredMembership, log_id};
 
 /// A disk that reads its snapshot, and says that one is durable, only when it is let.
@@ -45,14 +45,14 @@ impl Gate {
 }
 
 impl Disk for Gated {
-    fn load(&self) -> BoxFuture<'_, io::Result<Loaded>> {
+    fn load(&self) -> BoxFuture<'_, io::Result<DiskState>> {
         self.disk.load()
     }
 
-    fn submit(&self, op: Op, done: Done) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
         let is_end = matches!(op, Op::Snapshot { .. });
         Box::pin(async move {
-            self.disk.submit(op, Done::nobody()).await;
+            self.disk.submit(op, Completion::detached()).await;
             if is_end {
                 self.ends.pass().await;
             }

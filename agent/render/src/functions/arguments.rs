@@ -35,7 +35,7 @@ impl<'a> Arguments<'a> {
     }
 
     /// All from a place on, as texts.
-    pub fn texts_from(&self, place: usize) -> Result<Vec<String>, Refusal> {
+    pub fn strings_from(&self, place: usize) -> Result<Vec<String>, Refusal> {
         (place..self.count()).map(|place| Ok(self.text(place)?.into_owned())).collect()
     }
 

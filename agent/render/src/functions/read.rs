@@ -51,14 +51,16 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("ls", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct, false)),
     variadic("node", 0, ANY, |scope, given| {
-        let node = Dependency::node(&given.texts_from(0)?.concat())?;
+        let node = Dependency::node(&given.strings_from(0)?.concat())?;
         Ok(scope.read(node).unwrap_or(Value::Nil))
     }),
-    variadic("nodes", 0, ANY, |scope, given| scope.read_list(Dependency::nodes(&given.texts_from(0)?.concat())?)),
+    variadic("nodes", 0, ANY, |scope, given| scope.read_list(Dependency::nodes(&given.strings_from(0)?.concat())?)),
     function("safeLs", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct, true)),
     function("safeTree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, true)),
     variadic("service", 0, ANY, |scope, given| instances(scope, given, false)),
-    variadic("services", 0, ANY, |scope, given| scope.read_list(Dependency::services(&given.texts_from(0)?.concat())?)),
+    variadic("services", 0, ANY, |scope, given| {
+        scope.read_list(Dependency::services(&given.strings_from(0)?.concat())?)
+    }),
     function("tree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, false)),
     // What belongs to other products or editions says so, instead of being unknown.
     variadic("exportedServices", 0, ANY, |_, _| enterprise()),
@@ -111,7 +113,7 @@ impl Scope<'_> {
 }
 
 fn instances(scope: &mut Scope<'_>, given: &Arguments<'_>, is_mesh: bool) -> Result<Value, Refusal> {
-    let written = given.texts_from(0)?.join("|");
+    let written = given.strings_from(0)?.join("|");
     if written.is_empty() {
         return Ok(Value::list([]));
     }

@@ -22,7 +22,7 @@ pub const FUNCTIONS: &[Function] = &[
         }
     }),
     variadic("plugin", 1, ANY, |scope, given| {
-        let mut words = given.texts_from(0)?;
+        let mut words = given.strings_from(0)?;
         let program = words.remove(0);
         if program.is_empty() {
             return Ok(Value::from(""));
@@ -37,7 +37,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(printed.trim_ascii()))
     }),
     variadic("sockaddr", 0, ANY, |scope, given| {
-        Ok(Value::from(scope.host.addresses(&given.texts_from(0)?.join(" "))?))
+        Ok(Value::from(scope.host.addresses(&given.strings_from(0)?.join(" "))?))
     }),
     variadic("timestamp", 0, 1, |scope, given| {
         let now = scope.host.now_ms();

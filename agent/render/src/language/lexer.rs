@@ -39,12 +39,12 @@ pub enum Token {
     /// Any other sign.
     Sign(char),
     /// What can't be read, and why. Nothing follows it.
-    Mistake(String),
+    Error(String),
 }
 
 /// A word and where it stands.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Placed {
+pub struct SpannedToken {
     /// The word.
     pub token: Token,
     /// Where it stands.
@@ -55,7 +55,7 @@ pub struct Placed {
 
 /// Reads the words of an action from `start` on. Returns them with the place behind the closing delimiter, and whether space
 /// that follows is to be left out. A mistake is the last word, since what stands before it may be wrong as well.
-pub fn words(source: &str, start: usize, closing: &str) -> (Vec<Placed>, usize, bool) {
+pub fn words(source: &str, start: usize, closing: &str) -> (Vec<SpannedToken>, usize, bool) {
     let mut lexer = Lexer { source, at: start };
     let mut found = Vec::new();
     let mut depth = 0_usize;
@@ -81,8 +81,8 @@ pub fn words(source: &str, start: usize, closing: &str) -> (Vec<Placed>, usize, 
             _ => {}
         }
         let is_last = token.is_err();
-        let token = token.unwrap_or_else(Token::Mistake);
-        found.push(Placed { token, at: Span::new(begin, lexer.at), is_apart: spaces > 0 });
+        let token = token.unwrap_or_else(Token::Error);
+        found.push(SpannedToken { token, at: Span::new(begin, lexer.at), is_apart: spaces > 0 });
         if is_last {
             return (found, source.len(), false);
         }

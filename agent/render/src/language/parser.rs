@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use agent_compat::go;
 
-use super::lexer::{Placed, Token, is_space, words};
+use super::lexer::{SpannedToken, Token, is_space, words};
 use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
 use super::{Delimiters, TemplateError};
 
@@ -68,7 +68,7 @@ struct Parser<'a> {
     /// Whether the last action takes away the space behind it.
     trims: bool,
     /// The words of the action being read, and the next of them.
-    words: Vec<Placed>,
+    words: Vec<SpannedToken>,
     next: usize,
     /// Those that are known here. The first is `$`.
     variables: Vec<String>,
@@ -399,7 +399,7 @@ impl Parser<'_> {
         let term = self.term()?;
         let behind = self.place();
         let mut fields = Vec::new();
-        while let Some(Placed { token: Token::Field(name), is_apart: false, .. }) = self.words.get(self.next) {
+        while let Some(SpannedToken { token: Token::Field(name), is_apart: false, .. }) = self.words.get(self.next) {
             fields.push(name.clone());
             self.next += 1;
         }
@@ -462,7 +462,7 @@ impl Parser<'_> {
                 let at = Span::new(word.at.start, end);
                 return Ok(Operand { kind: Kind::Pipeline(Box::new(pipeline)), at });
             }
-            Token::Mistake(reason) => return Err((word.at.start, reason)),
+            Token::Error(reason) => return Err((word.at.start, reason)),
             Token::Declare | Token::Assign | Token::Comma | Token::Pipe | Token::Close | Token::Sign(_) => {
                 return Err(self.unexpected("operand"));
             }
@@ -479,7 +479,7 @@ impl Parser<'_> {
     fn unexpected(&self, context: &str) -> Mistake {
         let word = match self.words.get(self.next) {
             None => go::quote(&self.delimiters.right),
-            Some(Placed { token: Token::Mistake(reason), at, .. }) => return (at.start, reason.clone()),
+            Some(SpannedToken { token: Token::Error(reason), at, .. }) => return (at.start, reason.clone()),
             Some(word) => match &self.source[word.at.start..word.at.end] {
                 keyword if KEYWORDS.contains(&keyword) => format!("<{keyword}>"),
                 long if long.chars().count() > 10 => {

@@ -29,7 +29,7 @@ pub struct Gauge {
 }
 
 /// The full name of a series, and its labels.
-pub(super) struct Shown {
+pub(super) struct SeriesName {
     pub(super) name: String,
     pub(super) labels: Labels,
 }
@@ -86,15 +86,15 @@ fn number<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> 
 /// An interval that began at `start_ms`.
 pub(super) fn interval(
     start_ms: UnixMs,
-    gauges: Vec<(Shown, f64)>,
-    counters: Vec<(Shown, Aggregate)>,
-    samples: Vec<(Shown, Aggregate)>,
+    gauges: Vec<(SeriesName, f64)>,
+    counters: Vec<(SeriesName, Aggregate)>,
+    samples: Vec<(SeriesName, Aggregate)>,
 ) -> Interval {
     let gauges = sorted(gauges).into_iter();
     Interval {
         timestamp: timestamp(start_ms),
         gauges: gauges
-            .map(|(Shown { name, labels }, value)| GaugeView { name, value, labels: labels.into_iter().collect() })
+            .map(|(SeriesName { name, labels }, value)| GaugeView { name, value, labels: labels.into_iter().collect() })
             .collect(),
         points: [],
         counters: sorted(counters).into_iter().map(aggregate).collect(),
@@ -102,7 +102,7 @@ pub(super) fn interval(
     }
 }
 
-fn aggregate((Shown { name, labels }, values): (Shown, Aggregate)) -> AggregateView {
+fn aggregate((SeriesName { name, labels }, values): (SeriesName, Aggregate)) -> AggregateView {
     AggregateView {
         name,
         count: values.count,
@@ -117,7 +117,7 @@ fn aggregate((Shown { name, labels }, values): (Shown, Aggregate)) -> AggregateV
 }
 
 /// Series of one name belong together in both forms.
-fn sorted<T>(mut series: Vec<(Shown, T)>) -> Vec<(Shown, T)> {
+fn sorted<T>(mut series: Vec<(SeriesName, T)>) -> Vec<(SeriesName, T)> {
     series.sort_by(|(a, _), (b, _)| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
     series
 }
@@ -131,9 +131,9 @@ fn timestamp(at_ms: UnixMs) -> String {
 
 /// The Prometheus text format 0.0.4.
 pub(super) fn prometheus(
-    gauges: Vec<(Shown, f64)>,
-    counters: Vec<(Shown, Total)>,
-    samples: Vec<(Shown, Total)>,
+    gauges: Vec<(SeriesName, f64)>,
+    counters: Vec<(SeriesName, Total)>,
+    samples: Vec<(SeriesName, Total)>,
 ) -> String {
     let mut text = Text::default();
     for (shown, value) in sorted(gauges) {

@@ -12,7 +12,7 @@ use hyper::Method;
 use tokio::sync::mpsc;
 
 use super::collector::Measure;
-use super::exposition::{self, Gauge, Interval, Labels, Shown};
+use super::exposition::{self, Gauge, Interval, Labels, SeriesName};
 use super::names::{COUNTERS, Counter, HTTP, Naming, TIMERS, Timer};
 use super::series::Series;
 use crate::env::Clock;
@@ -46,9 +46,9 @@ pub struct Metrics {
 }
 
 /// A blocking query that waits; counted until dropped.
-pub struct Waiting<'a>(&'a AtomicU64);
+pub struct BlockingQueryGuard<'a>(&'a AtomicU64);
 
-impl Drop for Waiting<'_> {
+impl Drop for BlockingQueryGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -98,9 +98,9 @@ impl Metrics {
     }
 
     /// Counts a blocking query for as long as the result lives.
-    pub fn waiting(&self) -> Waiting<'_> {
+    pub fn waiting(&self) -> BlockingQueryGuard<'_> {
         self.blocking.fetch_add(1, Ordering::Relaxed);
-        Waiting(&self.blocking)
+        BlockingQueryGuard(&self.blocking)
     }
 
     /// How many blocking queries wait right now.
@@ -179,21 +179,21 @@ impl Metrics {
         self.places[place].get_or_init(|| Box::new(Series::new(timed)))
     }
 
-    fn gauges(&self, gauges: &[Gauge]) -> Vec<(Shown, f64)> {
+    fn gauges(&self, gauges: &[Gauge]) -> Vec<(SeriesName, f64)> {
         let naming = self.naming.load();
         let named = |gauge: &Gauge| {
-            Some((Shown { name: naming.gauge(&gauge.name)?, labels: gauge.labels.clone() }, gauge.value))
+            Some((SeriesName { name: naming.gauge(&gauge.name)?, labels: gauge.labels.clone() }, gauge.value))
         };
         gauges.iter().filter_map(named).collect()
     }
 
     /// The series in use at these places, under their full names.
-    fn shown(&self, range: std::ops::Range<usize>) -> impl Iterator<Item = (Shown, &Series)> {
+    fn shown(&self, range: std::ops::Range<usize>) -> impl Iterator<Item = (SeriesName, &Series)> {
         let naming = self.naming.load_full();
         range.filter_map(move |place| {
             let series = self.places[place].get()?;
             let (name, labels) = self.identity(place);
-            Some((Shown { name: naming.value(name)?, labels }, &**series))
+            Some((SeriesName { name: naming.value(name)?, labels }, &**series))
         })
     }
 

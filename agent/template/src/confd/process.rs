@@ -184,7 +184,7 @@ impl Confd {
                 .map_err(|error| format!("{}: {}", kept.display(), io_error(&error)))?;
             (self.report)(Level::Info, &format!("Keeping staged file: {}", kept.display()));
         }
-        let placed = tokio::task::spawn_blocking(move || staged.put_in_place());
+        let placed = tokio::task::spawn_blocking(move || staged.install());
         placed.await.map_err(|error| error.to_string())??;
         (self.report)(Level::Info, &format!("Target config {dest} has been updated"));
         if let Some(reload) = resource.reload.as_ref().filter(|_| runs) {

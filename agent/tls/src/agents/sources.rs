@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, Error, ServerConfig};
 
-use super::{AgentTlsSettings, Demand, Holders, IssuedCertificate};
+use super::{AgentTlsSettings, CaCoverage, Demand, IssuedCertificate};
 use crate::clock::TlsClock;
 use crate::files::{certificates, unusable};
 use crate::sites::verify_with_ca;
@@ -44,7 +44,7 @@ pub(super) enum Outgoing {
 
 /// Everything that new connections use.
 #[derive(Debug, Default)]
-pub(super) struct InUse {
+pub(super) struct ActiveTls {
     pub sources: Sources,
     /// `None` without a certificate.
     pub incoming: Option<Arc<ServerConfig>>,
@@ -61,7 +61,7 @@ pub(super) struct InUse {
 }
 
 impl Sources {
-    pub fn authority_from_file(&self) -> Result<Option<CertificateDer<'static>>, String> {
+    pub fn ca_from_file(&self) -> Result<Option<CertificateDer<'static>>, String> {
         let AgentTlsSettings { cert_file, ca_file, .. } = &self.settings;
         if cert_file.is_empty() || ca_file.is_empty() {
             return Ok(None);
@@ -80,8 +80,8 @@ impl Sources {
             (Some(issued), true) => OwnCertificate::of_pem(&issued.chain, &issued.key)?,
             (None, true) => return Ok(None),
         };
-        let mut roots = TrustedRoots::read_authorities(ca_file, ca_path)?.unwrap_or_else(TrustedRoots::none);
-        let mut authority = self.authority_from_file()?;
+        let mut roots = TrustedRoots::read_cas(ca_file, ca_path)?.unwrap_or_else(TrustedRoots::none);
+        let mut authority = self.ca_from_file()?;
         if let Some(issued) = &self.issued {
             roots.add_pem(&issued.authority)?;
             let issued = CertificateDer::from_pem_slice(issued.authority.as_bytes());
@@ -92,7 +92,7 @@ impl Sources {
     }
 
     /// Reads the files that the settings name, and builds the configurations.
-    pub fn build(self) -> Result<InUse, String> {
+    pub fn build(self) -> Result<ActiveTls, String> {
         let settings = &self.settings;
         let (own, roots) = (self.own()?, self.roots()?);
         // Such a server starts, but rejects every agent until it has a certificate.
@@ -104,7 +104,7 @@ impl Sources {
         let client = |own, roots| self.outgoing(own, roots).map_err(unusable);
         let holders = self.issued.as_ref().map(|issued| issued.holders);
         let is_required =
-            settings.verify_outgoing || settings.verify_server_name || holders == Some(Holders::AllServers);
+            settings.verify_outgoing || settings.verify_server_name || holders == Some(CaCoverage::AllServers);
         let outgoing = match &roots {
             Some(roots) if is_required => Outgoing::Required(client(own.as_ref(), roots)?),
             Some(roots) if holders.is_some() => Outgoing::Preferred(client(own.as_ref(), roots)?),
@@ -116,7 +116,7 @@ impl Sources {
             roots.as_ref().filter(|_| settings.asks_for_certificate).map(|roots| client(None, roots)).transpose()?;
         let mut contents = format!("{roots:?}").into_bytes();
         contents.extend(own.iter().flat_map(|own| &own.chain).flat_map(|certificate| certificate.iter()));
-        Ok(InUse {
+        Ok(ActiveTls {
             incoming: own.as_ref().map(|own| self.incoming(own, roots.as_ref())).transpose().map_err(unusable)?,
             outgoing,
             anonymous,
@@ -157,7 +157,7 @@ impl Sources {
     }
 
     fn roots(&self) -> Result<Option<Arc<TrustedRoots>>, String> {
-        let mut roots = TrustedRoots::read_authorities(&self.settings.ca_file, &self.settings.ca_path)?;
+        let mut roots = TrustedRoots::read_cas(&self.settings.ca_file, &self.settings.ca_path)?;
         if let Some(issued) = &self.issued {
             roots.get_or_insert_with(TrustedRoots::none).add_pem(&issued.authority)?;
         }

@@ -7,7 +7,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{Authority, Issued, Names, NewKey, Validity, key_pair, params, words};
+use super::{CertificateWithKey, Names, NewKey, SigningCa, Validity, key_pair, params, words};
 use crate::certificate::Certificate;
 use crate::issue::der::{self, Tag};
 
@@ -32,7 +32,7 @@ pub fn root(
     serial: u64,
     key: Option<&str>,
     validity: Validity,
-) -> Result<Issued, String> {
+) -> Result<CertificateWithKey, String> {
     let key = match key {
         Some(pem) => read_key(pem)?,
         None => KeyPair::generate().map_err(words)?,
@@ -40,7 +40,7 @@ pub fn root(
     let mut wanted = vouching(params(name, validity)?, trust_domain)?;
     wanted.serial_number = Some(SerialNumber::from(serial));
     let certificate = wanted.self_signed(&key).map_err(words)?;
-    Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+    Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
 /// Has an authority vouch for the next one, so that whoever trusts the first alone trusts what the other signs.
@@ -48,8 +48,8 @@ pub fn root(
 /// # Errors
 /// One of them can't be read.
 pub fn cross_sign_root(
-    before: &Issued,
-    next: &Issued,
+    before: &CertificateWithKey,
+    next: &CertificateWithKey,
     trust_domain: &str,
     validity: Validity,
 ) -> Result<String, String> {
@@ -60,7 +60,7 @@ pub fn cross_sign_root(
         wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(id);
     }
     wanted.use_authority_key_identifier_extension = true;
-    let signer = Authority::read(before.certificate.as_bytes(), before.key.as_bytes())?;
+    let signer = SigningCa::read(before.certificate.as_bytes(), before.key.as_bytes())?;
     let made = signer.signed(&wanted, &read_key(&next.key)?, Some(&known.subject))?;
     Ok(super::pem(&made))
 }
@@ -69,8 +69,8 @@ pub fn cross_sign_root(
 ///
 /// # Errors
 /// Why they can't.
-pub fn check_root(root: &Issued, validity: Validity) -> Result<(), String> {
-    let signer = Authority::read(root.certificate.as_bytes(), root.key.as_bytes())?;
+pub fn check_root(root: &CertificateWithKey, validity: Validity) -> Result<(), String> {
+    let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes())?;
     let name = "web.consul".to_owned();
     signer.issue(&Names { common_name: name.clone(), dns_names: vec![name], ..Names::default() }, validity).map(drop)
 }
@@ -161,7 +161,7 @@ mod tests {
     fn whoever_trusts_the_first_root_trusts_what_the_next_one_signs() {
         let [old, new] = [1, 2].map(|serial| root(&format!("mesh {serial}"), "a.consul", serial, None, LONG).unwrap());
         let vouched = cross_sign_root(&old, &new, "a.consul", LONG).unwrap();
-        let signer = Authority::read(new.certificate.as_bytes(), new.key.as_bytes()).unwrap();
+        let signer = SigningCa::read(new.certificate.as_bytes(), new.key.as_bytes()).unwrap();
         let names = Names {
             common_name: "web".to_owned(),
             uris: vec!["spiffe://a.consul/svc/web".to_owned()],
@@ -190,6 +190,6 @@ mod tests {
         let again = root("mesh", "a.consul", 7, Some(&text), LONG).unwrap();
         assert!(check_root(&again, LONG).is_ok());
         let other = root("mesh", "a.consul", 7, None, LONG).unwrap();
-        assert!(check_root(&Issued { key: other.key, ..again }, LONG).is_err());
+        assert!(check_root(&CertificateWithKey { key: other.key, ..again }, LONG).is_err());
     }
 }

@@ -30,7 +30,7 @@ fn client(files: &Files, with_certificate: bool) -> TlsConnector {
     let roots = TrustedRoots::read(&files.path("ca.pem"), "").expect("a good file").expect("there is one");
     let connector = TlsConnector::trusting(roots);
     let own = || OwnCertificate::read(&files.path("leaf.pem"), &files.path("leaf.key")).expect("good files");
-    if with_certificate { connector.proving(own()) } else { connector }
+    if with_certificate { connector.with_client_certificate(own()) } else { connector }
 }
 
 /// A port that sends back what it reads, a connection at a time.

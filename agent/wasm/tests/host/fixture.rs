@@ -2,7 +2,7 @@
 
 use agent_wasm::{
     Addresses, CheckOutcome, Failure, Grants, Host, HostSettings, Limits, LogLevel, LogLine, Lookup, NetworkGrant,
-    Plugin, PluginLog, Ran, UrlGrant,
+    Plugin, PluginLog, RunReport, UrlGrant,
 };
 use real::guests::guest;
 use std::collections::BTreeMap;
@@ -100,7 +100,7 @@ impl Fixture {
     }
 }
 
-pub type Attacked = Ran<Result<CheckOutcome, Failure>>;
+pub type Attacked = RunReport<Result<CheckOutcome, Failure>>;
 
 /// The failure's text, or what the guest saw of a refusal with what the host says of it.
 pub fn text(ran: &Attacked) -> String {

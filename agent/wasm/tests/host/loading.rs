@@ -88,7 +88,7 @@ async fn compiled_ahead_runs_where_it_was_made_for() {
     };
     for target in [here, Target::Portable] {
         let compiled = Host::compile(&trivial, target).unwrap();
-        assert_eq!(fixture.host.load(compiled.clone()).await.unwrap_err(), LoadError::CompiledAhead);
+        assert_eq!(fixture.host.load(compiled.clone()).await.unwrap_err(), LoadError::Precompiled);
         let plugin = fixture.host.load_trusted(compiled).await.unwrap();
         let ran = plugin.check(&Grants::default(), &Limits::default(), "", "{}").await;
         assert_eq!(ran.result.unwrap().output, "ok");

@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use agent_runtime::env::{Accepted, BoxFuture, Datagrams, ListenAddress, Listener, Network, QuicSocket, Stream};
+use agent_runtime::env::{AcceptedStream, BoxFuture, Datagrams, ListenAddress, Listener, Network, QuicSocket, Stream};
 use tokio::sync::{Mutex, mpsc};
 
 use super::net::{Arriving, Letter, Net};
@@ -115,7 +115,7 @@ struct SimListener {
 }
 
 impl Listener for SimListener {
-    fn accept(&self) -> BoxFuture<'_, io::Result<Accepted>> {
+    fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
             let (stream, peer) = self.streams.lock().await.recv().await.ok_or(io::ErrorKind::BrokenPipe)?;
             Ok((Box::new(stream) as Box<dyn Stream>, Some(peer)))

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use agent_raft::{Answering, Consensus, Rpc, Server, Transport, TransportError};
+use agent_raft::{Consensus, ResponseFuture, Rpc, Server, Transport, TransportError};
 use tokio::time::Instant;
 
 use super::gone::Gone;
@@ -193,7 +193,7 @@ pub struct Wire {
 }
 
 impl Transport for Wire {
-    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> Answering<'a> {
+    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move {
             // What is left of a server that crashed says nothing any more.
             self.gone

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use agent_daemon::agent::Settings;
-use agent_daemon::config::{self, Loaded};
+use agent_daemon::config::{self, LoadedConfig};
 use agent_runtime::env::Random;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -79,7 +79,7 @@ impl Host {
     fn settings(&self) -> Settings {
         let path = |name| self.directory.path().join(name);
         fs::write(path("config.json"), self.config.to_string()).expect("a writable directory");
-        let Loaded { config, definitions, .. } =
+        let LoadedConfig { config, definitions, .. } =
             config::validate(&[path("config.json")], None).expect("a valid configuration");
         let mut settings = Settings::of(&config, self.id.clone(), definitions, self.random.u64());
         if self.bug == Some(Bug::StaleCertificate)

@@ -113,7 +113,7 @@ impl TlsConfig {
             .map_or_else(TlsConnector::default, TlsConnector::trusting);
         Ok(match identity {
             None => connector,
-            Some(identity) => connector.proving(identity),
+            Some(identity) => connector.with_client_certificate(identity),
         })
     }
 

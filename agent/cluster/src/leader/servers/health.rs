@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::leader::autopilot::{self, Health, Known, Peer, Report, Settings, View};
+use agent_core::leader::autopilot::{self, GossipServer, Health, Peer, Report, Settings, View};
 use agent_core::state::State;
 use agent_core::state::tables::AutopilotConfig;
 use agent_raft::{Consensus, Server};
@@ -55,7 +55,14 @@ impl ServerHealth {
     }
 
     /// The health report. It is meaningful only on the leader.
-    pub fn report(&self, now: Instant, state: &State, consensus: &Consensus, own_id: &str, known: &[Known]) -> Report {
+    pub fn report(
+        &self,
+        now: Instant,
+        state: &State,
+        consensus: &Consensus,
+        own_id: &str,
+        known: &[GossipServer],
+    ) -> Report {
         let peers = peers(consensus);
         let view = View { own_id, known, peers: &peers };
         let noted = self.health.lock().unwrap_or_else(PoisonError::into_inner);

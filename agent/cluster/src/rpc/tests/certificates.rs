@@ -37,14 +37,14 @@ async fn agents_without_a_certificate_are_served_until_one_is_asked_for() {
     let server = tls(&with).await;
     let (address, _) = start_as(agent(&server)).await;
     let plain = pool();
-    let proving = Pool::new(Env::real(), agent(&tls(&with).await));
-    for pool in [&plain, &proving] {
+    let with_client_certificate = Pool::new(Env::real(), agent(&tls(&with).await));
+    for pool in [&plain, &with_client_certificate] {
         assert!(ask(pool, address).await.is_ok());
     }
 
     server.load(&AgentTlsSettings { verify_incoming: true, ..with }).await.expect("good files");
 
-    assert!(ask(&proving, address).await.is_ok());
+    assert!(ask(&with_client_certificate, address).await.is_ok());
     let refused = ask(&plain, address).await.unwrap_err().to_string();
     assert!(refused.contains("agent n presented no certificate"), "{refused}");
 }

@@ -58,7 +58,7 @@ async fn frames_that_make_no_sense_end_the_connection() {
         &[(Kind::Begin, &[0, 1, 0, 1, 1]), (Kind::More, &[0]), (Kind::More, &[0; wire::BODY_BYTES_MAX])],
         &[(Kind::Begin, &[0, 1, 0, 1, 1]), (Kind::Begin, &[0, 1, 0, 1, 1])],
         &[(Kind::Whole, &blocks), (Kind::Whole, &blocks)],
-        &[(Kind::Piece, &[])],
+        &[(Kind::Chunk, &[])],
         &[(Kind::Closing, &[])],
     ];
 

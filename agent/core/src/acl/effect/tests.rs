@@ -16,7 +16,7 @@ fn a_certificate_grants_its_own_node_and_no_other() {
     }
     let remove_db =
         |node: &str| Command::Deregister { node: node.into(), service_id: Some("db".into()), check_id: None };
-    let rights = Rights::new([], ByDefault::Deny);
+    let rights = Permissions::new([], ByDefault::Deny);
     let writer = Writer { rights: &rights, own_node: Some("n1") };
     for (command, missing) in [
         (register(node("n1", "new"), None), None),

@@ -41,7 +41,7 @@ impl AlternativeNames {
                 return Err(format!("auto_encrypt.dns_san: {name:?} is not a valid DNS name"));
             }
             let named = Principal::of([Name::Dns(name)], domain, datacenter);
-            if named != Principal::Nobody && named != own_role {
+            if named != Principal::Anonymous && named != own_role {
                 return Err(format!("auto_encrypt.dns_san: {name:?} is reserved to identify agents: remove it"));
             }
         }

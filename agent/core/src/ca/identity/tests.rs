@@ -53,9 +53,9 @@ fn other_names_are_nobodys() {
         Name::Uri("https://consul/agent/server/dc/dc1/id/n1"),
     ];
     for name in names {
-        assert_eq!(of(&[name]), Principal::Nobody, "{name:?}");
+        assert_eq!(of(&[name]), Principal::Anonymous, "{name:?}");
     }
-    assert_eq!(of(&[]), Principal::Nobody);
+    assert_eq!(of(&[]), Principal::Anonymous);
 }
 
 #[test]
@@ -63,8 +63,8 @@ fn a_hostname_is_a_client_and_an_issued_certificate_is_never_a_server() {
     let cases: [(&[&str], _); 4] = [
         (&["web1.example.test"], client("dc1", None)),
         (&["client.dc2.consul"], client("dc2", None)),
-        (&["spiffe://1234.consul/ns/default/dc/dc1/svc/web"], Principal::Nobody),
-        (&["server.dc1.consul", "spiffe://consul/agent/client/dc/dc1/id/n1"], Principal::Nobody),
+        (&["spiffe://1234.consul/ns/default/dc/dc1/svc/web"], Principal::Anonymous),
+        (&["server.dc1.consul", "spiffe://consul/agent/client/dc/dc1/id/n1"], Principal::Anonymous),
     ];
     for (names, expected) in cases {
         assert_eq!(Principal::of_caller(names.iter().copied().map(Name::from), "consul", "dc1"), expected, "{names:?}");
@@ -76,7 +76,7 @@ fn the_domain_may_be_another() {
     let names = [Name::Dns("server.dc1.edge.example.com"), Name::Dns("server.dc1.consul")];
     let of = |name, domain| Principal::of([name], domain, "dc1");
     assert_eq!(of(names[0], "edge.example.com."), server("dc1", None));
-    assert_eq!(of(names[1], "edge.example.com."), Principal::Nobody);
+    assert_eq!(of(names[1], "edge.example.com."), Principal::Anonymous);
 }
 
 #[test]
@@ -99,11 +99,11 @@ fn of_several_names_the_one_that_counts_here_is_taken() {
 
 #[test]
 fn each_may_ask_what_the_table_says() {
-    let own = Asks::Records { node: "N1" };
-    let other = Asks::Records { node: "n2" };
-    let asks = [Asks::Query, own, other, Asks::Raft];
+    let own = RpcOperation::Records { node: "N1" };
+    let other = RpcOperation::Records { node: "n2" };
+    let asks = [RpcOperation::Query, own, other, RpcOperation::Raft];
     let table = [
-        (Principal::Nobody, [false, false, false, false]),
+        (Principal::Anonymous, [false, false, false, false]),
         (client("dc1", None), [true, true, true, false]),
         (client("dc1", Some("n1")), [true, true, false, false]),
         (client("dc2", Some("n1")), [false; 4]),

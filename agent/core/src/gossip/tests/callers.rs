@@ -4,7 +4,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::super::envelope::Envelope;
-use super::super::wire::{KeyAnswer, KeyQuery, Message, Request, Snapshot};
+use super::super::wire::{KeyQuery, KeyResponse, Message, Request, Snapshot};
 use super::super::*;
 use super::pool::{Pool, address, config};
 
@@ -63,7 +63,7 @@ fn message(kind: &str) -> Message {
         "Intent" => Message::Intent { name, time, leaves: true, prune: false },
         "UserEvent" => {
             let [node_filter, service_filter, tag_filter] = <[String; 3]>::default();
-            let fired = Fired {
+            let fired = BoundedEvent {
                 id: 1,
                 name: "deploy".to_owned(),
                 payload: Vec::new(),
@@ -81,7 +81,7 @@ fn message(kind: &str) -> Message {
             again: false,
             operation: KeyOperation::List,
         }),
-        "KeyAnswer" => Message::KeyAnswer(KeyAnswer { id: 1, name: sender, error: None, keys: Vec::new() }),
+        "KeyAnswer" => Message::KeyAnswer(KeyResponse { id: 1, name: sender, error: None, keys: Vec::new() }),
         other => panic!("add a sample of {other}"),
     }
 }

@@ -18,7 +18,8 @@ fn messages() -> Vec<wire::Message> {
         Profile { name, id: NodeId(77), address, tags: Tags::default(), revision: 3 }
     };
     let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
-    let fired = Fired { id: 1, name: "e".to_owned(), payload: vec![1, 2], node_filter, service_filter, tag_filter };
+    let fired =
+        BoundedEvent { id: 1, name: "e".to_owned(), payload: vec![1, 2], node_filter, service_filter, tag_filter };
     let query = wire::KeyQuery {
         time: LamportTime(3),
         id: 4,
@@ -27,7 +28,7 @@ fn messages() -> Vec<wire::Message> {
         again: true,
         operation: KeyOperation::Install(Key::new(&[1; 16]).unwrap()),
     };
-    let answer = wire::KeyAnswer { id: 4, name: name.clone(), error: Some("no".to_owned()), keys: Vec::new() };
+    let answer = wire::KeyResponse { id: 4, name: name.clone(), error: Some("no".to_owned()), keys: Vec::new() };
     vec![
         wire::Message::Ping { seq: 1, target: "m0".into(), source: name.clone() },
         wire::Message::Ack { seq: 1, coordinate: Some(Coordinate::default()) },
@@ -46,7 +47,7 @@ fn messages() -> Vec<wire::Message> {
 
 fn snapshot() -> wire::Snapshot {
     let profile = Profile { name: "m9".into(), id: NodeId(9), address: address(9), tags: Tags::default(), revision: 1 };
-    let known = |state| wire::Known {
+    let known = |state| wire::MemberRecord {
         profile: profile.clone().into(),
         incarnation: 5,
         state,
@@ -72,8 +73,8 @@ fn every_message_is_read_as_it_was_written() {
     }
     let request = wire::Request::Exchange(snapshot());
     assert_eq!(wire::Request::decode(&request.encode()), Some(request));
-    let answer = wire::Answer::Exchange(snapshot());
-    assert_eq!(wire::Answer::decode(&answer.encode()), Some(answer));
+    let answer = wire::StreamResponse::Exchange(snapshot());
+    assert_eq!(wire::StreamResponse::decode(&answer.encode()), Some(answer));
 }
 
 /// A pool is upgraded one member at a time: the kinds keep their numbers, and the bytes their meaning.

@@ -3,9 +3,9 @@
 use super::super::*;
 use super::pool::{Pool, config};
 
-fn fired(id: u128, payload: usize) -> Fired {
+fn fired(id: u128, payload: usize) -> BoundedEvent {
     let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
-    Fired { id, name: "deploy".to_owned(), payload: vec![7; payload], node_filter, service_filter, tag_filter }
+    BoundedEvent { id, name: "deploy".to_owned(), payload: vec![7; payload], node_filter, service_filter, tag_filter }
 }
 
 fn heard(event: &Event) -> bool {

@@ -10,8 +10,8 @@ fn id(number: u8) -> String {
     format!("id-{number}")
 }
 
-fn known(number: u8, presence: Presence) -> Known {
-    Known { id: id(number), name: format!("s{number}"), address: address(number), presence }
+fn known(number: u8, presence: Presence) -> GossipServer {
+    GossipServer { id: id(number), name: format!("s{number}"), address: address(number), presence }
 }
 
 fn peer(number: u8, voter: bool) -> Peer {
@@ -24,7 +24,7 @@ fn at(seconds: u64) -> Instant {
 }
 
 /// Server 1 leads and looks.
-fn look(autopilot: &mut Autopilot, now: Instant, known: &[Known], peers: &[Peer]) -> Option<Step> {
+fn look(autopilot: &mut Autopilot, now: Instant, known: &[GossipServer], peers: &[Peer]) -> Option<Step> {
     autopilot.look(now, &Settings::default(), View { own_id: "id-1", known, peers })
 }
 
@@ -58,7 +58,7 @@ fn a_follower_that_lags_or_is_silent_starts_anew() {
 
 #[test]
 fn a_server_that_moved_is_added_again() {
-    let moved = Known { address: address(9), ..known(2, Presence::Alive) };
+    let moved = GossipServer { address: address(9), ..known(2, Presence::Alive) };
     let pool = [known(1, Presence::Alive), moved.clone()];
     let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true)]);
     assert_eq!(step, Some(Step::Add(moved)));
@@ -66,7 +66,7 @@ fn a_server_that_moved_is_added_again() {
 
 #[test]
 fn a_server_with_another_name_is_added_again() {
-    let renamed = Known { name: "other".to_owned(), ..known(2, Presence::Alive) };
+    let renamed = GossipServer { name: "other".to_owned(), ..known(2, Presence::Alive) };
     let pool = [known(1, Presence::Alive), renamed.clone()];
     let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true)]);
     assert_eq!(step, Some(Step::Add(renamed)));
@@ -74,7 +74,7 @@ fn a_server_with_another_name_is_added_again() {
 
 #[test]
 fn a_leader_that_moved_tells_the_others_if_there_are_any() {
-    let elsewhere = Known { address: address(9), ..known(1, Presence::Alive) };
+    let elsewhere = GossipServer { address: address(9), ..known(1, Presence::Alive) };
     let pool = [elsewhere.clone(), known(2, Presence::Alive)];
     assert_eq!(look(&mut Autopilot::default(), at(0), &pool[..1], &[peer(1, true)]), None);
     let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true)]);
@@ -84,7 +84,7 @@ fn a_leader_that_moved_tells_the_others_if_there_are_any() {
 /// Three servers; the second one lost its disk and is back under its name with another id.
 #[test]
 fn a_server_that_lost_its_disk_makes_room_for_itself() {
-    let back = Known { id: id(12), ..known(2, Presence::Alive) };
+    let back = GossipServer { id: id(12), ..known(2, Presence::Alive) };
     let pool = [known(1, Presence::Alive), back.clone(), known(3, Presence::Alive)];
     let mut autopilot = Autopilot::default();
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
@@ -94,7 +94,7 @@ fn a_server_that_lost_its_disk_makes_room_for_itself() {
 
 #[test]
 fn two_servers_that_exchange_their_names_both_stay() {
-    let named = |number: u8, name: &str| Known { name: name.to_owned(), ..known(number, Presence::Alive) };
+    let named = |number: u8, name: &str| GossipServer { name: name.to_owned(), ..known(number, Presence::Alive) };
     let pool = [known(1, Presence::Alive), named(2, "s3"), named(3, "s2")];
     let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true), peer(3, true)]);
     assert_eq!(step, Some(Step::Add(named(2, "s3"))));
@@ -136,7 +136,7 @@ fn the_dead_go_while_those_that_remain_are_a_majority() {
     ];
     for (voters, dead, goes) in cases {
         let is_dead = |number: u8| number > voters - dead;
-        let pool: Vec<Known> =
+        let pool: Vec<GossipServer> =
             (1..=voters).map(|number| known(number, if is_dead(number) { Failed } else { Alive })).collect();
         let peers: Vec<Peer> = (1..=voters).map(|number| peer(number, true)).collect();
         let step = look(&mut Autopilot::default(), at(0), &pool, &peers);
@@ -153,7 +153,8 @@ fn a_dead_follower_goes_whatever_the_voters_do() {
 
 #[test]
 fn an_operator_can_keep_the_dead() {
-    let pool: Vec<Known> = (1..=5).map(|n| known(n, if n == 5 { Presence::Failed } else { Presence::Alive })).collect();
+    let pool: Vec<GossipServer> =
+        (1..=5).map(|n| known(n, if n == 5 { Presence::Failed } else { Presence::Alive })).collect();
     let peers: Vec<Peer> = (1..=5).map(|n| peer(n, true)).collect();
     let keeping = [
         Settings { cleanup_dead_servers: false, ..Settings::default() },
@@ -180,7 +181,7 @@ fn candidate(number: u8, expect: usize) -> Candidate {
 fn a_cluster_is_formed_once_as_many_are_there_as_all_expect() {
     let three = [candidate(1, 3), candidate(2, 3), candidate(3, 3)];
     assert_eq!(founders(3, &three[..2]), Ok(None));
-    let names = |founders: Vec<Known>| founders.into_iter().map(|known| known.name).collect::<Vec<_>>();
+    let names = |founders: Vec<GossipServer>| founders.into_iter().map(|known| known.name).collect::<Vec<_>>();
     assert_eq!(
         founders(3, &three).map(|found| found.map(names)),
         Ok(Some(vec!["s1".into(), "s2".into(), "s3".into()]))
@@ -234,7 +235,7 @@ fn a_stored_record_says_what_the_rules_go_by() {
 }
 
 /// The report of server 1, which leads and has looked once at the start.
-fn reported(now: Instant, known: &[Known], peers: &[Peer]) -> Report {
+fn reported(now: Instant, known: &[GossipServer], peers: &[Peer]) -> Report {
     let mut autopilot = Autopilot::default();
     look(&mut autopilot, at(0), known, &[peer(1, true), peer(2, true), peer(3, true)]);
     report(now, &Settings::default(), View { own_id: "id-1", known, peers }, autopilot.health())

@@ -102,7 +102,7 @@ fn files_win_over_what_was_persisted_and_ttl_states_survive() {
     let of = |service_id: &str, check: CheckSpec| CheckSpec { service_id: service_id.into(), ..check };
     let config = Definitions { services: vec![spec("web", "file")], checks: vec![of("web", ttl("w", 100))] };
     let state = TtlState { status: Passing, output: "kept".into() };
-    let persisted = Persisted {
+    let persisted = PersistedState {
         services: vec![spec("db", "api"), spec("web", "api")],
         checks: vec![
             CheckSpec { initial_status: Some(Passing), ..of("db", tcp("d")) },
@@ -128,7 +128,7 @@ fn a_refused_definition_is_named_and_what_cannot_be_restored_is_only_logged() {
     let service = ServiceSpec { service: service("web", &[]), checks: vec![script.clone()], token: String::new() };
     let from_files = |services, checks| Input::Load {
         config: Definitions { services, checks },
-        persisted: Persisted { checks: vec![script.clone()], ..Persisted::default() },
+        persisted: PersistedState { checks: vec![script.clone()], ..PersistedState::default() },
     };
     let refusal = |input| World::new().step(input).expect("it replies").map_err(|refusal| refusal.to_string());
     let disabled = "Failed to register service \"web\": Scripts are disabled on this agent; to enable, configure \
@@ -147,7 +147,7 @@ fn a_reload_replaces_what_files_defined_and_keeps_the_rest() {
         services: vec![spec("old", vec![ttl("o", 100)]), spec("web", vec![ttl("w1", 100), ttl("w2", 100)])],
         checks: vec![ttl("node", 100)],
     };
-    world.step(Input::Load { config: before, persisted: Persisted::default() });
+    world.step(Input::Load { config: before, persisted: PersistedState::default() });
     world.add_service("api", vec![]);
     world.ttl("w1", Passing, "fine");
     let after = Definitions { services: vec![spec("web", vec![ttl("w1", 100)])], checks: vec![] };
@@ -187,7 +187,8 @@ fn proxies_without_a_port_leave_the_ports_of_those_that_are_kept() {
     };
     let mut world = World::new();
     let config = Definitions { services: vec![proxy("new", 0), proxy("web", 0)], ..Definitions::default() };
-    let persisted = Persisted { services: vec![proxy("api", 21_000), proxy("web", 21_001)], ..Persisted::default() };
+    let persisted =
+        PersistedState { services: vec![proxy("api", 21_000), proxy("web", 21_001)], ..PersistedState::default() };
     world.step(Input::Load { config, persisted });
     let ports = world.local.view().services.iter().map(|(id, known)| (id.as_str(), known.service.port));
     assert_eq!(ports.collect::<Vec<_>>(), [("api", 21_000), ("new", 21_002), ("web", 21_001)]);

@@ -13,7 +13,7 @@ use super::{CheckState, HealthInstance, Instance, tagged};
 use crate::acl::{Access, Authorize, Resource};
 use crate::coordinate::Coordinate;
 use crate::filter::{Filter, HealthRow, InstanceRow, NodeRow};
-use crate::state::Answer;
+use crate::state::QueryResult;
 use crate::state::tables::{Check, Node, Service, State, Status};
 
 /// The selection criteria and permissions of one request.
@@ -48,27 +48,27 @@ impl Listing<'_> {
     }
 
     /// All nodes. Topic: `Nodes`.
-    pub fn nodes(&self, state: &State) -> Answer<Vec<Arc<Node>>> {
-        let Answer { index, mut value } = state.node_list(&BTreeMap::new());
+    pub fn nodes(&self, state: &State) -> QueryResult<Vec<Arc<Node>>> {
+        let QueryResult { index, mut value } = state.node_list(&BTreeMap::new());
         value.retain(|node| {
             self.selects_node(node) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
         });
         self.near.nearest_first(&mut value, |node| &node.name);
-        Answer { index, value }
+        QueryResult { index, value }
     }
 
     /// The instances of a service. Topic: `ServiceInstances`.
-    pub fn instances(&self, state: &State, service: &str) -> Answer<Vec<Instance>> {
-        let Answer { index, value } = state.service_instances(service, &[]);
-        Answer { index, value: self.select_instances(value, &self.tags) }
+    pub fn instances(&self, state: &State, service: &str) -> QueryResult<Vec<Instance>> {
+        let QueryResult { index, value } = state.service_instances(service, &[]);
+        QueryResult { index, value: self.select_instances(value, &self.tags) }
     }
 
     /// The mesh-capable instances of a service: native ones and proxies, regardless of their tags.
     /// Topics: [`State::mesh_topics`].
-    pub fn mesh_instances(&self, state: &State, service: &str) -> Answer<Vec<Instance>> {
+    pub fn mesh_instances(&self, state: &State, service: &str) -> QueryResult<Vec<Instance>> {
         let found = self.mesh_capable(state, service).into_iter();
         let value = found.map(|HealthInstance { node, service, .. }| Instance { node, service }).collect();
-        Answer { index: state.mesh_index(service), value: self.select_instances(value, &[]) }
+        QueryResult { index: state.mesh_index(service), value: self.select_instances(value, &[]) }
     }
 
     fn select_instances(&self, mut found: Vec<Instance>, tags: &[String]) -> Vec<Instance> {
@@ -81,16 +81,16 @@ impl Listing<'_> {
     }
 
     /// The instances of a service with their health. Topic: `Service`.
-    pub fn health(&self, state: &State, service: &str) -> Answer<Vec<HealthInstance>> {
-        let Answer { index, value } = state.health_instances(service, &[]);
-        Answer { index, value: self.select_health(value, &self.tags) }
+    pub fn health(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
+        let QueryResult { index, value } = state.health_instances(service, &[]);
+        QueryResult { index, value: self.select_health(value, &self.tags) }
     }
 
     /// The mesh-capable instances of a service, regardless of their tags, with their health.
     /// Topics: [`State::mesh_topics`].
-    pub fn mesh_health(&self, state: &State, service: &str) -> Answer<Vec<HealthInstance>> {
+    pub fn mesh_health(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
         let value = self.select_health(self.mesh_capable(state, service), &[]);
-        Answer { index: state.mesh_index(service), value }
+        QueryResult { index: state.mesh_index(service), value }
     }
 
     /// Proxies are listed only to a token that may read their destination.
@@ -110,31 +110,31 @@ impl Listing<'_> {
     }
 
     /// The checks on a node, regardless of its metadata. Topic: `Node`.
-    pub fn node_checks(&self, state: &State, node: &str) -> Answer<Vec<Arc<Check>>> {
-        let Answer { index, value } = state.node_checks(node);
+    pub fn node_checks(&self, state: &State, node: &str) -> QueryResult<Vec<Arc<Check>>> {
+        let QueryResult { index, value } = state.node_checks(node);
         // Consul does not accept a node ID here.
         let value = value.into_iter().filter(|check| check.node.eq_ignore_ascii_case(node)).collect();
-        Answer { index, value: self.visible_checks(value) }
+        QueryResult { index, value: self.visible_checks(value) }
     }
 
     /// The checks of a service's instances. Topic: `Service`.
-    pub fn service_checks(&self, state: &State, service: &str) -> Answer<Vec<Arc<Check>>> {
-        let Answer { index, value } = state.service_checks(service);
-        Answer { index, value: self.select_checks(state, value) }
+    pub fn service_checks(&self, state: &State, service: &str) -> QueryResult<Vec<Arc<Check>>> {
+        let QueryResult { index, value } = state.service_checks(service);
+        QueryResult { index, value: self.select_checks(state, value) }
     }
 
     /// The checks in a state; none if the state is unknown. Topics: `Checks`, and `Nodes` with `node-meta`.
-    pub fn checks_in_state(&self, state: &State, word: &str) -> Answer<Vec<Arc<Check>>> {
+    pub fn checks_in_state(&self, state: &State, word: &str) -> QueryResult<Vec<Arc<Check>>> {
         let wanted = match word {
             "any" => Some(CheckState::Any),
             _ => Status::parse(word).map(CheckState::Only),
         };
-        let Answer { index, mut value } = state.checks_in_state(wanted.unwrap_or(CheckState::Any));
+        let QueryResult { index, mut value } = state.checks_in_state(wanted.unwrap_or(CheckState::Any));
         if wanted.is_none() {
             value.clear();
         }
         let nodes = if self.node_meta.is_empty() { 0 } else { state.indexes.nodes };
-        Answer { index: index.max(nodes), value: self.select_checks(state, value) }
+        QueryResult { index: index.max(nodes), value: self.select_checks(state, value) }
     }
 
     fn select_checks(&self, state: &State, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
@@ -154,15 +154,19 @@ impl Listing<'_> {
 
     /// A node with its instances: `None` instead of them when the token may read none.
     /// Topic: `NodeServices`.
-    pub fn node_services(&self, state: &State, node: &str) -> Answer<Option<(Arc<Node>, Option<Vec<Arc<Service>>>)>> {
-        let Answer { index, value } = state.node_services(node);
+    pub fn node_services(
+        &self,
+        state: &State,
+        node: &str,
+    ) -> QueryResult<Option<(Arc<Node>, Option<Vec<Arc<Service>>>)>> {
+        let QueryResult { index, value } = state.node_services(node);
         let value = value.filter(|(node, _)| self.can_read_node(&node.name)).map(|(node, mut services)| {
             services.retain(|service| self.can_read_service(&service.name));
             let has_any = !services.is_empty();
             services.retain(|service| self.filter.matches(&**service));
             (node, has_any.then_some(services))
         });
-        Answer { index, value }
+        QueryResult { index, value }
     }
 
     fn selects_node(&self, node: &Node) -> bool {

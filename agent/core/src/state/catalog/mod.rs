@@ -27,7 +27,7 @@ pub use wan_address::WAN_TAGS;
 
 use super::tables::State;
 use super::write::Write;
-use crate::history::Turn;
+use crate::history::Transition;
 use crate::watch::Topic;
 
 /// The check that tells whether a node's agent is alive.
@@ -166,7 +166,7 @@ impl Write<'_> {
     /// Notes what became of a check, for those who want to know since when.
     fn note_turn(&mut self, node: &NodeName, check: &str, before: Option<Status>, after: Option<Status>) {
         if before != after {
-            self.turns.push(Turn { node: node.clone(), check: check.to_owned(), before, after });
+            self.turns.push(Transition { node: node.clone(), check: check.to_owned(), before, after });
         }
     }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::fold_name;
-use crate::state::Answer;
+use crate::state::QueryResult;
 use crate::state::tables::{Check, Index, Node, NodeName, Service, ServiceName, State, Status};
 
 /// An instance with its node.
@@ -47,15 +47,15 @@ pub enum CheckState {
 
 impl State {
     /// A node by name or by id, whatever the case. Topic: `Node`.
-    pub fn node(&self, name_or_id: &str) -> Answer<Option<Arc<Node>>> {
+    pub fn node(&self, name_or_id: &str) -> QueryResult<Option<Arc<Node>>> {
         let value = self.resolve_node(name_or_id).and_then(|name| self.nodes.get(&name).cloned());
-        Answer { index: self.node_index(name_or_id), value }
+        QueryResult { index: self.node_index(name_or_id), value }
     }
 
     /// All nodes that carry every pair of `meta`, by name. Topic: `Nodes`.
-    pub fn node_list(&self, meta: &BTreeMap<String, String>) -> Answer<Vec<Arc<Node>>> {
+    pub fn node_list(&self, meta: &BTreeMap<String, String>) -> QueryResult<Vec<Arc<Node>>> {
         let value = self.nodes.values().filter(|node| carries(node, meta)).cloned().collect();
-        Answer { index: self.node_list_index(), value }
+        QueryResult { index: self.node_list_index(), value }
     }
 
     /// The index of [`State::node_list`].
@@ -64,7 +64,7 @@ impl State {
     }
 
     /// Every service name with the tags of all its instances, on nodes that carry every pair of `meta`. Topic: `Services`.
-    pub fn service_list(&self, meta: &BTreeMap<String, String>) -> Answer<BTreeMap<String, BTreeSet<String>>> {
+    pub fn service_list(&self, meta: &BTreeMap<String, String>) -> QueryResult<BTreeMap<String, BTreeSet<String>>> {
         self.service_list_where(meta, &|_| true)
     }
 
@@ -73,14 +73,14 @@ impl State {
         &self,
         meta: &BTreeMap<String, String>,
         visible: &dyn Fn(&Service) -> bool,
-    ) -> Answer<BTreeMap<String, BTreeSet<String>>> {
+    ) -> QueryResult<BTreeMap<String, BTreeSet<String>>> {
         let mut value: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for ((node, _), service) in &self.services {
             if visible(service) && (meta.is_empty() || self.nodes.get(node).is_some_and(|node| carries(node, meta))) {
                 value.entry(service.name.clone()).or_default().extend(service.tags.iter().cloned());
             }
         }
-        Answer { index: self.service_list_index(meta), value }
+        QueryResult { index: self.service_list_index(meta), value }
     }
 
     /// The index of [`State::service_list`].
@@ -90,7 +90,7 @@ impl State {
     }
 
     /// The instances of a service that carry all `tags` (whatever the case), by node and id. Topic: `ServiceInstances`.
-    pub fn service_instances(&self, service: &str, tags: &[String]) -> Answer<Vec<Instance>> {
+    pub fn service_instances(&self, service: &str, tags: &[String]) -> QueryResult<Vec<Instance>> {
         let name = fold_name(service);
         let value = self
             .instances_of(&name)
@@ -99,11 +99,11 @@ impl State {
                 Some(Instance { node: self.nodes.get(node)?.clone(), service: service.clone() })
             })
             .collect();
-        Answer { index: self.service_instances_index(&name), value }
+        QueryResult { index: self.service_instances_index(&name), value }
     }
 
     /// The same with the checks that decide their health. Topic: `Service`.
-    pub fn health_instances(&self, service: &str, tags: &[String]) -> Answer<Vec<HealthInstance>> {
+    pub fn health_instances(&self, service: &str, tags: &[String]) -> QueryResult<Vec<HealthInstance>> {
         let name = fold_name(service);
         let mut value = Vec::new();
         for (node_name, service) in self.instances_of(&name).filter(|(_, service)| tagged(service, tags)) {
@@ -112,7 +112,7 @@ impl State {
                 value.push(HealthInstance { node: node.clone(), service: service.clone(), checks });
             }
         }
-        Answer { index: self.service_index(&name), value }
+        QueryResult { index: self.service_index(&name), value }
     }
 
     /// The checks of a node, then those of an instance on it.
@@ -134,42 +134,42 @@ impl State {
     ///
     /// What it answers moves the node's index and that of [`State::instances_index`]. The former also moves with checks, the
     /// latter with other nodes: the older of them comes closest to the change that was asked about, and is never before it.
-    pub fn node_services(&self, name_or_id: &str) -> Answer<Option<(Arc<Node>, Vec<Arc<Service>>)>> {
-        let Answer { index, value } = self.node(name_or_id);
+    pub fn node_services(&self, name_or_id: &str) -> QueryResult<Option<(Arc<Node>, Vec<Arc<Service>>)>> {
+        let QueryResult { index, value } = self.node(name_or_id);
         let value = value.map(|node| {
             let services = self.services_on(&node.name);
             (node, services)
         });
-        Answer { index: index.min(self.instances_index()), value }
+        QueryResult { index: index.min(self.instances_index()), value }
     }
 
     /// All checks on a node, by id. Topic: `Node`.
-    pub fn node_checks(&self, name: &str) -> Answer<Vec<Arc<Check>>> {
+    pub fn node_checks(&self, name: &str) -> QueryResult<Vec<Arc<Check>>> {
         let value = match self.resolve_node(name) {
             Some(node) => self.checks_of(&node).cloned().collect(),
             None => Vec::new(),
         };
-        Answer { index: self.node_index(name), value }
+        QueryResult { index: self.node_index(name), value }
     }
 
     /// The checks of a service's instances (not those of their nodes), by node and id. Topic: `Service`.
-    pub fn service_checks(&self, service: &str) -> Answer<Vec<Arc<Check>>> {
+    pub fn service_checks(&self, service: &str) -> QueryResult<Vec<Arc<Check>>> {
         let name = fold_name(service);
         let mut value: Vec<Arc<Check>> = Vec::new();
         for (node, instance) in self.instances_of(&name) {
             value.extend(self.checks_of(node).filter(|check| check.service_id == instance.id).cloned());
         }
-        Answer { index: self.service_index(&name), value }
+        QueryResult { index: self.service_index(&name), value }
     }
 
     /// All checks in a state, by node and id. Topic: `Checks`.
-    pub fn checks_in_state(&self, wanted: CheckState) -> Answer<Vec<Arc<Check>>> {
+    pub fn checks_in_state(&self, wanted: CheckState) -> QueryResult<Vec<Arc<Check>>> {
         let matches = |check: &&Arc<Check>| match wanted {
             CheckState::Any => true,
             CheckState::Only(status) => check.status == status,
         };
         let value = self.checks.values().filter(matches).cloned().collect();
-        Answer { index: self.indexes.checks.max(1), value }
+        QueryResult { index: self.indexes.checks.max(1), value }
     }
 
     /// The instances on a node, by id; none when it is not registered.

@@ -106,7 +106,7 @@ impl Write<'_> {
         let mut file = there.map_or(fresh, |file| PluginFile::clone(file));
         file.chunks.push(Arc::clone(bytes));
         if file.is_complete() {
-            let found = Digest::of_pieces(file.chunks.iter().map(|chunk| &chunk[..]));
+            let found = Digest::of_chunks(file.chunks.iter().map(|chunk| &chunk[..]));
             if found != *digest {
                 // The one refusal that changes something: with a false beginning the file would never be complete.
                 self.state.plugin_files.remove(digest);

@@ -174,7 +174,7 @@ fn publishing_writes_the_key_and_the_key_rolls_back() {
     trial.set("lictor/plugins/p", &format!("{one}\n"));
     assert_eq!(trial.wanted("p"), Some(one));
     trial.set("lictor/plugins/p", "latest");
-    assert_eq!(trial.state.plugin("p").value.unwrap().wanted, Wanted::Unknown("latest".to_string()));
+    assert_eq!(trial.state.plugin("p").value.unwrap().wanted, VersionSelector::Unknown("latest".to_string()));
     trial.kv(KvOp::Delete { key: "lictor/plugins/p".to_string() });
     assert_eq!(trial.wanted("p"), Some(two));
 }
@@ -230,7 +230,7 @@ fn removing_frees_what_no_other_plugin_names() {
     assert!(trial.touched(&Topic::plugin("p")) && !trial.touched(&Topic::plugin("q")));
     assert!(!trial.has(alone) && trial.has(shared));
     assert!(!trial.state.kv.contains_key("lictor/plugins/p"));
-    assert_eq!(trial.state.plugin("p"), Answer { index: trial.index, value: None });
+    assert_eq!(trial.state.plugin("p"), QueryResult { index: trial.index, value: None });
 }
 
 #[test]

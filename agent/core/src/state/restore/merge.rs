@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::acl::enforcement::{UPGRADE_ID, is_bootstrapped};
 use crate::acl::record::ANONYMOUS_ID;
-use crate::ca::enrollment::{AUTHORITY_ID, Authority};
+use crate::ca::enrollment::{AUTHORITY_ID, AgentCa};
 use crate::plugin::digest::Digest;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State};
@@ -40,7 +40,7 @@ struct Adoption {
 
 impl State {
     /// The built-in CAs that restores replaced. Agents that joined before such a restore still depend on them.
-    pub fn former_cas(&self) -> Vec<Authority> {
+    pub fn former_cas(&self) -> Vec<AgentCa> {
         let former = documents(self, &[Collection::Authority]).into_iter().filter(|document| is_former(document));
         former.filter_map(|document| Some(Content::parse(&document.text).ok()?.known)).collect()
     }
@@ -81,7 +81,7 @@ fn merge_acls(saved: &mut State, live: &State) {
 
 /// `None` if the running membership stays. Otherwise the index of the adoption that this one supersedes, or zero.
 fn superseded_adoption(saved: &State, live: &State, next: &Adoption) -> Option<Index> {
-    let is_known = |ca: &Authority| live.authority().as_ref() == Some(ca) || live.former_cas().contains(ca);
+    let is_known = |ca: &AgentCa| live.authority().as_ref() == Some(ca) || live.former_cas().contains(ca);
     if live.documents_changed(Collection::Authority) == 0 || saved.authority().is_some_and(|ca| !is_known(&ca)) {
         return Some(0);
     }

@@ -1,6 +1,6 @@
 //! Every path to a certificate or into the federation, with requests that a well-behaved agent never sends.
 
-use agent_cluster::ca::{EnrolRequest, EnrolResponse, Invited, Renewed};
+use agent_cluster::ca::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential};
 use agent_cluster::wan::exchange;
 use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::invitation::{Invitation, PREFIX};
@@ -19,8 +19,8 @@ async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() 
     let (server, root) = with_acls().await;
     let token = token(&server, &root, r#"node "web" { policy = "write" }"#).await;
     let key = NewKey::generate().unwrap();
-    let with = |token: &str, node: &str| EnrolRequest { token: token.to_owned(), ..request(node, &key) };
-    let issued = enrol(&server, with(&token, "web")).await.unwrap();
+    let with = |token: &str, node: &str| EnrollRequest { token: token.to_owned(), ..request(node, &key) };
+    let issued = enroll(&server, with(&token, "web")).await.unwrap();
     let server_name = AlternativeNames { dns_names: vec!["server.dc1.consul".to_owned()], addresses: Vec::new() };
     for (request, reason) in [
         (with("", "web"), "requires node:write"),
@@ -28,11 +28,11 @@ async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() 
         (with(&token, "db"), "requires node:write"),
         (with(&root, ""), "node name must have"),
         (with(&root, "ONE"), "is a server"),
-        (EnrolRequest { server: true, ..with(&root, "web") }, "requires an invitation"),
-        (EnrolRequest { https: Some(server_name), ..with(&root, "web") }, "reserved to identify agents"),
+        (EnrollRequest { server: true, ..with(&root, "web") }, "requires an invitation"),
+        (EnrollRequest { https: Some(server_name), ..with(&root, "web") }, "reserved to identify agents"),
         (renewal("web", &key, &issued), "requires node:write"),
     ] {
-        assert_refused(enrol(&server, request).await, reason);
+        assert_refused(enroll(&server, request).await, reason);
     }
 }
 
@@ -41,24 +41,25 @@ async fn an_invitation_and_its_certificate_are_good_for_one_node_and_role() {
     let (server, root) = with_acls().await;
     let Invitation { id, secret, .. } = invite(&server, &root, json!({})).await.unwrap();
     let key = NewKey::generate().unwrap();
-    let invited = |node: &str| EnrolRequest { invitation: Some(Invited { id, secret }), ..request(node, &key) };
-    let issued = enrol(&server, invited("web")).await.unwrap();
+    let invited =
+        |node: &str| EnrollRequest { invitation: Some(InvitationCredential { id, secret }), ..request(node, &key) };
+    let issued = enroll(&server, invited("web")).await.unwrap();
     for repeated in [invited("web"), renewal("web", &key, &issued)] {
-        enrol(&server, repeated).await.unwrap();
+        enroll(&server, repeated).await.unwrap();
     }
-    assert_refused(enrol(&server, invited("db")).await, "used by another agent");
-    assert_refused(enrol(&server, EnrolRequest { server: true, ..invited("web") }).await, "is for a client");
-    assert_refused(enrol(&server, renewal("db", &key, &issued)).await, "not issued to node db");
+    assert_refused(enroll(&server, invited("db")).await, "used by another agent");
+    assert_refused(enroll(&server, EnrollRequest { server: true, ..invited("web") }).await, "is for a client");
+    assert_refused(enroll(&server, renewal("db", &key, &issued)).await, "not issued to node db");
     assert_refused(
-        enrol(&server, EnrolRequest { server: true, ..renewal("web", &key, &issued) }).await,
+        enroll(&server, EnrollRequest { server: true, ..renewal("web", &key, &issued) }).await,
         "requires an invitation",
     );
 
     server.call(&root, Method::PUT, "/v1/operator/revocation/web", Value::Null).await.unwrap();
     for request in
-        [invited("web"), renewal("web", &key, &issued), EnrolRequest { token: root.clone(), ..request("web", &key) }]
+        [invited("web"), renewal("web", &key, &issued), EnrollRequest { token: root.clone(), ..request("web", &key) }]
     {
-        assert_refused(enrol(&server, request).await, "revoked");
+        assert_refused(enroll(&server, request).await, "revoked");
     }
 }
 
@@ -92,8 +93,11 @@ async fn an_invited_datacenter_cannot_return_under_another_name() {
     let join = async |files: &Files, datacenter: &str, invitation: &Invitation| {
         let caller =
             WanCaller::connect(&certified(files, &format!("server.{datacenter}.consul")), server.wan).await.unwrap();
-        let invited =
-            exchange::Invited { id: invitation.id, secret: invitation.secret, authority: caller.authority.clone() };
+        let invited = exchange::WanInvitation {
+            id: invitation.id,
+            secret: invitation.secret,
+            authority: caller.authority.clone(),
+        };
         caller.greet(datacenter, Some(invited)).await
     };
     let new_invitation = async || invite(&server, "", json!({"Wan": true})).await.unwrap();
@@ -128,21 +132,24 @@ async fn invite(server: &Secured, token: &str, body: Value) -> Result<Invitation
     Ok(Invitation::parse(created["Invitation"].as_str().unwrap()).unwrap())
 }
 
-fn request(node: &str, key: &NewKey) -> EnrolRequest {
-    EnrolRequest { node: node.to_owned(), public_key: STANDARD.encode(key.public()), ..EnrolRequest::default() }
+fn request(node: &str, key: &NewKey) -> EnrollRequest {
+    EnrollRequest { node: node.to_owned(), public_key: STANDARD.encode(key.public()), ..EnrollRequest::default() }
 }
 
-fn renewal(node: &str, key: &NewKey, certificate: &str) -> EnrolRequest {
+fn renewal(node: &str, key: &NewKey, certificate: &str) -> EnrollRequest {
     let signature = STANDARD.encode(key.sign(&key.public()).unwrap());
-    EnrolRequest { renewal: Some(Renewed { certificate: certificate.to_owned(), signature }), ..request(node, key) }
+    EnrollRequest {
+        renewal: Some(RenewalCredential { certificate: certificate.to_owned(), signature }),
+        ..request(node, key)
+    }
 }
 
-async fn enrol(server: &Secured, request: EnrolRequest) -> Result<String, String> {
+async fn enroll(server: &Secured, request: EnrollRequest) -> Result<String, String> {
     let stream = Env::real().network.connect(server.rpc).await.unwrap();
-    let answer = agent_cluster::rpc::enrol(stream, serde_json::to_vec(&request).unwrap().into())
+    let answer = agent_cluster::rpc::enroll(stream, serde_json::to_vec(&request).unwrap().into())
         .await
         .map_err(|error| error.to_string())?;
-    Ok(serde_json::from_slice::<EnrolResponse>(&answer).unwrap().certificate)
+    Ok(serde_json::from_slice::<EnrollResponse>(&answer).unwrap().certificate)
 }
 
 #[track_caller]

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use agent_cluster::rpc::frame::{ProxyAddress, ReplyHead};
-use agent_cluster::rpc::tunnel::Place;
+use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::wire::{Kind, PREAMBLE, header};
-use agent_cluster::rpc::{CallError, CatalogHead, DnsHead, Head, HttpHead, Lane, PeerIdentity, Pool, enrol};
-use agent_cluster::wan::exchange::Asks;
+use agent_cluster::rpc::{CallError, CatalogHead, DnsHead, Head, HttpHead, Lane, PeerIdentity, Pool, enroll};
+use agent_cluster::wan::exchange::WanRequest;
 use agent_compat::cidr::Cidr;
 use agent_core::peering::{PeerHandshake, PeerInfo, Token};
 use agent_core::state::Command;
@@ -55,8 +55,8 @@ fn every_message_is_listed() {
         "Catalog" | "CatalogAs" => variants::<CatalogHead>(&format!("{name}.")),
         _ => vec![name],
     };
-    let rpc = variants::<Head<'_>>("").into_iter().flat_map(nested).chain(variants::<Place>("Tunnel."));
-    for (port, messages) in [("8300", rpc.collect()), ("8302", variants::<Asks<'_>>(""))] {
+    let rpc = variants::<Head<'_>>("").into_iter().flat_map(nested).chain(variants::<TunnelTarget>("Tunnel."));
+    for (port, messages) in [("8300", rpc.collect()), ("8302", variants::<WanRequest<'_>>(""))] {
         let listed: BTreeSet<&str> = rows(port).map(|row| row[0]).filter(|name| !name.contains('+')).collect();
         assert_eq!(listed, messages.iter().map(String::as_str).collect(), "port {port}");
     }
@@ -204,11 +204,11 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
     let identity = PeerIdentity { datacenter: "dc1".into(), node: "caller".into(), cluster: Arc::new(|| None), tls };
     let (env, pool) = (Env::real(), Pool::new(Env::real(), identity));
     let result = match name {
-        "Enrol" => enrol(pool.tls().connect(&*env.network, to).await?, "".into()).await.map(drop),
+        "Enrol" => enroll(pool.tls().connect(&*env.network, to).await?, "".into()).await.map(drop),
         // The pool sends it first, and the request only if it is accepted.
         "Hello" => pool.call(to, Lane::Requests, &Head::Http(http_head()), "".into()).await.map(drop),
-        "Tunnel.Datacenter" => pool.tunnel(to, &Place::Datacenter("nowhere".into()), &proxy()).await.map(drop),
-        "Tunnel.Peer" => pool.tunnel(to, &Place::Peer("nowhere".into()), &proxy()).await.map(drop),
+        "Tunnel.Datacenter" => pool.tunnel(to, &TunnelTarget::Datacenter("nowhere".into()), &proxy()).await.map(drop),
+        "Tunnel.Peer" => pool.tunnel(to, &TunnelTarget::Peer("nowhere".into()), &proxy()).await.map(drop),
         _ => {
             let node = if name.ends_with("+other") { "other" } else { "caller" };
             let command = Command::Deregister { node: node.into(), service_id: None, check_id: None };
@@ -244,13 +244,13 @@ fn head(name: &str) -> Option<Head<'static>> {
 async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &str) -> Result<(), String> {
     let asks = match name {
         "Greeting" => return caller.greet(datacenter, None).await,
-        "Http+relay" => return caller.send(vec!["nowhere".into()], Asks::Http(http_head())).await,
-        "Exchange" => Asks::Exchange,
-        "Pool" => Asks::Pool,
-        "Http" => Asks::Http(http_head()),
-        "Dns" => Asks::Dns { head: dns_head(), wan_addresses: false },
-        "Proxy" => Asks::Proxy(proxy()),
-        "Peer" => Asks::Peer(Box::new(PeerHandshake {
+        "Http+relay" => return caller.send(vec!["nowhere".into()], WanRequest::Http(http_head())).await,
+        "Exchange" => WanRequest::Exchange,
+        "Pool" => WanRequest::Pool,
+        "Http" => WanRequest::Http(http_head()),
+        "Dns" => WanRequest::Dns { head: dns_head(), wan_addresses: false },
+        "Proxy" => WanRequest::Proxy(proxy()),
+        "Peer" => WanRequest::Peer(Box::new(PeerHandshake {
             to: token.peer_id.clone(),
             from: "caller".to_owned(),
             secret: token.establishment_secret.clone(),

@@ -1,7 +1,7 @@
 //! A server that verifies every connection, and callers that speak its wire protocols.
 
 use agent_cluster::rpc::frame::ReplyHead;
-use agent_cluster::wan::exchange::{Asks, Envelope, Greeting, Invited, read, taken, write};
+use agent_cluster::wan::exchange::{Envelope, Handshake, WanInvitation, WanRequest, read, taken, write};
 use agent_core::wan::{Exchange, Server};
 use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
@@ -89,7 +89,7 @@ impl WanCaller {
     }
 
     /// Introduces itself as a server of this datacenter.
-    pub async fn greet(&self, datacenter: &str, invitation: Option<Invited>) -> Result<(), String> {
+    pub async fn greet(&self, datacenter: &str, invitation: Option<WanInvitation>) -> Result<(), String> {
         let server = Server {
             name: format!("caller.{datacenter}").into(),
             life: 1,
@@ -99,12 +99,12 @@ impl WanCaller {
             leaves: false,
             tags: Arc::default(),
         };
-        self.send(Vec::new(), Asks::Greeting(Box::new(Greeting { server, cluster: None, invitation }))).await
+        self.send(Vec::new(), WanRequest::Handshake(Box::new(Handshake { server, cluster: None, invitation }))).await
     }
 
     /// Sends a message with an empty member list as its payload. Fails with the refusal, or with `disconnected`.
-    pub async fn send(&self, through: Vec<Arc<str>>, asks: Asks<'_>) -> Result<(), String> {
-        let has_response = !matches!(asks, Asks::Pool);
+    pub async fn send(&self, through: Vec<Arc<str>>, asks: WanRequest<'_>) -> Result<(), String> {
+        let has_response = !matches!(asks, WanRequest::Pool);
         let exchange = async {
             let (mut to, mut from) = self.connection.open_bi().await?;
             write(&mut to, &Envelope { through, asks }, &postcard::to_allocvec(&Exchange::default()).unwrap()).await?;
@@ -114,7 +114,7 @@ impl WanCaller {
             Ok(response) => response,
             // The stream of a message without a response just ends. The connection tells whether it was accepted.
             Err(error) if !has_response && error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Box::pin(self.send(Vec::new(), Asks::Exchange))
+                return Box::pin(self.send(Vec::new(), WanRequest::Exchange))
                     .await
                     .or_else(|why| if why == "disconnected" { Err(why) } else { Ok(()) });
             }

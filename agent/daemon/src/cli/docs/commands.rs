@@ -2,7 +2,7 @@
 
 use agent_cli::command::Command;
 use agent_cli::options::Http;
-use agent_compat::goflag::{FlagSpec, Takes};
+use agent_compat::goflag::{FlagArgument, FlagSpec};
 
 use super::table;
 use crate::cli::help;
@@ -57,7 +57,7 @@ fn section(command: &Command, commands: &[&Command]) -> String {
 
 fn flag_table(flags: &[FlagSpec]) -> String {
     let row = |flag: &FlagSpec| match flag.takes {
-        Takes::Bool => [format!("`-{}`", flag.name), escape(flag.help)],
+        FlagArgument::Bool => [format!("`-{}`", flag.name), escape(flag.help)],
         _ => [format!("`-{}=<{}>`", flag.name, flag.value_name), escape(flag.help)],
     };
     table::markdown(["Flag", "Description"], flags.iter().map(row))

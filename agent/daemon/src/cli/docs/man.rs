@@ -1,7 +1,7 @@
 //! Manual pages in roff, by the conventions of `man-pages(7)`.
 
 use agent_cli::command::Command;
-use agent_compat::goflag::{FlagSpec, Takes};
+use agent_compat::goflag::{FlagArgument, FlagSpec};
 
 use crate::cli::help;
 
@@ -45,7 +45,7 @@ fn head(name: &str, date: &str) -> String {
 
 fn option(flag: &FlagSpec) -> String {
     let value = match flag.takes {
-        Takes::Bool => String::new(),
+        FlagArgument::Bool => String::new(),
         _ => format!("=\\fI{}\\fR", escaped(flag.value_name)),
     };
     format!(".TP\n\\fB\\-{}\\fR{value}\n{}\n", escaped(flag.name), text(flag.help))

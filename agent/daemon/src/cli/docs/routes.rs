@@ -2,7 +2,7 @@
 //!
 //! Fixed permissions come from the route table. `routes.txt` adds those that a handler checks itself.
 
-use agent_endpoints::routes::{self, Right, Route};
+use agent_endpoints::routes::{self, Route, RoutePermission};
 
 use super::table;
 
@@ -41,9 +41,9 @@ fn find(name: &str) -> Option<&'static Route> {
 
 fn fixed_permission(route: &Route) -> Option<String> {
     let permission = match route.right {
-        Right::Nothing | Right::CheckedByHandler => return None,
-        Right::Fixed(access, resource) => format!("`{resource:?}:{access:?}`"),
-        Right::OwnAgent(access) => format!("`agent:{access:?}`"),
+        RoutePermission::Nothing | RoutePermission::CheckedByHandler => return None,
+        RoutePermission::Fixed(access, resource) => format!("`{resource:?}:{access:?}`"),
+        RoutePermission::OwnAgent(access) => format!("`agent:{access:?}`"),
     };
     Some(permission.to_lowercase())
 }
@@ -57,7 +57,10 @@ mod tests {
         let mut missing: Vec<_> = routes::all().map(|route| (&route.method, route.pattern)).collect();
         for [name, by_handler, about] in table::rows(TABLE) {
             let route = find(name).unwrap_or_else(|| panic!("{name} is not a route"));
-            assert!(route.right != Right::CheckedByHandler || !by_handler.is_empty(), "{name} has no permission");
+            assert!(
+                route.right != RoutePermission::CheckedByHandler || !by_handler.is_empty(),
+                "{name} has no permission"
+            );
             assert!(about.ends_with('.'), "{name} has no description");
             let position = missing.iter().position(|other| *other == (&route.method, route.pattern));
             missing.remove(position.unwrap_or_else(|| panic!("{name} is described twice")));

@@ -34,7 +34,7 @@ pub(super) fn page() -> String {
          default.\n\n{}\nThese settings are ignored without a warning:\n\n{}",
         table::markdown(["Setting", "Rejected"], rejected),
         undescribed(Tier::Ignored),
-        undescribed(Tier::Moot),
+        undescribed(Tier::NotApplicable),
     )
 }
 

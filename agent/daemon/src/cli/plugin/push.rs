@@ -12,7 +12,7 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{CHUNK_BYTES, check_name};
-use agent_endpoints::plugin::view::{HaveView, Publication};
+use agent_endpoints::plugin::view::{Publication, UploadProgressView};
 use agent_local::plugin::trust::{key_text, signature_text};
 use agent_wasm::{Description, Host};
 
@@ -51,7 +51,7 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     let name = name.to_owned();
     let publication = publication(run, &digest, signature, said.as_ref());
     let mut push = Push { client: &client, run, name: &name, digest, bytes: &bytes, failures: 0, told: 0 };
-    push.carry_out(&publication).map_err(|error| Failure::new(format!("Error pushing plugin {name}: {error}")))?;
+    push.execute(&publication).map_err(|error| Failure::new(format!("Error pushing plugin {name}: {error}")))?;
     run.line(&format!("Pushed plugin {name}: {digest}"));
     Ok(())
 }
@@ -114,7 +114,7 @@ struct Push<'a, 'b> {
 
 impl Push<'_, '_> {
     /// Sends what is missing, and publishes. What is dropped meanwhile is sent again.
-    fn carry_out(&mut self, publication: &Publication) -> Result<(), String> {
+    fn execute(&mut self, publication: &Publication) -> Result<(), String> {
         let body = serde_json::to_vec(publication).map_err(|error| error.to_string())?;
         loop {
             self.upload()?;
@@ -157,7 +157,7 @@ impl Push<'_, '_> {
         loop {
             let call = Call::new("GET", format!("/v1/plugin/chunk/{}", self.digest)).with("have", "");
             if let Some(answer) = self.attempt(call)? {
-                let view: Result<HaveView, _> = serde_json::from_slice(&answer.ok()?.body);
+                let view: Result<UploadProgressView, _> = serde_json::from_slice(&answer.ok()?.body);
                 return view
                     .map(|view| view.have)
                     .map_err(|error| format!("could not decode the agent's response: {error}"));
@@ -184,7 +184,7 @@ impl Push<'_, '_> {
             return Err(failure);
         }
         if self.failures == 1 {
-            self.run.remark(&format!("Retrying: {failure}"));
+            self.run.eprint_line(&format!("Retrying: {failure}"));
         }
         self.client.wait_for(async { tokio::time::sleep(PAUSE).await });
         Ok(())
@@ -196,7 +196,7 @@ impl Push<'_, '_> {
         let per_cent = have * 100 / size / 10 * 10;
         if size > QUICK_BYTES_MAX && per_cent > self.told {
             self.told = per_cent;
-            self.run.remark(&format!("{per_cent} % of {size} bytes"));
+            self.run.eprint_line(&format!("{per_cent} % of {size} bytes"));
         }
     }
 }

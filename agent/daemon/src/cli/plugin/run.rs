@@ -13,7 +13,7 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::state::tables::Status;
 use agent_local::plugin::AgentCatalog;
 use agent_local::plugin::settings::{self, PluginSettings};
-use agent_wasm::{COMPILED_BYTES_MAX, MetricKind, Plugin, Ran, RenderRequest, Usage, World};
+use agent_wasm::{COMPILED_BYTES_MAX, MetricKind, Plugin, RenderRequest, RunReport, Usage, World};
 use serde_json::{Map, Value};
 
 use super::only_word;
@@ -111,7 +111,7 @@ fn render(
     });
     remarks(call, &ran);
     for read in &ran.reads {
-        call.remark(&format!("read {read:?}"));
+        call.eprint_line(&format!("read {read:?}"));
     }
     let files = ran.result.map_err(|failure| Failure::new(failure.to_string()))?;
     let out = call.flags.last("out").map(str::to_owned);
@@ -147,17 +147,17 @@ fn wishes(call: &mut Invocation, plugin: &Plugin, settings: &PluginSettings) {
         ("environment", &wants.environment, grants.environment.is_empty()),
     ];
     for (kind, wished, _) in kinds.iter().filter(|(_, wished, nothing)| *nothing && !wished.is_empty()) {
-        call.remark(&format!("The plugin asks for -allow-{kind}: {}", wished.join(", ")));
+        call.eprint_line(&format!("The plugin asks for -allow-{kind}: {}", wished.join(", ")));
     }
 }
 
 /// What a run cost and what it was denied, on standard error.
-fn remarks<T>(call: &mut Invocation, ran: &Ran<T>) {
+fn remarks<T>(call: &mut Invocation, ran: &RunReport<T>) {
     let Usage { cpu, wall, memory_bytes_peak, .. } = ran.usage;
     let (cpu, wall) = (cpu.as_secs_f64() * 1e3, wall.as_secs_f64() * 1e3);
-    call.remark(&format!("took {cpu:.1} ms of CPU in {wall:.1} ms, {} KiB of memory", memory_bytes_peak >> 10));
+    call.eprint_line(&format!("took {cpu:.1} ms of CPU in {wall:.1} ms, {} KiB of memory", memory_bytes_peak >> 10));
     for denied in &ran.denied {
-        call.remark(&format!("The plugin {denied}"));
+        call.eprint_line(&format!("The plugin {denied}"));
     }
 }
 

@@ -57,7 +57,7 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     rows.extend(plugin.versions.iter().map(|version| row(version, &plugin.digest)));
     run.line(&table::columns(&rows));
     if plugin.versions.iter().all(|version| version.digest != plugin.digest) {
-        run.remark(&format!(
+        run.eprint_line(&format!(
             "The key lictor/plugins/{name} matches none of these files: agents keep running their current \
             version."
         ));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::config::schema::{self, Tier};
-use crate::config::{Format, Loaded, decode, finish};
+use crate::config::{Format, LoadedConfig, decode, finish};
 
 /// Restrictions that are rejected, each with a configuration that requests it.
 const REJECTED: [(&str, &str); 10] = [
@@ -102,7 +102,7 @@ fn the_shortest_acl_cache_lifetime_applies() {
     assert_eq!(loaded.config.access.token_ttl.as_secs(), 5);
 }
 
-fn load_server(hcl: &str) -> Result<Loaded, String> {
+fn load_server(hcl: &str) -> Result<LoadedConfig, String> {
     let text = format!(r#"data_dir = "/x" bind_addr = "127.0.0.1" server = true {hcl}"#);
     let document = decode("case.hcl", &text, Format::Hcl).expect("known keys");
     finish(&document, false, &[], Vec::new()).map_err(|error| error.to_string())

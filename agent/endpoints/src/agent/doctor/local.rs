@@ -59,7 +59,7 @@ fn certificates(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
     };
     let mesh_root_ms = match api {
         Api::Server(server) => {
-            server.store.read(State::mesh_authority).and_then(|stored| Some(stored.content.known.active()?.until_ms))
+            server.store.read(State::mesh_ca_record).and_then(|stored| Some(stored.content.known.active()?.until_ms))
         }
         Api::Client(_) => None,
     };

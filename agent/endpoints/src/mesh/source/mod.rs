@@ -144,7 +144,7 @@ impl ProxySource for AgentSource {
 
     fn roots_of<'a>(&'a self, target: RemoteTarget<'a>) -> BoxFuture<'a, Result<Vec<String>, Error>> {
         match (self.server(), target) {
-            (Some(server), RemoteTarget::Site(name)) if self.is_local(name) => {
+            (Some(server), RemoteTarget::Datacenter(name)) if self.is_local(name) => {
                 Box::pin(async move { Ok(read_roots(Arc::clone(server), 0, Duration::ZERO).await?.value) })
             }
             _ => self.forwarded.roots_of(target),
@@ -155,7 +155,7 @@ impl ProxySource for AgentSource {
 impl RemoteDialer for AgentSource {
     fn reaches(&self, target: RemoteTarget<'_>) -> bool {
         match target {
-            RemoteTarget::Site(name) => {
+            RemoteTarget::Datacenter(name) => {
                 !self.is_local(name) && self.server().is_none_or(|server| server.wan.knows(name))
             }
             RemoteTarget::Peer(_) => true,

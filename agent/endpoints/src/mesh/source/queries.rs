@@ -10,7 +10,7 @@ use agent_core::mesh::namespaced::Namespaced;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::state::catalog::{HealthInstance, Listing, Near};
 use agent_core::state::tables::{Collection, Index, Status};
-use agent_core::state::{Answer, State};
+use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
@@ -22,7 +22,7 @@ use crate::identify::{authorizer, fingerprint, permissions_changed};
 use crate::mesh::chain::read_chain;
 use crate::mesh::config_entry::read_entry;
 use crate::mesh::require;
-use crate::read::{Found, ReadOptions, read};
+use crate::read::{ReadOptions, ReadResult, read};
 
 /// A read on behalf of a token.
 pub(super) trait Query: Send + Sync + 'static {
@@ -34,7 +34,7 @@ pub(super) trait Query: Send + Sync + 'static {
         api: &ServerApi,
         token: &Authorizer,
         options: &ReadOptions,
-    ) -> impl Future<Output = Result<Found<Self::Value>, ApiError>> + Send;
+    ) -> impl Future<Output = Result<ReadResult<Self::Value>, ApiError>> + Send;
 }
 
 /// Runs a blocking query. If the token's permissions change meanwhile, it reads again at once with the new ones.
@@ -83,7 +83,7 @@ impl Query for SettingsQuery {
         api: &ServerApi,
         token: &Authorizer,
         options: &ReadOptions,
-    ) -> Result<Found<ProxySettings>, ApiError> {
+    ) -> Result<ReadResult<ProxySettings>, ApiError> {
         let found = read_entry(api, token, options, self.kind, &self.name).await?;
         Ok(found.map(|entry| ProxySettings::read(&entry.map_or(Value::Null, |entry| entry.members.into()))))
     }
@@ -98,7 +98,12 @@ pub(super) struct ChainQuery {
 impl Query for ChainQuery {
     type Value = Chain;
 
-    async fn read(&self, api: &ServerApi, token: &Authorizer, options: &ReadOptions) -> Result<Found<Chain>, ApiError> {
+    async fn read(
+        &self,
+        api: &ServerApi,
+        token: &Authorizer,
+        options: &ReadOptions,
+    ) -> Result<ReadResult<Chain>, ApiError> {
         let question = ChainRequest { service: &self.service, datacenter: &self.datacenter, ..ChainRequest::default() };
         read_chain(api, token, options, question).await
     }
@@ -110,10 +115,15 @@ pub(super) struct IntentionsQuery(pub String);
 impl Query for IntentionsQuery {
     type Value = ();
 
-    async fn read(&self, api: &ServerApi, token: &Authorizer, options: &ReadOptions) -> Result<Found<()>, ApiError> {
+    async fn read(
+        &self,
+        api: &ServerApi,
+        token: &Authorizer,
+        options: &ReadOptions,
+    ) -> Result<ReadResult<()>, ApiError> {
         let service = Namespaced::parse(&self.0).map_err(ApiError::bad_request)?;
         require(token, Access::Read, Resource::Intention(&service.name))?;
-        let query = |state: &State| Answer { index: state.documents_changed(Collection::ConfigEntry), value: () };
+        let query = |state: &State| QueryResult { index: state.documents_changed(Collection::ConfigEntry), value: () };
         read(api, options, config_entries, query).await
     }
 }
@@ -129,7 +139,7 @@ impl Query for InstancesQuery {
         api: &ServerApi,
         token: &Authorizer,
         options: &ReadOptions,
-    ) -> Result<Found<Vec<Endpoint>>, ApiError> {
+    ) -> Result<ReadResult<Vec<Endpoint>>, ApiError> {
         let is_healthy = |one: &&HealthInstance| one.checks.iter().all(|check| check.status != Status::Critical);
         let found = read_instances(api, token, options, &self.0).await?;
         Ok(found.map(|instances| instances.iter().filter(is_healthy).map(endpoint).collect()))
@@ -142,7 +152,7 @@ pub(in crate::mesh) async fn read_instances(
     token: &Authorizer,
     options: &ReadOptions,
     destination: &Destination,
-) -> Result<Found<Vec<HealthInstance>>, ApiError> {
+) -> Result<ReadResult<Vec<HealthInstance>>, ApiError> {
     let Destination { service, filter, only_passing, .. } = destination;
     let listing = Listing {
         datacenter: api.identity.datacenter.clone(),

@@ -13,7 +13,7 @@ use crate::disk::database::{self, META, open_redb, read_meta};
 use crate::disk::directory::Mode;
 use crate::disk::open::{self, FORMAT_VERSION, OnDamage, OpenError};
 use crate::disk::verify::Inspection;
-use crate::disk::{Bytes, Loaded, checksum, journal, legacy, manifest};
+use crate::disk::{Bytes, DiskState, checksum, journal, legacy, manifest};
 
 fn golden(name: &str) -> FileSystem {
     let unpacked = tempfile::tempdir().unwrap();
@@ -25,7 +25,7 @@ fn golden(name: &str) -> FileSystem {
 }
 
 /// The metadata, the entries and the start of the snapshot.
-fn contents(files: &FileSystem) -> Result<(Loaded, Vec<Bytes>, Option<Vec<u8>>), OpenError> {
+fn contents(files: &FileSystem) -> Result<(DiskState, Vec<Bytes>, Option<Vec<u8>>), OpenError> {
     let mut storage = open::open(&files.dir(), 1 << 20, OnDamage::Fail)?;
     let snapshot = storage.read_snapshot().unwrap().map(|snapshot| snapshot.data.chunk_at(0).unwrap());
     Ok((storage.load().unwrap(), storage.read(0, u64::MAX, usize::MAX).unwrap(), snapshot))

@@ -18,8 +18,8 @@ use crate::disk::open::{self, OnDamage};
 use crate::disk::snapshot_file::SnapshotFile;
 use crate::disk::storage::Storage;
 use crate::disk::verify::Inspection;
-use crate::disk::{BoxFuture, Bytes, Disk, Done, Integrity, Loaded, Op, Spool, StoredSnapshot, closed};
-use crate::{Answering, Config, Consensus, ReadMode, Rpc, Server, Timing, Transport, TransportError, runtime};
+use crate::disk::{BoxFuture, Bytes, Completion, Disk, DiskState, Integrity, Op, Spool, StoredSnapshot, closed};
+use crate::{Config, Consensus, ReadMode, ResponseFuture, Rpc, Server, Timing, Transport, TransportError, runtime};
 
 /// The production writer, driven by timers instead of a thread.
 struct TimedDisk {
@@ -35,11 +35,11 @@ impl TimedDisk {
 }
 
 impl Disk for TimedDisk {
-    fn load(&self) -> BoxFuture<'_, io::Result<Loaded>> {
+    fn load(&self) -> BoxFuture<'_, io::Result<DiskState>> {
         Box::pin(async { self.query(Storage::load) })
     }
 
-    fn submit(&self, op: Op, done: Done) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
         if let (Some((committed, op)), Some(writer)) = (self.committed.combine(op), &mut *self.writer.lock().unwrap()) {
             writer.push(committed, op, done);
         }
@@ -65,7 +65,7 @@ impl Disk for TimedDisk {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            self.submit(Op::Sync, Done::nobody()).await;
+            self.submit(Op::Sync, Completion::detached()).await;
             if let Some(writer) = self.writer.lock().unwrap().take() {
                 writer.close();
             }
@@ -78,7 +78,7 @@ impl Disk for TimedDisk {
 struct Network(Mutex<BTreeMap<String, Consensus>>);
 
 impl Transport for Network {
-    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> Answering<'a> {
+    fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move {
             sleep(Duration::from_millis(1)).await;
             let server = self.0.lock().unwrap().get(&target.id).cloned();

@@ -11,7 +11,7 @@ use rand::rngs::SmallRng;
 
 use super::*;
 use crate::disk::faults::file_system::FileSystem;
-use crate::network::Alone;
+use crate::network::NoPeers;
 use crate::record::encode_log_id;
 use crate::types::log_id;
 use crate::{Config, Consensus, Server, StartError, Timing, WriteError};
@@ -26,7 +26,7 @@ async fn start(files: &FileSystem) -> Result<(Consensus, Arc<Store>), StartError
         timing: Timing::default(),
         hold_time: Duration::from_secs(1),
         disk,
-        transport: Arc::new(Alone),
+        transport: Arc::new(NoPeers),
         store: store.clone(),
         stamp: Arc::new(move || (u128::from(ids.fetch_add(1, Ordering::Relaxed)), 0)),
     };
@@ -143,7 +143,7 @@ async fn a_failed_write_fails_all_that_follow() {
     let mut answers = Vec::new();
     for index in 0..2 {
         let (sender, answer) = oneshot::channel();
-        disk.submit(append(index), Done::new(move |result| sender.send(result).unwrap())).await;
+        disk.submit(append(index), Completion::new(move |result| sender.send(result).unwrap())).await;
         answers.push(answer.await.unwrap());
     }
 
@@ -168,7 +168,7 @@ async fn who_writes_alone_waits_for_nobody_and_others_share_a_sync() {
         let (sender, answers) = std::sync::mpsc::channel();
         for index in 2..5 {
             let sender = sender.clone();
-            let told = Done::new(move |result| sender.send(result).unwrap());
+            let told = Completion::new(move |result| sender.send(result).unwrap());
             disk.requests
                 .try_send(Request::Write { committed: None, op: append(index), done: told, _queued: None })
                 .unwrap();
@@ -248,7 +248,7 @@ async fn half_a_first_start_is_forgotten() {
 
     let disk = FileDisk::open(dir.path()).await.unwrap();
 
-    assert_eq!(disk.load().await.unwrap(), Loaded::default());
+    assert_eq!(disk.load().await.unwrap(), DiskState::default());
 }
 
 #[tokio::test]
@@ -263,7 +263,7 @@ async fn a_data_dir_that_cannot_be_made_says_which() {
 
 async fn submit(disk: &FileDisk, op: Op) {
     let (sender, answer) = oneshot::channel();
-    disk.submit(op, Done::new(move |result| sender.send(result).unwrap())).await;
+    disk.submit(op, Completion::new(move |result| sender.send(result).unwrap())).await;
     answer.await.unwrap().unwrap();
 }
 

@@ -50,11 +50,11 @@ pub const FUNCTIONS: &[Function] = &[
         (1..given.count()).try_fold(given.value(0).clone(), |all, place| Ok(merged(&all, map(given, place)?, true)))
     }),
     variadic("omit", 1, ANY, |_, given| {
-        let names = given.texts_from(1)?;
+        let names = given.strings_from(1)?;
         Ok(filtered(&map(given, 0)?.entries, |key| !names.iter().any(|name| *key == Key::from(name))))
     }),
     variadic("pick", 1, ANY, |_, given| {
-        let names = given.texts_from(1)?;
+        let names = given.strings_from(1)?;
         Ok(filtered(&map(given, 0)?.entries, |key| names.iter().any(|name| *key == Key::from(name))))
     }),
     variadic("pluck", 1, ANY, |_, given| {

@@ -4,7 +4,7 @@ use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_ID, is_left_open};
 use crate::ca::enrollment::{found, readmit, revoke, trust_datacenter};
 use crate::level::{RECOVERY, raise};
-use crate::state::tables::{DocumentOp, RestorePiece};
+use crate::state::tables::{DocumentOp, RestoreChunk};
 use crate::state::trial::Trial;
 use crate::state::{Command, Reply, snapshot};
 
@@ -65,7 +65,7 @@ fn running_tokens_survive_only_a_backup_from_before_the_bootstrap() {
         let tokens = documents(&live.state, &[Collection::AclToken]);
         assert_eq!(tokens.iter().map(|token| token.id.as_str()).collect::<Vec<_>>(), expected);
         assert!(is_bootstrapped(&live.state));
-        assert_eq!(live.state.rights_changed(), live.index, "cached permissions are invalidated");
+        assert_eq!(live.state.permissions_index(), live.index, "cached permissions are invalidated");
     }
 }
 
@@ -90,7 +90,7 @@ fn write(trial: &mut Trial, ops: Vec<DocumentOp>) {
 
 fn restore(trial: &mut Trial, backup: &State) {
     let bytes = snapshot::encode(backup);
-    let chunk = RestorePiece { id: trial.index.into(), size: bytes.len() as u64, offset: 0, bytes: bytes.into() };
+    let chunk = RestoreChunk { id: trial.index.into(), size: bytes.len() as u64, offset: 0, bytes: bytes.into() };
     assert_eq!(trial.apply(Command::Recover(chunk)), Reply::Done);
 }
 
@@ -98,8 +98,8 @@ fn put(collection: Collection, id: &str, text: &str) -> DocumentOp {
     DocumentOp::Put { document: Box::new(Document::new(collection, id, text.into())), cas: None }
 }
 
-fn ca(name: &str) -> Authority {
-    Authority { certificate: name.to_owned(), private_key: name.to_owned() }
+fn ca(name: &str) -> AgentCa {
+    AgentCa { certificate: name.to_owned(), private_key: name.to_owned() }
 }
 
 fn site(name: &str) -> DocumentOp {
