@@ -13,7 +13,7 @@ const SERVED: [&str; 4] = ["js", "css", "svg", "LICENSE"];
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=ui");
-    let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets it"));
+    let out = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR"));
     fs::write(out.join("ui.rs"), table(Path::new("ui"), &out)?)
 }
 
@@ -31,7 +31,7 @@ fn table(folder: &Path, out: &Path) -> io::Result<String> {
         let mut writer = GzBuilder::new().write(fs::File::create(&packed)?, Compression::best());
         writer.write_all(&bytes)?;
         writer.finish()?;
-        writeln!(files, "    ({name:?}, include_bytes!({packed:?})),").expect("a text takes everything");
+        writeln!(files, "    ({name:?}, include_bytes!({packed:?})),").expect("writing to a String cannot fail");
     }
     let mark = format!("{:016x}", all.finish());
     // What the page names is below the mark; where it is itself may be anywhere.
@@ -45,7 +45,7 @@ fn table(folder: &Path, out: &Path) -> io::Result<String> {
 fn find(folder: &Path, below: &str, names: &mut Vec<String>) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
-        let name = format!("{below}{}", path.file_name().expect("entries have names").to_string_lossy());
+        let name = format!("{below}{}", path.file_name().expect("a directory entry has a file name").to_string_lossy());
         if path.is_dir() {
             find(&path, &format!("{name}/"), names)?;
         } else if SERVED.iter().any(|kind| path.extension().is_some_and(|extension| extension == *kind)) {

@@ -168,7 +168,7 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
 fn free_names(stem: &str) -> (String, String) {
     let pairs = (0..).map(|number| (format!("{stem}-{number}.pem"), format!("{stem}-{number}-key.pem")));
     let mut free = pairs.filter(|(certificate, key)| !Path::new(certificate).exists() && !Path::new(key).exists());
-    free.next().expect("numbers do not end")
+    free.next().expect("the range of file numbers is unbounded")
 }
 
 fn validity(run: &Invocation, default_days: u64) -> Result<Validity, Failure> {

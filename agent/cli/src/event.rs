@@ -19,8 +19,12 @@ pub const COMMANDS: &[Command] = &[Command {
     flags: &[
         FlagSpec::value("name", "string", "Name of the event."),
         FlagSpec::value("node", "string", "Only agents whose node name matches this regular expression."),
-        FlagSpec::value("service", "string", "Only agents with a service that matches."),
-        FlagSpec::value("tag", "string", "Only agents whose service has a tag that matches. Needs -service."),
+        FlagSpec::value("service", "string", "Only agents with a service whose name matches this regular expression."),
+        FlagSpec::value(
+            "tag",
+            "string",
+            "Only agents whose service has a tag that matches this regular expression. Requires -service.",
+        ),
     ],
     run: Some(event),
     ..BASE

@@ -11,7 +11,7 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "force-leave",
     synopsis: "Mark a failed member as left",
     arguments: "[options] name",
-    about: "Marks a failed member as left, so that the other members stop trying to reach it.\nA member that is alive refutes this.",
+    about: "Marks a failed member as left, so that the other members stop trying to reach it.\nA member that is still running returns to the alive state.",
     examples: &["force-leave web-7", "force-leave -prune web-7"],
     flags: &[FlagSpec::bool("prune", "Also remove the member from the member list immediately.")],
     run: Some(force_leave),

@@ -58,13 +58,13 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
 fn load(file: impl std::io::Read) -> Result<ConsulState, String> {
     let archive = archive::scan(file, |state, size| {
         if size > STATE_BYTES_MAX {
-            return Err(format!("the state has {size} bytes; the limit is {STATE_BYTES_MAX}"));
+            return Err(format!("the snapshot's server state has {size} bytes; the import limit is {STATE_BYTES_MAX}"));
         }
         let mut bytes = Vec::new();
         state.read_to_end(&mut bytes).map(|_| bytes).map_err(|error| error.to_string())
     })?;
     if archive.is_ours() {
-        return Err("lictor saved this snapshot: use `lictor snapshot restore`".to_owned());
+        return Err("this is a lictor snapshot, not a Consul snapshot: use `lictor snapshot restore`".to_owned());
     }
     read(&archive.state?)
 }

@@ -17,10 +17,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::bool("list", "List the keys and how many members have each."),
         FlagSpec::bool("list-primary", "List the primary keys, which members use for encryption."),
         FlagSpec::bool("local-only", "Query only the LAN pool. Requires -list or -list-primary."),
-        FlagSpec::int(
-            "relay-factor",
-            "Ignored: lost responses are requested again instead of being relayed. Must be 0 to 5.",
-        ),
+        FlagSpec::int("relay-factor", "Ignored: accepted for compatibility. Must be 0 to 5."),
         FlagSpec::value("remove", "string", "Remove this key from all members."),
         FlagSpec::value("use", "string", "Make this installed key the primary key, which members use for encryption."),
     ],

@@ -165,7 +165,7 @@ async fn acquire(keys: &Lock, signals: &mut Signals, timeout: Option<Duration>) 
         _ = signals.next() => Err(too_late()),
         acquired = keys.acquire() => acquired.map_err(refused),
         () = limit => Err(too_late()),
-        () = keys.keep_alive() => Err(refused("the session has ended")),
+        () = keys.keep_alive() => Err(refused("the lock's session expired or was destroyed")),
     }
 }
 

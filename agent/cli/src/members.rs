@@ -16,10 +16,10 @@ pub const COMMANDS: &[Command] = &[Command {
         Exits with 2 if no member matches.",
     examples: &["members", "members -status='^failed$'"],
     flags: &[
-        FlagSpec::bool("detailed", "Show the tags."),
+        FlagSpec::bool("detailed", "Show each member's gossip tags."),
         FlagSpec::value("segment", "string", "Only members of this segment."),
         FlagSpec::value("status", "string", "Only members whose status matches this regular expression."),
-        FlagSpec::bool("versions", "Show the lictor version of each member, as during a rolling upgrade."),
+        FlagSpec::bool("versions", "Show the lictor version of each member."),
         FlagSpec::bool("wan", "List the servers of all datacenters."),
     ],
     run: Some(run),

@@ -25,8 +25,9 @@ impl Signals {
     /// # Errors
     /// The system refuses.
     pub fn listen() -> Result<Signals, Failure> {
-        let caught =
-            |kind| unix::signal(kind).map_err(|error| Failure::new(format!("could not listen for signals: {error}")));
+        let caught = |kind| {
+            unix::signal(kind).map_err(|error| Failure::new(format!("could not install signal handlers: {error}")))
+        };
         for kind in IGNORED {
             // What has been caught once is so for good, heard or not.
             drop(caught(kind)?);

@@ -10,7 +10,7 @@ use super::options::Http;
 pub const COMMANDS: &[Command] = &[Command {
     name: "version",
     synopsis: "Print the version",
-    about: "Prints the version of Consul that lictor is compatible with, and lictor's own.",
+    about: "Prints the lictor version and the Consul version that lictor is compatible with.",
     http: Http::No,
     flags: &[FlagSpec::value("format", "string", "Output format, pretty or json. (default \"pretty\")")],
     run: Some(version),

@@ -206,7 +206,7 @@ fn pretty(value: &Value) -> String {
     let mut text = Vec::new();
     let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
     let written = serde::Serialize::serialize(value, &mut serde_json::Serializer::with_formatter(&mut text, formatter));
-    written.expect("a JSON value is always JSON");
+    written.expect("a JSON value is serializable");
     String::from_utf8_lossy(&text).into_owned()
 }
 

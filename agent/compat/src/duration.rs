@@ -189,7 +189,7 @@ fn decimal(value: u64, places: u32) -> String {
     if fraction == 0 {
         return (value / divisor).to_string();
     }
-    let width = usize::try_from(places).expect("at most nine places");
+    let width = usize::try_from(places).expect("the fraction has at most 9 digits");
     format!("{}.{}", value / divisor, format!("{fraction:0width$}").trim_end_matches('0'))
 }
 

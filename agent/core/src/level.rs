@@ -118,7 +118,7 @@ pub fn raise(state: &State, level: Level) -> Command {
     let cas = before.as_ref().map_or(0, |before| before.modify_index);
     let mut content = before.as_deref().map(setting).unwrap_or_default();
     content.known.level = level;
-    let text = content.text().expect("it is an object");
+    let text = content.text().expect("the setting serializes to a JSON object");
     let document = Document::new(Collection::Setting, DOCUMENT_ID, text);
     Command::Documents(vec![DocumentOp::Put { document: Box::new(document), cas: Some(cas) }])
 }

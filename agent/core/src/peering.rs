@@ -156,7 +156,7 @@ impl Token {
     /// Never: it is plain data.
     #[must_use]
     pub fn text(&self) -> String {
-        STANDARD.encode(serde_json::to_vec(self).expect("it is plain data"))
+        STANDARD.encode(serde_json::to_vec(self).expect("a peering token is serializable"))
     }
 
     /// Decodes a token, ignoring the whitespace that terminals insert.
@@ -212,7 +212,7 @@ impl StoredPeering {
 /// Never: a struct is an object.
 #[must_use]
 pub fn put(name: &str, content: &Content<Peer>, index: Index) -> DocumentOp {
-    let text = content.text().expect("a struct is an object");
+    let text = content.text().expect("a struct serializes to a JSON object");
     let document = Document::new(Collection::Authority, &format!("{PEER_PREFIX}{name}"), text);
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }

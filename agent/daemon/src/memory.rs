@@ -35,16 +35,16 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
         let resident_bytes = match resident_bytes(&status) {
             Ok(bytes) => bytes,
             Err(error) => {
-                tracing::error!(%error, "could not measure memory");
+                tracing::error!(%error, "could not measure the agent's memory usage for limits.memory");
                 continue;
             }
         };
         if let Some(level) = pressure.step(resident_bytes) {
             api.shedding.set(level);
             match level {
-                Level::None => tracing::info!(resident_bytes, limit_bytes, "memory below its limit again"),
+                Level::None => tracing::info!(resident_bytes, limit_bytes, "memory usage is below limits.memory again"),
                 Level::Caches | Level::BlockingQueries | Level::Requests => {
-                    tracing::warn!(resident_bytes, limit_bytes, given_up = ?level, "memory near its limit, shedding load");
+                    tracing::warn!(resident_bytes, limit_bytes, given_up = ?level, "memory usage is near limits.memory; shedding load");
                 }
             }
         }

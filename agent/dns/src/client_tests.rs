@@ -303,7 +303,7 @@ fn a_server_refuses_what_no_client_sends_and_bounds_what_one_does() {
 
     for (head, packet, why) in [
         (head.clone(), vec![0; MESSAGE_BYTES_MAX + 1], "the dns packet exceeds the limit of 65535 bytes"),
-        (DnsHead { policy: [].into(), ..head.clone() }, vec![], "the dns policy cannot be read: "),
+        (DnsHead { policy: [].into(), ..head.clone() }, vec![], "could not decode the client agent's DNS settings: "),
     ] {
         let refused = desk.answer("", &head, &packet, false).expect_err(why);
         assert!(refused.starts_with(why), "{refused}");

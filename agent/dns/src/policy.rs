@@ -70,7 +70,7 @@ fn bytes(config: &DnsConfig, service_ttl_s: BTreeMap<String, u32>) -> Vec<u8> {
         soa_s: [soa.refresh_s, soa.retry_s, soa.expire_s, soa.min_ttl_s],
         recursion: !config.recursors.is_empty(),
     };
-    postcard::to_stdvec(&wire).expect("a policy has no type it refuses")
+    postcard::to_stdvec(&wire).expect("DNS settings are serializable")
 }
 
 /// Reads a policy.
@@ -79,12 +79,12 @@ fn bytes(config: &DnsConfig, service_ttl_s: BTreeMap<String, u32>) -> Vec<u8> {
 /// It is too large or makes no sense; the text says why.
 pub fn decode(bytes: &[u8]) -> Result<Policy, String> {
     if bytes.len() > POLICY_BYTES_MAX {
-        return Err(format!("the dns policy is larger than {POLICY_BYTES_MAX} bytes"));
+        return Err(format!("the client agent's DNS settings are larger than {POLICY_BYTES_MAX} bytes"));
     }
     let wire: Wire = match postcard::take_from_bytes(bytes) {
         Ok((wire, [])) => wire,
-        Ok((_, rest)) => return Err(format!("the dns policy has {} trailing bytes", rest.len())),
-        Err(why) => return Err(format!("the dns policy cannot be read: {why}")),
+        Ok((_, rest)) => return Err(format!("the client agent's DNS settings have {} trailing bytes", rest.len())),
+        Err(why) => return Err(format!("could not decode the client agent's DNS settings: {why}")),
     };
     if wire.domain.len().max(wire.alt_domain.len()) > DOMAIN_BYTES_MAX {
         return Err(format!("the dns domain is longer than {DOMAIN_BYTES_MAX} bytes"));
@@ -150,10 +150,10 @@ mod tests {
         let sound = encode(&unusual());
         let long = encode(&DnsConfig { domain: "x".repeat(252), ..DnsConfig::default() });
         for (bytes, why) in [
-            (&sound[..sound.len() - 1], "the dns policy cannot be read: "),
-            (&[&sound[..], &[0]].concat(), "the dns policy has 1 trailing bytes"),
+            (&sound[..sound.len() - 1], "could not decode the client agent's DNS settings: "),
+            (&[&sound[..], &[0]].concat(), "the client agent's DNS settings have 1 trailing bytes"),
             (&long, "the dns domain is longer than 251 bytes"),
-            (&vec![0; POLICY_BYTES_MAX + 1], "the dns policy is larger than 32768 bytes"),
+            (&vec![0; POLICY_BYTES_MAX + 1], "the client agent's DNS settings are larger than 32768 bytes"),
         ] {
             let refused = decode(bytes).expect_err(why);
             assert!(refused.starts_with(why), "{refused}");

@@ -55,7 +55,8 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), message: &mut Ve
 /// # Errors
 /// As the stream.
 pub(super) async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
-    let length = u16::try_from(message.len().min(MESSAGE_BYTES_MAX)).expect("bounded right here");
+    let length =
+        u16::try_from(message.len().min(MESSAGE_BYTES_MAX)).expect("the length is capped at the DNS message limit");
     let mut framed = Vec::with_capacity(2 + message.len());
     framed.extend_from_slice(&length.to_be_bytes());
     framed.extend_from_slice(&message[..usize::from(length)]);

@@ -237,8 +237,8 @@ async fn answer_agent(
     });
     let answer = match head {
         CatalogHead::Write => {
-            let command =
-                postcard::from_bytes(payload).map_err(|error| format!("the command cannot be decoded: {error}"))?;
+            let command = postcard::from_bytes(payload)
+                .map_err(|error| format!("could not decode the agent's catalog write: {error}"))?;
             let node = match &command {
                 Command::Register(register) => &register.node.name,
                 Command::Deregister { node, .. } => node,

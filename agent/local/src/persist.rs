@@ -293,11 +293,14 @@ fn read_all<T: Identified>(folder: &Path) -> Vec<(PathBuf, T)> {
 fn read_record<T: Identified>(path: &Path) -> io::Result<Stored<T>> {
     let Stored { version, record, crc32 } = read::<serde_json::Value>(path)?;
     if crc32.is_some() && record.get(T::DISTINCTIVE_FIELD).is_none() {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file holds a record of another type"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the file contains the wrong type of record for its directory",
+        ));
     }
     let stored = Stored { version, record: serde_json::from_value::<T>(record)?, crc32 };
     if stored.crc32.is_some() && !path.ends_with(file_name(stored.record.id())) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file holds the record of another ID"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the ID in the file does not match the file name"));
     }
     Ok(stored)
 }

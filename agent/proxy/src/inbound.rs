@@ -33,7 +33,7 @@ impl InboundProxy {
                 tracing::warn!(
                     service = self.authorizer.service,
                     limit,
-                    "connection rejected: the proxy is at its limit"
+                    "connection rejected: the proxy has reached its inbound connection limit"
                 );
                 return;
             }

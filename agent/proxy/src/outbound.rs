@@ -42,7 +42,7 @@ impl OutboundProxy {
                 tracing::warn!(
                     upstream = self.upstream.service,
                     limit,
-                    "connection rejected: the upstream is at its limit"
+                    "connection rejected: the upstream has reached its connection limit"
                 );
                 return;
             }

@@ -531,7 +531,7 @@ impl Hold {
 pub(crate) fn explain(fatal: &Fatal<TypeConfig>) -> String {
     match fatal {
         Fatal::StorageError(error) => error.to_string(),
-        Fatal::Panicked => "raft stopped after a broken invariant".to_owned(),
+        Fatal::Panicked => "raft stopped because an internal consistency check failed".to_owned(),
         Fatal::Stopped => "raft is shutting down".to_owned(),
     }
 }

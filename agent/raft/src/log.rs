@@ -280,7 +280,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             if (has_gap || entries.is_empty()) && log.log().should_have(from) {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("log entries from {from} on are missing"),
+                    format!("log entries starting at index {from} are missing"),
                 ));
             }
             let next = entries.last().map(|last| last.log_id.index + 1);

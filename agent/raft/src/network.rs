@@ -40,7 +40,7 @@ pub enum TransportError {
     #[error("server refused the message: {0}")]
     Refused(String),
     /// The connection broke, or the answer made no sense. The server may have acted upon the message.
-    #[error("message was not answered: {0}")]
+    #[error("server did not respond to the Raft message: {0}")]
     Broken(String),
 }
 

@@ -86,14 +86,14 @@ pub(crate) struct SnapshotHead {
 }
 
 fn encode<T: Serialize>(record: &T) -> Vec<u8> {
-    postcard::to_extend(record, vec![RECORD_VERSION]).expect("records have no types that postcard refuses")
+    postcard::to_extend(record, vec![RECORD_VERSION]).expect("Raft records are serializable")
 }
 
 /// Splits a record off `bytes`; returns it with what follows.
 fn decode<'a, T: DeserializeOwned>(what: &str, bytes: &'a [u8]) -> io::Result<(T, &'a [u8])> {
     match bytes {
         [RECORD_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(|why| damaged(what, why)),
-        [version, ..] => Err(damaged(what, format!("version {version} is not known"))),
+        [version, ..] => Err(damaged(what, format!("format version {version} is not supported"))),
         [] => Err(damaged(what, "the record is empty")),
     }
 }
@@ -149,7 +149,7 @@ fn membership(MembershipRecord { voters, servers }: MembershipRecord, rest: &[u8
 fn encode_cluster(cluster: u128, bytes: Vec<u8>) -> Vec<u8> {
     match cluster {
         0 => bytes,
-        cluster => postcard::to_extend(&cluster, bytes).expect("a number is no type that postcard refuses"),
+        cluster => postcard::to_extend(&cluster, bytes).expect("an integer is serializable"),
     }
 }
 

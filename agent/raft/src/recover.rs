@@ -44,7 +44,7 @@ pub enum RecoverError {
     )]
     UnderRepair,
     /// The log does not have this server among its members.
-    #[error("node id {id} is not among the servers of the raft log, which are {}", list(members))]
+    #[error("node id {id} is not among the servers of this Raft cluster: {}", list(members))]
     NotMember {
         /// The node id that was looked for.
         id: String,

@@ -181,7 +181,9 @@ impl Inner {
         match install.await {
             Ok(Ok(response)) => Ok(ChunkResponse::Whole(response)),
             Ok(Err(fatal)) => Err(RpcRejection::Stopped(explain(&fatal))),
-            Err(_) => Err(RpcRejection::Damaged("the snapshot contradicts the log".to_owned())),
+            Err(_) => {
+                Err(RpcRejection::Damaged("the received snapshot conflicts with this server's Raft log".to_owned()))
+            }
         }
     }
 
@@ -191,7 +193,7 @@ impl Inner {
         if size_bytes > SNAPSHOT_BYTES_MAX || offset.saturating_add(bytes.len() as u64) > size_bytes {
             let piece = bytes.len();
             return Err(RpcRejection::Damaged(format!(
-                "a snapshot chunk of {piece} bytes at offset {offset} exceeds the size of {size_bytes} bytes"
+                "a snapshot chunk of {piece} bytes at offset {offset} exceeds the snapshot size of {size_bytes} bytes"
             )));
         }
         let mut receiving = self.receiving.lock().unwrap_or_else(PoisonError::into_inner);

@@ -55,16 +55,16 @@ impl Rpc {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RpcRejection {
     /// It is of a version that this build does not speak.
-    #[error("message has version {0}, this server speaks {WIRE_VERSION}: upgrade it")]
+    #[error("the Raft message has version {0}, but this server uses version {WIRE_VERSION}: upgrade the older server")]
     Version(u8),
     /// It comes from a server of another cluster.
     #[error("sender belongs to another cluster: start it with an empty -data-dir")]
     OtherCluster,
     /// It is for a server that used to have our address, or will.
-    #[error("message is for another server")]
+    #[error("the Raft message is for another server")]
     OtherServer,
     /// It makes no sense.
-    #[error("message cannot be read: {0}")]
+    #[error("could not decode the Raft message: {0}")]
     Damaged(String),
     /// Raft has stopped here.
     #[error("raft has stopped: {0}")]
@@ -87,8 +87,8 @@ pub(crate) struct Envelope {
 
 /// `[version][envelope][message]`.
 pub(crate) fn seal<T: Serialize>(envelope: Envelope, message: &T) -> Vec<u8> {
-    let bytes = postcard::to_extend(&envelope, vec![WIRE_VERSION]).expect("an envelope has no type postcard refuses");
-    postcard::to_extend(message, bytes).expect("messages have no types that postcard refuses")
+    let bytes = postcard::to_extend(&envelope, vec![WIRE_VERSION]).expect("Raft envelopes are serializable");
+    postcard::to_extend(message, bytes).expect("Raft messages are serializable")
 }
 
 /// Splits a message into its envelope and the rest.
@@ -104,7 +104,7 @@ pub(crate) fn open(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejection> {
 pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection> {
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
-        Ok((_, rest)) => Err(RpcRejection::Damaged(format!("{} unexpected bytes after its end", rest.len()))),
+        Ok((_, rest)) => Err(RpcRejection::Damaged(format!("{} unexpected trailing bytes", rest.len()))),
         Err(why) => Err(damaged(why)),
     }
 }
@@ -127,7 +127,7 @@ pub fn inspect(rpc: Rpc, message: &[u8]) -> Result<(), RpcRejection> {
 }
 
 pub(crate) fn write<T: Serialize>(answer: &T) -> Vec<u8> {
-    postcard::to_stdvec(answer).expect("answers have no types that postcard refuses")
+    postcard::to_stdvec(answer).expect("Raft responses are serializable")
 }
 
 fn damaged(why: postcard::Error) -> RpcRejection {
@@ -203,6 +203,9 @@ mod tests {
         let mut newer = whole;
         newer[0] = 2;
         let refused = open(&newer).unwrap_err();
-        assert_eq!(refused.to_string(), "message has version 2, this server speaks 1: upgrade it");
+        assert_eq!(
+            refused.to_string(),
+            "the Raft message has version 2, but this server uses version 1: upgrade the older server"
+        );
     }
 }

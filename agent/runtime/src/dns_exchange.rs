@@ -43,7 +43,7 @@ pub async fn query_tcp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<
     let length = stream.read_u16().await?;
     let mut reply = vec![0; usize::from(length)];
     stream.read_exact(&mut reply).await?;
-    if belongs(question, &reply) { Ok(reply) } else { Err(io::Error::other("the reply belongs to another query")) }
+    if belongs(question, &reply) { Ok(reply) } else { Err(io::Error::other("the DNS reply does not match the query")) }
 }
 
 /// Whether `reply` is a response with the id of `question`.

@@ -24,7 +24,7 @@ pub fn named(path: &Path, error: &io::Error) -> io::Error {
 
 /// Replaces a file atomically. Only its owner can read it.
 pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
-    let folder = path.parent().expect("a record lies in a folder");
+    let folder = path.parent().expect("a stored record has a parent directory");
     fs::create_dir_all(folder)?;
     let beside = path.with_extension("tmp");
     // Services and checks are stored with their tokens.

@@ -132,11 +132,17 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
     if !copy.has_original_time {
         return Err(unverifiable(
             path,
-            &format!("it differs from its copy and has lost its time; {}", undo_hint(path)),
+            &format!(
+                "the content differs from the checksummed copy, and the original modification time is lost; {}",
+                undo_hint(path)
+            ),
         ));
     }
     if found.len() == copy.content.len() && found.iter().zip(&copy.content).filter(|(a, b)| a != b).count() == 1 {
-        return Err(unverifiable(path, &format!("it differs from its copy in a single byte; {}", undo_hint(path))));
+        return Err(unverifiable(
+            path,
+            &format!("the content differs from the checksummed copy in a single byte; {}", undo_hint(path)),
+        ));
     }
     let is_truncated = found.len() < copy.content.trim_ascii_end().len() && copy.content.starts_with(&found);
     Ok((if is_truncated { Condition::Truncated } else { Condition::Edited }, found))

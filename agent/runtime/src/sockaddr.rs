@@ -23,7 +23,8 @@ pub fn expand(text: &str, host: &[Interface]) -> Result<String, String> {
     let mut expanded = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
-        let (expression, behind) = after.split_once("}}").ok_or_else(|| format!("{text:?} has no \"}}}}\""))?;
+        let (expression, behind) =
+            after.split_once("}}").ok_or_else(|| format!("address expression {text:?} has no closing \"}}}}\""))?;
         let expression = expression.trim();
         expanded.push_str(before);
         let explain = |reason: String| format!("address expression {expression:?}: {reason}");

@@ -27,7 +27,7 @@ pub fn files_below(path: &Path, follows_links: bool) -> (Vec<PathBuf>, Vec<Strin
             seen += 1;
             // A link may lead back to where it stands.
             if seen > ENTRIES_MAX {
-                wrong.push(format!("{}: more than {ENTRIES_MAX} files", folder.display()));
+                wrong.push(format!("{}: the directory has more than {ENTRIES_MAX} files", folder.display()));
                 return (found, wrong);
             }
             match if follows_links { fs::metadata(&path) } else { fs::symlink_metadata(&path) } {

@@ -235,7 +235,7 @@ impl Work {
         let taken = tokio::select! {
             biased;
             taken = keys.acquire() => taken.map_err(|error| error.to_string()),
-            () = keys.keep_alive() => Err("the session has ended".to_owned()),
+            () = keys.keep_alive() => Err("the lock's session expired or was destroyed".to_owned()),
         };
         match taken {
             Ok(()) => Ok(keys),

@@ -257,7 +257,7 @@ pub async fn request(client: &Client, dependency: &Arc<Dependency>) -> Result<Re
         _ => String::new(),
     };
     let Some(endpoint) = question(dependency, &node) else {
-        return Err(Error::Config("the dependency has no API endpoint".to_owned()));
+        return Err(Error::Config("internal error: the template's query has no API endpoint".to_owned()));
     };
     let (call, dependency) = (Call { query: endpoint.query, ..Call::get(endpoint.path) }, Arc::clone(dependency));
     Ok(client.request(call, move |raw| read(&dependency, raw.status, &raw.body).map_err(Error::Decode)))

@@ -161,7 +161,7 @@ impl InboundStream {
         match &mut self.state {
             State::Open(session) => Poll::Ready(Ok(Pin::new(&mut **session))),
             State::Plain(begun) => Poll::Ready(Ok(Pin::new(begun))),
-            _ => unreachable!("the loop ends when there is something to read from"),
+            _ => unreachable!("the handshake loop exits only with a readable stream"),
         }
     }
 }

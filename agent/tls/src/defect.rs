@@ -92,8 +92,7 @@ impl fmt::Display for Defect {
             }
             Cause::KeyUsage => "lacks a key usage: reissue it with extendedKeyUsage=serverAuth,clientAuth",
             Cause::Version1Issuer => {
-                "is of X.509 version 1 and must be signed with SHA-2 by a CA that is in ca_file and has no name \
-                 constraints: add its issuer to ca_file, or reissue it with a subjectAltName"
+                "is an X.509 version 1 certificate: add its issuer to ca_file, or reissue it with a subjectAltName. Version 1 requires a SHA-2 signature and a CA without name constraints"
             }
             Cause::UnknownIssuer => {
                 "is not signed by a trusted CA: add its CA to ca_file, or append the intermediates to cert_file"

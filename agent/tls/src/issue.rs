@@ -202,7 +202,7 @@ impl SigningCa {
     /// Looks at a new certificate as whoever trusts this authority will.
     fn check(&self, certificate: &CertificateDer<'_>, names: &Names, validity: Validity) -> Result<(), String> {
         let mut roots = RootCertStore::empty();
-        roots.add(self.certificate.clone()).map_err(|error| format!("the CA can't be used: {error}"))?;
+        roots.add(self.certificate.clone()).map_err(|error| format!("the CA certificate is invalid: {error}"))?;
         let provider = Arc::new(ring::default_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
         let verifier = verifier.map_err(|error| error.to_string())?;

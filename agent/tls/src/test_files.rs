@@ -47,7 +47,8 @@ impl Files {
 
     /// A certificate that ends then.
     pub fn issue_until(&self, name: &str, until_ms: u64) -> CertificateWithKey {
-        let authority = SigningCa::read(self.ca.certificate.as_bytes(), self.ca.key.as_bytes()).expect("it is one");
+        let authority =
+            SigningCa::read(self.ca.certificate.as_bytes(), self.ca.key.as_bytes()).expect("the test input is valid");
         let (uris, dns_names) = [name.to_owned()].into_iter().partition(|name| name.contains(':'));
         let names = Names { common_name: name.to_owned(), dns_names, uris, ..Names::default() };
         let from_ms = Files::validity().from_ms.min(until_ms.saturating_sub(1000));
@@ -59,6 +60,6 @@ impl Files {
     }
 
     pub fn write(&self, name: &str, text: &str) {
-        fs::write(self.path(name), text).expect("the folder is there");
+        fs::write(self.path(name), text).expect("the test directory exists");
     }
 }

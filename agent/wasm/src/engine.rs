@@ -138,7 +138,8 @@ impl Ticks {
         let every = every.unwrap_or_default();
         let every = Timespec { tv_sec: every.as_secs() as i64, tv_nsec: every.subsec_nanos().into() };
         let times = Itimerspec { it_interval: every, it_value: every };
-        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &times).expect("an open timer takes a valid time");
+        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &times)
+            .expect("setting a valid interval on an open timer cannot fail");
     }
 
     fn run(&self) {

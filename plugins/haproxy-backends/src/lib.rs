@@ -23,7 +23,7 @@ struct Service {
 }
 
 lictor_plugin::renderer! {
-    summary: "Writes HAProxy backends of services.",
+    summary: "Generates HAProxy backend sections from services.",
     schema: include_str!("../config.schema.json"),
     render: render,
 }

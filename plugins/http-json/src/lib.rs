@@ -40,9 +40,9 @@ fn ten() -> u64 {
 }
 
 lictor_plugin::check! {
-    summary: "Requests a URL, and compares a value in its JSON.",
+    summary: "Requests a URL and checks a value in the JSON response.",
     schema: include_str!("../config.schema.json"),
-    wants: { urls: ["the URL it requests"] },
+    wants: { urls: ["the URL to check"] },
     run: run,
 }
 
@@ -59,14 +59,14 @@ fn run(config: Config) -> Result<Outcome> {
     let Some(pointer) = &config.pointer else {
         return Ok(Outcome::passing(format!("{} answered {}", config.url, answer.status)));
     };
-    let document: Value =
-        serde_json::from_slice(&answer.body).with_context(|| format!("{} did not answer JSON", config.url))?;
+    let document: Value = serde_json::from_slice(&answer.body)
+        .with_context(|| format!("the response from {} is not valid JSON", config.url))?;
     judge(&config, pointer, &document)
 }
 
 /// Compares the value that `pointer` (RFC 6901) leads to with what the config demands of it.
 fn judge(config: &Config, pointer: &str, document: &Value) -> Result<Outcome> {
-    let value = document.pointer(pointer).with_context(|| format!("there is no {pointer} in the answer"))?;
+    let value = document.pointer(pointer).with_context(|| format!("the JSON response has no value at {pointer}"))?;
     let shown = start_of(&value.to_string());
     if let Some(wanted) = config.equals.as_ref().filter(|wanted| !same(wanted, value)) {
         bail!("{pointer} is {shown}, not {wanted}");
@@ -78,7 +78,7 @@ fn judge(config: &Config, pointer: &str, document: &Value) -> Result<Outcome> {
     let limited = [warning_above, critical_above, warning_below, critical_below].iter().any(Option::is_some);
     match value.as_f64() {
         Some(number) => Ok(config.thresholds.outcome(pointer, number).gauge("value", number)),
-        None if limited => bail!("{pointer} is {shown}, which is no number"),
+        None if limited => bail!("{pointer} is {shown}, which is not a number"),
         None => Ok(Outcome::passing(format!("{pointer} is {shown}"))),
     }
 }
@@ -111,9 +111,9 @@ mod tests {
             (r#"{"pointer": "/queue/state", "not_equals": "idle"}"#, Err("/queue/state is \"idle\"")),
             (
                 r#"{"pointer": "/queue/state", "critical_above": 1}"#,
-                Err("/queue/state is \"idle\", which is no number"),
+                Err("/queue/state is \"idle\", which is not a number"),
             ),
-            (r#"{"pointer": "/nothing"}"#, Err("there is no /nothing in the answer")),
+            (r#"{"pointer": "/nothing"}"#, Err("the JSON response has no value at /nothing")),
         ];
         for (config, expected) in cases {
             let mut fields: Value = serde_json::from_str(config).expect("a config");

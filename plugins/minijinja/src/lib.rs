@@ -16,7 +16,7 @@ struct Config {
 }
 
 lictor_plugin::renderer! {
-    summary: "Renders a template in Jinja's language, with functions for services and keys.",
+    summary: "Renders a Jinja template, with functions for services and keys.",
     schema: include_str!("../config.schema.json"),
     render: render,
 }
@@ -33,7 +33,7 @@ fn environment() -> Environment<'static> {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     let syntax = SyntaxConfig::builder().keep_trailing_newline(true).trim_blocks(true).lstrip_blocks(true).build();
-    environment.set_syntax(syntax.expect("the delimiters are those of Jinja"));
+    environment.set_syntax(syntax.expect("the default Jinja delimiters are valid"));
     environment.add_function("service", service);
     environment.add_function("services", || {
         read(catalog::services("")).map(|all| list(all, |(name, tags)| context! { name, tags }))
@@ -84,7 +84,9 @@ fn key(path: String, default: Option<String>) -> Result<String, Error> {
     match (read(catalog::key(&path))?, default) {
         (Some(entry), _) => Ok(String::from_utf8_lossy(&entry.value).into_owned()),
         (None, Some(default)) => Ok(default),
-        (None, None) => Err(Error::new(ErrorKind::InvalidOperation, format!("there is no key {path}, and no default"))),
+        (None, None) => {
+            Err(Error::new(ErrorKind::InvalidOperation, format!("key {path} does not exist, and no default was given")))
+        }
     }
 }
 

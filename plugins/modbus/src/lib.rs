@@ -64,7 +64,7 @@ fn unscaled() -> f64 {
 }
 
 lictor_plugin::check! {
-    summary: "Reads registers over Modbus TCP and compares their value.",
+    summary: "Reads registers over Modbus TCP and checks their value against thresholds.",
     schema: include_str!("../config.schema.json"),
     wants: { network: ["the device's address and port, usually 502"] },
     run: run,
@@ -78,7 +78,7 @@ fn run(config: Config) -> Result<Outcome> {
     let header = device.exactly(7)?;
     let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
     if header[..4] != [0, 1, 0, 0] || !(3..=254).contains(&length) {
-        bail!("what the device sent is not Modbus TCP");
+        bail!("the device's response is not Modbus TCP");
     }
     let bytes = read_reply(config.table, count, &device.exactly(length - 1)?)?;
     let value = decode(config.r#type, config.words, &bytes) * config.scale;
@@ -112,7 +112,7 @@ fn request(unit: u8, table: Table, register: u16, count: u16) -> Vec<u8> {
 fn read_reply(table: Table, count: u16, reply: &[u8]) -> Result<Vec<u8>> {
     match reply {
         [code, exception, ..] if *code == function(table) | 0x80 => {
-            bail!("the device refused: {}", exception_name(*exception))
+            bail!("the device rejected the request: {}", exception_name(*exception))
         }
         [code, size, bytes @ ..]
             if *code == function(table)
@@ -121,18 +121,18 @@ fn read_reply(table: Table, count: u16, reply: &[u8]) -> Result<Vec<u8>> {
         {
             Ok(bytes.to_vec())
         }
-        _ => bail!("the device's reply does not fit the request"),
+        _ => bail!("the device's response does not match the request"),
     }
 }
 
 fn exception_name(code: u8) -> String {
     match code {
-        1 => "it does not know this function".into(),
-        2 => "it has no such register".into(),
-        3 => "it does not take this count of registers".into(),
+        1 => "unsupported function code".into(),
+        2 => "no such register".into(),
+        3 => "unsupported register count".into(),
         4 => "it failed".into(),
-        6 => "it is busy".into(),
-        10 | 11 => "the device behind the gateway does not answer".into(),
+        6 => "device busy".into(),
+        10 | 11 => "the device behind the gateway does not respond".into(),
         other => format!("exception {other}"),
     }
 }
@@ -176,7 +176,7 @@ mod tests {
     fn replies_that_do_not_fit_are_refused() {
         assert_eq!(read_reply(Table::Holding, 1, &[3, 2, 0, 7]).expect("registers"), [0, 7]);
         let refused = read_reply(Table::Holding, 1, &[0x83, 2]).expect_err("an exception").to_string();
-        assert_eq!(refused, "the device refused: it has no such register");
+        assert_eq!(refused, "the device rejected the request: no such register");
         for reply in [&[][..], &[3], &[3, 4, 0, 7], &[4, 2, 0, 7], &[3, 2, 0]] {
             assert!(read_reply(Table::Holding, 1, reply).is_err(), "{reply:?}");
         }

@@ -27,9 +27,9 @@ struct Config {
 }
 
 lictor_plugin::check! {
-    summary: "Sends a message through an MQTT broker and waits until it comes back.",
+    summary: "Connects to an MQTT broker and optionally checks that a test message is delivered.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the broker's address and port"], environment: ["the variable that `password_env` names"] },
+    wants: { network: ["the broker's address and port"], environment: ["the environment variable named by `password_env`"] },
     run: run,
 }
 
@@ -39,12 +39,13 @@ fn run(config: Config) -> Result<Outcome> {
     let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_MAX);
     sign_in(&mut broker, &config, &stamp)?;
     if let Some(topic) = &config.topic {
-        round_trip(&mut broker, topic, stamp.as_bytes()).with_context(|| format!("no message came through {topic}"))?;
+        round_trip(&mut broker, topic, stamp.as_bytes())
+            .with_context(|| format!("the test message on topic {topic} was not delivered"))?;
     }
     // A broker that is already gone has lost nothing.
     let _ = broker.write_all(&packet(DISCONNECT, &[]));
     let took = began.elapsed().as_secs_f64();
-    let what = if config.topic.is_some() { "a message came through" } else { "the broker let us in" };
+    let what = if config.topic.is_some() { "the test message was delivered" } else { "connected to the broker" };
     let text = format!("{what} in {:.0} ms", took * 1000.0);
     let slow = config.warning_seconds.is_some_and(|most| took > most);
     let outcome = if slow { Outcome::warning(text) } else { Outcome::passing(text) };
@@ -68,18 +69,18 @@ fn sign_in<S: Read + Write>(broker: &mut tcp::Bounded<S>, config: &Config, stamp
     broker.write_all(&packet(CONNECT, &body))?;
     match receive(broker)? {
         (CONNACK, answer) if answer.len() == 2 && answer[1] == 0 => Ok(()),
-        (CONNACK, answer) if answer.len() == 2 => bail!("the broker refused: {}", refusal(answer[1])),
-        _ => bail!("what the broker sent is not MQTT"),
+        (CONNACK, answer) if answer.len() == 2 => bail!("the broker refused the connection: {}", refusal(answer[1])),
+        _ => bail!("the broker's response is not MQTT"),
     }
 }
 
 fn refusal(code: u8) -> String {
     match code {
-        1 => "it does not speak MQTT 3.1.1".into(),
-        2 => "it does not take this client id".into(),
-        3 => "it is not available".into(),
+        1 => "MQTT 3.1.1 is not supported".into(),
+        2 => "client ID rejected".into(),
+        3 => "service unavailable".into(),
         4 => "bad user name or password".into(),
-        5 => "not authorised".into(),
+        5 => "not authorized".into(),
         other => format!("code {other}"),
     }
 }
@@ -111,7 +112,11 @@ fn wait_for<S: Read + Write, T>(broker: &mut tcp::Bounded<S>, wanted: impl Fn(u8
 }
 
 fn text(body: &mut Vec<u8>, bytes: &[u8]) -> Result<()> {
-    body.extend(u16::try_from(bytes.len()).context("a text is longer than MQTT allows")?.to_be_bytes());
+    body.extend(
+        u16::try_from(bytes.len())
+            .context("a config value exceeds the MQTT string limit of 65535 bytes")?
+            .to_be_bytes(),
+    );
     body.extend(bytes);
     Ok(())
 }
@@ -142,7 +147,7 @@ fn receive<S: Read + Write>(broker: &mut tcp::Bounded<S>) -> Result<(u8, Vec<u8>
             return Ok((kind, broker.exactly(length)?));
         }
     }
-    bail!("what the broker sent is not MQTT")
+    bail!("the broker's response is not MQTT")
 }
 
 #[cfg(test)]

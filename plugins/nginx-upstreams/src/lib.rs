@@ -21,7 +21,7 @@ struct Service {
 }
 
 lictor_plugin::renderer! {
-    summary: "Writes nginx upstream blocks of services.",
+    summary: "Generates nginx upstream blocks from services.",
     schema: include_str!("../config.schema.json"),
     render: render,
 }

@@ -26,9 +26,9 @@ struct Config {
 }
 
 lictor_plugin::check! {
-    summary: "Signs in to PostgreSQL, and compares the first value of a query.",
+    summary: "Logs in to PostgreSQL and checks the first value that a query returns.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the server's address and port"], environment: ["the variable that `password_env` names"] },
+    wants: { network: ["the server's address and port"], environment: ["the environment variable named by `password_env`"] },
     run: run,
 }
 
@@ -37,12 +37,12 @@ fn run(config: Config) -> Result<Outcome> {
     let password = config.password.get()?;
     let stream = tcp::connect(&config.address, Duration::from_secs(5))?;
     let database = config.database.as_ref().unwrap_or(&config.user);
-    let mut session =
-        session::Session::start(stream, &config.user, database, password.as_deref()).context("could not sign in")?;
+    let mut session = session::Session::start(stream, &config.user, database, password.as_deref())
+        .context("could not log in to PostgreSQL")?;
     let outcome = match &config.query {
         Some(query) => {
             let value = session.first_value(query).context("the query failed")?;
-            config.demands.outcome("the query's value", &value.context("the query gave no value")?)?
+            config.demands.outcome("the query's value", &value.context("the query returned no value")?)?
         }
         None => Outcome::passing(format!("{} let {} in", config.address, config.user)),
     };

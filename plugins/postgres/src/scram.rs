@@ -30,15 +30,16 @@ impl Exchange {
     /// The client's last message, and the signature that the server must answer with.
     pub fn answer(&self, password: &str, challenge: &str) -> Result<(String, String)> {
         let field = |name: &str| challenge.split(',').find_map(|part| part.strip_prefix(name));
-        let nonce =
-            field("r=").filter(|nonce| nonce.starts_with(&self.nonce)).context("the server's nonce is not ours")?;
+        let nonce = field("r=")
+            .filter(|nonce| nonce.starts_with(&self.nonce))
+            .context("the server's SCRAM nonce does not match the client's")?;
         let salt = STANDARD
-            .decode(field("s=").context("the server sent no salt")?)
-            .context("the server's salt is no base64")?;
+            .decode(field("s=").context("the server sent no SCRAM salt")?)
+            .context("the server's SCRAM salt is not valid base64")?;
         let rounds: u32 =
-            field("i=").and_then(|rounds| rounds.parse().ok()).context("the server sent no count of rounds")?;
+            field("i=").and_then(|rounds| rounds.parse().ok()).context("the server sent no SCRAM iteration count")?;
         if !(1..=ROUNDS_MAX).contains(&rounds) {
-            bail!("the server wants {rounds} rounds, which are too many");
+            bail!("the server's SCRAM iteration count of {rounds} is not supported");
         }
         let salted = stretch(password.as_bytes(), &salt, rounds);
         let client_key = hmac(&salted, b"Client Key");

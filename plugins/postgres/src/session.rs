@@ -30,7 +30,7 @@ impl<S: Read + Write> Session<S> {
     }
 
     fn authenticate(&mut self, user: &str, password: Option<&str>) -> Result<()> {
-        let secret = || password.context("the server wants a password, and the config has none");
+        let secret = || password.context("the server requires a password: set password or password_env");
         loop {
             let body = self.expect(b'R')?;
             let (kind, rest) = body.split_at_checked(4).context("an authentication message is too short")?;
@@ -39,7 +39,7 @@ impl<S: Read + Write> Session<S> {
                 3 => self.send_password(secret()?)?,
                 5 => self.send_password(&md5_answer(user, secret()?, rest))?,
                 10 => self.scram(secret()?, rest)?,
-                other => bail!("the server wants authentication of kind {other}, which this check has not"),
+                other => bail!("the server requires authentication method {other}, which this check does not support"),
             }
         }
     }
@@ -64,7 +64,7 @@ impl<S: Read + Write> Session<S> {
         let (last, signature) = exchange.answer(password, &challenge)?;
         self.send(b'p', last.as_bytes())?;
         if self.sasl(12)?.trim_end() != format!("v={signature}") {
-            bail!("the server does not know the password either: it is not who it says");
+            bail!("could not authenticate the server: its SCRAM signature is invalid");
         }
         Ok(())
     }
@@ -72,7 +72,7 @@ impl<S: Read + Write> Session<S> {
     fn sasl(&mut self, kind: u32) -> Result<String> {
         let body = self.expect(b'R')?;
         let rest = body.strip_prefix(&kind.to_be_bytes()[..]).context("an authentication message is out of order")?;
-        String::from_utf8(rest.to_vec()).context("an authentication message is no text")
+        String::from_utf8(rest.to_vec()).context("an authentication message is not valid UTF-8")
     }
 
     /// The first column of the first row, as text; none when it is null or there is no row.
@@ -108,7 +108,7 @@ impl<S: Read + Write> Session<S> {
     fn expect(&mut self, wanted: u8) -> Result<Vec<u8>> {
         match self.receive()? {
             (kind, body) if kind == wanted => Ok(body),
-            _ => bail!("what the server sent is not PostgreSQL's protocol"),
+            _ => bail!("the server's response is not in the PostgreSQL protocol"),
         }
     }
 
@@ -117,11 +117,11 @@ impl<S: Read + Write> Session<S> {
         let head = self.stream.exactly(5)?;
         let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
         if !head[0].is_ascii_alphabetic() || !(4..READ_MAX).contains(&length) {
-            bail!("what the server sent is not PostgreSQL's protocol");
+            bail!("the server's response is not in the PostgreSQL protocol");
         }
         let body = self.stream.exactly(length - 4)?;
         if head[0] == b'E' {
-            bail!("the server said: {}", error_text(&body));
+            bail!("the server returned an error: {}", error_text(&body));
         }
         Ok((head[0], body))
     }
@@ -137,7 +137,7 @@ fn length_of(body: &[u8]) -> [u8; 4] {
 
 fn text(body: &mut Vec<u8>, word: &str) -> Result<()> {
     if word.contains('\0') {
-        bail!("a text of the config has a zero byte");
+        bail!("a config value contains a NUL byte");
     }
     body.extend(word.as_bytes());
     body.push(0);
@@ -147,7 +147,7 @@ fn text(body: &mut Vec<u8>, word: &str) -> Result<()> {
 /// The `M` field: what went wrong, in the server's words.
 fn error_text(body: &[u8]) -> String {
     let fields = body.split(|byte| *byte == 0);
-    let message = fields.filter_map(|field| field.strip_prefix(b"M")).next().unwrap_or(b"an error without a text");
+    let message = fields.filter_map(|field| field.strip_prefix(b"M")).next().unwrap_or(b"no error message");
     String::from_utf8_lossy(message).into_owned()
 }
 
@@ -157,10 +157,10 @@ fn first_column(row: &[u8]) -> Result<Option<String>> {
         [_, _, 0xff, 0xff, 0xff, 0xff, ..] => Ok(None),
         [_, _, a, b, c, d, rest @ ..] => {
             let length = u32::from_be_bytes([*a, *b, *c, *d]) as usize;
-            let bytes = rest.get(..length).context("a row is too short")?;
+            let bytes = rest.get(..length).context("the server sent a truncated result row")?;
             Ok(Some(String::from_utf8_lossy(bytes).into_owned()))
         }
-        _ => bail!("a row is too short"),
+        _ => bail!("the server sent a truncated result row"),
     }
 }
 

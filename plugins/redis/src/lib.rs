@@ -22,9 +22,9 @@ struct Config {
 }
 
 lictor_plugin::check! {
-    summary: "Asks a Redis server for a PONG and a field of INFO.",
+    summary: "Pings a Redis server and optionally checks an INFO field.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the server's address and port"], environment: ["the variable that `password_env` names"] },
+    wants: { network: ["the server's address and port"], environment: ["the environment variable named by `password_env`"] },
     run: run,
 }
 
@@ -36,11 +36,11 @@ fn run(config: Config) -> Result<Outcome> {
         let mut words = vec!["AUTH"];
         words.extend(config.username.as_deref());
         words.push(&password);
-        ask(&mut server, &words).context("could not sign in")?;
+        ask(&mut server, &words).context("could not log in to Redis")?;
     }
     let pong = ask(&mut server, &["PING"]).context("PING failed")?;
     if pong != "PONG" {
-        bail!("PING was answered with {pong:?}");
+        bail!("unexpected response to PING: {pong:?}");
     }
     let took = began.elapsed().as_secs_f64();
     let outcome = match &config.field {
@@ -64,14 +64,14 @@ fn ask<S: Read + Write>(server: &mut tcp::Bounded<S>, words: &[&str]) -> Result<
     let Some((kind, rest)) = line.split_at_checked(1) else { bail!("the server sent an empty line") };
     match kind {
         "+" | ":" => Ok(rest.to_owned()),
-        "-" => bail!("the server said {rest}"),
+        "-" => bail!("the server returned an error: {rest}"),
         "$" => {
             let length: usize =
                 rest.parse().ok().filter(|length| *length < READ_MAX).context("the reply has no valid length")?;
             let bytes = server.exactly(length + 2)?;
             Ok(String::from_utf8_lossy(&bytes[..length]).into_owned())
         }
-        _ => bail!("what the server sent is not Redis's protocol"),
+        _ => bail!("the server's response is not in the Redis protocol"),
     }
 }
 
@@ -90,10 +90,10 @@ mod tests {
         let cases: [(&str, Result<&str, &str>); 6] = [
             ("+PONG\r\n", Ok("PONG")),
             ("$2\r\nab\r\n", Ok("ab")),
-            ("-NOAUTH no\r\n", Err("the server said NOAUTH no")),
+            ("-NOAUTH no\r\n", Err("the server returned an error: NOAUTH no")),
             ("$99999999999\r\n", Err("the reply has no valid length")),
             ("$-1\r\n", Err("the reply has no valid length")),
-            ("HTTP/1.1 400\r\n", Err("what the server sent is not Redis's protocol")),
+            ("HTTP/1.1 400\r\n", Err("the server's response is not in the Redis protocol")),
         ];
         for (said, expected) in cases {
             let mut server = tcp::Bounded::new(tcp::Script::new(said), READ_MAX);

@@ -27,36 +27,38 @@ pub fn validity(certificate: &[u8]) -> Result<(i64, i64)> {
 
 /// The content of an element with this tag, and what follows it.
 fn element(bytes: &[u8], tag: u8) -> Result<(&[u8], &[u8])> {
-    let (head, rest) = bytes.split_at_checked(2).context("it is cut off")?;
+    let (head, rest) = bytes.split_at_checked(2).context("the certificate is truncated")?;
     if head[0] != tag {
-        bail!("it is not a certificate");
+        bail!("the data is not an X.509 certificate");
     }
     let (length, rest) = match head[1] {
         short @ 0..=0x7f => (usize::from(short), rest),
         long @ 0x81..=0x83 => {
-            let (digits, rest) = rest.split_at_checked(usize::from(long & 0x7f)).context("it is cut off")?;
+            let (digits, rest) =
+                rest.split_at_checked(usize::from(long & 0x7f)).context("the certificate is truncated")?;
             (digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit)), rest)
         }
-        _ => bail!("it is not a certificate"),
+        _ => bail!("the data is not an X.509 certificate"),
     };
-    rest.split_at_checked(length).context("it is cut off")
+    rest.split_at_checked(length).context("the certificate is truncated")
 }
 
 fn time(bytes: &[u8]) -> Result<(i64, &[u8])> {
-    let tag = *bytes.first().context("it is cut off")?;
+    let tag = *bytes.first().context("the certificate is truncated")?;
     let (text, rest) = element(bytes, tag)?;
-    let text = std::str::from_utf8(text).ok().filter(|text| text.is_ascii()).context("a time is no text")?;
+    let text =
+        std::str::from_utf8(text).ok().filter(|text| text.is_ascii()).context("a validity date is not valid UTF-8")?;
     let (year, text) = match tag {
         // Two digits mean 1950 to 2049.
         UTC_TIME => text
             .split_at_checked(2)
             .map(|(year, text)| (number(year).map(|year| year + if year < 50 { 2000 } else { 1900 }), text)),
         GENERALIZED_TIME => text.split_at_checked(4).map(|(year, text)| (number(year), text)),
-        _ => bail!("it has no validity"),
+        _ => bail!("the validity period is missing"),
     }
-    .context("a time is too short")?;
+    .context("a validity date is truncated")?;
     if text.len() != 11 || !text.ends_with('Z') {
-        bail!("a time is not as certificates have it");
+        bail!("a validity date has an unsupported format");
     }
     let mut parts = [0; 5];
     for (place, part) in parts.iter_mut().enumerate() {
@@ -68,9 +70,9 @@ fn time(bytes: &[u8]) -> Result<(i64, &[u8])> {
 
 fn number(digits: &str) -> Result<i64> {
     if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
-        bail!("a time has other characters than digits");
+        bail!("a validity date contains non-digit characters");
     }
-    digits.parse().context("a time is too short")
+    digits.parse().context("a validity date is truncated")
 }
 
 /// Days since 1970 of a date of the Gregorian calendar (Howard Hinnant's `days_from_civil`).

@@ -38,7 +38,7 @@ fn seven() -> f64 {
 }
 
 lictor_plugin::check! {
-    summary: "Says how many days a TLS server's certificate is still valid.",
+    summary: "Reports the number of days until a TLS server's certificate expires.",
     schema: include_str!("../config.schema.json"),
     wants: { network: ["the server's address and port"] },
     run: run,
@@ -51,12 +51,13 @@ fn run(config: Config) -> Result<Outcome> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs() as i64;
     let mut validities = Vec::new();
     for certificate in &chain {
-        validities.push(certificate::validity(certificate).context("a certificate of the chain cannot be read")?);
+        validities
+            .push(certificate::validity(certificate).context("could not parse a certificate in the server's chain")?);
     }
     if let Some((start, _)) = validities.iter().find(|(start, _)| *start > now) {
-        bail!("a certificate is not valid yet, for {:.1} days", (start - now) as f64 / DAY);
+        bail!("a certificate is not valid yet: its validity starts in {:.1} days", (start - now) as f64 / DAY);
     }
-    let first = validities.iter().map(|(_, end)| *end).min().context("the server showed no certificate")?;
+    let first = validities.iter().map(|(_, end)| *end).min().context("the server presented no certificate")?;
     Ok(judge(&config, (first - now) as f64 / DAY))
 }
 
@@ -80,14 +81,15 @@ fn shown_by(address: &str, name: String) -> Result<Vec<CertificateDer<'static>>>
         .dangerous()
         .with_custom_certificate_verifier(witness.clone())
         .with_no_client_auth();
-    let name = ServerName::try_from(name).context("server_name is not a name")?;
+    let name = ServerName::try_from(name).context("server_name is not a valid host name")?;
     let mut connection = ClientConnection::new(Arc::new(config), name)?;
     let mut stream = tcp::Bounded::new(tcp::connect(address, Duration::from_secs(5))?, READ_MAX);
     let mut shaken = Ok(());
     while connection.is_handshaking() && shaken.is_ok() {
         shaken = connection.complete_io(&mut stream).map(|_| ());
     }
-    let chain = std::mem::take(&mut *witness.chain.lock().expect("no other thread is there to panic"));
+    let chain =
+        std::mem::take(&mut *witness.chain.lock().expect("the lock cannot be poisoned in a single-threaded plugin"));
     // A server that wants a certificate of ours breaks off, but has shown its own.
     match shaken {
         Err(error) if chain.is_empty() => Err(error).context("the TLS handshake failed"),
@@ -111,7 +113,8 @@ impl ServerCertVerifier for Witness {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let mut chain = self.chain.lock().map_err(|_| Error::General("the chain is lost".into()))?;
+        let mut chain =
+            self.chain.lock().map_err(|_| Error::General("could not record the server's certificate chain".into()))?;
         chain.push(leaf.clone().into_owned());
         chain.extend(others.iter().map(|other| other.clone().into_owned()));
         Ok(ServerCertVerified::assertion())

@@ -57,7 +57,7 @@ pub fn tree(prefix: &str) -> Result<Vec<Entry>> {
 fn explain(what: &str, failure: wit::Failure) -> Error {
     match failure {
         wit::Failure::Unavailable(reason) => anyhow!("could not read {what}: {reason}"),
-        wit::Failure::Denied(reason) => anyhow!("may not read {what}: {reason}"),
-        wit::Failure::Invalid(reason) => anyhow!("cannot read {what}: {reason}"),
+        wit::Failure::Denied(reason) => anyhow!("not authorized to read {what}: {reason}"),
+        wit::Failure::Invalid(reason) => anyhow!("invalid request for {what}: {reason}"),
     }
 }

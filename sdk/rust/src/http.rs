@@ -103,7 +103,7 @@ impl Request {
 
     fn exchange(self) -> Result<Response> {
         let request = self.prepare()?;
-        let body = request.body().map_err(|()| anyhow!("the request has no body"))?;
+        let body = request.body().map_err(|()| anyhow!("could not open the request body"))?;
         let answer = outgoing_handler::handle(request, Some(options(self.timeout)?)).map_err(explain)?;
         send_body(body, &self.body)?;
         answer.subscribe().block();
@@ -115,7 +115,7 @@ impl Request {
         let (scheme, authority, path) = split(&self.url)?;
         let fields = Fields::from_list(&self.headers).map_err(|error| anyhow!("a header is not allowed: {error:?}"))?;
         let request = OutgoingRequest::new(fields);
-        let refused = |what: &'static str| move |()| anyhow!("its {what} is malformed");
+        let refused = |what: &'static str| move |()| anyhow!("the request's {what} is malformed");
         request.set_method(&method(&self.method)).map_err(refused("method"))?;
         request.set_scheme(Some(&scheme)).map_err(refused("scheme"))?;
         request.set_authority(Some(authority)).map_err(refused("host"))?;
@@ -128,7 +128,7 @@ fn split(url: &str) -> Result<(Scheme, &str, String)> {
     let (scheme, rest) = match url.split_once("://") {
         Some(("http", rest)) => (Scheme::Http, rest),
         Some(("https", rest)) => (Scheme::Https, rest),
-        _ => bail!("a URL begins with http:// or https://"),
+        _ => bail!("the URL must start with http:// or https://"),
     };
     let rest = rest.split('#').next().unwrap_or_default();
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
@@ -154,15 +154,18 @@ fn options(timeout: Duration) -> Result<RequestOptions> {
     let options = RequestOptions::new();
     let nanoseconds = u64::try_from(timeout.as_nanos()).ok();
     let set = options.set_connect_timeout(nanoseconds).and(options.set_first_byte_timeout(nanoseconds));
-    set.and(options.set_between_bytes_timeout(nanoseconds)).map_err(|()| anyhow!("a timeout is not supported"))?;
+    set.and(options.set_between_bytes_timeout(nanoseconds))
+        .map_err(|()| anyhow!("the plugin host does not support request timeouts"))?;
     Ok(options)
 }
 
 fn send_body(body: OutgoingBody, bytes: &[u8]) -> Result<()> {
     if !bytes.is_empty() {
-        let stream = body.write().map_err(|()| anyhow!("its body cannot be written"))?;
+        let stream = body.write().map_err(|()| anyhow!("could not write the request body"))?;
         for part in bytes.chunks(WRITE_MAX) {
-            stream.blocking_write_and_flush(part).map_err(|error| anyhow!("its body could not be sent: {error}"))?;
+            stream
+                .blocking_write_and_flush(part)
+                .map_err(|error| anyhow!("could not send the request body: {error}"))?;
         }
     }
     OutgoingBody::finish(body, None).map_err(explain)
@@ -171,15 +174,17 @@ fn send_body(body: OutgoingBody, bytes: &[u8]) -> Result<()> {
 fn receive(response: &IncomingResponse, body_max: usize) -> Result<Response> {
     let status = response.status();
     let headers = response.headers().entries();
-    let incoming = response.consume().map_err(|()| anyhow!("the answer has no body"))?;
-    let stream = incoming.stream().map_err(|()| anyhow!("the answer's body cannot be read"))?;
+    let incoming = response.consume().map_err(|()| anyhow!("could not open the response body"))?;
+    let stream = incoming.stream().map_err(|()| anyhow!("could not read the response body"))?;
     let mut body = Vec::new();
     loop {
         match stream.blocking_read(64 << 10) {
-            Ok(part) if body.len() + part.len() > body_max => bail!("the answer is longer than {body_max} bytes"),
+            Ok(part) if body.len() + part.len() > body_max => bail!("the response is longer than {body_max} bytes"),
             Ok(part) => body.extend(part),
             Err(StreamError::Closed) => break,
-            Err(StreamError::LastOperationFailed(error)) => bail!("the answer broke off: {}", error.to_debug_string()),
+            Err(StreamError::LastOperationFailed(error)) => {
+                bail!("the response was interrupted: {}", error.to_debug_string())
+            }
         }
     }
     Ok(Response { status, headers, body })
@@ -187,12 +192,14 @@ fn receive(response: &IncomingResponse, body_max: usize) -> Result<Response> {
 
 fn explain(error: ErrorCode) -> crate::Error {
     match error {
-        ErrorCode::HttpRequestDenied => anyhow!("it is not granted (`urls` in the plugin's `allow` block)"),
+        ErrorCode::HttpRequestDenied => {
+            anyhow!("access to the URL is not granted: add the URL to the plugin's allow.urls")
+        }
         ErrorCode::ConnectionRefused => anyhow!("the connection was refused"),
         ErrorCode::ConnectionTimeout | ErrorCode::HttpResponseTimeout | ErrorCode::ConnectionReadTimeout => {
-            anyhow!("no answer in time")
+            anyhow!("timed out waiting for the response")
         }
-        ErrorCode::DnsError(_) | ErrorCode::DnsTimeout => anyhow!("the name does not resolve"),
+        ErrorCode::DnsError(_) | ErrorCode::DnsTimeout => anyhow!("the host name does not resolve"),
         other => anyhow!("{other:?}"),
     }
 }

@@ -18,6 +18,8 @@ impl Password {
     /// When the variable is not set or not granted.
     pub fn get(&self) -> Result<Option<String>> {
         let Some(name) = &self.password_env else { return Ok(self.password.clone()) };
-        std::env::var(name).map(Some).with_context(|| format!("variable {name} is not set or not granted"))
+        std::env::var(name)
+            .map(Some)
+            .with_context(|| format!("environment variable {name} is not set, or not listed in allow.environment"))
     }
 }

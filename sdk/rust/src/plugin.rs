@@ -87,5 +87,5 @@ pub fn run_renderer<C: DeserializeOwned>(
 
 fn read_config<C: DeserializeOwned>(config: &str) -> Result<C> {
     let config = if config.trim().is_empty() { "{}" } else { config };
-    serde_json::from_str(config).context("the config does not fit this plugin")
+    serde_json::from_str(config).context("invalid plugin config")
 }

@@ -80,7 +80,7 @@ impl<S: Read + Write> Bounded<S> {
             line.pop();
         }
         String::from_utf8(line)
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the server sent a line that is not text"))
+            .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the server sent a line that is not valid UTF-8"))
     }
 }
 
@@ -133,7 +133,7 @@ impl Write for Script {
 }
 
 fn too_much() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the server sent more than this check reads")
+    io::Error::new(io::ErrorKind::InvalidData, "the server's response exceeds this check's size limit")
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ impl Demands {
         match value.parse::<f64>() {
             Ok(number) => Ok(self.thresholds.outcome(what, number).gauge("value", number)),
             Err(_) if self.equals.is_some() => Ok(Outcome::passing(format!("{what} is {value}"))),
-            Err(_) => bail!("{what} is {value:?}, which is no number: compare it with `equals`"),
+            Err(_) => bail!("{what} is {value:?}, which is not a number: use `equals` to compare strings"),
         }
     }
 }
@@ -83,7 +83,7 @@ mod tests {
             (Some("7"), "7", Ok((Status::Warning, "lag is 7, above 5"))),
             (Some("up"), "up", Ok((Status::Passing, "lag is up"))),
             (Some("up"), "down", Err("lag is down, not up")),
-            (None, "up", Err("lag is \"up\", which is no number: compare it with `equals`")),
+            (None, "up", Err("lag is \"up\", which is not a number: use `equals` to compare strings")),
         ];
         for (equals, value, expected) in cases {
             let demands = Demands { equals: equals.map(str::to_owned), thresholds: limits };

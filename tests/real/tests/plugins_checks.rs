@@ -44,7 +44,7 @@ fn redis_is_asked_for_a_pong_and_a_field() {
         (ask(json!({"password": "secret", "field": "connected_clients", "warning_above": 0})), "warning", "above 0"),
         (ask(json!({"password": "secret", "field": "used_memory", "critical_above": 1})), "critical", "above 1"),
         (ask(json!({"password": "secret", "field": "role", "equals": "master"})), "passing", "role is master"),
-        (ask(json!({"password": "wrong"})), "critical", "could not sign in"),
+        (ask(json!({"password": "wrong"})), "critical", "could not log in"),
         (ask(json!({})), "critical", "NOAUTH"),
     ];
     expect("redis", &network(server.address), &cases);
@@ -55,9 +55,17 @@ fn mqtt_sends_itself_a_message() {
     let broker = servers::mosquitto();
     let ask = |more| with(broker.address, more);
     let cases = [
-        (ask(json!({"username": "edge", "password": "secret", "topic": "a/b"})), "passing", "a message came through"),
-        (ask(json!({"username": "edge", "password": "secret", "warning_seconds": 0})), "warning", "let us in"),
-        (ask(json!({"username": "edge", "password": "wrong"})), "critical", "not authorised"),
+        (
+            ask(json!({"username": "edge", "password": "secret", "topic": "a/b"})),
+            "passing",
+            "the test message was delivered",
+        ),
+        (
+            ask(json!({"username": "edge", "password": "secret", "warning_seconds": 0})),
+            "warning",
+            "connected to the broker",
+        ),
+        (ask(json!({"username": "edge", "password": "wrong"})), "critical", "not authorized"),
     ];
     expect("mqtt", &network(broker.address), &cases);
 }
@@ -71,7 +79,7 @@ fn modbus_registers_are_numbers_of_several_kinds() {
         (ask(json!({"register": 1, "type": "i16", "critical_below": 0})), "critical", "is -2, below 0"),
         (ask(json!({"register": 2, "type": "f32", "warning_above": 12})), "warning", "is 12.5, above 12"),
         (ask(json!({"register": 9, "table": "input", "scale": 0.5})), "passing", "is 3.5"),
-        (ask(json!({"register": 9})), "critical", "it has no such register"),
+        (ask(json!({"register": 9})), "critical", "no such register"),
     ];
     expect("modbus", &network(device), &cases);
 }

@@ -58,7 +58,7 @@ fn a_service_manager_hears_when_the_agent_is_ready_alive_reloading_and_stopping(
 fn an_agent_at_its_limit_of_memory_answers_about_itself_alone() {
     // Whatever an agent takes, it is more than this.
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl=limits { memory = \"16MiB\" }"]);
-    agent.wait_for_line("memory near its limit");
+    agent.wait_for_line("memory usage is near limits.memory");
 
     let ask = |path| {
         let mut connection = Connection::open(agent.address).expect("the agent accepts connections");

@@ -152,11 +152,14 @@ impl Upstream {
         let unsupported = |field, remedy| Err(invalid(format!("{} is not supported: {remedy}", fields.written(field))));
         for field in ["DestinationNamespace", "DestinationPartition"] {
             if !matches!(fields.string(field)?.as_str(), "" | "default") {
-                return unsupported(field, "remove it or use \"default\"");
+                return unsupported(field, "remove the field or use \"default\"");
             }
         }
         if !fields.string("LocalBindSocketPath")?.is_empty() {
-            return unsupported("LocalBindSocketPath", "use local_bind_port, which every local user can connect to");
+            return unsupported(
+                "LocalBindSocketPath",
+                "use local_bind_port instead; note that every local user can connect to that port",
+            );
         }
         Ok(Upstream {
             destination_type: fields.string("DestinationType")?,

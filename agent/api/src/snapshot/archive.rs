@@ -77,7 +77,9 @@ impl<W: Write> Write for Digested<W> {
 pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::Result<()> {
     let size = snapshot::size(state);
     if size > SIZE_BYTES_MAX {
-        return Err(io::Error::other(format!("the state has {size} bytes; an archive holds at most {SIZE_BYTES_MAX}")));
+        return Err(io::Error::other(format!(
+            "the server state has {size} bytes; the limit for a snapshot is {SIZE_BYTES_MAX}"
+        )));
     }
     let meta = json!({
         "Version": 1, "ID": format!("{term}-{}-{now_ms}", state.index), "Index": state.index, "Term": term, "Peers": "",

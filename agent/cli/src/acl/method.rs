@@ -47,7 +47,7 @@ pub(super) const COMMANDS: &[Command] = &[
             META,
             NAME,
             FlagSpec::value("token-locality", "string", "Scope of the issued tokens: local (default) or global."),
-            FlagSpec::value("type", "string", "The type: jwt."),
+            FlagSpec::value("type", "string", "Type of the auth method. Only jwt is supported."),
         ],
         run: Some(create),
         ..METHOD_COMMAND

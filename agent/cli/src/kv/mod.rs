@@ -19,8 +19,10 @@ use get::get;
 use put::put;
 use tree::{export, import};
 
-const CAS: FlagSpec =
-    FlagSpec::bool("cas", "Act only if the key still has the index in -modify-index. The default is false.");
+const CAS: FlagSpec = FlagSpec::bool(
+    "cas",
+    "Check-and-set: apply the change only if the key's index equals -modify-index. The default is false.",
+);
 const MODIFY_INDEX: FlagSpec = FlagSpec::uint("modify-index", "The ModifyIndex that -cas compares with.");
 
 /// The rows of the table of commands.
@@ -106,7 +108,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("acquire", "Lock the key for -session. The default is false."),
             FlagSpec::bool("base64", "DATA is base64-encoded. The default is false."),
             CAS,
-            FlagSpec::uint("flags", "A number to store beside the value. The default is 0."),
+            FlagSpec::uint("flags", "An application-defined number to store with the value. The default is 0."),
             MODIFY_INDEX,
             FlagSpec::bool("release", "Unlock the key that -session holds. The default is false."),
             FlagSpec::value("session", "string", "The session for -acquire and -release."),

@@ -109,7 +109,7 @@ fn prints_json(run: &Invocation) -> Result<bool, Failure> {
 }
 
 fn print_json(run: &mut Invocation, value: &Value) {
-    run.line(&serde_json::to_string_pretty(value).expect("it is JSON"));
+    run.line(&serde_json::to_string_pretty(value).expect("a JSON value is serializable"));
 }
 
 fn metadata(run: &Invocation) -> Map<String, Value> {

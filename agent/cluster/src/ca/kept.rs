@@ -37,14 +37,18 @@ impl CertificateFile {
     pub async fn recall(&self) -> Option<IssuedCertificate> {
         let file = self.clone();
         let loaded = tokio::task::spawn_blocking(move || file.load()).await.ok()?;
-        loaded.inspect_err(|error| tracing::warn!(%error, "ignoring a stored certificate")).ok()?
+        loaded
+            .inspect_err(
+                |error| tracing::warn!(%error, "could not load this agent's stored certificate; ignoring the file"),
+            )
+            .ok()?
     }
 
     /// [`CertificateFile::store`] on a blocking thread. Logs a failure.
     pub async fn save(&self, issued: IssuedCertificate) {
         let file = self.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.store(&issued)).await {
-            tracing::error!(%error, "could not store a certificate: it will be missing after a restart");
+            tracing::error!(%error, "could not save this agent's certificate: it will be lost on restart");
         }
     }
 

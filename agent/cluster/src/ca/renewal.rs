@@ -74,7 +74,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
                 let due = periods.map(|period| period.delay_after_renewal(env.clock.wall_ms(), env.random.u64()));
                 (wait, pause) = (due.min().unwrap_or_default().max(PAUSE), PAUSE);
                 if deps.https.is_some() && issued.https.is_none() {
-                    tracing::warn!("the server issued no HTTPS certificate: upgrade it, or check its log");
+                    tracing::warn!("the server issued no HTTPS certificate: upgrade the server, or check its log");
                     wait = wait.min(HTTPS_RETRY);
                 }
                 held = Some(issued.agent);
@@ -110,7 +110,10 @@ async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Creden
     {
         return Ok(issued);
     }
-    Err(errors.into_iter().next().unwrap_or_else(|| "auto_encrypt.tls is no longer set".to_owned()))
+    Err(errors
+        .into_iter()
+        .next()
+        .unwrap_or_else(|| "cannot request a certificate because auto_encrypt.tls is no longer set".to_owned()))
 }
 
 /// Waits until gossip knows a live server.

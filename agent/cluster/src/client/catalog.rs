@@ -63,7 +63,7 @@ impl Catalog for ServersCatalog {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(async move {
             let token = self.0.token(|_| token.to_owned());
-            let payload = postcard::to_allocvec(&command).expect("commands have no type it refuses");
+            let payload = postcard::to_allocvec(&command).expect("commands are serializable");
             classify(match self.ask(&token, CatalogHead::Write, payload.into(), Some(LIMIT)).await {
                 Ok(answer) => answer,
                 Err(ForwardError::NoServers | ForwardError::Unreachable(_)) => Err(WriteError::NoLeader),

@@ -73,7 +73,7 @@ impl Files {
     /// The file can't be written. The text names it; the old one is still there.
     pub(super) fn store_keys(&self, ring: &KeyRing) -> Result<(), String> {
         let texts: Vec<String> = ring.keys().map(encode_key).collect();
-        let text = serde_json::to_string_pretty(&texts).expect("texts are always JSON");
+        let text = serde_json::to_string_pretty(&texts).expect("strings are serializable");
         let stored = mirrored::write(&self.keys, text.as_bytes());
         stored.map_err(|error| format!("could not save the keyring {}: {error}", self.keys.display()))
     }

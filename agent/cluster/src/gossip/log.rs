@@ -28,7 +28,9 @@ fn shown(member: &Member) -> String {
 /// Writes a note down.
 pub(super) fn note(note: &Note) {
     match note {
-        Note::OtherPool { from, label } => tracing::warn!(%from, %label, "refused gossip packets from another pool"),
+        Note::OtherPool { from, label } => {
+            tracing::warn!(%from, %label, "refused gossip packets from another pool: check the sender's datacenter and join addresses")
+        }
         Note::OtherVersion { from, version } => {
             tracing::warn!(%from, version, "refused gossip packets of another protocol version");
         }

@@ -53,7 +53,7 @@ impl RpcResponse {
             (ReplyHead::Done, payload) => Ok(payload),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
             (ReplyHead::Http { .. } | ReplyHead::Dns(_), _) => {
-                Err(CallError::Lost("unexpected response type".to_owned()))
+                Err(CallError::Lost("the server sent an unexpected type of RPC response".to_owned()))
             }
         }
     }
@@ -109,12 +109,12 @@ impl ClientConnection {
     /// # Errors
     /// [`CallError::NotSent`] and [`CallError::Lost`].
     pub async fn call(self: &Arc<Self>, head: &Head<'_>, payload: Bytes) -> Result<RpcResponse, CallError> {
-        self.places.acquire().await.expect("it is never closed").forget();
+        self.places.acquire().await.expect("the semaphore is never closed").forget();
         let mut asked = Asked { calling: self.clone(), id: 0, is_over: true };
         let (sender, answer) = oneshot::channel();
         asked.id = self.shared.link.with(|state| state.ask(head, payload, sender))?;
         asked.is_over = false;
-        let answer = answer.await.unwrap_or_else(|_| Err(CallError::Lost("the connection ended".to_owned())));
+        let answer = answer.await.unwrap_or_else(|_| Err(CallError::Lost("the RPC connection was closed".to_owned())));
         asked.is_over = !matches!(answer, Ok(RpcResponse { pieces: Some(_), .. }));
         let mut answer = answer?;
         if let Some(pieces) = &mut answer.pieces {
@@ -139,7 +139,7 @@ impl State<Calls> {
         sender: oneshot::Sender<Result<RpcResponse, CallError>>,
     ) -> Result<u64, CallError> {
         if self.side.is_closing {
-            return Err(CallError::NotSent("the connection ended".to_owned()));
+            return Err(CallError::NotSent("the RPC connection was closed".to_owned()));
         }
         if self.out.bytes() > QUEUE_BYTES_MAX {
             return Err(CallError::NotSent("send queue full: the peer is not reading".to_owned()));
@@ -240,7 +240,7 @@ async fn keep(shared: Arc<Shared>, stream: Box<dyn Stream>) {
     let mut side = Asking { shared: shared.clone() };
     let ended = shared.link.run(stream, &mut side).await;
     shared.is_closed.store(true, Ordering::Release);
-    let why = ended.err().map_or_else(|| "the connection ended".to_owned(), |error| error.to_string());
+    let why = ended.err().map_or_else(|| "the RPC connection was closed".to_owned(), |error| error.to_string());
     for (sender, error) in shared.link.with(|state| state.end(&why)) {
         // Whoever has given up needs no answer.
         let _ = sender.send(Err(error));

@@ -186,7 +186,9 @@ pub struct DnsAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// It is of a version that this build does not speak.
-    #[error("unknown version {0} of lictor's RPC protocol, this agent speaks {PROTOCOL_VERSION}: upgrade it")]
+    #[error(
+        "the peer uses RPC protocol version {0}, but this agent uses version {PROTOCOL_VERSION}: upgrade the older agent"
+    )]
     Version(u8),
     /// It is something else altogether.
     #[error("the peer does not speak lictor's RPC protocol")]

@@ -117,7 +117,7 @@ impl SendQueue {
         let begin = self.small.len();
         self.small.extend_from_slice(&[0; HEADER_BYTES]);
         let encoded = postcard::to_extend(head, std::mem::take(&mut self.small));
-        self.small = encoded.expect("heads have no type it refuses");
+        self.small = encoded.expect("RPC headers are serializable");
         let size = self.small.len() - begin - HEADER_BYTES;
         if payload.len() <= COPIED_BYTES_MAX && size + payload.len() <= BODY_BYTES_MAX {
             self.small.extend_from_slice(&payload);
@@ -159,7 +159,7 @@ impl SendQueue {
     /// Takes back what has not left of a long message.
     pub fn withdraw(&mut self, id: u64) -> CancelOutcome {
         let Some(place) = self.large.iter().position(|large| large.id == id) else { return CancelOutcome::Gone };
-        let large = self.large.remove(place).expect("it was found there");
+        let large = self.large.remove(place).expect("the position was just found in the queue");
         self.large_bytes -= large.head.len() + large.payload.len();
         if large.is_begun { CancelOutcome::PartlySent } else { CancelOutcome::Unsent }
     }
@@ -199,7 +199,8 @@ impl SendQueue {
         let piece = large.payload.split_to(large.payload.len().min(room - head.len()));
         let mut header = [0; HEADER_BYTES + SIZE_BYTES];
         header[..HEADER_BYTES].copy_from_slice(&wire::header(kind, large.id, extra + head.len() + piece.len()));
-        header[HEADER_BYTES..].copy_from_slice(&u32::try_from(size).expect("messages are bounded").to_be_bytes());
+        header[HEADER_BYTES..]
+            .copy_from_slice(&u32::try_from(size).expect("the message size limit fits the length field").to_be_bytes());
         self.large_bytes -= head.len() + piece.len();
         batch.frames.push((header, HEADER_BYTES + extra, head, piece));
         large.is_begun = true;

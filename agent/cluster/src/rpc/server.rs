@@ -42,7 +42,7 @@ pub(super) const DRAIN: Duration = Duration::from_millis(500);
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 /// Why a request of somebody unknown is refused.
-pub(super) const ANONYMOUS: &str = "the first request must identify the agent";
+pub(super) const ANONYMOUS: &str = "the first RPC request of a connection must identify the calling agent";
 
 /// Refusals remembered as logged; after that they are only counted.
 const LOGGED_MAX: usize = 1024;
@@ -254,7 +254,7 @@ impl Future for Work {
             Err(why) => Reply::Refused(why),
         };
         match self.get_mut() {
-            Work::Ready(reply) => Poll::Ready(reply.take().expect("it is asked for once")),
+            Work::Ready(reply) => Poll::Ready(reply.take().expect("the future is not polled after completion")),
             Work::Raft(work) => {
                 work.as_mut().poll(context).map(|answer| done(answer.map_err(|refused| refused.to_string())))
             }
@@ -485,5 +485,5 @@ impl RequestHandler {
 }
 
 fn not_allowed(who: &Principal) -> String {
-    format!("the calling agent's certificate does not permit this request: it identifies {who}")
+    format!("the calling agent's certificate does not permit this request: the certificate identifies {who}")
 }

@@ -170,7 +170,8 @@ impl Side for ServerConnection {
                 let Some((partial, ..)) = self.partial.get_mut(&id) else { return Ok(()) };
                 partial.add(body)?;
                 if partial.is_whole() {
-                    let (partial, _, permit) = self.partial.remove(&id).expect("it was there");
+                    let (partial, _, permit) =
+                        self.partial.remove(&id).expect("the partial request was just looked up");
                     let message = Bytes::from(partial.into_bytes());
                     self.request(id, &message, Some(&message), permit).await?;
                 }
@@ -192,12 +193,12 @@ impl ServerConnection {
 
     /// Waits for room for a request of so many bytes.
     async fn room(&self, size: usize) -> Result<OwnedSemaphorePermit, FrameError> {
-        let kib = u32::try_from(size.div_ceil(1024)).expect("requests are bounded");
+        let kib = u32::try_from(size.div_ceil(1024)).expect("the request size is limited");
         if let Ok(permit) = self.handler.budget.clone().try_acquire_many_owned(kib) {
             return Ok(permit);
         }
         match timeout(READ_TIMEOUT, self.handler.budget.clone().acquire_many_owned(kib)).await {
-            Ok(permit) => Ok(permit.expect("it is never closed")),
+            Ok(permit) => Ok(permit.expect("the semaphore is never closed")),
             Err(_) => Err(FrameError::Broken("timed out waiting for memory to buffer the request".to_owned())),
         }
     }
@@ -211,7 +212,7 @@ impl ServerConnection {
         self.looked_at = now;
         let is_slow = |_: &u64, (_, since, _): &mut (Partial, Instant, _)| now > *since + READ_TIMEOUT;
         let slow: Vec<u64> = self.partial.extract_if(.., is_slow).map(|(id, _)| id).collect();
-        slow.into_iter().for_each(|id| self.refuse(id, "the request took too long to arrive".to_owned()));
+        slow.into_iter().for_each(|id| self.refuse(id, "timed out receiving the RPC request".to_owned()));
     }
 
     fn refuse(&self, id: u64, why: String) {
@@ -388,7 +389,7 @@ async fn stream(id: u64, link: &Link<SharedTasks>, response: &Response, mut piec
     while let Some(mut piece) = pieces.recv().await {
         while !piece.is_empty() {
             let part = piece.split_to(piece.len().min(PIECE_BYTES_MAX));
-            credit.acquire().await.expect("it is never closed").forget();
+            credit.acquire().await.expect("the semaphore is never closed").forget();
             link.with(|state| {
                 if state.side.running.contains_key(&id) {
                     state.out.frame(Kind::Chunk, id, &part);

@@ -64,7 +64,7 @@ async fn write(stream: &mut (dyn Stream + '_), message: &impl Serialize) -> io::
 async fn read(stream: &mut (dyn Stream + '_)) -> io::Result<Vec<u8>> {
     let length = stream.read_u32().await?;
     if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::other("the message is too large"));
+        return Err(io::Error::other("the mesh tunnel's handshake message is too large"));
     }
     let mut message = vec![0; length as usize];
     stream.read_exact(&mut message).await?;

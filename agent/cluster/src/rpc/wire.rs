@@ -84,7 +84,8 @@ pub struct Frame<'a> {
 /// The bytes in front of a body of `size` bytes, which is at most [`BODY_BYTES_MAX`].
 pub fn header(kind: Kind, id: u64, size: usize) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
-    header[..4].copy_from_slice(&u32::try_from(size).expect("bodies are small").to_be_bytes());
+    header[..4]
+        .copy_from_slice(&u32::try_from(size).expect("the frame size limit fits the length field").to_be_bytes());
     header[4] = kind as u8;
     header[5..].copy_from_slice(&id.to_be_bytes());
     header
@@ -119,7 +120,7 @@ pub fn parse(bytes: &[u8], body_max: usize) -> Result<Option<(Frame<'_>, usize)>
     if size > body_max {
         return Err(FrameError::TooLarge(body_max));
     }
-    let kind = Kind::of(kind).ok_or_else(|| FrameError::Damaged(format!("unknown kind of frame: {kind}")))?;
+    let kind = Kind::of(kind).ok_or_else(|| FrameError::Damaged(format!("unknown RPC frame type: {kind}")))?;
     let Some(body) = rest.get(..size) else { return Ok(None) };
     Ok(Some((Frame { kind, id: u64::from_be_bytes(id), body }, HEADER_BYTES + size)))
 }
@@ -138,11 +139,13 @@ impl Partial {
     /// It is longer than `max` bytes, would fit into a frame, or does not say how long it is.
     pub fn size(body: &[u8], max: usize) -> Result<usize, FrameError> {
         let Some((size, _)) = body.split_first_chunk::<SIZE_BYTES>() else {
-            return Err(FrameError::Damaged("a message has no length prefix".to_owned()));
+            return Err(FrameError::Damaged("an RPC message has no length prefix".to_owned()));
         };
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
             // Each takes room from the budget, so there can't be many.
-            ..=BODY_BYTES_MAX => Err(FrameError::Damaged("a message that fits in one frame was split".to_owned())),
+            ..=BODY_BYTES_MAX => Err(FrameError::Damaged(
+                "RPC protocol violation: a single-frame message was split across frames".to_owned(),
+            )),
             size if size > max => Err(FrameError::TooLarge(max)),
             size => Ok(size),
         }
@@ -164,7 +167,7 @@ impl Partial {
     /// More comes than was announced.
     pub fn add(&mut self, body: &[u8]) -> Result<(), FrameError> {
         if body.len() > self.size - self.bytes.len() {
-            return Err(FrameError::Damaged("a message is longer than announced".to_owned()));
+            return Err(FrameError::Damaged("an RPC message is longer than its declared length".to_owned()));
         }
         if self.bytes.capacity() - self.bytes.len() < body.len() {
             // Twice as much each time, but no more than there will be.

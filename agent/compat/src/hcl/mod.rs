@@ -75,7 +75,7 @@ pub fn parse_json(text: &str) -> Result<Value, ParseError> {
     })?;
     match value {
         Value::Object(_) if depth(&value) <= DEPTH_MAX => Ok(value),
-        Value::Object(_) => Err(without_place(format!("nested more than {DEPTH_MAX} deep"))),
+        Value::Object(_) => Err(without_place(format!("the document is nested more than {DEPTH_MAX} levels deep"))),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => {
             Err(without_place("the document must be a JSON object".to_owned()))
         }

@@ -133,7 +133,7 @@ impl Parser<'_> {
 
     fn check_depth(&self, depth: usize) -> Result<(), ParseError> {
         if depth > DEPTH_MAX {
-            return Err(self.place.error(format!("nested more than {DEPTH_MAX} deep")));
+            return Err(self.place.error(format!("the document is nested more than {DEPTH_MAX} levels deep")));
         }
         Ok(())
     }

@@ -102,12 +102,12 @@ mod kind {
 pub fn read(state: &[u8]) -> Result<ConsulState, String> {
     let mut reader = Reader::new(state);
     let head = reader.item().filter(|head| head.get("LastIndex").is_some());
-    head.ok_or("not a Consul server state: the index header is missing")?;
+    head.ok_or("not a valid Consul snapshot: the index header is missing")?;
     let mut saved = ConsulState::default();
     let mut ca_records = Vec::new();
     let mut number = 1_usize;
     while let Some(kind) = reader.byte() {
-        let record = reader.item().ok_or_else(|| format!("record {number} of the state is corrupt or truncated"))?;
+        let record = reader.item().ok_or_else(|| format!("record {number} of the snapshot is corrupt or truncated"))?;
         match kind {
             kind::CA_ROOT | kind::CA_PROVIDER | kind::CA_CONFIG => ca_records.push((kind, record)),
             _ => saved.take(kind, &record),

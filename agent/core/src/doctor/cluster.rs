@@ -23,7 +23,7 @@ pub(super) fn quorum(facts: &Facts, findings: &mut Findings<'_>) {
     let reachable: Vec<_> = facts.servers.iter().filter_map(|server| server.status.as_ref().ok()).collect();
     let (message, remedy) = if facts.servers.is_empty() {
         (
-            "This agent knows no server.",
+            "This agent has not discovered any server.",
             "Set retry_join or run `lictor join`. Check the datacenter name, the gossip key, and that the gossip port \
              (8301 by default) is open for TCP and UDP.",
         )
@@ -141,7 +141,7 @@ pub(super) fn clock(facts: &Facts, findings: &mut Findings<'_>) {
             findings.add(
                 if skew_ms > SKEW_CRITICAL_MS { Critical } else { Warning },
                 format!("Clock skew: this host is {} {direction} server {address}.", approximately(skew_ms)),
-                "Synchronize both hosts with NTP. Certificates, tokens and invitations expire by the clock.",
+                "Synchronize both hosts with NTP. Clock skew makes certificates, tokens and invitations expire early or late.",
             );
         }
     }

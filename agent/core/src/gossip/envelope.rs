@@ -36,7 +36,11 @@ pub const ANSWER_BYTES_MAX: usize = 32 << 20;
 /// When that is more than `bytes_max`: the stream is to be closed.
 pub fn frame_length(header: [u8; FRAME_HEADER_BYTES], bytes_max: usize) -> Result<usize, String> {
     let length = u32::from_be_bytes(header) as usize;
-    if length <= bytes_max { Ok(length) } else { Err(format!("frame of {length} bytes is longer than {bytes_max}")) }
+    if length <= bytes_max {
+        Ok(length)
+    } else {
+        Err(format!("a gossip message of {length} bytes exceeds the limit of {bytes_max}"))
+    }
 }
 
 /// Why a packet was not opened.

@@ -54,7 +54,7 @@ impl Key {
             24 => {
                 let derived = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
                 let derived = derived.expand(&[DERIVED_FOR], &AES_256_GCM);
-                UnboundKey::from(derived.expect("32 bytes are no more than HKDF can give"))
+                UnboundKey::from(derived.expect("HKDF can derive 32 bytes"))
             }
             _ => as_written(&AES_256_GCM),
         })
@@ -160,7 +160,7 @@ impl KeyRing {
         let Some((_, cipher)) = self.keys.first() else { return false };
         let nonce = Nonce::assume_unique_for_key(nonce);
         let sealed = cipher.seal_in_place_separate_tag(nonce, Aad::from(clear), &mut body[start..]);
-        let tag = sealed.expect("a frame is far shorter than what AES-GCM can seal");
+        let tag = sealed.expect("a gossip frame is within the AES-GCM size limit");
         body.extend_from_slice(tag.as_ref());
         true
     }

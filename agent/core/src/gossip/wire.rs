@@ -220,7 +220,7 @@ fn is_event(event: &UserEvent) -> bool {
 }
 
 fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("our own messages can always be written")
+    postcard::to_stdvec(value).expect("gossip messages are serializable")
 }
 
 fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

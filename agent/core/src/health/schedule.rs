@@ -98,7 +98,10 @@ fn on_beat(at: Instant, interval: Duration) -> Instant {
     }
     let since_start = at.since_start() + BEAT / 2;
     let over = since_start.as_nanos() % BEAT.as_nanos();
-    Instant::from_start(since_start - Duration::from_nanos(u64::try_from(over).expect("less than a beat")))
+    Instant::from_start(
+        since_start
+            - Duration::from_nanos(u64::try_from(over).expect("the remainder of a scheduler tick fits in 64 bits")),
+    )
 }
 
 #[cfg(test)]

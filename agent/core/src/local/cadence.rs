@@ -191,7 +191,7 @@ impl Cadence {
 pub(super) fn part(span: Duration, random: u64) -> Duration {
     let nanos = u128::from(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX));
     let share = (u128::from(random) * nanos) >> 64;
-    Duration::from_nanos(u64::try_from(share).expect("a share of 64 bits fits them"))
+    Duration::from_nanos(u64::try_from(share).expect("a fraction of a u64 fits in a u64"))
 }
 
 /// One for small clusters, one more for each doubling beyond.

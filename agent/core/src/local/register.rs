@@ -202,7 +202,7 @@ impl Local {
         let stale: Vec<_> =
             self.view.checks_of(&service.id).filter(|c| is_stale(&c.check)).map(|c| c.check.id.clone()).collect();
         for check_id in stale {
-            let local = Arc::make_mut(self.view.checks.get_mut(&check_id).expect("listed from the same map"));
+            let local = Arc::make_mut(self.view.checks.get_mut(&check_id).expect("the ID was just read from this map"));
             local.check.service_name.clone_from(&service.name);
             local.check.service_tags.clone_from(&service.tags);
         }

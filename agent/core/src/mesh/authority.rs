@@ -152,7 +152,7 @@ pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
 /// Never: it is an object.
 #[must_use]
 pub fn put(content: &Content<MeshCaRecord>, cas: Index) -> DocumentOp {
-    let text = content.text().expect("a struct is an object");
+    let text = content.text().expect("a struct serializes to a JSON object");
     DocumentOp::Put { document: Box::new(Document::new(Collection::MeshAuthority, ID, text)), cas: Some(cas) }
 }
 

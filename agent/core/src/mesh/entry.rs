@@ -98,10 +98,13 @@ impl Entry {
         let kind = kind(wanted)?;
         for tenancy in ["Namespace", "Partition"] {
             if !matches!(text(tenancy), "" | "default") {
-                return Err(format!("{tenancy} {:?} is not supported: remove it or use \"default\"", text(tenancy)));
+                return Err(format!(
+                    "{tenancy} {:?} is not supported: remove the field or use \"default\"",
+                    text(tenancy)
+                ));
             }
         }
-        let (_, members) = KINDS.iter().find(|(known, _)| *known == kind).expect("it was found there");
+        let (_, members) = KINDS.iter().find(|(known, _)| *known == kind).expect("the kind was already validated");
         // Newer kinds have it, and it is taken for all.
         let meta = own.iter().find(|(name, _)| name.eq_ignore_ascii_case("meta")).map(|(name, _)| name.clone());
         let meta = meta.and_then(|name| own.remove(&name)).filter(|meta| !meta.is_null());
@@ -235,7 +238,7 @@ mod tests {
             (json!([1, 2]), "'' expected a map, got 'slice'"),
             (
                 json!({"Kind": "service-defaults", "Name": "a", "Namespace": "b"}),
-                "Namespace \"b\" is not supported: remove it or use \"default\"",
+                "Namespace \"b\" is not supported: remove the field or use \"default\"",
             ),
         ] {
             assert_eq!(Entry::read(&written), Err(why.to_owned()));

@@ -31,7 +31,7 @@ pub enum RootError {
     #[error("the mesh root certificate expired at {}: {}", timestamp(*.0), REPLACE_ROOT)]
     Expired(UnixMs),
     /// A certificate was supplied without its key.
-    #[error("RootCert needs its PrivateKey")]
+    #[error("RootCert requires the matching PrivateKey")]
     KeyMissing,
     /// The supplied certificate has expired.
     #[error("RootCert expired at {}: supply a current certificate", timestamp(*.0))]

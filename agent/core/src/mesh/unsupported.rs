@@ -14,7 +14,7 @@ const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
 /// Envoy extensions that can reject requests.
 const FILTERS: [&str; 4] = [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
-const NO_HTTP: &str = "proxies do not parse HTTP: enforce it in the service and remove the field";
+const NO_HTTP: &str = "proxies do not parse HTTP: enforce the restriction in the service and remove the field";
 
 /// Rejected fields: the path, the values that restrict nothing, and the remedy.
 const REJECTED: [(&str, &[&str], &str); 7] = [
@@ -27,7 +27,7 @@ const REJECTED: [(&str, &[&str], &str); 7] = [
         NO_HTTP,
     ),
     ("Config.BindAddress", &["0.0.0.0", "::"], "set proxy.config.bind_address in each service definition"),
-    ("Redirect.SamenessGroup", &[], "name a Peer instead"),
+    ("Redirect.SamenessGroup", &[], "set Peer instead"),
     ("Failover.*.SamenessGroup", &[], "list the peers in Targets instead"),
 ];
 
@@ -63,7 +63,7 @@ pub fn check(entry: &Entry) -> Result<(), String> {
     for (path, harmless, remedy) in REJECTED {
         reject(path, harmless, remedy)?;
     }
-    let use_default = "remove it or use \"default\"";
+    let use_default = "remove the field or use \"default\"";
     for target in TARGETS {
         reject(&format!("{target}.Namespace"), &["default"], use_default)?;
         reject(&format!("{target}.Partition"), &["default"], use_default)?;

@@ -16,7 +16,7 @@ pub enum AdmissionError {
     #[error("{}", Disconnect::Deleted.to_wire())]
     Deleted,
     /// The secret is not that of the current token.
-    #[error("the token was used already or replaced by a newer one: generate another")]
+    #[error("the peering token was used already or replaced by a newer one: generate a new token")]
     InvalidSecret,
     /// The cluster claims a trust domain that is not its own.
     #[error("the trust domain {0} is already used by this cluster or another peer")]
@@ -146,8 +146,8 @@ mod tests {
     fn a_token_lets_one_cluster_in_and_that_one_again() {
         let mut state = invited();
         let refused = |state: &State, who| state.admit_peer(&who).expect_err("a rejection").to_string();
-        assert!(refused(&state, come("guess", b"a")).contains("generate another"));
-        assert!(refused(&state, come("", b"")).contains("generate another"), "nobody has come yet");
+        assert!(refused(&state, come("guess", b"a")).contains("generate a new token"));
+        assert!(refused(&state, come("", b"")).contains("generate a new token"), "nobody has come yet");
 
         let admitted = state.admit_peer(&come("secret", b"a")).expect("it has the secret");
         assert_eq!(admitted.name, "east");

@@ -82,7 +82,7 @@ pub struct SigningKey(Ed25519KeyPair);
 impl SigningKey {
     /// The key of a seed: 32 bytes that nobody can guess. Returns its PKCS#8 form (RFC 8410) beside it.
     pub fn from_seed(seed: &[u8; 32]) -> (SigningKey, Vec<u8>) {
-        let pair = Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a seed");
+        let pair = Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a valid Ed25519 seed");
         (SigningKey(pair), [&PKCS8_PREFIX[..], seed].concat())
     }
 

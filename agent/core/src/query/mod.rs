@@ -135,7 +135,7 @@ impl Query {
     /// The document to write.
     #[must_use]
     pub fn document(&self) -> Document {
-        let text = serde_json::to_string(self).expect("it is plain data");
+        let text = serde_json::to_string(self).expect("a prepared query is serializable");
         let name = match self.name.is_empty() {
             true => self.is_template().then(|| EVERY_NAME.to_owned()),
             false => Some(self.name.to_ascii_lowercase()),

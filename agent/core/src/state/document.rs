@@ -475,24 +475,28 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
     for (key, document) in records {
         ensure(*key == document.key(), || format!("{document:?} is stored as {key:?}"))?;
         let found = |name: &String| names.get(&(document.collection, name.clone())) == Some(&document.id);
-        ensure(document.names.iter().all(found), || format!("{document:?} is not found by a name"))?;
+        ensure(document.names.iter().all(found), || format!("{document:?} is missing from the name index"))?;
         let is_due = document.expires_ms == 0 || expiries.contains_key(&(document.expires_ms, document.key()));
-        ensure(is_due, || format!("{document:?} would not expire"))?;
+        ensure(is_due, || format!("{document:?} is missing from the expiry index"))?;
     }
     let named: usize = records.values().map(|document| document.names.len()).sum();
-    ensure(names.len() == named, || "a name of a document outlived it".to_string())?;
+    ensure(names.len() == named, || "the name index lists a deleted document".to_string())?;
     let expire = records.values().filter(|document| document.expires_ms > 0).count();
-    ensure(expiries.len() == expire, || "an expiry outlived its document".to_string())?;
+    ensure(expiries.len() == expire, || "the expiry index lists a deleted document".to_string())?;
     for document in records.values() {
         let changed = state.document_indexes(document.collection).changed;
         indexes_in_order("documents", [(document.create_index, document.modify_index)].into_iter(), changed)?;
     }
     let granting = indexes.iter().filter(|(collection, _)| collection.grants_rights());
     let latest = granting.map(|(_, indexes)| indexes.changed).max().unwrap_or(0);
-    ensure(latest == *permissions_index, || format!("rights changed at {latest}, not {permissions_index}"))?;
+    ensure(latest == *permissions_index, || {
+        format!("the latest ACL change has index {latest}, but the recorded index is {permissions_index}")
+    })?;
     for (collection, DocumentIndexes { changed, extinction }) in indexes {
         let in_order = extinction <= changed && *changed <= state.index;
-        ensure(in_order, || format!("{collection:?}: changed {changed}, extinction {extinction}"))?;
+        ensure(in_order, || {
+            format!("{collection:?} has inconsistent indexes: last change {changed}, last deletion {extinction}")
+        })?;
     }
     Ok(())
 }

@@ -28,7 +28,9 @@ pub(super) fn indexes_in_order(
 ) -> Result<(), String> {
     for (create_index, modify_index) in records {
         let ordered = 0 < create_index && create_index <= modify_index && modify_index <= newest;
-        ensure(ordered, || format!("{table}: created {create_index}, modified {modify_index}, table {newest}"))?;
+        ensure(ordered, || {
+            format!("{table} has inconsistent indexes: created {create_index}, modified {modify_index}, table {newest}")
+        })?;
     }
     Ok(())
 }
@@ -50,5 +52,5 @@ fn no_index_from_the_future(state: &State) -> Result<(), String> {
     ];
     let derived = state.service_indexes.values().chain(state.node_indexes.values());
     let newer = newest.iter().chain(derived).find(|index| **index > state.index);
-    ensure(newer.is_none(), || format!("an index is {newer:?} and the state's is {}", state.index))
+    ensure(newer.is_none(), || format!("table index {newer:?} is ahead of the state index {}", state.index))
 }

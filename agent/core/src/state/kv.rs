@@ -357,7 +357,7 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
         held += 1;
         ensure(state.sessions.contains_key(&entry.session), || format!("key {key:?} is held by a session that ended"))?;
         let known = state.session_keys.contains_key(&(entry.session.clone(), key.clone()));
-        ensure(known, || format!("session_keys misses key {key:?}"))?;
+        ensure(known, || format!("session_keys does not list key {key:?}"))?;
     }
     ensure(held == state.session_keys.len(), || "session_keys lists keys that are not locked".to_string())?;
     let entries = state.kv.values().map(|entry| (entry.create_index, entry.modify_index));

@@ -290,17 +290,19 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
         for version in &plugin.versions {
             let file = state.plugin_files.get(&version.digest);
             let whole = file.is_some_and(|file| file.is_complete() && file.size == version.size);
-            ensure(whole, || format!("plugin {name:?} names the file {}, which is not there", version.digest))?;
+            ensure(whole, || format!("plugin {name:?} refers to the missing file {}", version.digest))?;
         }
     }
     let named: BTreeSet<_> = state.plugins.values().flat_map(|plugin| &plugin.versions).map(|one| one.digest).collect();
-    ensure(state.plugin_files.len() - named.len() <= UPLOADS_MAX, || "too many uploads".to_string())?;
+    ensure(state.plugin_files.len() - named.len() <= UPLOADS_MAX, || "too many incomplete plugin uploads".to_string())?;
     let bytes: u64 = state.plugin_files.values().map(|file| file.size).sum();
-    ensure(bytes <= STORE_BYTES_MAX, || format!("{bytes} bytes of plugins"))?;
+    ensure(bytes <= STORE_BYTES_MAX, || format!("the plugin store exceeds its size limit: {bytes} bytes"))?;
     let PluginIndexes { changed, extinction } = state.plugin_indexes;
     let plugins = state.plugins.values().map(|plugin| (plugin.create_index, plugin.modify_index));
     indexes_in_order("plugins", plugins, changed)?;
-    ensure(changed.max(extinction) <= state.index, || format!("plugins changed at {changed} and {extinction}"))
+    ensure(changed.max(extinction) <= state.index, || {
+        format!("the plugin store has inconsistent indexes: last change {changed}, last deletion {extinction}")
+    })
 }
 
 #[cfg(test)]

@@ -195,7 +195,7 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
         ensure(*id == session.id, || format!("session {:?} is stored as {id:?}", session.id))?;
         ensure(state.nodes.contains_key(&node), || format!("session {id:?} outlived its node"))?;
         let known = state.node_sessions.contains_key(&(node.clone(), id.clone()));
-        ensure(known, || format!("node_sessions misses session {id:?}"))?;
+        ensure(known, || format!("node_sessions does not list session {id:?}"))?;
         for check in session.node_checks.iter().chain(&session.service_checks) {
             let alive = state.checks.get(&(node.clone(), check.clone())).is_some_and(|c| c.status != Status::Critical);
             ensure(alive, || format!("session {id:?} outlived its check {check:?}"))?;

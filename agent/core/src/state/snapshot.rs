@@ -24,7 +24,7 @@ const WHAT: &str = "snapshot";
 /// The stored form of `state`, in memory.
 pub fn encode(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
-    write(state, &mut bytes).expect("a Vec takes every byte");
+    write(state, &mut bytes).expect("writing to a Vec cannot fail");
     bytes
 }
 
@@ -65,7 +65,7 @@ fn write_record(record: &Record, frame: &mut Vec<u8>, out: &mut impl Write) -> i
 /// [`DecodeError`] when it was written by a newer version, cut off or damaged.
 pub fn decode(mut bytes: &[u8]) -> Result<State, DecodeError> {
     let state = read(&mut bytes)?;
-    if bytes.is_empty() { Ok(state) } else { Err(malformed(format!("{} unexpected bytes after its end", bytes.len()))) }
+    if bytes.is_empty() { Ok(state) } else { Err(malformed(format!("{} unexpected trailing bytes", bytes.len()))) }
 }
 
 /// Reads the stored form, one record at a time. Reads nothing past its end.
@@ -158,7 +158,7 @@ mod tests {
             (&endless, "could not read the snapshot: a record has 4294967295 bytes; the limit is 67108864"),
             (&false_length, "could not read the snapshot: the data is truncated"),
             (&good[..good.len() - 1], "could not read the snapshot: the data is truncated"),
-            (&[&good[..], &[0]].concat(), "could not read the snapshot: 1 unexpected bytes after its end"),
+            (&[&good[..], &[0]].concat(), "could not read the snapshot: 1 unexpected trailing bytes"),
         ];
         for (bytes, expected) in cases {
             assert_eq!(decode(bytes).map_err(|error| error.to_string()), Err(expected.to_string()));

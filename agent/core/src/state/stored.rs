@@ -66,21 +66,19 @@ pub(super) fn after_version<'a>(what: &'static str, bytes: &'a [u8], known: u8) 
 
 /// Appends the postcard form of `record` to `bytes`.
 pub(super) fn to_postcard<T: Serialize>(record: &T, bytes: Vec<u8>) -> Vec<u8> {
-    postcard::to_extend(record, bytes).expect("records have no maps of unknown length and a Vec takes every byte")
+    postcard::to_extend(record, bytes).expect("records are serializable, and writing to a Vec cannot fail")
 }
 
 /// How many bytes [`to_postcard`] adds.
 pub(super) fn size_of_postcard<T: Serialize>(record: &T) -> usize {
-    postcard::experimental::serialized_size(record).expect("records have no maps of unknown length")
+    postcard::experimental::serialized_size(record).expect("records are serializable")
 }
 
 /// Reads a record that is all of `bytes`.
 pub(super) fn from_postcard<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
     match postcard::take_from_bytes(bytes) {
         Ok((record, [])) => Ok(record),
-        Ok((_, rest)) => {
-            Err(DecodeError::Malformed { what, why: format!("{} unexpected bytes after its end", rest.len()) })
-        }
+        Ok((_, rest)) => Err(DecodeError::Malformed { what, why: format!("{} unexpected trailing bytes", rest.len()) }),
         Err(error) => Err(DecodeError::Malformed { what, why: error.to_string() }),
     }
 }
@@ -141,7 +139,7 @@ mod tests {
                 &newer,
                 "could not read the command: format version 2 is not supported (the newest supported is 1); upgrade lictor",
             ),
-            (&longer, "could not read the command: 1 unexpected bytes after its end"),
+            (&longer, "could not read the command: 1 unexpected trailing bytes"),
             (&good[..good.len() - 1], "could not read the command: Hit the end of buffer, expected more data"),
         ];
         for (bytes, expected) in cases {

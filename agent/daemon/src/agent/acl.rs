@@ -55,7 +55,7 @@ impl AclStartup {
         api.access.connect(Box::new(PrimaryOverWan(Arc::downgrade(&api))));
         if let Some(marker) = self.pending_marker {
             while let Err(error) = propose_upgrade(&api).await {
-                tracing::debug!(%error, "could not record the ACL state of the upgrade; retrying");
+                tracing::debug!(%error, "could not migrate the ACL state after the upgrade; retrying");
                 sleep(RETRY).await;
             }
             api.access.set_upgrading(false);
@@ -88,8 +88,7 @@ async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
 async fn report(api: &ServerApi) {
     while !api.access.holds(&api.store) {
         tracing::error!(
-            "ACLs are enabled but NOT enforced: an earlier version left this datacenter open. \
-             Run `lictor acl bootstrap` or set acl.tokens.initial_management"
+            "ACLs are enabled but NOT enforced: this datacenter was upgraded before ACLs were bootstrapped. Run `lictor acl bootstrap` or set acl.tokens.initial_management"
         );
         sleep(REPORT_INTERVAL).await;
     }

@@ -132,7 +132,7 @@ async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &L
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
-    let signals = Signals::listen().map_err(|error| format!("could not listen for signals: {error}"))?;
+    let signals = Signals::listen().map_err(|error| format!("could not install signal handlers: {error}"))?;
     let mut settings = Settings::of(&config, node_id, definitions, env.random.u64());
     settings.enroll(&env).await?;
     settings.adjustable.summary = config.summary(&ignored, &[]);

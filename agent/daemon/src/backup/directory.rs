@@ -78,7 +78,7 @@ impl Directory {
     pub fn newest_intact(&self) -> io::Result<Option<Backup>> {
         let Some(newest) = self.list()?.pop() else { return Ok(None) };
         if let Err(error) = archive::verify(File::open(&newest.path)?) {
-            tracing::warn!(error, file = %newest.path.display(), "the newest backup is damaged; saving another");
+            tracing::warn!(error, file = %newest.path.display(), "the newest backup is damaged; saving a new backup");
             fs::rename(&newest.path, newest.path.with_added_extension("damaged"))?;
             return Ok(None);
         }
@@ -90,7 +90,7 @@ impl Directory {
         for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
             let renamed = backup.path.with_added_extension("before-rollback");
             fs::rename(&backup.path, &renamed)?;
-            tracing::warn!(file = %renamed.display(), index, "a backup is newer than the server's state and may contain lost data; excluded it from rotation");
+            tracing::warn!(file = %renamed.display(), index, "a backup is newer than the server's state and may hold writes that the server lost; renamed the file so that backup.retain does not delete it");
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ pub const COMMANDS: &[Command] = &[Command {
     http: Http::No,
     flags: &[
         FlagSpec::value("data-dir", "path", "The data directory of the stopped agent."),
-        FlagSpec::bool("salvage", "Replace a damaged log with its intact prefix."),
+        FlagSpec::bool("salvage", "Repair a damaged Raft log by discarding all entries from the first damaged one."),
     ],
     run: Some(verify),
     ..BASE
@@ -37,9 +37,9 @@ changed without -salvage. Run the command as the user that the agent runs as.
 the damaged files to raft/damaged.*. A server whose cluster has a leader does
 not need it: that server repairs itself when it starts.";
 
-const ROLLBACK_WARNING: &str = "\
-Warning  Salvage undoes all later writes: deleted tokens work again. If the ACL bootstrap is among them,
-         any caller can bootstrap ACLs. If the built-in CA is, all agents need new invitations.
+const ROLLBACK_WARNING: &str =
+    "Warning  Salvage undoes all later writes: deleted tokens work again. If the ACL bootstrap is undone,
+         any caller can bootstrap ACLs. If the built-in CA is lost, all agents need new invitations.
          Prefer a backup that is newer than the last intact entry.";
 
 fn failed(reason: impl std::fmt::Display) -> Failure {
@@ -90,7 +90,7 @@ fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure>
     run.line(&format!("\nIntact   up to term {term}, index {index}{time}"));
     run.line(&match lost {
         Some((first, last)) => format!("Lost     at least {} log entries, index {first} to {last}", last - first + 1),
-        None => "Lost     no later entry was found; any that existed are lost".to_owned(),
+        None => "Lost     unknown: no later entry was found, but some may have existed".to_owned(),
     });
     run.line(ROLLBACK_WARNING);
     let next = match (apply, has_other_voters) {

@@ -157,7 +157,7 @@ fn an_agent_that_is_not_there_is_named_as_go_does() {
 #[test]
 fn another_namespace_is_refused_before_anything_is_sent() {
     let (code, _, err) = run(&["kv", "get", "-namespace=team", "x"], "127.0.0.1:1");
-    let reason = "there is no namespace \"team\": -namespace and CONSUL_NAMESPACE accept only \"default\"";
+    let reason = "namespace \"team\" does not exist: -namespace and CONSUL_NAMESPACE accept only \"default\"";
     assert_eq!((code, err), (1, format!("Error connecting to Consul agent: {reason}\n")));
 }
 

@@ -187,7 +187,7 @@ impl Reader<'_> {
 fn autopilot(reader: &mut Reader<'_>) -> AutopilotConfig {
     let default = AutopilotConfig::default();
     let mut nanoseconds = |path: &str, default: i64| {
-        i64::try_from(reader.duration(path, default).as_nanos()).expect("it was read as 64 bits")
+        i64::try_from(reader.duration(path, default).as_nanos()).expect("the duration was parsed from an i64")
     };
     let last_contact_threshold_ns = nanoseconds("autopilot.last_contact_threshold", default.last_contact_threshold_ns);
     let server_stabilization_time_ns =

@@ -377,7 +377,7 @@ impl Config {
         let mut document = super::build::dev_document();
         document.set("node_name", node_name.into());
         let mut config = super::build::config(&document, true, &[], &mut Vec::new())
-            .expect("the defaults of -dev with a name are valid");
+            .expect("the -dev defaults are a valid configuration");
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let zero = Some(0);
         config.network.http = vec![ListenAddress::Tcp(any)];

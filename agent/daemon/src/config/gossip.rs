@@ -126,5 +126,5 @@ fn timing(reader: &mut Reader<'_>) -> Timing {
 }
 
 fn nanoseconds(time: Duration) -> i64 {
-    i64::try_from(time.as_nanos()).expect("defaults are far below 292 years")
+    i64::try_from(time.as_nanos()).expect("default durations fit in 64 bits of nanoseconds")
 }

@@ -73,7 +73,10 @@ impl Document {
     }
 
     fn get(&self, path: &str, kind: Kind) -> Option<&Value> {
-        debug_assert!(schema::key(path).is_some_and(|key| key.kind == kind), "{path} is not a {kind:?} of the table");
+        debug_assert!(
+            schema::key(path).is_some_and(|key| key.kind == kind),
+            "the configuration schema has no key {path} of type {kind:?}"
+        );
         lookup(&self.members, path)
     }
 

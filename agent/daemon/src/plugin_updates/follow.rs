@@ -122,8 +122,8 @@ impl Loop {
             Err(error) if error.is_cancelled() => None,
             Err(_) => {
                 let (version, _) = self.rollout.candidate()?;
-                let reason =
-                    "internal error while loading or testing this version: this is a bug in the agent".to_owned();
+                let reason = "internal error while loading or testing this plugin version: this is a bug in the agent"
+                    .to_owned();
                 Some(Input::Refused { version: *version, reason })
             }
         }
@@ -146,7 +146,7 @@ impl Loop {
     fn load(&mut self, version: Digest) {
         self.work.abort_all();
         self.candidate = None;
-        let found = self.offered.take().expect("a version is wanted when it was found");
+        let found = self.offered.take().expect("a plugin version is loaded only after its source provided it");
         let plugins = Arc::clone(&self.deps.plugins);
         self.work.spawn(async move {
             let loaded = plugins.load(found).await.map(|plugin| LoadedVersion::new(plugin, version));
@@ -155,15 +155,15 @@ impl Loop {
     }
 
     fn try_once(&mut self, version: Digest) {
-        let serving = self.slot.serving().expect("only what replaces another is tried");
-        let candidate = self.candidate.clone().expect("what is tried was loaded");
+        let serving = self.slot.serving().expect("a trial runs only while another plugin version is active");
+        let candidate = self.candidate.clone().expect("a plugin version is loaded before its trial");
         let slot = Arc::clone(&self.slot);
         let checks = trial::checks(&self.deps.local.view(), &slot.name);
         self.work.spawn(async move { Done::Tried(version, trial::run(&slot, &serving, &candidate, &checks).await) });
     }
 
     async fn serve(&mut self, version: Digest) {
-        let loaded = self.candidate.take().expect("what comes to serve was loaded");
+        let loaded = self.candidate.take().expect("a plugin version is loaded before its activation");
         let swapped = self.slot.serving().is_some();
         self.slot.serve(Arc::clone(&loaded));
         self.slot.note(|state| state.swapped += u64::from(swapped));

@@ -124,7 +124,9 @@ fn written(request: &Request) -> Result<Intention, ApiError> {
     }
     for field in ["SourcePartition", "DestinationPartition"] {
         if !matches!(text(field)?.as_str(), "" | "default") {
-            return Err(ApiError::bad_request(format!("{field} is not supported: remove it or use \"default\"")));
+            return Err(ApiError::bad_request(format!(
+                "{field} is not supported: remove the field or use \"default\""
+            )));
         }
     }
     let one = Intention {

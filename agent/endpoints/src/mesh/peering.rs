@@ -55,7 +55,7 @@ fn about_peer(request: &Request) -> Result<(Value, String), ApiError> {
     let undecoded = |why: String| refused(format!("Body decoding failed: {why}"));
     let body = first_value(&request.body).map_err(undecoded)?;
     if !matches!(text_of(&body, "Partition"), "" | "default") {
-        return Err(refused("Partition is not supported: remove it or use \"default\""));
+        return Err(refused("Partition is not supported: remove the field or use \"default\""));
     }
     let name = text_of(&body, "PeerName").to_owned();
     if name.is_empty() {

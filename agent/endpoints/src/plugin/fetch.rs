@@ -28,7 +28,7 @@ pub enum FetchError {
     #[error("could not query the servers: {0}")]
     Unavailable(#[from] Error),
     /// The servers have no such file.
-    #[error("the servers have no file {0}: push it again")]
+    #[error("the servers have no plugin file {0}: run `lictor plugin push` again")]
     Missing(Digest),
     /// It is not to be run.
     #[error("{reason}; refusing to run {0}", reason = distrust_text(.1))]
@@ -146,7 +146,7 @@ impl Fetcher {
         let found = tokio::task::spawn_blocking(move || Digest::of(&hashed)).await;
         let found = found.map_err(|error| unavailable(&error.to_string()))?;
         if found != digest {
-            return Err(unavailable(&format!("the file fetched as {digest} has digest {found}")));
+            return Err(unavailable(&format!("the downloaded plugin file has digest {found} instead of {digest}")));
         }
         if let Some(files) = &self.files
             && let Err(error) = files.keep(digest, bytes.clone(), self.env.clock.wall_ms()).await
@@ -167,7 +167,7 @@ impl Fetcher {
             }
             let response = response.ok()?;
             let size = response.number(SIZE_HEADER).filter(|size| (1..=FILE_BYTES_MAX).contains(size));
-            let size = size.ok_or_else(|| unavailable("the response has no valid file size"))?;
+            let size = size.ok_or_else(|| unavailable("the server's response has no valid plugin file size"))?;
             let chunk = response.body;
             bytes.extend_from_slice(&chunk);
             let have = bytes.len() as u64;
@@ -175,7 +175,7 @@ impl Fetcher {
                 return Ok(bytes.into());
             }
             if chunk.is_empty() || have > size {
-                return Err(unavailable(&format!("received {have} bytes of a file of {size} bytes")));
+                return Err(unavailable(&format!("the plugin download returned {have} bytes instead of {size}")));
             }
         }
     }

@@ -39,7 +39,7 @@ impl Files {
             let bytes = read(&path, FILE_BYTES_MAX).ok()?;
             if Digest::of(&bytes) == digest {
                 if let Err(error) = touch(&path, now_ms) {
-                    tracing::debug!(file = %path.display(), %error, "could not update the time of a cached plugin file");
+                    tracing::debug!(file = %path.display(), %error, "could not update the modification time of a cached plugin file");
                 }
                 return Some(bytes.into());
             }
@@ -60,7 +60,7 @@ impl Files {
         blocking(move || {
             write(&path, &bytes)?;
             touch(&path, now_ms)?;
-            prune(path.parent().expect("a copy lies in a folder"), &path)
+            prune(path.parent().expect("a cached plugin file has a parent directory"), &path)
         })
         .await
     }
@@ -114,7 +114,7 @@ fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
 }
 
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folder = path.parent().expect("a copy lies in a folder");
+    let folder = path.parent().expect("a cached plugin file has a parent directory");
     let replace = || {
         fs::create_dir_all(folder)?;
         let beside = path.with_extension("tmp");

@@ -19,7 +19,7 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, pretty: bool) -> Vec<u8> {
         true => value.serialize(&mut Serializer::with_formatter(&mut out, Go(PrettyFormatter::with_indent(b"    ")))),
         false => value.serialize(&mut Serializer::with_formatter(&mut out, Go(CompactFormatter))),
     };
-    result.expect("views have string keys, and a Vec takes all that is written");
+    result.expect("responses have only string keys, and writing to a Vec cannot fail");
     if pretty {
         out.push(b'\n');
     }
@@ -75,7 +75,7 @@ impl<F: Formatter> Formatter for Go<F> {
         }
         while let Some(at) = rest.find(['<', '>', '&', '\u{2028}', '\u{2029}']) {
             let (plain, from) = rest.split_at(at);
-            let special = from.chars().next().expect("find stopped at a character");
+            let special = from.chars().next().expect("find returns the position of a character");
             writer.write_all(plain.as_bytes())?;
             write!(writer, "\\u{:04x}", u32::from(special))?;
             rest = &from[special.len_utf8()..];

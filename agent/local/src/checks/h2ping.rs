@@ -67,7 +67,7 @@ pub(super) async fn probe(address: &str, tls: Option<(&TlsConnector, &TlsOptions
                 format!("Failed to dial to {address}: {why}")
             }
         })?;
-        let mut ping_pong = session.ping_pong.take().expect("a new connection has its ping");
+        let mut ping_pong = session.ping_pong.take().expect("a new HTTP/2 connection has a ping handle");
         ping_pong.ping(Ping::opaque()).await.map_err(|error| format!("HTTP2 ping failed: {error}"))
     };
     match timeout_at(deadline, run).await {

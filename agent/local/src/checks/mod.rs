@@ -110,10 +110,10 @@ impl Prober for SystemProber {
                 }
                 CheckKind::Plugin { .. } => match (&self.plugins, Run::of(spec)) {
                     (Some(plugins), Some(run)) => plugins.probe(&run).await,
-                    _ => critical("this agent has no plugins".to_owned()),
+                    _ => critical("cannot run the plugin check: this agent has no plugins".to_owned()),
                 },
                 CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed => {
-                    critical(format!("a {} check does not run", spec.kind.as_str()))
+                    critical(format!("internal error: a {} check has no probe to run", spec.kind.as_str()))
                 }
             }
         })

@@ -92,7 +92,7 @@ impl Slot {
         match (source_error, refused, candidate) {
             (Some(reason), _, _) | (None, Some((_, reason)), _) => reason,
             (None, None, Some(_)) => "still loading".to_owned(),
-            (None, None, None) => "no version is known yet".to_owned(),
+            (None, None, None) => "no plugin version has been found yet".to_owned(),
         }
     }
 }
@@ -176,7 +176,7 @@ impl LoadedVersion {
         }
         let verdict = match serde_json::from_str(config) {
             Ok(value) => self.schema.check(&value).map_err(|mistakes| format!("config: {}", mistakes.join("; "))),
-            Err(error) => Err(format!("config is not JSON: {error}")),
+            Err(error) => Err(format!("the plugin's config is not JSON: {error}")),
         };
         if verdicts.len() >= VERDICTS_MAX {
             verdicts.clear();

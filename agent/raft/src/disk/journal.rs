@@ -174,7 +174,9 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
         return Err(damage("the file is truncated"));
     }
     if tail > expected.unwrap_or(RECORD_BLOCKS_MAX) {
-        return Err(damage(format!("{tail} blocks from block {end} on are unreadable, more than one write covers")));
+        return Err(damage(format!(
+            "{tail} blocks starting at block {end} are unreadable, too many to be caused by an interrupted write"
+        )));
     }
     scan.has_torn_tail = tail >= expected.unwrap_or(1);
     Ok(scan)
@@ -197,7 +199,9 @@ fn encode(ops: &[Op]) -> Option<Vec<u8>> {
     let mut push = |code: u8, number: u64, bytes: &[u8]| {
         record.push(code);
         record.extend_from_slice(&number.to_le_bytes());
-        record.extend_from_slice(&u32::try_from(bytes.len()).expect("the batch is small").to_le_bytes());
+        record.extend_from_slice(
+            &u32::try_from(bytes.len()).expect("the size of a journal batch is limited").to_le_bytes(),
+        );
         record.extend_from_slice(bytes);
     };
     for op in ops {

@@ -475,7 +475,7 @@ async fn messages_that_are_not_for_us_are_refused() {
         (heartbeat(Envelope { cluster: 9, ..ours }), RpcRejection::OtherCluster),
         (heartbeat(Envelope { to: 9, ..ours }), RpcRejection::OtherServer),
         (newer, RpcRejection::Version(WIRE_VERSION + 1)),
-        (long, RpcRejection::Damaged("1 unexpected bytes after its end".into())),
+        (long, RpcRejection::Damaged("1 unexpected trailing bytes".into())),
         (Vec::new(), RpcRejection::Damaged("the message is empty".into())),
     ];
 

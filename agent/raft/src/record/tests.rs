@@ -62,5 +62,5 @@ fn bytes_that_are_no_record_are_an_error() {
     }
     let mut newer = whole.to_vec();
     newer[0] = 2;
-    assert!(decode_entry(&newer).unwrap_err().to_string().contains("version 2 is not known"));
+    assert!(decode_entry(&newer).unwrap_err().to_string().contains("version 2 is not supported"));
 }

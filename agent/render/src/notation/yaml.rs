@@ -404,7 +404,7 @@ impl Builder {
 
     fn open(&mut self, open: Open, anchor: usize) -> Result<(), String> {
         if self.open.len() >= DEPTH_MAX {
-            return Err(format!("nested more than {DEPTH_MAX} deep"));
+            return Err(format!("the document is nested more than {DEPTH_MAX} levels deep"));
         }
         self.open.push((open, anchor));
         Ok(())
@@ -413,7 +413,7 @@ impl Builder {
     fn add(&mut self, value: Value, anchor: usize, size: usize) -> Result<(), String> {
         self.values += size;
         if self.values > VALUES_MAX {
-            return Err(format!("more than {VALUES_MAX} values"));
+            return Err(format!("the document has more than {VALUES_MAX} values"));
         }
         if anchor > 0 {
             self.anchors.insert(anchor, (value.clone(), size));

@@ -36,7 +36,7 @@ fn is_type(wanted: &str) -> Result<Test, String> {
             "ip" => (ipv4, ipv6) = (true, true),
             "ipv4" => ipv4 = true,
             "ipv6" => ipv6 = true,
-            other => return Err(format!("type {other:?} is not known")),
+            other => return Err(format!("unknown address type {other:?}: use IP, IPv4 or IPv6")),
         }
     }
     Ok(test(move |found| if found.address.is_ipv4() { ipv4 } else { ipv6 }))
@@ -66,7 +66,7 @@ fn has_flags(wanted: &str) -> Result<Test, String> {
             "forwardable" => kinds.push(is_forwardable),
             "global unicast" => kinds.push(is_global_unicast),
             "link-local unicast" => kinds.push(is_link_local),
-            other => return Err(format!("flag {other:?} is not known")),
+            other => return Err(format!("unknown interface or address flag {other:?}")),
         }
     }
     Ok(test(move |found| (bits != 0 && found.flags & bits == bits) || kinds.iter().any(|is_kind| is_kind(found))))
@@ -105,7 +105,7 @@ fn is_in_network(written: &str) -> Result<Test, String> {
 
 fn is_of_rfc(number: &str) -> Result<Test, String> {
     let known = RFCS.iter().find(|(rfc, _)| *rfc == number);
-    let (_, networks) = known.ok_or_else(|| format!("the addresses of RFC {number} are not known"))?;
+    let (_, networks) = known.ok_or_else(|| format!("filtering addresses by RFC {number} is not supported"))?;
     Ok(test(move |found| is_in(found, networks)))
 }
 

@@ -101,8 +101,11 @@ fn what_is_not_known_is_named() {
         ("GetMoon", "\"GetMoon\" is not supported"),
         ("GetAllInterfaces | math \"network\" \"+1\" | attr \"address\"", "\"math network +1\" is not supported"),
         ("GetAllInterfaces | include \"moon\" \"x\" | attr \"address\"", "unknown selector \"moon\""),
-        ("GetAllInterfaces | include \"rfc\" \"1\" | attr \"address\"", "RFC 1 are not known"),
-        ("GetAllInterfaces | include \"flags\" \"wet\" | attr \"address\"", "flag \"wet\" is not known"),
+        ("GetAllInterfaces | include \"rfc\" \"1\" | attr \"address\"", "RFC 1 is not supported"),
+        (
+            "GetAllInterfaces | include \"flags\" \"wet\" | attr \"address\"",
+            "unknown interface or address flag \"wet\"",
+        ),
         ("GetAllInterfaces | sort \"moon\" | attr \"address\"", "unknown sort key \"moon\""),
         ("GetAllInterfaces | attr \"moon\"", "unknown attribute \"moon\""),
         ("GetAllInterfaces | offset 9 | attr \"address\"", "offset 9 exceeds the number of addresses (8)"),

@@ -254,8 +254,9 @@ impl Shared {
     fn left_out(&self, wanted: Level, most: LevelFilter) -> Option<Record> {
         let most = Level::of(most.into_level()?);
         let (wanted, most) = (wanted.word(), (wanted > most).then(|| most.word())?);
-        let message =
-            format!("log_level is {wanted}, but this build logs nothing below {most}: use a full build for more");
+        let message = format!(
+            "log_level is {wanted}, but this build logs nothing below {most}: use the full build for more detailed logs"
+        );
         Some(self.warning(message))
     }
 

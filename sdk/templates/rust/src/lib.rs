@@ -13,9 +13,9 @@ struct Config {
 }
 
 lictor_plugin::check! {
-    summary: "Connects to an address, and warns when that takes long.",
+    summary: "Connects to an address and warns if the connection is slow.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the address it connects to"] },
+    wants: { network: ["the address to check"] },
     run: run,
 }
 

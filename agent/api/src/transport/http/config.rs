@@ -57,7 +57,7 @@ impl Config {
             let named = string(variable);
             if !matches!(named.as_str(), "" | "default") {
                 return Err(Error::Config(format!(
-                    "there is no {flag} {named:?}: -{flag} and {variable} accept only \"default\""
+                    "{flag} {named:?} does not exist: -{flag} and {variable} accept only \"default\""
                 )));
             }
         }

@@ -53,7 +53,9 @@ impl Events {
             let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
             if let Some(data) = frame.data_ref() {
                 if self.buffer.len() + data.len() > EVENT_BYTES_MAX {
-                    return Err(Error::Decode(format!("an event is larger than {EVENT_BYTES_MAX} bytes")));
+                    return Err(Error::Decode(format!(
+                        "a streamed event from the agent is larger than {EVENT_BYTES_MAX} bytes"
+                    )));
                 }
                 self.buffer.extend_from_slice(data);
             }

@@ -38,7 +38,7 @@ pub(super) fn warn_of_old(deps: &Deps, candidates: &[Candidate], warned: &mut BT
         if warned.insert(server.id.clone()) {
             tracing::warn!(
                 node = %server.name,
-                "not adding a server that is too old to read the log: it must run lictor {} or later", release(level)
+                "not adding an outdated server to the Raft cluster: the server must run lictor {} or later", release(level)
             );
         }
     }

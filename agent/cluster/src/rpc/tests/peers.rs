@@ -97,7 +97,7 @@ async fn a_server_of_another_version_is_not_asked() {
 
     let refused = pool().ask(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await;
 
-    let why = "unknown version 3 of lictor's RPC protocol, this agent speaks 2: upgrade it";
+    let why = "the peer uses RPC protocol version 3, but this agent uses version 2: upgrade the older agent";
     assert!(matches!(&refused, Err(CallError::NotSent(text)) if text.ends_with(why)), "{refused:?}");
 }
 

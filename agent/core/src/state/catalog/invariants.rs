@@ -36,7 +36,9 @@ fn nodes(state: &State) -> Result<(), String> {
 fn services(state: &State) -> Result<(), String> {
     for ((node, id), service) in &state.services {
         let key = (fold(&service.name), node.clone(), id.clone());
-        ensure(*node == fold(&service.node) && *id == service.id, || format!("service {key:?} is stored wrongly"))?;
+        ensure(*node == fold(&service.node) && *id == service.id, || {
+            format!("service {key:?} is stored under the wrong key")
+        })?;
         ensure(state.nodes.contains_key(node), || format!("service {key:?} has no node"))?;
         ensure(state.services_by_name.get(&key) == Some(service), || format!("service {key:?} is not found by name"))?;
         ensure(state.service_indexes.contains_key(&key.0), || format!("service {key:?} has no index"))?;
@@ -48,24 +50,28 @@ fn services(state: &State) -> Result<(), String> {
         Some((service.mesh_service_name()?, key.0.clone(), key.1.clone()))
     };
     let speakers: BTreeSet<_> = state.services.iter().filter_map(speak).collect();
-    ensure(state.speakers.keys().eq(&speakers), || "speakers does not match the mesh-capable instances".to_string())?;
+    ensure(state.speakers.keys().eq(&speakers), || {
+        "the mesh instance index does not match the mesh-capable instances".to_string()
+    })?;
     let names: BTreeSet<&String> = state.services_by_name.keys().map(|(name, _, _)| name).collect();
     ensure(names.len() == state.service_indexes.len(), || "service_indexes lists removed services".to_string())
 }
 
 fn checks(state: &State) -> Result<(), String> {
     for (key, check) in &state.checks {
-        ensure(*key == (fold(&check.node), check.id.clone()), || format!("check {key:?} is stored wrongly"))?;
+        ensure(*key == (fold(&check.node), check.id.clone()), || {
+            format!("check {key:?} is stored under the wrong key")
+        })?;
         ensure(state.nodes.contains_key(&key.0), || format!("check {key:?} has no node"))?;
         if check.service_id.is_empty() {
             let unlabelled = check.service_name.is_empty() && check.service_tags.is_empty();
-            ensure(unlabelled, || format!("check {key:?} of a node names a service"))?;
+            ensure(unlabelled, || format!("node check {key:?} refers to a service"))?;
             continue;
         }
         let service = state.services.get(&(key.0.clone(), check.service_id.clone()));
         let agrees =
             service.is_some_and(|service| service.name == check.service_name && service.tags == check.service_tags);
-        ensure(agrees, || format!("check {key:?} does not agree with its service"))?;
+        ensure(agrees, || format!("check {key:?} does not match its service's record"))?;
     }
     Ok(())
 }

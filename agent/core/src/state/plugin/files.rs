@@ -191,7 +191,7 @@ impl Write<'_> {
 
 fn check_size(size: u64) -> Result<(), Refusal> {
     match size {
-        0 => Err(Refusal::Other("the file is empty".to_string())),
+        0 => Err(Refusal::Other("the plugin file is empty".to_string())),
         1..=FILE_BYTES_MAX => Ok(()),
         _ => Err(Refusal::Other(format!("the file has {size} bytes; the limit for a plugin is {FILE_BYTES_MAX}"))),
     }

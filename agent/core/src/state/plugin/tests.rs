@@ -114,7 +114,7 @@ fn sizes_are_bounded() {
     let mut trial = Trial::new();
     let first = file(b'a', CHUNK_BYTES);
     for (size, expected) in [
-        (0, "the file is empty"),
+        (0, "the plugin file is empty"),
         (FILE_BYTES_MAX + 1, "the file has 16777217 bytes; the limit for a plugin is 16777216"),
         (u64::MAX, "the file has 18446744073709551615 bytes; the limit for a plugin is 16777216"),
     ] {

@@ -27,7 +27,7 @@ const TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
 
 /// Errors of handlers about the sample payloads: the message was accepted.
 const HANDLER_ERRORS: [&str; 6] = [
-    "message cannot be read",
+    "could not decode the Raft message",
     "could not decode the certificate request",
     "has no proxy at",
     "no WAN connection from",
@@ -45,7 +45,7 @@ const REJECTIONS: [&str; 9] = [
     "disconnected",
     "the server did not answer",
     "certificate is for",
-    "the token was used already",
+    "the peering token was used already",
 ];
 
 #[test]
@@ -93,7 +93,7 @@ async fn the_rpc_port_accepts_no_request_before_hello() {
         stream.write_all(&[&PREAMBLE[..], &header(Kind::Whole, 1, body.len()), &body].concat()).await.unwrap();
         let mut response = Vec::new();
         stream.read_to_end(&mut response).await.unwrap();
-        assert!(String::from_utf8_lossy(&response).contains("must identify the agent"), "{head:?}");
+        assert!(String::from_utf8_lossy(&response).contains("must identify the calling agent"), "{head:?}");
     }
 }
 

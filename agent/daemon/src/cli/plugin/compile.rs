@@ -21,9 +21,9 @@ pub const FLAGS: &[FlagSpec] = &[
 pub fn compile(run: &mut Invocation) -> Result<(), Failure> {
     let path = only_word(run, "FILE")?;
     let wanted =
-        run.flags.last("target").ok_or_else(|| Failure::new("-target is missing: aarch64, x86_64 or portable"))?;
+        run.flags.last("target").ok_or_else(|| Failure::new("-target is missing: use aarch64, x86_64 or portable"))?;
     let target = Target::parse(wanted)
-        .ok_or_else(|| Failure::new(format!("-target {wanted:?} is not known: aarch64, x86_64 or portable")))?;
+        .ok_or_else(|| Failure::new(format!("-target {wanted:?} is not supported: use aarch64, x86_64 or portable")))?;
     let out = match run.flags.last("out") {
         Some(out) => out.to_owned(),
         None => format!("{}.{wanted}.cwasm", path.strip_suffix(".wasm").unwrap_or(&path)),

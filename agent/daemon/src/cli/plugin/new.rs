@@ -31,20 +31,21 @@ pub fn new(run: &mut Invocation) -> Result<(), Failure> {
         "rust" => ("lictor-plugin", &[RUST, RUST_SDK]),
         "python" => ("", &[PYTHON]),
         "js" => ("", &[JS]),
-        other => return Err(Failure::new(format!("-lang {other:?} is not known: rust, python or js"))),
+        other => return Err(Failure::new(format!("-lang {other:?} is not supported: use rust, python or js"))),
     };
     let folder = Path::new(&name);
     let failed =
         |path: &Path, error| Failure::new(format!("could not write {}: {}", path.display(), go::io_error(&error)));
     let mut texts = String::new();
-    DeflateDecoder::new(TEXTS).read_to_string(&mut texts).expect("build.rs has compressed it");
+    DeflateDecoder::new(TEXTS).read_to_string(&mut texts).expect("build.rs produces a valid compressed archive");
     let texts: Vec<(&File, &str)> = ALL.iter().copied().flatten().zip(texts.split('\0')).collect();
     // What is there may be somebody's work.
     fs::create_dir(folder).map_err(|error| failed(folder, error))?;
     let wit = WIT.iter().map(|file| (folder.join(sdk).join(file.0), file));
     let files = parts.iter().copied().flatten().map(|file| (folder.join(file.0), file));
     for (path, file) in files.chain(wit) {
-        let (_, text) = texts.iter().find(|(known, _)| *known == file).expect("all files are in it");
+        let (_, text) =
+            texts.iter().find(|(known, _)| *known == file).expect("the embedded archive contains every project file");
         let text = text.replace("{{name}}", &name).replace("{{wasm}}", &name.replace('-', "_"));
         let parent = path.parent().unwrap_or(folder);
         fs::create_dir_all(parent).and_then(|()| fs::write(&path, text)).map_err(|error| failed(&path, error))?;

@@ -21,7 +21,7 @@ use super::{only_word, read_plugin, read_signature};
 /// Its flags.
 pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("name", "string", "The plugin's name. The default is the name in the plugin."),
-    FlagSpec::value("sig", "file", "The signature. The default is FILE.sig, if that exists."),
+    FlagSpec::value("sig", "file", "The signature file. The default is FILE.sig, if that exists."),
     FlagSpec::value("summary", "string", "Description of the plugin. The default is the one in the plugin."),
     FlagSpec::value("version", "string", "Version of the plugin, for display. The default is the one in the plugin."),
 ];
@@ -202,5 +202,5 @@ impl Push<'_, '_> {
 }
 
 fn place(offset: u64) -> usize {
-    usize::try_from(offset).expect("an offset within a slice")
+    usize::try_from(offset).expect("an offset within the file fits in usize")
 }

@@ -94,7 +94,7 @@ const REMOVE: Command = Command {
     name: "plugin remove",
     synopsis: "Remove a plugin",
     arguments: "[options] NAME",
-    about: "Removes a plugin with all its files and its key. Agents that run it keep it until\nthey restart.",
+    about: "Removes a plugin, its stored files and the key lictor/plugins/<name>. Agents keep running\nthe loaded version until they restart.",
     examples: &["plugin remove redis"],
     http: Http::Servers,
     run: Some(show::remove),
@@ -157,7 +157,7 @@ const VERIFY: Command = Command {
             "A trusted public key in base64, as printed by `plugin keygen`. May be given several times.",
         )
         .repeated(),
-        FlagSpec::value("sig", "file", "The signature. The default is FILE.sig."),
+        FlagSpec::value("sig", "file", "The signature file. The default is FILE.sig."),
     ],
     run: Some(sign::verify),
     ..BASE

@@ -33,8 +33,8 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")"),
     FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\")"),
     FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")"),
-    FlagSpec::value("template", "file", "For renderers: the template."),
-    FlagSpec::value("out", "directory", "For renderers: where to write the files. The default is to show them."),
+    FlagSpec::value("template", "file", "Template to pass to a renderer plugin."),
+    FlagSpec::value("out", "directory", "Output directory for a renderer plugin. By default, the files are printed."),
 ];
 
 /// The largest config and the largest template, in bytes.

@@ -35,7 +35,9 @@ pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     let written = file.and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|error| Failure::new(format!("could not write the key to {path}: {}", go::io_error(&error))))?;
-    run.eprint_line(&format!("The key is in {path}. Keep it secret, and put this public key into plugin_trust:"));
+    run.eprint_line(&format!(
+        "Wrote the private key to {path}. Keep that file secret, and add this public key to plugin_trust:"
+    ));
     run.line(&key_text(&key.public()));
     Ok(())
 }

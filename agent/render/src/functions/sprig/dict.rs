@@ -71,7 +71,7 @@ pub const FUNCTIONS: &[Function] = &[
 ];
 
 fn unchanging() -> Result<Value, Refusal> {
-    Err("a dictionary can't be changed here: use merge, or scratch.MapSet".into())
+    Err("dictionaries cannot be modified in place: use merge or scratch.MapSet".into())
 }
 
 fn filtered(entries: &BTreeMap<Key, Value>, keeps: impl Fn(&Key) -> bool) -> Value {
