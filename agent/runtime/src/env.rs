@@ -71,7 +71,7 @@ pub trait Datagrams: Send + Sync {
 pub struct QuicSocket {
     /// The socket.
     pub socket: Arc<dyn quinn::AsyncUdpSocket>,
-    /// The largest UDP payload that all paths carry, if it is known. Otherwise QUIC discovers it for each path.
+    /// The largest UDP payload that all paths carry, if it is known. Otherwise QUIC uses 1,200 bytes.
     pub path_mtu: Option<u16>,
 }
 
@@ -188,6 +188,9 @@ impl Random for SystemRandom {
     }
 }
 
+/// Absorbs the burst when thousands of sites reconnect at once.
+const QUIC_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
+
 struct SystemNetwork;
 
 impl Network for SystemNetwork {
@@ -219,7 +222,10 @@ impl Network for SystemNetwork {
     }
 
     fn quic_socket(&self, address: SocketAddr) -> io::Result<QuicSocket> {
-        let socket = quinn::Runtime::wrap_udp_socket(&quinn::TokioRuntime, std::net::UdpSocket::bind(address)?)?;
+        let socket = std::net::UdpSocket::bind(address)?;
+        // Best effort: Linux caps the size at net.core.rmem_max, and QUIC retransmits what overflows.
+        let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, QUIC_RECEIVE_BUFFER_BYTES);
+        let socket = quinn::Runtime::wrap_udp_socket(&quinn::TokioRuntime, socket)?;
         Ok(QuicSocket { socket, path_mtu: None })
     }
 

@@ -1,11 +1,15 @@
 //! mTLS between datacenters. The TLS handshake accepts any certificate, and the caller verifies it afterwards: an
 //! invited datacenter is unknown until it presents its invitation.
 
+mod undated;
+
 use std::sync::Arc;
 
 use agent_runtime::env::Clock;
+use rustls::client::Resumption;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::version::TLS13;
@@ -15,60 +19,115 @@ use super::clock::now;
 use super::signatures::verifies_signatures;
 use super::{OwnCertificate, TrustedRoots};
 
-/// What both sides call the protocol.
-const PROTOCOL: &[u8] = b"lictor/1";
+pub use undated::verify_ignoring_dates;
 
-/// What a server proves to other data centres, and whom it believes without an invitation.
+/// The ALPN protocol between a site and its hub.
+pub const SITE_PROTOCOL: &[u8] = b"lictor/2";
+
+/// The ALPN protocol of the WAN pool and of cluster peers.
+const POOL_PROTOCOL: &[u8] = b"lictor/1";
+
+/// A server's WAN certificate, and the CAs that it trusts without an invitation.
 #[derive(Debug)]
 pub struct WanTls {
     own: OwnCertificate,
     roots: TrustedRoots,
-    /// What proves the servers of this data centre.
+    /// The CA of this datacenter's servers.
     pub authority: CertificateDer<'static>,
 }
 
 impl WanTls {
     pub(super) fn new(mut own: OwnCertificate, roots: TrustedRoots, authority: CertificateDer<'static>) -> WanTls {
-        // Who comes by an invitation knows the authority by its digest alone.
+        // An invited datacenter knows only the CA's digest.
         if !own.chain.contains(&authority) {
             own.chain.push(authority.clone());
         }
         WanTls { own, roots, authority }
     }
 
-    /// For data centres that connect.
+    /// Takes a certificate chain, its key and its CA, all as PEM. Trusts only that CA.
+    ///
+    /// # Errors
+    /// One of them is malformed.
+    pub fn from_pem(chain: &str, key: &str, ca: &str) -> Result<WanTls, String> {
+        let mut roots = TrustedRoots::none();
+        roots.add_pem(ca)?;
+        let ca = CertificateDer::from_pem_slice(ca.as_bytes()).map_err(|error| error.to_string())?;
+        Ok(WanTls::new(OwnCertificate::of_pem(chain, key)?, roots, ca))
+    }
+
+    /// For inbound connections of either protocol.
     ///
     /// # Errors
     /// The certificate can't be used.
     pub fn incoming(&self) -> Result<ServerConfig, Error> {
         let mut config = incoming(&self.own, &[&TLS13])?;
-        config.alpn_protocols = vec![PROTOCOL.to_vec()];
+        config.alpn_protocols = vec![SITE_PROTOCOL.to_vec(), POOL_PROTOCOL.to_vec()];
         Ok(config)
     }
 
-    /// For data centres that are connected to.
+    /// For connections to pool members and cluster peers.
     ///
     /// # Errors
     /// The certificate can't be used.
     pub fn outgoing(&self) -> Result<ClientConfig, Error> {
         let mut config = outgoing(&self.own, &[&TLS13])?;
-        config.alpn_protocols = vec![PROTOCOL.to_vec()];
+        config.alpn_protocols = vec![POOL_PROTOCOL.to_vec()];
         Ok(config)
     }
 
-    /// The names that a certificate is valid for, if an authority has signed it that this server trusts anyway.
+    /// For a site's connection to its hub.
     ///
     /// # Errors
-    /// None has; or it has expired.
+    /// The certificate can't be used.
+    pub fn outgoing_to_hub(&self) -> Result<ClientConfig, Error> {
+        let mut config = outgoing(&self.own, &[&TLS13])?;
+        config.alpn_protocols = vec![SITE_PROTOCOL.to_vec()];
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    }
+
+    /// For the hub's end of a TCP tunnel. The handshake inside the tunnel exchanges the certificate chains.
+    ///
+    /// # Errors
+    /// The certificate can't be used.
+    pub fn incoming_tunnel(&self) -> Result<ServerConfig, Error> {
+        let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = builder.with_protocol_versions(&[&TLS13])?.with_no_client_auth();
+        let leaf = self.own.chain.iter().take(1).cloned().collect();
+        let mut config = builder.with_single_cert(leaf, self.own.key.clone_key())?;
+        config.alpn_protocols = vec![SITE_PROTOCOL.to_vec()];
+        config.send_tls13_tickets = 0;
+        Ok(config)
+    }
+
+    /// For the site's end of a TCP tunnel. It authenticates neither side: the handshake inside the tunnel does.
+    ///
+    /// # Errors
+    /// TLS 1.3 is unavailable.
+    pub fn outgoing_tunnel() -> Result<ClientConfig, Error> {
+        let provider = Arc::new(ring::default_provider());
+        let anyone = Arc::new(AnyAgent(provider.signature_verification_algorithms));
+        let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?.dangerous();
+        let mut config = builder.with_custom_certificate_verifier(anyone).with_no_client_auth();
+        config.alpn_protocols = vec![SITE_PROTOCOL.to_vec()];
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    }
+
+    /// Verifies a chain against the CAs that need no invitation, and returns the leaf's names.
+    ///
+    /// # Errors
+    /// No trusted CA has signed the certificate, or it has expired.
     pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
         names_by(&self.roots, chain, now(clock))
     }
 }
 
-/// For whoever connects and has a certificate.
+/// A server configuration that requires a client certificate, but accepts any.
 ///
 /// # Errors
-/// Ours can't be used.
+/// The certificate can't be used.
 pub(super) fn incoming(
     own: &OwnCertificate,
     versions: &[&'static SupportedProtocolVersion],
@@ -79,10 +138,10 @@ pub(super) fn incoming(
     builder.with_client_cert_verifier(anyone).with_single_cert(own.chain.clone(), own.key.clone_key())
 }
 
-/// For whoever is connected to, whatever certificate he has.
+/// A client configuration that accepts any server certificate.
 ///
 /// # Errors
-/// Ours can't be used.
+/// The certificate can't be used.
 pub(super) fn outgoing(
     own: &OwnCertificate,
     versions: &[&'static SupportedProtocolVersion],
@@ -93,10 +152,10 @@ pub(super) fn outgoing(
     builder.with_custom_certificate_verifier(anyone).with_client_auth_cert(own.chain.clone(), own.key.clone_key())
 }
 
-/// The names that a certificate is valid for, by this authority alone.
+/// Verifies a chain against one CA, and returns the leaf's names.
 ///
 /// # Errors
-/// It has not signed the certificate; or that has expired.
+/// The CA has not signed the certificate, or the certificate has expired.
 pub fn verify_with_ca(
     authority: &CertificateDer<'_>,
     chain: &[CertificateDer<'_>],
@@ -117,13 +176,13 @@ pub(super) fn names_by(
     names_on(first)
 }
 
-/// The names that are written on a certificate, whoever has signed it.
+/// The names in a certificate, unverified.
 pub(super) fn names_on(certificate: &CertificateDer<'_>) -> Result<Vec<String>, String> {
     let read = webpki::EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
     Ok(read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect())
 }
 
-/// Takes everybody who has the key of the certificate that he shows.
+/// Accepts any peer that has the private key of its certificate.
 #[derive(Debug)]
 pub(super) struct AnyAgent(pub(super) WebPkiSupportedAlgorithms);
 

@@ -14,8 +14,13 @@ use crate::issue::der::{self, Tag};
 
 /// Verifies that a version 1 certificate is current, and signed by one of the CAs.
 pub(super) fn verify(der: &[u8], authorities: &RootCertStore, now: UnixTime) -> Result<(), Error> {
-    let certificate = read(der).ok_or(CertificateError::BadEncoding)?;
-    certificate.check_dates(now)?;
+    read(der).ok_or(CertificateError::BadEncoding)?.check_dates(now)?;
+    verify_issuer(der, authorities)
+}
+
+/// Verifies only that a CA without name constraints has signed a certificate, which may be of any version.
+pub(super) fn verify_issuer(der: &[u8], authorities: &RootCertStore) -> Result<(), Error> {
+    let certificate = Certificate::read(der).ok_or(CertificateError::BadEncoding)?;
     let (signed, algorithm, signature) = signed_parts(der).ok_or(CertificateError::BadEncoding)?;
     let algorithms = webpki::ALL_VERIFICATION_ALGS.iter().copied();
     let algorithms: Vec<_> = algorithms.filter(|known| known.signature_alg_id().as_ref() == algorithm).collect();

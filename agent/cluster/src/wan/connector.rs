@@ -9,15 +9,15 @@ use agent_core::wan::pool::Status;
 use agent_core::wan::{DialSchedule, Origin, Outcome, Server, Target};
 use agent_runtime::accept::{AddressCounts, Slot};
 use agent_tls::WanTls;
+use agent_uplink::{Dialer, IncomingConnection, Quic, Uplink, reset_key};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::greeting::{ConnectError, DIAL_TIMEOUT, InboundPeer, greet, link, welcome};
 use super::links::Links;
-use super::quic::{Dialer, IncomingConnection, Quic, Uplink};
 use super::serving::serve;
-use super::{Deps, Wan, reset_key};
+use super::{Deps, Wan};
 use crate::gossip::{JoinError, roster};
 
 /// How often all is exchanged with one of those that there is a link with: what was lost on the way is made up for.

@@ -9,12 +9,12 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
 use agent_tls::WanTls;
+use agent_uplink::{Dialer, Uplink};
 use tokio::time::timeout;
 
 use super::PORT;
 use super::exchange::{Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal, taken, write};
 use super::links::Links;
-use super::quic::{Dialer, Uplink};
 use super::trust::{VerifiedServer, identify, identify_by_digest};
 use crate::gossip::resolve;
 use crate::rpc::frame::ReplyHead;

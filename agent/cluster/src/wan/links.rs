@@ -8,6 +8,7 @@ use std::time::Duration;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{Exchange, Input, Output, Pool, Server, WanRoute};
 use agent_runtime::env::{Env, Stream};
+use agent_uplink::{Counts, Uplink};
 use arc_swap::ArcSwap;
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
@@ -15,7 +16,6 @@ use tokio::time::{Instant, timeout};
 
 use super::exchange::{Envelope, WanRequest, taken, write};
 use super::peers::Peers;
-use super::quic::{Counts, Uplink};
 use super::{Deps, Identity};
 use crate::rpc::frame::ReplyHead;
 

@@ -4,9 +4,6 @@
 //! connector.rs  dials and accepts connections
 //! greeting.rs   the handshake
 //! trust.rs      which CA is trusted for which datacenter
-//! quic.rs       the QUIC endpoint
-//! congestion.rs congestion control
-//! reset_key.rs  the stateless reset key
 //! links.rs      open connections and the WAN gossip pool
 //! exchange.rs   the wire format
 //! remote.rs     requests to a datacenter or a peer
@@ -23,7 +20,6 @@
 //! The rules are in [`agent_core::wan`]. The port stays closed, and almost no memory is used, until federation or
 //! peering is configured.
 
-mod congestion;
 mod connector;
 pub mod exchange;
 mod failover;
@@ -31,9 +27,7 @@ mod greeting;
 mod links;
 mod names;
 mod peers;
-mod quic;
 mod remote;
-mod reset_key;
 mod serving;
 mod trust;
 

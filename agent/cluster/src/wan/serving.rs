@@ -9,13 +9,13 @@ use agent_http::message::Response;
 use agent_http::message::response::Content;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::RequestId;
+use agent_uplink::{POOL_STREAMS_FIRST, Uplink};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::exchange::{Envelope, THROUGH_MAX, WanRequest, read_up_to, refusal, taken, write, write_stream_head};
 use super::links::Links;
-use super::quic::{STREAMS_FIRST, Uplink};
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead};
 
 /// Questions of one server at a time; most of them are blocking queries.
@@ -34,8 +34,9 @@ const BUFFER_BYTES: usize = 16 << 10;
 pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<str>>) -> String {
     let streams_max = if peer.is_some() { STREAMS_OF_PEER_MAX } else { STREAMS_MAX };
     uplink.widen();
+    uplink.allow(POOL_STREAMS_FIRST);
     let mut streams = JoinSet::new();
-    let mut allowed = STREAMS_FIRST;
+    let mut allowed = POOL_STREAMS_FIRST;
     loop {
         let stream = match uplink.next().await {
             Ok(stream) => stream,

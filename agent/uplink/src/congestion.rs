@@ -3,30 +3,48 @@
 //! CUBIC treats every lost packet as congestion, but radio links lose packets without being congested. At 5% loss the
 //! window would shrink to five packets, and requests would queue.
 
-#![expect(clippy::disallowed_types, reason = "the clock is that of quinn, which waits by it")]
+#![expect(clippy::disallowed_types, reason = "quinn's interface uses std's Instant")]
 
 use std::any::Any;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// The room that is always there, in bytes. A line of 256 kbit/s carries that in a second.
+/// The minimum congestion window, in bytes: one second at 256 kbit/s.
 const WINDOW_MIN: u64 = 32 << 10;
 
-/// Makes a [`MinimumWindow`] for each link.
-#[derive(Default)]
-pub(super) struct MinimumWindowFactory(Arc<CubicConfig>);
+/// Set once the other side has acknowledged a packet. A Retry packet counts, and quinn reports it only to the
+/// congestion controller.
+#[derive(Clone, Default)]
+pub(crate) struct ResponseFlag(Arc<AtomicBool>);
 
-impl ControllerFactory for MinimumWindowFactory {
-    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(MinimumWindow(Arc::clone(&self.0).build(now, mtu)))
+impl ResponseFlag {
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
     }
 }
 
-/// CUBIC, with a least window.
-struct MinimumWindow(Box<dyn Controller>);
+/// Creates a [`MinimumWindow`] for each connection.
+#[derive(Default)]
+pub(crate) struct MinimumWindowFactory(Arc<CubicConfig>, Option<ResponseFlag>);
+
+impl MinimumWindowFactory {
+    pub fn reporting_to(responded: ResponseFlag) -> Self {
+        MinimumWindowFactory(Arc::default(), Some(responded))
+    }
+}
+
+impl ControllerFactory for MinimumWindowFactory {
+    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        Box::new(MinimumWindow(Arc::clone(&self.0).build(now, mtu), self.1.clone()))
+    }
+}
+
+/// CUBIC with a minimum window.
+struct MinimumWindow(Box<dyn Controller>, Option<ResponseFlag>);
 
 impl Controller for MinimumWindow {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
@@ -34,6 +52,9 @@ impl Controller for MinimumWindow {
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        if let Some(responded) = self.1.take() {
+            responded.0.store(true, Ordering::Relaxed);
+        }
         self.0.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
@@ -58,7 +79,7 @@ impl Controller for MinimumWindow {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(MinimumWindow(self.0.clone_box()))
+        Box::new(MinimumWindow(self.0.clone_box(), self.1.clone()))
     }
 
     fn initial_window(&self) -> u64 {

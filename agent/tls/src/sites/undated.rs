@@ -1,0 +1,125 @@
+//! Verifies a certificate chain without a clock, for devices that boot with the wrong date.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use x509_parser::extensions::ParsedExtension;
+
+use super::names_by;
+use crate::certificate::Certificate;
+use crate::{TrustedRoots, version1};
+
+/// Bounds the signature checks that an unauthenticated chain can cause. Further certificates are ignored.
+const CHAIN_MAX: usize = 8;
+
+/// Like [`super::verify_with_ca`], whatever the time. Returns the leaf's names and its validity in Unix milliseconds.
+///
+/// # Errors
+/// The chain does not lead to the CA.
+pub fn verify_ignoring_dates(
+    ca: &CertificateDer<'_>,
+    chain: &[CertificateDer<'_>],
+) -> Result<(Vec<String>, Range<u64>), String> {
+    let chain = &chain[..chain.len().min(CHAIN_MAX)];
+    let (leaf, intermediates) = chain.split_first().ok_or("no certificate was presented")?;
+    let leaf = Certificate::read(leaf).ok_or("the certificate is malformed")?;
+    let validity = leaf.from_ms..leaf.until_ms;
+    let at = |ms| UnixTime::since_unix_epoch(Duration::from_millis(ms));
+    let mut roots = TrustedRoots::none();
+    roots.add(ca).map_err(|error| error.to_string())?;
+    let names = names_by(&roots, chain, at(validity.start)).or_else(|error| {
+        // webpki needs one time at which the whole path is valid. If there is one, the latest start is such a time.
+        let starts = chain.iter().filter_map(|der| Some(Certificate::read(der)?.from_ms));
+        let starts: BTreeSet<_> = starts.filter(|start| validity.contains(start)).collect();
+        // A leaf from 1970 shares no time with a later cross-signature, but webpki ignores the dates of roots.
+        trust_cross_signed(&mut roots, intermediates);
+        starts.into_iter().find_map(|start| names_by(&roots, chain, at(start)).ok()).ok_or(error)
+    })?;
+    Ok((names, validity))
+}
+
+/// Adds each unconstrained CA that an unconstrained root has signed, directly or through other such CAs.
+fn trust_cross_signed(roots: &mut TrustedRoots, intermediates: &[CertificateDer<'_>]) {
+    let mut pending: Vec<_> = intermediates.iter().filter(|der| is_unconstrained_ca(der)).collect();
+    while let Some(index) = pending.iter().position(|der| version1::verify_issuer(der, roots.authorities()).is_ok()) {
+        // An unusable certificate stays untrusted.
+        let _ = roots.add(pending.swap_remove(index));
+    }
+}
+
+/// Whether a certificate is a CA that loses no restriction by becoming a root.
+fn is_unconstrained_ca(der: &[u8]) -> bool {
+    x509_parser::parse_x509_certificate(der).is_ok_and(|(_, parsed)| {
+        parsed.is_ca()
+            && parsed.iter_extensions().all(|extension| match extension.parsed_extension() {
+                ParsedExtension::BasicConstraints(constraints) => constraints.path_len_constraint.is_none(),
+                ParsedExtension::KeyUsage(usage) => usage.key_cert_sign(),
+                ParsedExtension::SubjectKeyIdentifier(_) | ParsedExtension::AuthorityKeyIdentifier(_) => true,
+                _ => false,
+            })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::pem::PemObject;
+
+    use super::*;
+    use crate::issue::{Names, SigningCa, Validity, authority};
+
+    const NAME: &str = "server.shop.consul";
+
+    /// Two years, starting this many years after 1970.
+    fn years(from: u64) -> Validity {
+        const YEAR_MS: u64 = 365 * 86_400_000;
+        Validity { from_ms: from * YEAR_MS, until_ms: (from + 2) * YEAR_MS }
+    }
+
+    fn der(pem: &str) -> CertificateDer<'static> {
+        CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
+    }
+
+    fn ca(name: &str, domains: &[String]) -> (CertificateDer<'static>, SigningCa) {
+        let ca = authority(name, domains, years(0)).unwrap();
+        (der(&ca.certificate), SigningCa::read(ca.certificate.as_bytes(), ca.key.as_bytes()).unwrap())
+    }
+
+    fn leaf(ca: &SigningCa, year: u64) -> CertificateDer<'static> {
+        let names = Names { dns_names: vec![NAME.to_owned()], ..Names::default() };
+        der(&ca.issue(&names, years(year)).unwrap().certificate)
+    }
+
+    #[test]
+    fn dates_do_not_matter_in_direct_or_cross_signed_chains() {
+        let [(root, first), (_, second), (own, third)] = ["a", "b", "c"].map(|name| ca(name, &[]));
+        let older = der(&first.cross_sign(&second, years(30)).unwrap());
+        let newer = der(&second.cross_sign(&third, years(56)).unwrap());
+        for year in [0, 55, 56, 200] {
+            let chain = [leaf(&third, year), newer.clone(), older.clone(), own.clone()];
+            let expected = Ok((vec![NAME.to_owned()], years(year).from_ms..years(year).until_ms));
+            assert_eq!(verify_ignoring_dates(&own, &chain), expected);
+            assert_eq!(verify_ignoring_dates(&root, &chain), expected);
+            assert!(verify_ignoring_dates(&ca("a", &[]).0, &chain).is_err(), "the same name with another key");
+        }
+        assert!(verify_ignoring_dates(&root, &[]).is_err());
+    }
+
+    #[test]
+    fn name_constraints_still_apply() {
+        for (domain, is_valid) in [("consul", true), ("example", false)] {
+            let ((root, first), (_, second)) = (ca("a", &[domain.to_owned()]), ca("b", &[]));
+            let chain = [leaf(&second, 55), der(&first.cross_sign(&second, years(56)).unwrap())];
+            assert_eq!(verify_ignoring_dates(&root, &chain).is_ok(), is_valid);
+        }
+    }
+
+    #[test]
+    fn a_leaf_cannot_act_as_a_ca() {
+        let (root, ca) = ca("a", &[]);
+        let host = ca.issue(&Names { common_name: "host".to_owned(), ..Names::default() }, years(0)).unwrap();
+        let signer = SigningCa::read(host.certificate.as_bytes(), host.key.as_bytes()).unwrap();
+        assert!(verify_ignoring_dates(&root, &[leaf(&signer, 0), der(&host.certificate)]).is_err());
+    }
+}

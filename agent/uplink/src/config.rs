@@ -1,0 +1,172 @@
+//! The QUIC and TLS configurations: timeouts, windows and limits.
+
+use std::error::Error;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use agent_runtime::env::{Env, Random};
+use agent_tls::WanTls;
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::{
+    ClientConfig, ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, ServerConfig, TimeSource,
+    TransportConfig, VarInt,
+};
+use ring::hmac;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::address::AllowList;
+use crate::congestion::{MinimumWindowFactory, ResponseFlag};
+use crate::reset_key::ResetKey;
+
+/// The default keepalive interval of a site. Many NATs drop a UDP mapping after 30 seconds.
+pub const KEEP_ALIVE_DEFAULT: Duration = Duration::from_secs(25);
+
+/// The supported keepalive intervals of a site.
+pub const KEEP_ALIVE_RANGE: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
+
+/// The initial limit on streams that the other side opens. quinn reserves memory for each.
+pub const STREAMS_FIRST: u32 = 4;
+
+/// The initial stream limit of an authenticated pool member or cluster peer.
+pub const POOL_STREAMS_FIRST: u32 = 64;
+
+const POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The limit on connection attempts that wait to be accepted, and on the bytes buffered for each.
+pub(crate) const PENDING_MAX: usize = 512;
+const PENDING_BYTES_MAX: u64 = 8 << 10;
+
+/// The flow control windows, in bytes.
+pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
+pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
+
+/// The buffer for the datagrams of [`crate::Uplink::keep_nat_open`], which are never read. quinn charges a few dozen
+/// bytes for each, and closes the connection if a single one does not fit.
+const DATAGRAM_BUFFER_BYTES: usize = 1 << 10;
+
+/// The first retransmission comes after three times this long. By then a site has given up on a silent address, so
+/// that attempt costs two packets: the first one and the close.
+const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
+
+/// Everything needed to open or accept a connection with one certificate.
+pub(crate) struct Config {
+    pub env: Env,
+    pub allowed: AllowList,
+    pub path_mtu: Option<u16>,
+    pub server: ServerConfig,
+    pub pool_client: ClientConfig,
+    site_client: ClientConfig,
+    pub tunnel_acceptor: TlsAcceptor,
+    pub tunnel_connector: TlsConnector,
+}
+
+impl Config {
+    pub fn new(env: &Env, allowed: AllowList, path_mtu: Option<u16>, tls: &WanTls) -> Result<Config, Box<dyn Error>> {
+        let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls.incoming()?)?));
+        server
+            .transport_config(Arc::new(transport(path_mtu, idle_timeout(*KEEP_ALIVE_RANGE.end()))))
+            .max_incoming(PENDING_MAX)
+            .incoming_buffer_size(PENDING_BYTES_MAX)
+            .time_source(Arc::new(SteadyClock(env.clone())));
+        let mut pool = transport(path_mtu, POOL_IDLE_TIMEOUT);
+        pool.keep_alive_interval(Some(POOL_KEEP_ALIVE)).max_concurrent_bidi_streams(POOL_STREAMS_FIRST.into());
+        let mut pool_client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.outgoing()?)?));
+        pool_client.transport_config(Arc::new(pool));
+        Ok(Config {
+            env: env.clone(),
+            allowed,
+            path_mtu,
+            server,
+            pool_client,
+            site_client: ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.outgoing_to_hub()?)?)),
+            tunnel_acceptor: Arc::new(tls.incoming_tunnel()?).into(),
+            tunnel_connector: Arc::new(WanTls::outgoing_tunnel()?).into(),
+        })
+    }
+
+    /// For one attempt of a site over UDP. `responded` is set when the hub responds.
+    pub fn site_over_udp(&self, keep_alive: Duration, responded: ResponseFlag) -> ClientConfig {
+        let mut transport = transport(self.path_mtu, idle_timeout(keep_alive));
+        transport.congestion_controller_factory(Arc::new(MinimumWindowFactory::reporting_to(responded)));
+        self.site(transport, keep_alive)
+    }
+
+    /// With TCP's headers and acknowledgments a keepalive costs 2.5 times as much, but NATs keep TCP mappings longer.
+    /// So the interval is stretched: the default becomes 55 seconds, just below the idle timeout of many proxies.
+    pub fn site_over_tcp(&self, keep_alive: Duration) -> ClientConfig {
+        self.site(transport(self.path_mtu, idle_timeout(keep_alive)), keep_alive * 11 / 5)
+    }
+
+    fn site(&self, mut transport: TransportConfig, interval: Duration) -> ClientConfig {
+        transport.keep_alive_interval(Some(interval)).initial_rtt(SITE_INITIAL_RTT);
+        let mut client = self.site_client.clone();
+        client.transport_config(Arc::new(transport));
+        client
+    }
+
+    pub fn endpoint(&self, reset_key: &ResetKey, packet_bytes_max: Option<u16>) -> Result<EndpointConfig, String> {
+        let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
+        let random = Arc::clone(&self.env.random);
+        config.rng_seed(Some(std::array::from_fn(|_| random.u64() as u8)));
+        config.cid_generator(move || Box::new(RandomIds(Arc::clone(&random))));
+        // A restarted hub must reset every site. A reset is smaller than its trigger, so it cannot amplify or loop.
+        config.min_reset_interval(Duration::ZERO);
+        if let Some(bytes) = packet_bytes_max {
+            config.max_udp_payload_size(bytes).map_err(|error| error.to_string())?;
+        }
+        Ok(config)
+    }
+}
+
+fn idle_timeout(keep_alive: Duration) -> Duration {
+    keep_alive * 3 + Duration::from_secs(5)
+}
+
+fn transport(path_mtu: Option<u16>, idle_timeout: Duration) -> TransportConfig {
+    let mut transport = TransportConfig::default();
+    transport
+        .max_idle_timeout(Some(IdleTimeout::try_from(idle_timeout).expect("the timeout is at most 905 seconds")))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .max_concurrent_bidi_streams(STREAMS_FIRST.into())
+        .stream_receive_window(STREAM_WINDOW.into())
+        .receive_window(STREAM_WINDOW.into())
+        .send_window(CONNECTION_WINDOW.into())
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
+        // Packets above 1,200 bytes would save 1% of a bulk transfer. The probes would double the cost of a handshake,
+        // and repeat every 10 minutes on a path with a small MTU.
+        .mtu_discovery_config(None)
+        .congestion_controller_factory(Arc::new(MinimumWindowFactory::default()));
+    if let Some(mtu) = path_mtu {
+        transport.initial_mtu(mtu).min_mtu(mtu);
+    }
+    transport
+}
+
+/// Dates Retry tokens, so that a clock step during a handshake does not expire them.
+struct SteadyClock(Env);
+
+impl TimeSource for SteadyClock {
+    fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.steady_ms())
+    }
+}
+
+/// Random connection IDs. quinn's default IDs carry a hash whose key changes at every start, so a restarted server
+/// would drop the packets of its old connections instead of resetting them.
+struct RandomIds(Arc<dyn Random>);
+
+impl ConnectionIdGenerator for RandomIds {
+    fn generate_cid(&mut self) -> ConnectionId {
+        ConnectionId::new(&self.0.u64().to_be_bytes())
+    }
+
+    fn cid_len(&self) -> usize {
+        size_of::<u64>()
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}

@@ -1,0 +1,226 @@
+//! An open connection and its streams.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use agent_runtime::env::Stream;
+use agent_tls::sites::SITE_PROTOCOL;
+use bytes::Bytes;
+use quinn::crypto::rustls::HandshakeData;
+use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
+use rustls::pki_types::CertificateDer;
+use serde::Serialize;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use crate::address::AllowList;
+use crate::config::CONNECTION_WINDOW;
+
+/// How long after a request, and how often, [`Uplink::keep_nat_open`] sends a packet.
+const NAT_REFRESH_PERIOD: Duration = Duration::from_secs(60);
+const NAT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The application error code of every close.
+pub(crate) const CLOSE_CODE: VarInt = VarInt::from_u32(1);
+
+/// The protocol that carries a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// QUIC over UDP.
+    Quic,
+    /// TLS over TCP, possibly through a proxy.
+    Tcp,
+}
+
+/// The traffic of a connection, without UDP, TCP and IP headers.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Counts {
+    /// Bytes sent, including retransmissions.
+    pub bytes_sent: u64,
+    /// Bytes received.
+    pub bytes_received: u64,
+    /// QUIC packets sent.
+    pub packets_sent: u64,
+    /// Sent packets that were lost.
+    pub packets_lost: u64,
+}
+
+pub(crate) enum Path {
+    /// The other side may migrate to any of these addresses.
+    Udp(AllowList),
+    Tcp,
+}
+
+/// A connection to another server. It closes when its last clone and its last stream are dropped.
+///
+/// Dropping a stream delivers the written data and ends the stream normally. Closing or losing the connection makes
+/// unfinished streams fail.
+#[derive(Clone)]
+pub struct Uplink {
+    shared: Arc<Shared>,
+    /// The unverified certificate chain of the other side, leaf first.
+    pub chain: Arc<[CertificateDer<'static>]>,
+}
+
+pub(crate) struct Shared {
+    connection: Connection,
+    path: Path,
+    is_site: bool,
+    /// Notified of each request in either direction.
+    used: Notify,
+    /// Why this side closed the connection, which quinn does not keep.
+    local_reason: OnceLock<String>,
+}
+
+impl Shared {
+    pub fn close(&self, reason: &str) {
+        // A second close would replace the first reason.
+        if self.connection.close_reason().is_none() && self.local_reason.set(reason.to_owned()).is_ok() {
+            self.connection.close(CLOSE_CODE, reason.as_bytes());
+        }
+    }
+}
+
+impl Uplink {
+    pub(crate) fn new(connection: Connection, path: Path) -> Uplink {
+        let chain = connection.peer_identity().and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
+        let handshake = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+        let is_site = handshake.is_some_and(|data| data.protocol.as_deref() == Some(SITE_PROTOCOL));
+        Uplink {
+            shared: Arc::new(Shared { connection, path, is_site, used: Notify::new(), local_reason: OnceLock::new() }),
+            chain: chain.map(|chain| *chain).unwrap_or_default().into(),
+        }
+    }
+
+    pub(crate) fn downgrade(&self) -> Weak<Shared> {
+        Arc::downgrade(&self.shared)
+    }
+
+    /// The protocol that carries it.
+    pub fn transport(&self) -> Transport {
+        match self.shared.path {
+            Path::Udp(_) => Transport::Quic,
+            Path::Tcp => Transport::Tcp,
+        }
+    }
+
+    /// Whether it connects a site and its hub, rather than pool members or cluster peers.
+    pub fn is_site(&self) -> bool {
+        self.shared.is_site
+    }
+
+    /// Reports a request to [`Uplink::keep_nat_open`].
+    pub fn used(&self) {
+        self.shared.used.notify_one();
+    }
+
+    /// Sends a packet every second for a minute after each request, because a NAT whose address has changed blocks
+    /// inbound packets until one has gone out. Does nothing over TCP, which cannot survive that change.
+    pub async fn keep_nat_open(&self) -> Infallible {
+        let Shared { connection, used, .. } = &*self.shared;
+        loop {
+            used.notified().await;
+            let mut until = Instant::now() + NAT_REFRESH_PERIOD;
+            while self.transport() == Transport::Quic && Instant::now() < until {
+                if timeout(NAT_REFRESH_INTERVAL, used.notified()).await.is_ok() {
+                    until = Instant::now() + NAT_REFRESH_PERIOD;
+                } else {
+                    // The task that serves the connection notices when it closes.
+                    let _ = connection.send_datagram(Bytes::from_static(&[0]));
+                }
+            }
+        }
+    }
+
+    /// The round-trip time, in microseconds.
+    pub fn rtt_us(&self) -> u32 {
+        u32::try_from(self.shared.connection.rtt().as_micros()).unwrap_or(u32::MAX)
+    }
+
+    /// The current address of the other side, or of the proxy in between.
+    pub fn address(&self) -> SocketAddr {
+        self.shared.connection.remote_address()
+    }
+
+    /// Its traffic so far.
+    pub fn counts(&self) -> Counts {
+        let stats = self.shared.connection.stats();
+        Counts {
+            bytes_sent: stats.udp_tx.bytes,
+            bytes_received: stats.udp_rx.bytes,
+            packets_sent: stats.path.sent_packets,
+            packets_lost: stats.path.lost_packets,
+        }
+    }
+
+    /// Whether it has lost more than 1% of its packets.
+    pub fn loses_packets(&self) -> bool {
+        let Counts { packets_sent, packets_lost, .. } = self.counts();
+        packets_lost * 100 > packets_sent
+    }
+
+    /// Opens a stream, waiting if the stream limit is reached. The other side sees it after the first write.
+    ///
+    /// # Errors
+    /// The connection is closed.
+    pub async fn open(&self) -> Result<Box<dyn Stream>, String> {
+        self.stream(self.shared.connection.open_bi().await)
+    }
+
+    /// Accepts the next stream.
+    ///
+    /// # Errors
+    /// The connection is closed.
+    pub async fn next(&self) -> Result<Box<dyn Stream>, String> {
+        self.stream(self.shared.connection.accept_bi().await)
+    }
+
+    fn stream(&self, halves: Result<(SendStream, RecvStream), ConnectionError>) -> Result<Box<dyn Stream>, String> {
+        let (tx, rx) = halves.map_err(|error| if self.is_site() { self.reason(&error) } else { error.to_string() })?;
+        if let Path::Udp(allowed) = &self.shared.path {
+            allowed.check(self.address()).inspect_err(|cause| self.close(cause))?;
+        }
+        Ok(Box::new(tokio::io::join(rx, tx)))
+    }
+
+    /// Sets how many streams the other side may have open.
+    pub fn allow(&self, streams: u32) {
+        self.shared.connection.set_max_concurrent_bi_streams(streams.into());
+    }
+
+    /// Raises the receive window from 256 KiB to 4 MiB. Call it only after authenticating the other side.
+    pub fn widen(&self) {
+        self.shared.connection.set_receive_window(CONNECTION_WINDOW.into());
+    }
+
+    /// Whether it is closed.
+    pub fn has_ended(&self) -> bool {
+        self.shared.connection.close_reason().is_some()
+    }
+
+    /// Closes it and sends the reason to the other side. Undelivered stream data is discarded.
+    pub fn close(&self, reason: &str) {
+        self.shared.close(reason);
+    }
+
+    /// Waits until it is closed. Returns the reason that either side gave to [`Uplink::close`], or the transport error.
+    pub async fn closed(&self) -> String {
+        self.reason(&self.shared.connection.closed().await)
+    }
+
+    fn reason(&self, error: &ConnectionError) -> String {
+        let reason = match (error, self.shared.local_reason.get()) {
+            (ConnectionError::ApplicationClosed(close), _) if !close.reason.is_empty() => {
+                String::from_utf8_lossy(&close.reason).into_owned()
+            }
+            (_, Some(reason)) => reason.clone(),
+            (ConnectionError::ApplicationClosed(_), None) => "closed by peer".to_owned(),
+            (_, None) => error.to_string(),
+        };
+        // The other side chooses this text, and it reaches logs and terminals.
+        reason.replace(char::is_control, " ")
+    }
+}

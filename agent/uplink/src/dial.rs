@@ -1,0 +1,216 @@
+//! Opens connections. A site tries the addresses of its hub over one transport, and then over the other.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_runtime::env::Stream;
+use quinn::{ConnectionError, Endpoint, TransportErrorCode};
+use rustls::AlertDescription;
+use tokio::time::timeout;
+
+use crate::address::HostPort;
+use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE};
+use crate::congestion::ResponseFlag;
+use crate::connection::{Path, Transport, Uplink};
+use crate::proxy::{Proxy, ProxySettings};
+use crate::tunnel;
+
+const DEFAULT_PORT: u16 = 8302;
+
+/// How long an address may stay silent before the next one is tried.
+const UDP_SILENCE: Duration = Duration::from_secs(3);
+const TCP_SILENCE: Duration = Duration::from_secs(4);
+
+/// The time for one transport, including DNS lookups and handshakes.
+const TRANSPORT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The most addresses of one name that are tried.
+const ADDRESSES_MAX: usize = 16;
+
+/// How a site connects to its hub.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HubDialOptions {
+    /// The keepalive interval, clamped to [`KEEP_ALIVE_RANGE`]. Over TCP the interval is 2.2 times as long. The idle
+    /// timeout is three times this value plus 5 seconds.
+    pub keep_alive: Duration,
+    /// The transport to try first.
+    pub prefer: Transport,
+    /// The proxy for TCP.
+    pub proxy: ProxySettings,
+}
+
+impl Default for HubDialOptions {
+    fn default() -> Self {
+        HubDialOptions { keep_alive: KEEP_ALIVE_DEFAULT, prefer: Transport::Quic, proxy: ProxySettings::default() }
+    }
+}
+
+/// Why a hub could not be reached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DialError {
+    /// Sorted, so that the same failure has the same text whatever the order of the addresses.
+    causes: Vec<String>,
+}
+
+impl fmt::Display for DialError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.causes.join("; "))
+    }
+}
+
+impl std::error::Error for DialError {}
+
+/// Opens connections from the UDP port on which the endpoint listens.
+#[derive(Clone)]
+pub struct Dialer {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) config: Arc<Config>,
+}
+
+impl Dialer {
+    /// Connects to a pool member or a cluster peer.
+    ///
+    /// # Errors
+    /// The address is not allowed, or the handshake fails.
+    pub async fn dial(&self, to: SocketAddr) -> Result<Uplink, String> {
+        self.config.allowed.check(to)?;
+        // The name is a placeholder: the caller verifies the certificate.
+        let connecting = self.endpoint.connect_with(self.config.pool_client.clone(), to, "server");
+        let connection = connecting.map_err(|error| error.to_string())?.await.map_err(|error| error.to_string())?;
+        Ok(Uplink::new(connection, Path::Udp(self.config.allowed.clone())))
+    }
+
+    /// Connects a site to its hub within 30 seconds. `address` is a host name or an IP address, with an optional port.
+    ///
+    /// # Errors
+    /// The address is malformed, or both transports fail.
+    pub async fn dial_hub(&self, address: &str, options: &HubDialOptions) -> Result<Uplink, DialError> {
+        let hub = HostPort::parse(address, DEFAULT_PORT).ok_or_else(|| DialError {
+            causes: vec![format!("{address:?} is not a valid hub address: use HOST or HOST:PORT")],
+        })?;
+        let keep_alive = options.keep_alive.clamp(*KEEP_ALIVE_RANGE.start(), *KEEP_ALIVE_RANGE.end());
+        let mut attempt = HubAttempt { dialer: self, hub, keep_alive, resolved: None, causes: Vec::new() };
+        let mut order = [(Transport::Quic, "QUIC"), (Transport::Tcp, "TCP")];
+        order.sort_by_key(|(transport, _)| *transport != options.prefer);
+        for (transport, name) in order {
+            let connecting = async {
+                match transport {
+                    Transport::Quic => attempt.over_udp().await,
+                    Transport::Tcp => attempt.over_tcp(&options.proxy).await,
+                }
+            };
+            match timeout(TRANSPORT_TIMEOUT, Box::pin(connecting)).await {
+                Ok(Some(uplink)) => return Ok(uplink),
+                Ok(None) => {}
+                Err(_) => attempt.causes.push(format!("{name} to {}: timed out", attempt.hub)),
+            }
+        }
+        attempt.causes.sort();
+        Err(DialError { causes: attempt.causes })
+    }
+}
+
+/// One call of [`Dialer::dial_hub`].
+struct HubAttempt<'a> {
+    dialer: &'a Dialer,
+    hub: HostPort,
+    keep_alive: Duration,
+    resolved: Option<Vec<SocketAddr>>,
+    causes: Vec<String>,
+}
+
+impl HubAttempt<'_> {
+    fn record<T>(&mut self, result: Result<T, String>) -> Option<T> {
+        result.map_err(|cause| self.causes.push(cause)).ok()
+    }
+
+    /// The allowed addresses of the hub. Both transports share one lookup.
+    async fn addresses(&mut self) -> Vec<SocketAddr> {
+        if let Some(addresses) = &self.resolved {
+            return addresses.clone();
+        }
+        let Config { env, allowed, .. } = &*self.dialer.config;
+        let found = self.hub.resolve(env).await;
+        let mut addresses = self.record(found).unwrap_or_default();
+        addresses.truncate(ADDRESSES_MAX);
+        addresses.retain(|address| self.record(allowed.check(*address)).is_some());
+        self.resolved.insert(addresses).clone()
+    }
+
+    async fn over_udp(&mut self) -> Option<Uplink> {
+        for to in self.addresses().await {
+            match self.quic_handshake(to).await {
+                Ok(uplink) => return Some(uplink),
+                Err(cause) => self.causes.push(format!("QUIC to {to}: {cause}")),
+            }
+        }
+        None
+    }
+
+    async fn quic_handshake(&self, to: SocketAddr) -> Result<Uplink, String> {
+        let (Dialer { endpoint, config }, responded) = (self.dialer, ResponseFlag::default());
+        let client = config.site_over_udp(self.keep_alive, responded.clone());
+        let connecting = endpoint.connect_with(client, to, &self.hub.host.to_str());
+        let mut connecting = connecting.map_err(|error| error.to_string())?;
+        let result = match timeout(UDP_SILENCE, &mut connecting).await {
+            Ok(result) => result,
+            // UDP works, but the hub is busy or the path is slow. TCP would only add load.
+            Err(_) if responded.is_set() => connecting.await,
+            Err(_) => return Err("no response".to_owned()),
+        };
+        let unknown_protocol = TransportErrorCode::crypto(AlertDescription::NoApplicationProtocol.into());
+        match result {
+            Ok(connection) => Ok(Uplink::new(connection, Path::Udp(config.allowed.clone()))),
+            Err(ConnectionError::ConnectionClosed(close)) if close.error_code == unknown_protocol => {
+                Err("the server does not support site connections: upgrade the hub to 0.7 or later".to_owned())
+            }
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    async fn over_tcp(&mut self, settings: &ProxySettings) -> Option<Uplink> {
+        if let Some(proxy) = self.record(settings.proxy_for(&self.hub))? {
+            return self.through_proxy(proxy).await;
+        }
+        for to in self.addresses().await {
+            let result = async { self.tunnel_handshake(self.connect(to).await?, to).await }.await;
+            match result {
+                Ok(uplink) => return Some(uplink),
+                Err(cause) => self.causes.push(format!("TCP to {to}: {cause}")),
+            }
+        }
+        None
+    }
+
+    async fn through_proxy(&mut self, proxy: &Proxy) -> Option<Uplink> {
+        let target = match self.dialer.config.allowed.allows_all() {
+            true => self.hub.clone(),
+            // The proxy could resolve the name to an address that is not allowed.
+            false => HostPort::from(*self.addresses().await.first()?),
+        };
+        let found = proxy.address.resolve(&self.dialer.config.env).await;
+        for to in self.record(found)?.into_iter().take(ADDRESSES_MAX) {
+            let connecting = async {
+                let mut stream = self.connect(to).await?;
+                proxy.request_tunnel(&mut stream, &target).await?;
+                self.tunnel_handshake(stream, to).await
+            };
+            match connecting.await {
+                Ok(uplink) => return Some(uplink),
+                Err(cause) => self.causes.push(format!("TCP to {target} through proxy {to}: {cause}")),
+            }
+        }
+        None
+    }
+
+    async fn connect(&self, to: SocketAddr) -> Result<Box<dyn Stream>, String> {
+        let connected = timeout(TCP_SILENCE, self.dialer.config.env.network.connect(to)).await;
+        connected.map_err(|_| "no response")?.map_err(|error| error.to_string())
+    }
+
+    async fn tunnel_handshake(&self, stream: Box<dyn Stream>, to: SocketAddr) -> Result<Uplink, String> {
+        tunnel::connect(&self.dialer.config, stream, to, &self.hub.host, self.keep_alive).await
+    }
+}

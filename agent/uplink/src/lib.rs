@@ -1,0 +1,37 @@
+//! The transport of WAN connections: multiplexed, encrypted streams between two servers.
+//!
+//! ```text
+//! quic.rs        the endpoint, which accepts connections on UDP and TCP
+//! dial.rs        opens connections, and falls back from UDP to TCP
+//! connection.rs  an open connection
+//! config.rs      timeouts, windows and limits
+//! tunnel.rs      QUIC packets inside TLS over TCP
+//! proxy.rs       HTTP CONNECT proxies
+//! address.rs     host names and `serf_wan_allowed_cidrs`
+//! congestion.rs  congestion control
+//! reset_key.rs   the stateless reset key
+//! ```
+//!
+//! One port serves two protocols, selected by ALPN: `lictor/1` for the WAN pool and cluster peers, and `lictor/2` for
+//! sites. The handshake proves only that the other side has the key of [`Uplink::chain`]. The caller verifies the chain.
+//!
+//! Only the dialing side sends keepalives. It also determines the idle timeout, because QUIC uses the shorter of the
+//! two offers. All I/O goes through [`agent_runtime::env::Env`].
+
+mod address;
+mod config;
+mod congestion;
+mod connection;
+mod dial;
+mod proxy;
+mod quic;
+pub mod reset_key;
+#[cfg(test)]
+mod tests;
+mod tunnel;
+
+pub use config::{KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, POOL_STREAMS_FIRST, STREAMS_FIRST};
+pub use connection::{Counts, Transport, Uplink};
+pub use dial::{DialError, Dialer, HubDialOptions};
+pub use proxy::ProxySettings;
+pub use quic::{IncomingConnection, Quic};

@@ -1,0 +1,157 @@
+//! HTTP CONNECT proxies, configured by `HTTPS_PROXY` and `NO_PROXY`.
+
+use std::fmt;
+
+use agent_compat::cidr::Cidr;
+use agent_compat::go::unescape_path;
+use agent_runtime::env::Stream;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::address::HostPort;
+
+const RESPONSE_BYTES_MAX: usize = 8 << 10;
+
+/// The proxy for TCP connections to a hub. The default is none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProxySettings {
+    /// A malformed URL fails each connection that needs the proxy, instead of bypassing it.
+    proxy: Option<Result<Proxy, &'static str>>,
+    no_proxy: String,
+}
+
+impl ProxySettings {
+    /// Reads `HTTPS_PROXY` and `NO_PROXY`, or their lowercase forms if they are unset or empty.
+    pub fn from_env() -> ProxySettings {
+        let read = |names: [&str; 2]| {
+            let value = names.into_iter().filter_map(std::env::var_os).find(|value| !value.is_empty());
+            value.unwrap_or_default().to_string_lossy().into_owned()
+        };
+        ProxySettings::new(&read(["HTTPS_PROXY", "https_proxy"]), &read(["NO_PROXY", "no_proxy"]))
+    }
+
+    /// `url` is empty or `[http://][USER:PASSWORD@]HOST[:PORT]`. `no_proxy` is a comma-separated list of `*`, CIDR
+    /// ranges, and IP addresses or domains with an optional port. A domain includes its subdomains.
+    pub fn new(url: &str, no_proxy: &str) -> ProxySettings {
+        let url = url.trim();
+        ProxySettings { proxy: (!url.is_empty()).then(|| Proxy::parse(url)), no_proxy: no_proxy.to_owned() }
+    }
+
+    pub(crate) fn proxy_for(&self, hub: &HostPort) -> Result<Option<&Proxy>, String> {
+        let is_exempt = self.no_proxy.split(',').any(|entry| matches(entry.trim(), hub));
+        let proxy = self.proxy.as_ref().filter(|_| !is_exempt).map(Result::as_ref).transpose();
+        proxy.map_err(|cause| format!("HTTPS_PROXY {cause}: use http://[USER:PASSWORD@]HOST:PORT"))
+    }
+}
+
+/// Whether an entry of `NO_PROXY` matches the hub.
+fn matches(entry: &str, hub: &HostPort) -> bool {
+    if let Some(range) = Cidr::parse(entry) {
+        return hub.ip().is_some_and(|ip| range.contains(ip));
+    }
+    let Some(pattern) = HostPort::parse(entry.trim_start_matches(['*', '.']), hub.port) else { return entry == "*" };
+    let (name, domain) = (hub.host.to_str(), pattern.host.to_str());
+    let prefix = name.trim_end_matches('.').strip_suffix(domain.trim_end_matches('.'));
+    pattern.port == hub.port && prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Proxy {
+    pub address: HostPort,
+    /// `USER:PASSWORD` in Base64.
+    credentials: Option<String>,
+}
+
+impl fmt::Debug for Proxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "http://{}", self.address)
+    }
+}
+
+impl Proxy {
+    /// The error never quotes the URL, which may contain a password.
+    fn parse(url: &str) -> Result<Proxy, &'static str> {
+        let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+        if !scheme.eq_ignore_ascii_case("http") {
+            return Err("has an unsupported scheme");
+        }
+        let (credentials, host) = match rest.rsplit_once('@') {
+            Some((user, host)) => {
+                let (name, password) = user.split_once(':').unwrap_or((user, ""));
+                let decoded = unescape_path(&format!("{name}:{password}")).ok_or("has invalid percent-encoding")?;
+                (Some(STANDARD.encode(decoded)), host)
+            }
+            None => (None, rest),
+        };
+        let address = HostPort::parse(host.trim_end_matches('/'), 80).ok_or("has an invalid host or port")?;
+        Ok(Proxy { address, credentials })
+    }
+
+    /// Turns a connection to the proxy into a connection to `target`.
+    pub async fn request_tunnel(&self, stream: &mut Box<dyn Stream>, target: &HostPort) -> Result<(), String> {
+        let authorization = self.credentials.as_ref().map(|basic| format!("Proxy-Authorization: Basic {basic}\r\n"));
+        let request =
+            format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", authorization.unwrap_or_default());
+        stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
+        // Read byte by byte, because whatever follows the header belongs to TLS.
+        let mut head = Vec::new();
+        while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
+            if head.len() == RESPONSE_BYTES_MAX {
+                return Err(format!("the proxy's response header exceeds {RESPONSE_BYTES_MAX} bytes"));
+            }
+            head.push(stream.read_u8().await.map_err(|error| format!("could not read the proxy's response: {error}"))?);
+        }
+        match status(&head).ok_or("the proxy's response is not HTTP")? {
+            200..300 => Ok(()),
+            407 => Err("the proxy responded with status 407: check the user and password in HTTPS_PROXY".to_owned()),
+            status => Err(format!("the proxy responded with status {status}")),
+        }
+    }
+}
+
+fn status(head: &[u8]) -> Option<u16> {
+    String::from_utf8_lossy(head).strip_prefix("HTTP/1.")?.split_ascii_whitespace().nth(1)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_proxy_matches_domains_addresses_and_ports() {
+        for (no_proxy, hub, is_direct) in [
+            ("", "hub.example", false),
+            ("*", "hub.example", true),
+            ("other, Example", "hub.example", true),
+            (".example", "hub.example.", true),
+            ("*.example", "hub.example", true),
+            ("ub.example", "hub.example", false),
+            ("hub.example:443", "hub.example", false),
+            ("hub.example:443", "hub.example:443", true),
+            ("192.0.2.0/24", "192.0.2.1", true),
+            ("192.0.2.0/24", "hub.example", false),
+            ("2.1", "192.0.2.1", false),
+            ("::1", "[::1]:443", true),
+        ] {
+            let (settings, hub) = (ProxySettings::new("proxy:3128", no_proxy), HostPort::parse(hub, 8302).unwrap());
+            assert_eq!(settings.proxy_for(&hub).unwrap().is_none(), is_direct, "{no_proxy:?} and {hub}");
+        }
+    }
+
+    #[test]
+    fn credentials_appear_in_neither_errors_nor_debug_output() {
+        let hub = HostPort::parse("hub", 8302).unwrap();
+        for (url, is_valid) in [
+            ("http://me:secret@proxy:3128/", true),
+            ("https://me:secret@proxy", false),
+            ("me:secret%@proxy", false),
+            ("me:secret", false),
+        ] {
+            let settings = ProxySettings::new(url, "");
+            let shown = format!("{settings:?} {:?}", settings.proxy_for(&hub));
+            assert_eq!(settings.proxy_for(&hub).is_ok(), is_valid, "{url}");
+            assert!(!shown.contains("secret") && !shown.contains(&STANDARD.encode("me:secret")), "{shown}");
+        }
+    }
+}

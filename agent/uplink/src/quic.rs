@@ -1,0 +1,183 @@
+//! The QUIC endpoint, which accepts connections on one UDP port and any number of TCP ports.
+
+use std::future::pending;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use agent_compat::cidr::Cidr;
+use agent_runtime::accept;
+use agent_runtime::env::{Env, ListenAddress, QuicSocket, Stream};
+use agent_tls::WanTls;
+use quinn::{Endpoint, Incoming, TokioRuntime};
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::address::AllowList;
+use crate::config::{Config, PENDING_MAX};
+use crate::connection::{Path, Uplink};
+use crate::dial::Dialer;
+use crate::reset_key::ResetKey;
+use crate::tunnel;
+
+/// Without this limit, a stalled handshake would last for the idle timeout of 15 minutes.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Accepts and opens WAN connections.
+pub struct Quic {
+    endpoint: Endpoint,
+    config: Arc<Config>,
+    tcp_listeners: JoinSet<()>,
+    tcp_tx: mpsc::Sender<(Attempt, SocketAddr)>,
+    tcp_rx: Mutex<mpsc::Receiver<(Attempt, SocketAddr)>>,
+    /// Alternates, so that a flood on one transport does not starve the other.
+    is_tcp_first: AtomicBool,
+}
+
+enum Attempt {
+    Udp(Box<Incoming>),
+    Tcp(Box<dyn Stream>),
+}
+
+impl Quic {
+    /// Listens on a UDP address. With the `reset_key` of an earlier run, it resets that run's connections.
+    ///
+    /// # Errors
+    /// The address cannot be bound, or the certificate is unusable.
+    pub fn listen(
+        env: &Env,
+        address: SocketAddr,
+        allowed: &[Cidr],
+        tls: &WanTls,
+        reset_key: &ResetKey,
+    ) -> Result<Quic, String> {
+        let QuicSocket { socket, path_mtu } = env.network.quic_socket(address).map_err(|error| error.to_string())?;
+        let config = Config::new(env, AllowList(allowed.into()), path_mtu, tls).map_err(|error| error.to_string())?;
+        let (settings, server) = (config.endpoint(reset_key, path_mtu)?, Some(config.server.clone()));
+        let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime));
+        let (tcp_tx, tcp_rx) = mpsc::channel(PENDING_MAX);
+        Ok(Quic {
+            endpoint: endpoint.map_err(|error| error.to_string())?,
+            config: Arc::new(config),
+            tcp_listeners: JoinSet::new(),
+            tcp_tx,
+            tcp_rx: Mutex::new(tcp_rx),
+            is_tcp_first: AtomicBool::new(false),
+        })
+    }
+
+    /// Also accepts sites on a TCP address, until this endpoint is dropped.
+    ///
+    /// # Errors
+    /// The address cannot be bound.
+    pub async fn listen_tcp(&mut self, address: SocketAddr) -> io::Result<()> {
+        let listener = self.config.env.network.listen(&ListenAddress::Tcp(address)).await?;
+        let (tx, allowed) = (self.tcp_tx.clone(), self.config.allowed.clone());
+        let admit = move |_: &mut JoinSet<()>, stream, from: Option<SocketAddr>| {
+            let Some(from) = from else { return };
+            match allowed.check(from) {
+                // If the queue is full, the connection is closed and the site retries later.
+                Ok(()) => _ = tx.try_send((Attempt::Tcp(stream), from)),
+                Err(cause) => tracing::debug!("rejected a WAN connection: {cause}"),
+            }
+        };
+        self.tcp_listeners.spawn(accept::connections(listener, "a WAN connection", admit, pending(), Duration::ZERO));
+        Ok(())
+    }
+
+    /// The bound UDP address.
+    ///
+    /// # Errors
+    /// The operating system does not report it.
+    pub fn local_address(&self) -> io::Result<SocketAddr> {
+        self.endpoint.local_addr()
+    }
+
+    /// Replaces the certificate. Open connections and existing dialers keep the previous one.
+    ///
+    /// # Errors
+    /// The certificate is unusable.
+    pub fn renew(&mut self, tls: &WanTls) -> Result<(), String> {
+        let Config { env, allowed, path_mtu, .. } = &*self.config;
+        self.config = Arc::new(Config::new(env, allowed.clone(), *path_mtu, tls).map_err(|error| error.to_string())?);
+        self.endpoint.set_server_config(Some(self.config.server.clone()));
+        Ok(())
+    }
+
+    /// A dialer that presents the current certificate.
+    pub fn dialer(&self) -> Dialer {
+        Dialer { endpoint: self.endpoint.clone(), config: Arc::clone(&self.config) }
+    }
+
+    /// The next connection attempt from an allowed and validated address; `None` if the socket has failed. Cancel safe.
+    pub async fn next(&self) -> Option<IncomingConnection> {
+        let (udp, tcp) = (self.next_udp(), async { self.tcp_rx.lock().await.recv().await });
+        let (attempt, address) = match self.is_tcp_first.load(Ordering::Relaxed) {
+            true => tokio::select! { biased; next = tcp => next?, next = udp => next? },
+            false => tokio::select! { biased; next = udp => next?, next = tcp => next? },
+        };
+        self.is_tcp_first.store(matches!(attempt, Attempt::Udp(_)), Ordering::Relaxed);
+        Some(IncomingConnection { attempt, address, config: Arc::clone(&self.config) })
+    }
+
+    async fn next_udp(&self) -> Option<(Attempt, SocketAddr)> {
+        loop {
+            tokio::task::coop::consume_budget().await;
+            let incoming = self.endpoint.accept().await?;
+            let from = incoming.remote_address();
+            if let Err(cause) = self.config.allowed.check(from) {
+                tracing::debug!("rejected a WAN connection: {cause}");
+                incoming.refuse();
+            } else if incoming.remote_address_validated() {
+                return Some((Attempt::Udp(Box::new(incoming)), from));
+            } else {
+                // A Retry packet keeps no state, so a spoofed address costs no handshake. It fails only if validated.
+                let _ = incoming.retry();
+            }
+        }
+    }
+}
+
+/// A connection attempt before the TLS handshake.
+pub struct IncomingConnection {
+    attempt: Attempt,
+    address: SocketAddr,
+    config: Arc<Config>,
+}
+
+impl IncomingConnection {
+    /// Its validated source address.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Sends no response, so that the other side retransmits its first packet. A TCP connection is closed.
+    pub fn postpone(self) {
+        if let Attempt::Udp(incoming) = self.attempt {
+            incoming.ignore();
+        }
+    }
+
+    /// Performs the TLS handshake.
+    ///
+    /// # Errors
+    /// The handshake fails or times out.
+    pub async fn accept(self) -> Result<Uplink, String> {
+        let IncomingConnection { attempt, address, config } = self;
+        let handshake = async {
+            match attempt {
+                Attempt::Udp(incoming) => {
+                    let connecting = incoming.accept().map_err(|error| error.to_string())?;
+                    let connection = connecting.await.map_err(|error| error.to_string())?;
+                    Ok(Uplink::new(connection, Path::Udp(config.allowed.clone())))
+                }
+                Attempt::Tcp(stream) => tunnel::accept(&config, stream, address).await,
+            }
+        };
+        // Boxed, so that a task that goes on to serve the connection does not keep the handshake's memory.
+        timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await.map_err(|_| "the TLS handshake timed out")?
+    }
+}

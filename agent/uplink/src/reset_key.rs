@@ -1,0 +1,56 @@
+//! The QUIC stateless reset key. It is stored on disk so that a restarted server can reset its old connections. Other
+//! servers would otherwise wait for the idle timeout.
+
+use std::io;
+use std::path::Path;
+
+use agent_runtime::env::Env;
+use agent_runtime::mirrored;
+
+/// The secret from which reset tokens are derived.
+pub type ResetKey = [u8; 32];
+
+pub(crate) fn generate(env: &Env) -> ResetKey {
+    let mut key = ResetKey::default();
+    key.chunks_exact_mut(8).for_each(|part| part.copy_from_slice(&env.random.u64().to_be_bytes()));
+    key
+}
+
+/// Reads the key from the data directory, or creates it there. Blocks.
+///
+/// # Errors
+/// The file cannot be read or written.
+pub fn load(data_dir: Option<&Path>, env: &Env) -> Result<ResetKey, String> {
+    let mut key = generate(env);
+    let Some(path) = data_dir.map(|directory| directory.join("tls").join("links.key")) else { return Ok(key) };
+    match mirrored::read(&path) {
+        Ok(stored) if stored.len() == key.len() => key.copy_from_slice(&stored),
+        Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
+            return Err(format!("could not read {}: {error}", path.display()));
+        }
+        // A missing or damaged key is replaced.
+        Ok(_) | Err(_) => {
+            mirrored::write(&path, &key).map_err(|error| format!("could not write {}: {error}", path.display()))?;
+        }
+    }
+    Ok(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_key_stays_the_same_and_a_damaged_one_is_replaced() {
+        let (directory, env) = (tempfile::tempdir().expect("a directory"), Env::real());
+        let first = load(Some(directory.path()), &env).expect("a new one");
+        assert_eq!(load(Some(directory.path()), &env), Ok(first));
+        fs::write(directory.path().join("tls/links.key"), "short").expect("it is there");
+        let second = load(Some(directory.path()), &env).expect("a new one");
+        assert_ne!(second, first);
+        assert_eq!(load(Some(directory.path()), &env), Ok(second));
+        assert_ne!(load(None, &env), load(None, &env), "nothing is stored without a directory");
+    }
+}

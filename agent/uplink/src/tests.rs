@@ -1,0 +1,302 @@
+//! Connections over real loopback sockets.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use agent_compat::cidr::Cidr;
+use agent_runtime::env::Env;
+use agent_tls::WanTls;
+use agent_tls::test_files::Files;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use crate::config::STREAM_WINDOW;
+use crate::*;
+
+const TRANSPORTS: [Transport; 2] = [Transport::Quic, Transport::Tcp];
+const ANY_PORT: &str = "127.0.0.1:0";
+
+/// How long a test watches for something that must not happen.
+const QUIET: Duration = Duration::from_millis(200);
+
+fn tls() -> WanTls {
+    let files = Files::new();
+    let leaf = files.issue("server.dc1.consul");
+    WanTls::from_pem(&leaf.certificate, &leaf.key, &files.ca.certificate).unwrap()
+}
+
+fn endpoint(allowed: &[Cidr]) -> Quic {
+    Quic::listen(&Env::real(), ANY_PORT.parse().unwrap(), allowed, &tls(), &[7; 32]).unwrap()
+}
+
+/// An endpoint with the same UDP and TCP port.
+async fn hub(allowed: &[Cidr]) -> (Quic, SocketAddr) {
+    loop {
+        let mut hub = endpoint(allowed);
+        let address = hub.local_address().unwrap();
+        if hub.listen_tcp(address).await.is_ok() {
+            return (hub, address);
+        }
+    }
+}
+
+fn preferring(prefer: Transport) -> HubDialOptions {
+    HubDialOptions { prefer, ..HubDialOptions::default() }
+}
+
+async fn accept(hub: &Quic) -> Uplink {
+    hub.next().await.unwrap().accept().await.unwrap()
+}
+
+/// The site's end and the hub's end of a new connection.
+async fn connect(hub: &Quic, address: impl ToString, options: &HubDialOptions) -> (Uplink, Uplink) {
+    let dialer = endpoint(&[]).dialer();
+    tokio::join!(async { dialer.dial_hub(&address.to_string(), options).await.unwrap() }, accept(hub))
+}
+
+async fn pair(transport: Transport) -> (Uplink, Uplink) {
+    let (hub, address) = hub(&[]).await;
+    let (site, hub) = connect(&hub, address, &preferring(transport)).await;
+    assert_eq!((site.transport(), hub.transport()), (transport, transport));
+    (site, hub)
+}
+
+/// Sends a request, half-closes the stream, and expects the same bytes in response.
+async fn echo(client: &Uplink, server: &Uplink, bytes: usize) {
+    let sent: Vec<u8> = (0..=250).cycle().take(bytes).collect();
+    let request = async {
+        let (mut stream, mut received) = (client.open().await.unwrap(), Vec::new());
+        stream.write_all(&sent).await.unwrap();
+        stream.shutdown().await.unwrap();
+        stream.read_to_end(&mut received).await.unwrap();
+        assert!(received == sent);
+    };
+    let response = async {
+        let (mut stream, mut received) = (server.next().await.unwrap(), Vec::new());
+        stream.read_to_end(&mut received).await.unwrap();
+        stream.write_all(&received).await.unwrap();
+    };
+    tokio::join!(request, response);
+}
+
+/// A proxy that expects one request for `hub.invalid:443`, responds, and forwards the connection to `to`.
+async fn proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinHandle<()>) {
+    let listener = TcpListener::bind(ANY_PORT).await.unwrap();
+    let proxy = ProxySettings::new(&format!("http://me:p%40ss@{}", listener.local_addr().unwrap()), "");
+    let task = tokio::spawn(async move {
+        let expected = "CONNECT hub.invalid:443 HTTP/1.1\r\nHost: hub.invalid:443\r\n\
+                        Proxy-Authorization: Basic bWU6cEBzcw==\r\n\r\n";
+        let (mut client, mut buffer) = (listener.accept().await.unwrap().0, [0; 1024]);
+        client.read_exact(&mut buffer[..expected.len()]).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&buffer[..expected.len()]), expected);
+        client.write_all(response.as_bytes()).await.unwrap();
+        if let Ok(length @ 1..) = client.peek(&mut buffer).await {
+            assert!(String::from_utf8_lossy(&buffer[..length]).contains("hub.invalid"), "SNI is missing");
+            let _ = copy_bidirectional(&mut client, &mut TcpStream::connect(to).await.unwrap()).await;
+        }
+    });
+    (HubDialOptions { proxy, ..preferring(Transport::Tcp) }, task)
+}
+
+#[tokio::test]
+async fn one_port_serves_sites_and_the_pool() {
+    let (hub, address) = hub(&[]).await;
+    let dialer = endpoint(&[]).dialer();
+    let (member, accepted) = tokio::join!(dialer.dial(address), accept(&hub));
+    assert!(!member.unwrap().is_site() && !accepted.is_site());
+    for transport in TRANSPORTS {
+        let (site, accepted) = connect(&hub, address, &preferring(transport)).await;
+        assert!(site.is_site() && accepted.is_site());
+    }
+}
+
+#[tokio::test]
+async fn both_transports_present_the_renewed_certificate() {
+    let ((mut hub, address), renewed) = (hub(&[]).await, tls());
+    hub.renew(&renewed).unwrap();
+    for transport in TRANSPORTS {
+        let (site, accepted) = connect(&hub, address, &preferring(transport)).await;
+        assert_eq!((site.chain.last(), accepted.chain.len()), (Some(&renewed.authority), 2));
+    }
+}
+
+#[tokio::test]
+async fn either_side_sends_more_than_a_window() {
+    for transport in TRANSPORTS {
+        let (site, hub) = pair(transport).await;
+        tokio::join!(echo(&site, &hub, 1 << 20), echo(&hub, &site, 1 << 20));
+        assert!(transport == Transport::Quic || site.counts().packets_lost == 0);
+    }
+}
+
+#[tokio::test]
+async fn a_site_is_limited_in_streams_and_unread_bytes() {
+    for transport in TRANSPORTS {
+        let (site, hub) = pair(transport).await;
+        let mut streams = Vec::new();
+        for _ in 0..STREAMS_FIRST {
+            streams.push(site.open().await.unwrap());
+        }
+        assert!(timeout(QUIET, site.open()).await.is_err());
+        hub.allow(POOL_STREAMS_FIRST);
+        site.open().await.unwrap();
+        streams[0].write_all(&vec![0; STREAM_WINDOW as usize]).await.unwrap();
+        assert!(timeout(QUIET, streams[1].write_all(&[0])).await.is_err());
+        hub.widen();
+        streams[1].write_all(&[0]).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn closing_sends_the_reason_and_fails_open_streams() {
+    for transport in TRANSPORTS {
+        let (site, hub) = pair(transport).await;
+        echo(&site, &hub, 1).await;
+        let mut stream = site.open().await.unwrap();
+        hub.close("site\nremoved");
+        assert!(stream.read(&mut [0]).await.is_err());
+        site.close("too late");
+        assert_eq!([site.closed().await, hub.closed().await], ["site removed"; 2]);
+    }
+}
+
+#[tokio::test]
+async fn a_site_falls_back_to_tcp_after_few_packets() {
+    let mut hub = endpoint(&[]);
+    let silent = loop {
+        let socket = std::net::UdpSocket::bind(ANY_PORT).unwrap();
+        if hub.listen_tcp(socket.local_addr().unwrap()).await.is_ok() {
+            break socket;
+        }
+    };
+    let (site, hub) = connect(&hub, silent.local_addr().unwrap(), &HubDialOptions::default()).await;
+    assert_eq!(site.transport(), Transport::Tcp);
+    echo(&site, &hub, 1).await;
+    silent.set_nonblocking(true).unwrap();
+    let packets = std::iter::from_fn(|| silent.recv(&mut [0; 1500]).ok()).count();
+    // Two, and two retransmissions if the machine stalls at the deadline.
+    assert!((1..=4).contains(&packets), "{packets}");
+}
+
+#[tokio::test]
+async fn a_postponed_site_stays_on_quic() {
+    let (hub, address) = hub(&[]).await;
+    let (dialer, address, options) = (endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
+    let busy = async {
+        hub.next().await.unwrap().postpone();
+        accept(&hub).await
+    };
+    let (site, _accepted) = tokio::join!(dialer.dial_hub(&address, &options), busy);
+    assert_eq!(site.unwrap().transport(), Transport::Quic);
+}
+
+#[tokio::test]
+async fn a_proxy_resolves_the_name_and_its_failure_closes_both_ends() {
+    let (hub, address) = hub(&[]).await;
+    let (options, task) = proxy("HTTP/1.0 200 OK\r\nVia: test\r\n\r\n".to_owned(), address).await;
+    let (site, hub) = connect(&hub, "hub.invalid:443", &options).await;
+    echo(&hub, &site, 10_000).await;
+    let mut stream = site.open().await.unwrap();
+    task.abort();
+    assert!(stream.read(&mut [0]).await.is_err());
+    for reason in [site.closed().await, hub.closed().await] {
+        assert!(reason.starts_with("the TCP connection"), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn dropping_a_connection_closes_its_tunnel() {
+    let (hub, address) = hub(&[]).await;
+    let (options, task) = proxy("HTTP/1.1 200 OK\r\n\r\n".to_owned(), address).await;
+    let (site, hub) = connect(&hub, "hub.invalid:443", &options).await;
+    echo(&site, &hub, 1).await;
+    drop(site);
+    task.await.unwrap();
+    hub.closed().await;
+}
+
+#[tokio::test]
+async fn proxy_failures_are_explained() {
+    let (_hub, address) = hub(&[]).await;
+    let target = address::HostPort::parse("hub.invalid", 443).unwrap();
+    for (response, expected) in [
+        ("HTTP/1.1 407 No\r\n\r\n".to_owned(), "check the user and password"),
+        ("HTTP/1.1 403 No\r\n\r\n".to_owned(), "status 403"),
+        ("hello 200\r\n\r\n".to_owned(), "not HTTP"),
+        ("x".repeat(9_000), "exceeds"),
+    ] {
+        let (options, _task) = proxy(response, address).await;
+        let proxy = options.proxy.proxy_for(&target).unwrap().unwrap();
+        let mut stream = Env::real().network.connect(proxy.address.to_string().parse().unwrap()).await.unwrap();
+        let error = proxy.request_tunnel(&mut stream, &target).await.unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn allowed_cidrs_apply_to_both_transports_and_both_directions() {
+    let others = [Cidr::parse("192.0.2.0/24").unwrap()];
+    let (hub, address) = hub(&others).await;
+    let (dialer, address, options) = (endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
+    tokio::select! {
+        biased;
+        _ = hub.next() => panic!("the address is not allowed"),
+        result = dialer.dial_hub(&address, &options) => assert!(result.is_err()),
+    }
+    for proxy in [ProxySettings::default(), ProxySettings::new(&address, "")] {
+        let result = endpoint(&others).dialer().dial_hub(&address, &HubDialOptions { proxy, ..options }).await;
+        assert_eq!(result.err().unwrap().to_string(), "127.0.0.1 is not in serf_wan_allowed_cidrs");
+    }
+}
+
+#[tokio::test]
+async fn an_invalid_packet_length_ends_the_tunnel() {
+    let (hub, address) = hub(&[]).await;
+    for length in [0, u16::MAX] {
+        let site = async {
+            let (config, stream) = (hub.dialer().config, TcpStream::connect(address).await.unwrap());
+            let mut stream = config.tunnel_connector.connect(address.ip().into(), stream).await.unwrap();
+            stream.write_u16(length).await.unwrap();
+            assert!(stream.read_u8().await.is_err());
+        };
+        let ((), accepted) = tokio::join!(site, async { hub.next().await.unwrap().accept().await });
+        assert_eq!(accepted.err().unwrap(), "the TCP connection closed during the handshake");
+    }
+}
+
+#[tokio::test]
+async fn a_restarted_hub_resets_a_site_at_its_next_keepalive() {
+    let (old, new, relay) = (endpoint(&[]), endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
+    let hubs = [old.local_address().unwrap(), new.local_address().unwrap()];
+    let current = std::cell::Cell::new(hubs[0]);
+    let relaying = async {
+        let (mut packet, mut site) = ([0; 1500], None);
+        loop {
+            let (length, from) = relay.recv_from(&mut packet).await.unwrap();
+            let site = *site.get_or_insert(from);
+            relay.send_to(&packet[..length], if from == site { current.get() } else { site }).await.unwrap();
+        }
+    };
+    let restart = async {
+        let options = HubDialOptions { keep_alive: *KEEP_ALIVE_RANGE.start(), ..HubDialOptions::default() };
+        let (site, _accepted) = connect(&old, relay.local_addr().unwrap(), &options).await;
+        assert!(timeout(QUIET, site.closed()).await.is_err());
+        current.set(hubs[1]);
+        assert_eq!(site.closed().await, "reset by peer");
+    };
+    tokio::select! { biased; () = restart => {}, _ = relaying => {} }
+}
+
+#[tokio::test]
+async fn resets_are_not_rate_limited() {
+    let (hub, socket) = (endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
+    socket.connect(hub.local_address().unwrap()).await.unwrap();
+    let keepalive = [0x40; 30];
+    for _ in 0..200 {
+        socket.send(&keepalive).await.unwrap();
+        let reset = timeout(Duration::from_secs(30), socket.recv(&mut [0; 64])).await;
+        assert!(reset.unwrap().unwrap() < keepalive.len());
+    }
+}

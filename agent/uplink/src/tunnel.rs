@@ -1,0 +1,235 @@
+//! Carries QUIC packets inside TLS over TCP, each after its length as a big-endian `u16`.
+//!
+//! Streams therefore behave the same on both transports, and there is no second multiplexer to maintain. The tunnel
+//! applies backpressure and never drops a packet of its connection, so QUIC does not repeat TCP's retransmissions.
+//!
+//! The outer TLS session exists for firewalls, proxies and SNI routers, and authenticates neither side. The QUIC
+//! handshake inside it is end to end. Each tunnel has its own endpoint, so it cannot reach another site's connection.
+
+use std::convert::Infallible;
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use agent_runtime::env::Stream;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, Connecting, ConnectionError, Endpoint, ServerConfig, TokioRuntime, UdpPoller};
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+
+use crate::config::Config;
+use crate::connection::{CLOSE_CODE, Path, Shared, Uplink};
+use crate::reset_key;
+
+/// The largest packet. It is QUIC's minimum, because each endpoint allocates a buffer for 32 packets.
+const PACKET_BYTES_MAX: u16 = 1_200;
+
+/// The packets queued in each direction. This many fill one TLS record.
+const QUEUE_PACKETS: usize = 13;
+
+/// How long one layer outlives the other, so that a close reason in flight is still delivered.
+const LINGER: Duration = Duration::from_millis(250);
+
+const HANDSHAKE_INTERRUPTED: &str = "the TCP connection closed during the handshake";
+
+/// Performs both handshakes as a site.
+pub(crate) async fn connect(
+    config: &Config,
+    stream: Box<dyn Stream>,
+    to: SocketAddr,
+    name: &ServerName<'static>,
+    keep_alive: Duration,
+) -> Result<Uplink, String> {
+    let stream = config.tunnel_connector.connect(name.clone(), stream).await.map_err(handshake_error)?;
+    let tunnel = Tunnel::start(config, Box::new(stream), to, None)?;
+    let connecting = tunnel.endpoint.connect_with(config.site_over_tcp(keep_alive), to, &name.to_str());
+    tunnel.establish(connecting.map_err(|error| error.to_string())?).await
+}
+
+/// Performs both handshakes as a hub.
+pub(crate) async fn accept(config: &Config, stream: Box<dyn Stream>, from: SocketAddr) -> Result<Uplink, String> {
+    let stream = config.tunnel_acceptor.accept(stream).await.map_err(handshake_error)?;
+    let mut server = config.server.clone();
+    server.max_incoming(1);
+    let tunnel = Tunnel::start(config, Box::new(stream), from, Some(server))?;
+    let connecting = tunnel.endpoint.accept().await.ok_or(HANDSHAKE_INTERRUPTED)?.accept();
+    let uplink = tunnel.establish(connecting.map_err(|error| error.to_string())?).await?;
+    if uplink.is_site() { Ok(uplink) } else { Err("only sites may connect over TCP".to_owned()) }
+}
+
+fn handshake_error(error: io::Error) -> String {
+    format!("the TLS handshake failed: {error}")
+}
+
+/// A tunnel during the QUIC handshake. Dropping it closes the TCP connection.
+struct Tunnel {
+    endpoint: Endpoint,
+    established_tx: oneshot::Sender<Weak<Shared>>,
+}
+
+impl Tunnel {
+    fn start(
+        config: &Config,
+        stream: Box<dyn Stream>,
+        remote: SocketAddr,
+        server: Option<ServerConfig>,
+    ) -> Result<Tunnel, String> {
+        let (inbound_tx, inbound_rx) = mpsc::channel(QUEUE_PACKETS);
+        let (outbound_tx, outbound_rx) = mpsc::channel(QUEUE_PACKETS);
+        let socket = Arc::new(Socket { remote, rx: Mutex::new(inbound_rx), tx: outbound_tx });
+        let bytes_max = config.path_mtu.unwrap_or(PACKET_BYTES_MAX);
+        // With the UDP endpoint's key, this endpoint would reveal the reset tokens of that endpoint's connections.
+        let settings = config.endpoint(&reset_key::generate(&config.env), Some(bytes_max))?;
+        let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime));
+        let endpoint = endpoint.map_err(|error| error.to_string())?;
+        let copying = async move {
+            let (reader, writer) = tokio::io::split(stream);
+            let Err(error) = tokio::select! {
+                biased;
+                result = write_packets(writer, outbound_rx) => result,
+                result = read_packets(reader, inbound_tx, bytes_max) => result,
+            };
+            error
+        };
+        let (established_tx, established_rx) = oneshot::channel();
+        tokio::spawn(supervise(endpoint.clone(), copying, established_rx));
+        Ok(Tunnel { endpoint, established_tx })
+    }
+
+    async fn establish(self, connecting: Connecting) -> Result<Uplink, String> {
+        let uplink = match connecting.await {
+            Ok(connection) => Uplink::new(connection, Path::Tcp),
+            Err(ConnectionError::LocallyClosed) => return Err(HANDSHAKE_INTERRUPTED.to_owned()),
+            Err(error) => return Err(error.to_string()),
+        };
+        self.established_tx.send(uplink.downgrade()).map_err(|_| HANDSHAKE_INTERRUPTED)?;
+        Ok(uplink)
+    }
+}
+
+/// Copies packets until the QUIC connection or the TCP connection ends, and then closes the other.
+async fn supervise(
+    endpoint: Endpoint,
+    copying: impl Future<Output = io::Error>,
+    established_rx: oneshot::Receiver<Weak<Shared>>,
+) {
+    let (mut copying, mut connection) = (pin!(copying), Weak::new());
+    let quic_ended = async {
+        if let Ok(established) = established_rx.await {
+            connection = established;
+            endpoint.wait_idle().await;
+        }
+    };
+    let error = tokio::select! {
+        biased;
+        () = quic_ended => return drop(timeout(LINGER, copying).await),
+        error = &mut copying => error,
+    };
+    sleep(LINGER).await;
+    match (connection.upgrade(), error.kind()) {
+        (Some(connection), io::ErrorKind::UnexpectedEof) => connection.close("the TCP connection was closed"),
+        (Some(connection), _) => connection.close(&format!("the TCP connection failed: {error}")),
+        // A handshake or some streams may still be waiting.
+        (None, _) => endpoint.close(CLOSE_CODE, &[]),
+    }
+}
+
+async fn read_packets(
+    mut reader: impl AsyncRead + Unpin,
+    tx: mpsc::Sender<Vec<u8>>,
+    bytes_max: u16,
+) -> io::Result<Infallible> {
+    loop {
+        let length = reader.read_u16().await?;
+        if !(1..=bytes_max).contains(&length) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("invalid packet length {length}")));
+        }
+        let mut packet = vec![0; length.into()];
+        reader.read_exact(&mut packet).await?;
+        tx.send(packet).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
+    }
+}
+
+async fn write_packets(mut writer: impl AsyncWrite + Unpin, mut rx: mpsc::Receiver<Vec<u8>>) -> io::Result<Infallible> {
+    let mut frames = Vec::new();
+    while rx.recv_many(&mut frames, QUEUE_PACKETS).await > 0 {
+        let record = std::mem::take(&mut frames).concat();
+        writer.write_all(&record).await?;
+        writer.flush().await?;
+    }
+    Err(io::ErrorKind::BrokenPipe.into())
+}
+
+/// Presents a tunnel to quinn as a UDP socket. It goes silent instead of failing: [`supervise`] reports the failure.
+#[derive(Debug)]
+struct Socket {
+    remote: SocketAddr,
+    /// Received packets.
+    rx: Mutex<mpsc::Receiver<Vec<u8>>>,
+    /// Packets to send, with their length prefix.
+    tx: mpsc::Sender<Vec<u8>>,
+}
+
+impl AsyncUdpSocket for Socket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(QueuePoller { tx: self.tx.clone(), waiting: None })
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let length = u16::try_from(transmit.contents.len()).map_err(io::Error::other)?;
+        match self.tx.try_send([&length.to_be_bytes(), transmit.contents].concat()) {
+            Err(TrySendError::Full(_)) => Err(io::ErrorKind::WouldBlock.into()),
+            Ok(()) | Err(TrySendError::Closed(_)) => Ok(()),
+        }
+    }
+
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let received = ready!(self.rx.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context));
+        let Some(packet) = received else { return Poll::Pending };
+        let len = packet.len().min(buffers[0].len());
+        buffers[0][..len].copy_from_slice(&packet[..len]);
+        meta[0] = RecvMeta { addr: self.remote, len, stride: len, ..RecvMeta::default() };
+        Poll::Ready(Ok(1))
+    }
+
+    /// quinn uses only the address family.
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.remote)
+    }
+}
+
+/// Waits for capacity in the send queue.
+struct QueuePoller {
+    tx: mpsc::Sender<Vec<u8>>,
+    waiting: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
+}
+
+impl UdpPoller for QueuePoller {
+    fn poll_writable(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let QueuePoller { tx, waiting } = self.get_mut();
+        if tx.capacity() == 0 {
+            let tx = tx.clone();
+            let capacity = waiting.get_or_insert_with(|| Box::pin(async move { drop(tx.reserve().await) }));
+            ready!(capacity.as_mut().poll(context));
+        }
+        *waiting = None;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl std::fmt::Debug for QueuePoller {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("QueuePoller")
+    }
+}
