@@ -1,23 +1,27 @@
-//! `invite` and `revoke`: enroll a node, and block the renewal of its certificate.
+//! `invite` and `revoke`: enroll a node, a datacenter or sites, and block the renewal of a node's certificate.
 
+use agent_api::site::{InvitationRequest, InvitationView};
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_core::ca::invitation::{Invitation, ServerEndpoint};
-use serde_json::json;
+use agent_core::ca::invitation::{Invitation, PREFIX, ServerEndpoint};
 
 use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, text};
+use super::site::{FORMAT, argument, labels_of, print, request, show_labels};
+use super::table::columns;
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "invite",
-        synopsis: "Create an invitation for a new agent",
+        synopsis: "Create an invitation for an agent, a datacenter or sites",
         about: "Prints a single-use invitation. A new agent uses it to join the cluster and to obtain\n\
             its TLS certificate and the gossip key. On the new machine, run:\n\n\
             \x20 lictor agent -data-dir=/var/lib/lictor -join=INVITATION\n\n\
-            The first invitation creates the CA that signs the agent certificates.",
-        examples: &["invite", "invite -server -ttl=10m"],
+            The first invitation creates the CA that signs the agent certificates.\n\n\
+            With -site or -wan, pass the invitation to the new datacenter's servers as -retry-join-wan.\n\
+            Use `invite list` and `invite cancel` to manage the invitations.",
+        examples: &["invite", "invite -server -ttl=10m", "invite -site -uses=300 -ttl=8760h -names='shop-*'"],
         flags: &[
             FlagSpec::bool("server", "Invite a server. Requires acl = \"write\"."),
             FlagSpec::bool(
@@ -26,8 +30,41 @@ pub const COMMANDS: &[Command] = &[
                  \"write\".",
             ),
             FlagSpec::value("ttl", "duration", "How long the invitation is valid. The default is 1h."),
+            FlagSpec::bool(
+                "site",
+                "Invite a site, which has no access to this hub by default. Requires acl = \"write\".",
+            ),
+            FlagSpec::value(
+                "address",
+                "host[:port]",
+                "With -site or -wan: a public address of this datacenter. May be repeated.",
+            )
+            .repeated(),
+            FlagSpec::uint("uses", "With -site: the number of sites that may use the invitation. The default is 1."),
+            FlagSpec::value("names", "pattern", "With -site: the allowed site names, such as shop-*."),
+            FlagSpec::pair("label", "With -site: a label for the new sites. May be repeated.").repeated(),
+            FlagSpec::bool("approve", "With -site: each site waits for `lictor site approve`."),
         ],
         run: Some(invite),
+        ..BASE
+    },
+    Command {
+        name: "invite list",
+        synopsis: "List the invitations",
+        about: "Lists the invitations that have not expired, without their secrets.",
+        examples: &["invite list"],
+        flags: &[FORMAT],
+        run: Some(list),
+        ..BASE
+    },
+    Command {
+        name: "invite cancel",
+        synopsis: "Cancel an invitation",
+        arguments: "[options] id",
+        about: "Cancels an invitation, given as its ID or as the whole line. Agents and sites that have\n\
+            already joined with the invitation are not affected.",
+        examples: &["invite cancel 3f2a9c0b5d1e7a44"],
+        run: Some(cancel),
         ..BASE
     },
     Command {
@@ -45,19 +82,55 @@ pub const COMMANDS: &[Command] = &[
 /// `invite`.
 fn invite(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let body = json!({ "Server": run.flags.bool("server"), "Wan": run.flags.bool("wan"), "TTL": run.flags.last("ttl").unwrap_or_default() });
-    let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).body(body.to_string().into_bytes());
+    let body = InvitationRequest {
+        server: run.flags.bool("server"),
+        wan: run.flags.bool("wan"),
+        site: run.flags.bool("site"),
+        ttl: run.flags.last("ttl").unwrap_or_default().to_owned(),
+        addresses: run.flags.all("address").to_vec(),
+        uses: run.flags.is_set("uses").then(|| u32::try_from(run.flags.uint("uses")).unwrap_or(u32::MAX)),
+        names: run.flags.last("names").map(str::to_owned),
+        labels: labels_of(run, "label")?,
+        approve: run.flags.bool("approve"),
+    };
+    let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).json(&serde_json::json!(body));
     let made = run.client()?.json(call);
     let made = made.map_err(|error| Failure::new(format!("Error inviting: {error}")))?;
     let line = text(&made, "Invitation");
     run.line(&line);
     let is_local = |server: &ServerEndpoint| server.address.is_loopback();
-    if Invitation::parse(&line).is_ok_and(|invitation| invitation.servers.iter().all(is_local)) {
+    if Invitation::parse(&line)
+        .is_ok_and(|invitation| invitation.addresses.is_empty() && invitation.servers.iter().all(is_local))
+    {
         run.eprint_line(
             "The servers listen only on loopback, so only agents on this host can use the invitation. Start \
             the servers with -bind.",
         );
     }
+    Ok(())
+}
+
+fn list(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let invitations: Vec<InvitationView> = request(run, "listing invitations", Call::get("/v1/operator/invitations"))?;
+    let header = ["ID", "Kind", "Used", "Expires", "Approval", "Names", "Labels"].map(String::from).to_vec();
+    let row = |InvitationView { id, kind, expires, uses, used, names, labels, approve }| {
+        let approval = if approve { "manual" } else { "automatic" }.to_owned();
+        vec![id, kind, format!("{used}/{uses}"), expires, approval, names, show_labels(&labels)]
+    };
+    print(run, &invitations, |all| {
+        columns(&[header].into_iter().chain(all.iter().cloned().map(row)).collect::<Vec<_>>())
+    })
+}
+
+fn cancel(run: &mut Invocation) -> Result<(), Failure> {
+    let mut id = argument(run, "invitation ID")?;
+    if id.starts_with(PREFIX) {
+        id = format!("{:016x}", Invitation::parse(&id).map_err(Failure::new)?.id);
+    }
+    let call = Call::new("DELETE", format!("/v1/operator/invitation/{}", escape_path(&id)));
+    request::<bool>(run, "canceling the invitation", call)?;
+    run.line(&format!("Canceled invitation {id}"));
     Ok(())
 }
 
@@ -77,6 +150,13 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     if known.is_ok_and(|known| known.is_null()) {
         run.eprint_line(&format!(
             "No node named {node:?} is registered. Run `lictor catalog nodes` to list the nodes."
+        ));
+    }
+    let datacenter = node.rsplit('.').next().unwrap_or_default();
+    let datacenters = request::<Vec<String>>(run, "listing datacenters", Call::get("/v1/catalog/datacenters"));
+    if datacenters.is_ok_and(|all| all.iter().skip(1).any(|remote| remote == datacenter)) {
+        run.eprint_line(&format!(
+            "Datacenter {datacenter} is not affected. To disconnect it, run `lictor site remove {datacenter}`."
         ));
     }
     Ok(())

@@ -42,6 +42,7 @@ mod progress;
 mod reload;
 mod rtt;
 mod signals;
+mod site;
 mod snapshot;
 pub mod table;
 mod template;
@@ -84,6 +85,7 @@ const FAMILIES: &[&[Command]] = &[
     operator::usage::COMMANDS,
     reload::COMMANDS,
     rtt::COMMANDS,
+    site::COMMANDS,
     snapshot::COMMANDS,
     template::COMMANDS,
     version::COMMANDS,

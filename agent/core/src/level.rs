@@ -17,7 +17,7 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// What this version understands.
-pub const LEVEL: Level = RECOVERY;
+pub const LEVEL: Level = FLEET;
 
 /// From here on agents speak TLS to each other where that is configured, and know of invitations.
 pub const TLS: Level = 1;
@@ -33,6 +33,9 @@ pub const MESH: Level = 4;
 
 /// From here on servers understand [`Command::Recover`]. Client agents never see it.
 pub const RECOVERY: Level = 5;
+
+/// From here on servers understand the site registry and enforce removals. Client agents see neither.
+pub const FLEET: Level = 6;
 
 /// The gossip tag with an agent's level. Not one of Consul's.
 pub const LEVEL_TAG: &str = "level";
@@ -83,7 +86,7 @@ impl View {
     /// The names of those who are older than `level`. Clients count while they are heard; servers always, for they come
     /// back to the log. A server that gossip does not know yet may be an old one.
     pub fn older_than(&self, level: Level) -> BTreeSet<&str> {
-        let for_clients = if level == RECOVERY { MESH } else { level };
+        let for_clients = if matches!(level, RECOVERY | FLEET) { MESH } else { level };
         let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
         let is_known = |id: &str| self.agents.iter().any(|agent| agent.id == id && agent.level >= level);
         let servers = self.servers.iter().filter(|(id, _)| !is_known(id));

@@ -48,6 +48,7 @@ pub mod coordinate;
 pub mod dns;
 pub mod doctor;
 pub mod filter;
+pub mod fleet;
 pub mod gossip;
 pub mod health;
 pub mod history;

@@ -15,7 +15,7 @@ use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::mesh::{LeafCertificates, MeshCa};
 use agent_cluster::replication::Replication;
 use agent_cluster::rpc::Pool;
-use agent_cluster::wan::Wan;
+use agent_cluster::wan::{Fleet, Wan};
 use agent_core::doctor::ConfigSummary;
 use agent_core::state::tables::SessionId;
 use agent_core::state::{ApplyResult, Command};
@@ -140,6 +140,8 @@ pub struct ServerApi {
     pub levels: Arc<FeatureLevels>,
     /// Connections to other datacenters and peers.
     pub wan: Arc<Wan>,
+    /// Connections to sites and hubs.
+    pub fleet: Arc<Fleet>,
     /// Replication from other datacenters.
     pub replication: Arc<Replication>,
     /// The initial configuration of the mesh CA, as JSON; `None` if the mesh is not enabled.

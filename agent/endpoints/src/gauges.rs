@@ -3,7 +3,7 @@
 //! Names and meanings are Consul's. Memory and tasks use the names of Go's heap and goroutine metrics, so existing
 //! dashboards keep working.
 
-use agent_cluster::wan::LinkView;
+use agent_cluster::wan::{Fleet, LinkView};
 use agent_core::gossip::{Counters, Stats};
 use agent_core::leader::autopilot::Report;
 use agent_core::state::State;
@@ -113,6 +113,18 @@ pub fn of_links(links: &[LinkView]) -> Vec<Gauge> {
         })
     });
     gauges.collect()
+}
+
+/// Whether each site and hub is connected. An offline site keeps its series until it is removed.
+pub fn of_fleet(fleet: &Fleet, is_hub: bool) -> Vec<Gauge> {
+    let up = |metric: &'static str, label: &'static str, name: String| Gauge {
+        name: metric.into(),
+        value: f64::from(fleet.is_connected(&name)),
+        labels: vec![(label.into(), name)],
+    };
+    let sites = fleet.sites().into_iter().map(|name| up("site.up", "site", name));
+    let hubs = fleet.hubs().into_iter().map(|name| up("hub.up", "hub", name));
+    sites.chain(hubs).chain(is_hub.then(|| plain("site.pending", fleet.pending_devices() as f64))).collect()
 }
 
 /// Seconds until each certificate in use expires; negative once it has.

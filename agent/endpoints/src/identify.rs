@@ -33,7 +33,9 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
         // A deleted token or an empty catalog must not reappear after a power cut.
         Box::pin(barrier(api, if request.has("stale") { Consistency::Stale } else { Consistency::Default })).await?;
     }
-    if !api.access.settings.enabled || route.reach != Reach::Here && elsewhere(api, request).is_some() {
+    if !api.access.applies_to(request.authorizer.token())
+        || route.reach != Reach::Here && elsewhere(api, request).is_some()
+    {
         return Ok(());
     }
     if request.path.starts_with("/v1/status/") {
@@ -54,7 +56,7 @@ pub(super) async fn authorizer(api: &ServerApi, token: &str) -> Result<Authorize
         Box::pin(barrier(api, Consistency::Default)).await?;
     }
     let mut authorizer = Authorizer::new(token.to_owned());
-    if api.access.settings.enabled {
+    if api.access.applies_to(token) {
         let found = resolve(api, token, true).await?;
         reject_unresolved(api, &found)?;
         authorizer.limit(Ok(found?));

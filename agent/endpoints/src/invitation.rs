@@ -1,14 +1,16 @@
-//! Endpoints that invite new agents and block certificate renewal for a node. The first invitation creates the agent
+//! Endpoints that manage invitations and block certificate renewal for a node. The first invitation creates the agent
 //! CA.
 
 use std::time::Duration;
 
+use agent_api::site::{InvitationRequest, InvitationView, timestamp};
 use agent_cluster::ca::creation::agent_ca;
 use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED;
 use agent_compat::duration;
 use agent_core::ca::enrollment::{StoredInvitation, invite, revoke};
-use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint};
+use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint, check_addresses};
+use agent_core::fleet::invitation::{SiteInvitation, become_hub, cancel};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::Command;
 use agent_core::state::document::Content;
@@ -19,13 +21,18 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::routes::{Reach, Route, route};
+use super::site::update;
 use super::{AgentIdentity, ServerApi};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/operator/invitation" => create).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
+    route!(GET "/v1/operator/invitations" => list).needs(Access::Read, Resource::Operator).reaching(Reach::Ours),
+    route!(DELETE "/v1/operator/invitation/" => cancel_invitation)
+        .needs(Access::Write, Resource::Operator)
+        .reaching(Reach::Ours),
     route!(PUT "/v1/operator/revocation/" => revoke_node)
         .needs(Access::Write, Resource::Operator)
         .reaching(Reach::Ours),
@@ -37,48 +44,65 @@ const TTL_DEFAULT: Duration = Duration::from_secs(3600);
 /// The longest lifetime of an invitation.
 const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
-struct Wanted {
-    server: bool,
-    /// Invites another datacenter.
-    wan: bool,
-    #[serde(rename = "TTL")]
-    ttl: String,
-}
+/// The same for sites, whose devices may be in stock for years.
+const SITE_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct View {
     invitation: String,
+    #[serde(rename = "ID")]
+    id: String,
     server: bool,
     #[serde(rename = "TTL")]
     ttl: String,
 }
 
-async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let bad = |why: String| ApiError::bad_request(format!("Bad request: {why}"));
-    let wanted = if request.body.is_empty() { Wanted::default() } else { decode(&request.body).map_err(bad)? };
-    if wanted.server || wanted.wan {
-        // A server holds every token, and another datacenter sees those that are sent to it.
-        request.require(Access::Write, Resource::Acl)?;
+fn bad(cause: String) -> ApiError {
+    ApiError::bad_request(format!("Bad request: {cause}"))
+}
+
+/// Validates a request and returns the invitation's lifetime.
+fn validate(wanted: &InvitationRequest) -> Result<Duration, String> {
+    if wanted.server && (wanted.wan || wanted.site) {
+        return Err("an invitation is for a server or for a datacenter, not for both".to_owned());
     }
-    let ttl = match wanted.ttl.as_str() {
-        "" => TTL_DEFAULT,
+    if wanted.wan && wanted.site {
+        return Err("-wan and -site cannot be combined".to_owned());
+    }
+    if !wanted.site && (wanted.uses.is_some() || wanted.names.is_some() || wanted.approve || !wanted.labels.is_empty())
+    {
+        return Err("-uses, -names, -label and -approve require -site".to_owned());
+    }
+    if !(wanted.site || wanted.wan || wanted.addresses.is_empty()) {
+        return Err("-address requires -site or -wan".to_owned());
+    }
+    check_addresses(&wanted.addresses).map_err(|error| format!("-address: {error}"))?;
+    let ttl_max = if wanted.site { SITE_TTL_MAX } else { TTL_MAX };
+    match wanted.ttl.as_str() {
+        "" => Ok(TTL_DEFAULT),
         text => duration::parse(text)
             .ok()
             .and_then(|nanoseconds| u64::try_from(nanoseconds).ok())
             .map(Duration::from_nanos)
-            .filter(|ttl| (Duration::from_secs(1)..=TTL_MAX).contains(ttl))
-            .ok_or_else(|| bad(format!("TTL {text:?} must be a duration from 1s to 720h")))?,
-    };
-    if wanted.wan && wanted.server {
-        return Err(bad("an invitation is for a server or for a datacenter, not for both".to_owned()));
+            .filter(|ttl| (Duration::from_secs(1)..=ttl_max).contains(ttl))
+            .ok_or_else(|| format!("TTL {text:?} must be a duration from 1s to {}h", ttl_max.as_secs() / 3600)),
     }
-    if wanted.wan && api.wan.port() == 0 {
+}
+
+async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let wanted =
+        if request.body.is_empty() { InvitationRequest::default() } else { decode(&request.body).map_err(bad)? };
+    let is_for_datacenter = wanted.wan || wanted.site;
+    if wanted.server || is_for_datacenter {
+        // A server holds every token, another datacenter sees those that are sent to it, and policies apply to a site.
+        request.require(Access::Write, Resource::Acl)?;
+    }
+    let ttl = validate(&wanted).map_err(bad)?;
+    if is_for_datacenter && api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
     }
-    if api.servers.tls().has_files() && !wanted.wan {
+    if api.servers.tls().has_files() && !is_for_datacenter {
         let why =
             "this datacenter uses certificates from files: create one for the new agent with `lictor tls cert create`";
         return Err(ApiError::new(StatusCode::CONFLICT, why));
@@ -86,28 +110,81 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let authority = Digest::of(&server_ca(api).await?);
     let random = || api.env.random.u64();
     let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
-    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    let invited = StoredInvitation {
-        secret: Digest::of(&secret),
-        server: wanted.server,
-        site: wanted.wan,
-        until_ms: api.env.clock.wall_ms().saturating_add(ttl_ms),
-        used_by: None,
-        used_for: None,
-    };
-    api.write(Command::Documents(vec![invite(id, &Content::new(invited), 0)])).await?;
-    let datacenter = api.identity.datacenter.clone();
-    let servers = match wanted.wan {
-        true => wan_endpoints(api),
+    let until_ms = api.env.clock.wall_ms().saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+    store(api, &wanted, id, Digest::of(&secret), until_ms).await?;
+    let (datacenter, mut addresses) = (api.identity.datacenter.clone(), wanted.addresses);
+    if addresses.is_empty() && wanted.site {
+        addresses.clone_from(&api.fleet.settings().addresses);
+    }
+    let servers = match is_for_datacenter {
+        true if addresses.is_empty() => wan_endpoints(api),
+        true => Vec::new(),
         false => roster::server_addresses(&api.gossip.roster(), &datacenter),
     };
-    let invitation = Invitation { datacenter, servers, authority, id, secret };
-    let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));
-    if wanted.wan {
+    if is_for_datacenter {
         api.wan.want();
     }
-    let view = View { invitation: invitation.to_string(), server: wanted.server, ttl };
+    let invitation = Invitation { datacenter, servers, authority, id, secret, is_site: wanted.site, addresses };
+    let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));
+    let view = View { invitation: invitation.to_string(), id: format!("{id:016x}"), server: wanted.server, ttl };
     Ok(Response::json(request, api.limits.pretty, &view))
+}
+
+async fn store(
+    api: &ServerApi,
+    wanted: &InvitationRequest,
+    id: u64,
+    secret: Digest,
+    until_ms: u64,
+) -> Result<(), ApiError> {
+    if !wanted.site {
+        let (server, site) = (wanted.server, wanted.wan);
+        let stored = StoredInvitation { secret, server, site, until_ms, used_by: None, used_for: None };
+        return api.write(Command::Documents(vec![invite(id, &Content::new(stored), 0)])).await.map(drop);
+    }
+    let stored = SiteInvitation {
+        secret,
+        until_ms,
+        uses: wanted.uses.unwrap_or(1),
+        used: 0,
+        names: wanted.names.clone().unwrap_or_else(|| "*".to_owned()),
+        labels: wanted.labels.clone(),
+        approve: wanted.approve,
+    };
+    stored.check().map_err(bad)?;
+    let key = std::array::from_fn(|_| api.env.random.u64());
+    update(api, |state| Ok(become_hub(state, key).into_iter().chain([stored.clone().create(id)]))).await
+}
+
+async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    api.server().barrier().await?;
+    let (state, now_ms) = (api.store.snapshot(), api.env.clock.wall_ms());
+    let single =
+        state.invitations().filter(|(_, stored)| stored.until_ms >= now_ms).map(|(id, stored)| InvitationView {
+            id: id.to_owned(),
+            kind: match (stored.site, stored.server) {
+                (true, _) => "wan".to_owned(),
+                (false, true) => "server".to_owned(),
+                (false, false) => "client".to_owned(),
+            },
+            expires: timestamp(stored.until_ms),
+            uses: 1,
+            used: stored.used_by.is_some().into(),
+            ..InvitationView::default()
+        });
+    let sites = state.site_invitations().filter(|(_, stored)| stored.until_ms >= now_ms).map(|(id, stored)| {
+        let SiteInvitation { until_ms, uses, used, names, labels, approve, secret: _ } = stored;
+        let (id, kind, expires) = (id.to_owned(), "site".to_owned(), timestamp(until_ms));
+        InvitationView { id, kind, expires, uses, used, names, labels, approve }
+    });
+    Ok(Response::json(request, api.limits.pretty, &single.chain(sites).collect::<Vec<_>>()))
+}
+
+async fn cancel_invitation(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let unknown = || ApiError::not_found("there is no invitation with this ID: run `lictor invite list`");
+    let id = u64::from_str_radix(request.rest(), 16).map_err(|_| unknown())?;
+    update(api, |state| Ok([cancel(state, id).ok_or_else(unknown)?])).await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
 }
 
 /// The WAN addresses of this datacenter's servers. Until they have connected to each other, LAN addresses are used.
@@ -146,7 +223,7 @@ pub(crate) async fn server_ca(api: &ServerApi) -> Result<CertificateDer<'static>
     certificate.map_err(|error| ApiError::internal(format!("the stored agent CA certificate is invalid: {error}")))
 }
 
-fn decode(body: &[u8]) -> Result<Wanted, String> {
+fn decode(body: &[u8]) -> Result<InvitationRequest, String> {
     serde_json::from_slice(body).map_err(|error| error.to_string())
 }
 

@@ -50,6 +50,7 @@ pub mod read;
 pub mod routes;
 pub mod server;
 mod session;
+mod site;
 pub mod snapshot;
 mod status;
 #[cfg(test)]

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use agent_cluster::acl::TokenUse;
+use agent_cluster::acl::{TokenUse, is_from_site};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response, path};
@@ -19,7 +19,7 @@ use super::identify::{self, identify, identify_here};
 use super::read::{ReadOptions, check_namespace};
 use super::{
     AgentApi, Api, ServerApi, acl, agent, autopilot, catalog, coordinate, event, health, invitation, keyring, kv,
-    operator, plugin, query, session, snapshot, status, txn, ui, wan, wan_addresses,
+    operator, plugin, query, session, site, snapshot, status, txn, ui, wan, wan_addresses,
 };
 
 /// The future that a handler returns.
@@ -192,6 +192,7 @@ const FAMILIES: &[&[Route]] = &[
     plugin::ROUTES,
     query::ROUTES,
     session::ROUTES,
+    site::ROUTES,
     snapshot::ROUTES,
     status::ROUTES,
     txn::ROUTES,
@@ -331,6 +332,11 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
     let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
         return other_method(&request.method, endpoint);
     };
+    if is_from_site(request.authorizer.token())
+        && let Err(error) = site::scope::check(api, request, route)
+    {
+        return error.response();
+    }
     if let Err(error) = super::admission::forwarded(api, request, route) {
         return error.response();
     }

@@ -289,8 +289,16 @@ async fn server(
         backup: arc_swap::ArcSwapOption::empty(),
         leaves: Default::default(),
     };
+    let (wan, levels) = (Wan::alone(Env::real()), Arc::new(FeatureLevels::new(Arc::clone(&store))));
+    let fleet = wan.attach_fleet(agent_cluster::wan::FleetDeps {
+        store: Arc::clone(&store),
+        consensus: consensus.clone(),
+        levels: Arc::clone(&levels),
+        metrics: Arc::clone(&agent.metrics),
+        access: Arc::clone(access),
+    });
     let server = Arc::new(ServerApi {
-        levels: Arc::new(FeatureLevels::new(Arc::clone(&store))),
+        levels,
         agent,
         store,
         consensus,
@@ -298,7 +306,8 @@ async fn server(
         encoded: BodyCache::default(),
         renewed,
         server_health: Arc::new(ServerHealth::new(AutopilotConfig::default(), Timing::default().heartbeat)),
-        wan: Wan::alone(Env::real()),
+        wan,
+        fleet,
         replication: Arc::default(),
         mesh_authority: Some(Default::default()),
     });

@@ -15,6 +15,7 @@ mod containers;
 mod doctor;
 mod encrypted_dns;
 mod faults;
+mod fleet;
 mod https;
 mod import_consul;
 mod invite;

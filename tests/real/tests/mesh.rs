@@ -289,6 +289,32 @@ fn services_of_two_sites_talk_through_a_hub_that_cannot_read_them() {
 }
 
 #[test]
+fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
+    let start = |more: &[&str]| {
+        let mut agent = Agent::start(Binary::Lictor, &[&["-dev", "-hcl=connect { sidecars = true }"], more].concat());
+        agent.wait_for_leadership();
+        agent
+    };
+    let hub = start(&["-datacenter=hub"]);
+    let invitation = hub.command(&["invite", "-site"]).1;
+    let mut shop = start(&["-datacenter=shop", "-retry-join-wan", invitation.lines().next().unwrap()]);
+    shop.wait_for_line("site connection established");
+    shout(TcpListener::bind((hub.address, DB)).unwrap());
+    write(hub.address, "PUT", "/v1/agent/service/register", &services(hub.address, "")[0]);
+    write(shop.address, "PUT", "/v1/agent/service/register", &services(shop.address, "hub")[1]);
+    let direct = json!({"Target": "db", "ClientCertURI": "spiffe://any.consul/ns/default/dc/shop/svc/web"}).to_string();
+    let decision = request(hub.address, "POST", "/v1/agent/connect/authorize", direct.as_bytes()).text();
+    assert!(decision.contains("no site policy grants shop"), "{decision}");
+
+    assert!(hub.command(&["site", "policy", "write", "db", "-service=db"]).0);
+    let open = until(PATIENCE, "a connection to the hub's service", || connect(shop.address));
+
+    assert!(hub.command(&["site", "policy", "delete", "db"]).0);
+    until(PATIENCE, "closed connection", || greet(open.try_clone().unwrap()).is_none().then_some(()));
+    until(PATIENCE, "rejected connection", || connect(shop.address).is_none().then_some(()));
+}
+
+#[test]
 fn a_proxy_whose_token_is_deleted_closes_and_rejects_connections() {
     let config = r#"-hcl=connect { sidecars = true } acl { enabled = true tokens { master = "root" } }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", config]);

@@ -129,7 +129,7 @@ fn loaded(run: &Invocation, name: &str) -> Result<String, Failure> {
 }
 
 /// The same of an argument; `what` names it.
-fn text_of(argument: &str, what: &str) -> Result<String, Failure> {
+pub(crate) fn text_of(argument: &str, what: &str) -> Result<String, Failure> {
     let data = data_of(argument)?;
     let text = agent_compat::text::decode(&data).map_err(|error| Failure::new(format!("{what}: {error}")))?;
     Ok(text.into_owned())

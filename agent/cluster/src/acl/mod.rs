@@ -4,9 +4,11 @@
 //! without token replication the primary: see [`remote`]. Both caches are bounded in bytes.
 
 mod cache;
+mod delegation;
 mod remote;
 mod tokens;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -28,6 +30,7 @@ use cache::ResolvedTokens;
 
 pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
 pub use agent_http::message::authorize::{DENIED, TokenPermissions, UnknownToken};
+pub use delegation::{is_delegated, is_from_site};
 pub use remote::Primary;
 pub use tokens::{AgentTokens, Secret, TokenUse};
 
@@ -127,6 +130,8 @@ pub struct AccessControl {
     tokens_changed: watch::Sender<()>,
     kept: Mutex<ResolvedTokens>,
     remote: Mutex<TokenCache>,
+    /// The temporary tokens of requests that came over site connections.
+    delegations: Mutex<BTreeMap<String, Arc<ResolvedToken>>>,
     primary: OnceLock<Box<dyn Primary>>,
     /// Whether this server was just upgraded and has yet to learn whether its datacenter was left open.
     upgrading: watch::Sender<bool>,
@@ -153,6 +158,7 @@ impl AccessControl {
             kept: Mutex::new(ResolvedTokens::new(kept_bytes_max)),
             tokens_changed: watch::Sender::new(()),
             remote: Mutex::new(TokenCache::new(settings.token_ttl, settings.down_policy, kept_bytes_max)),
+            delegations: Mutex::default(),
             primary: OnceLock::new(),
             upgrading: watch::Sender::new(false),
             holds: AtomicBool::new(false),
@@ -279,6 +285,9 @@ impl AccessControl {
 
     /// Resolves a token from this datacenter's own state.
     fn local(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
+        if is_delegated(secret) {
+            return self.delegated(secret);
+        }
         if self.settings.enabled && store.is_behind() {
             // The token may have been deleted since.
             return Err(UnknownToken);

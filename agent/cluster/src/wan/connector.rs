@@ -2,9 +2,12 @@
 //! accepts authenticated servers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::ca::invitation::Invitation;
+use agent_core::fleet::handshake_limit::HandshakeLimit;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{DialSchedule, Origin, Outcome, Server, Target};
 use agent_runtime::accept::{AddressCounts, Slot};
@@ -14,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::fleet::Fleet;
 use super::greeting::{ConnectError, DIAL_TIMEOUT, InboundPeer, greet, link, welcome};
 use super::links::Links;
 use super::serving::serve;
@@ -23,12 +27,12 @@ use crate::gossip::{JoinError, roster};
 /// How often all is exchanged with one of those that there is a link with: what was lost on the way is made up for.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(60);
 
-/// Links at a time.
+/// The limit on connections to equal datacenters and peers. The registry limits the connections of sites.
 const LINKS_MAX: usize = 2_048;
 
 /// Incoming connections that are not authenticated yet: in total, and from one address.
-const HANDSHAKES_MAX: usize = 64;
-const HANDSHAKES_PER_ADDRESS_MAX: usize = 8;
+const HANDSHAKES_MAX: usize = 512;
+const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 
 /// An operator wants a link to a server of another data centre, and to know whether there is one.
 pub(super) struct Join {
@@ -60,6 +64,9 @@ struct Connector {
     handshakes: AddressCounts,
     /// Links that are open, and what else runs until it ends.
     tasks: JoinSet<()>,
+    handshake_rate: HandshakeLimit,
+    /// The connections of sites.
+    sites: JoinSet<()>,
 }
 
 /// Opens the port, and keeps links until it is dropped.
@@ -68,12 +75,18 @@ pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Jo
     let mut connector = Connector::start(wan, deps).await?;
     let mut changed = connector.links.changed.subscribe();
     let mut exchange_at = Instant::now() + EXCHANGE_EVERY;
+    let (fleet, mut listens_on_tcp) = (Arc::clone(&connector.links.deps.fleet), false);
     loop {
         while connector.tasks.try_join_next().is_some() {}
         let heard = connector.links.deps.gossip.roster().version;
         let next = connector.dial_due().map_or(exchange_at, |due| due.min(exchange_at));
         tokio::select! {
             biased;
+            () = fleet.until_hub(), if !listens_on_tcp => {
+                listens_on_tcp = true;
+                connector.listen_on_tcp(wan.settings.bind).await;
+            }
+            Some(_) = connector.sites.join_next() => {}
             Some(Ok(dialled)) = connector.dials.join_next() => connector.settle(dialled),
             Some(come) = connector.greeted.join_next() => if let Ok(Some((come, uplink))) = come {
                 connector.take_in(come, uplink);
@@ -112,15 +125,17 @@ impl Connector {
         tracing::info!(address = %settings.bind, "Started WAN server");
         let links = Links::new(wan.env.clone(), wan.identity.clone(), wan.me(), deps);
         let mut dialling = DialSchedule::new(settings.retry_interval);
-        for text in &settings.join {
+        for text in settings.join.iter().filter(|text| Invitation::for_site(text).is_none()) {
             dialling.add(text, Origin::Configured)?;
         }
         links.peers.dial_with(quic.dialer(), Arc::clone(&tls));
+        links.deps.fleet.dial_with(quic.dialer(), Arc::clone(&tls));
         // Nobody else sets it.
         let _ = wan.links.set(Arc::clone(&links));
         wan.opened.send_replace(Some(settings.bind.port()));
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&links).keep_time());
+        tasks.spawn(Fleet::run(Arc::clone(&links)));
         if settings.peering_enabled {
             tasks.spawn(super::peers::keep(Arc::clone(&links)));
         }
@@ -135,7 +150,19 @@ impl Connector {
             greeted,
             handshakes: AddressCounts::default(),
             tasks,
+            handshake_rate: HandshakeLimit::default(),
+            sites: JoinSet::new(),
         })
+    }
+
+    /// Accepts sites whose uplinks block UDP. A port that is not available does not affect the others.
+    async fn listen_on_tcp(&mut self, bind: SocketAddr) {
+        let extra = self.links.deps.fleet.settings().extra_tcp_port.filter(|port| *port != bind.port());
+        for address in [bind].into_iter().chain(extra.map(|port| SocketAddr::new(bind.ip(), port))) {
+            if let Err(error) = self.quic.listen_tcp(address).await {
+                tracing::error!(%address, %error, "could not listen for site connections over TCP");
+            }
+        }
     }
 
     /// Dials those that are due. Returns when the next one is.
@@ -153,7 +180,7 @@ impl Connector {
     fn settle(&mut self, (address, dialled): Dialled) {
         let outcome = match &dialled {
             Ok((server, _)) => Outcome::Connected(Arc::clone(&server.name)),
-            Err(ConnectError::OwnAddress) => Outcome::OwnAddress,
+            Err(ConnectError::OwnAddress | ConnectError::Hub) => Outcome::OwnAddress,
             Err(ConnectError::Failed(why)) => Outcome::Failed(why.clone()),
         };
         let is_news = self.dialling.ended(self.links.env.now(), &address, outcome);
@@ -183,6 +210,8 @@ impl Connector {
     /// Serves a link that somebody else has opened.
     fn take_in(&mut self, come: InboundPeer, uplink: Uplink) {
         match come {
+            InboundPeer::Site(site) => _ = self.sites.spawn(site.hold(Arc::clone(&self.links), uplink)),
+            _ if self.tasks.len() >= LINKS_MAX => uplink.close("this server has too many WAN connections"),
             InboundPeer::Server(server) => self.hold(&server, uplink, false),
             InboundPeer::Peer(name, id) => {
                 let links = Arc::clone(&self.links);
@@ -198,6 +227,9 @@ impl Connector {
     /// Serves a link until it ends.
     fn hold(&mut self, server: &Server, uplink: Uplink, is_ours: bool) {
         self.links.add(server, uplink.clone(), is_ours);
+        if *server.datacenter == self.links.identity.datacenter {
+            self.tasks.spawn(Arc::clone(&self.links.deps.fleet).follow_sibling(uplink.clone()));
+        }
         let (links, name) = (Arc::clone(&self.links), Arc::clone(&server.name));
         self.tasks.spawn(async move {
             let serving = serve(Arc::clone(&links), uplink.clone(), None);
@@ -216,7 +248,8 @@ impl Connector {
 
     /// Has somebody who has come say who it is.
     fn receive(&mut self, newcomer: IncomingConnection) {
-        let has_capacity = self.greeted.len() < HANDSHAKES_MAX && self.tasks.len() + self.greeted.len() < LINKS_MAX;
+        let has_capacity = self.greeted.len() < HANDSHAKES_MAX
+            && self.handshake_rate.admit(self.links.env.now(), newcomer.address().ip());
         match self.handshakes.admit(newcomer.address().ip(), HANDSHAKES_PER_ADDRESS_MAX).filter(|_| has_capacity) {
             Some(slot) => {
                 _ = self.greeted.spawn(receive(Arc::clone(&self.links), Arc::clone(&self.tls), newcomer, slot))
@@ -240,6 +273,7 @@ impl Connector {
         let renewed = match self.links.deps.tls.for_wan().await {
             Ok(Some(tls)) => self.quic.renew(&tls).map(|()| {
                 self.tls = Arc::new(tls);
+                self.links.deps.fleet.dial_with(self.quic.dialer(), Arc::clone(&self.tls));
                 self.links.peers.dial_with(self.quic.dialer(), Arc::clone(&self.tls));
             }),
             Ok(None) => Ok(()),
@@ -283,6 +317,9 @@ async fn receive(
 }
 
 async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: Target) -> Dialled {
+    if links.deps.fleet.is_hub_target(&target.address, target.invitation.as_ref()) {
+        return (target.address, Err(ConnectError::Hub));
+    }
     let greeted = async |uplink: Uplink| greet(&links, &uplink, &tls, target.invitation.as_ref()).await;
     let linked = link(&links, &dialer, &target.address, greeted).await;
     (target.address, linked)

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::fleet::SiblingRequest;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, open};
 use crate::rpc::{DnsHead, HttpHead};
 
@@ -54,6 +55,8 @@ pub enum WanRequest<'a> {
     Proxy(ProxyAddress<'a>),
     /// The first of a link with a peer: who opened it.
     Peer(Box<PeerHandshake>),
+    /// A request about site connections, from a server of the same datacenter. It is never relayed.
+    Sibling(SiblingRequest),
 }
 
 impl WanRequest<'_> {
@@ -142,6 +145,11 @@ pub async fn read_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), bytes_ma
     if length > bytes_max {
         return Err(io::Error::other("the WAN message is too large"));
     }
+    read_exactly(stream, length).await
+}
+
+/// Reads `length` bytes.
+pub(super) async fn read_exactly(stream: &mut (impl AsyncRead + Unpin + ?Sized), length: usize) -> io::Result<Bytes> {
     let mut message = Vec::new();
     // Grows with what really comes.
     stream.take(length as u64).read_to_end(&mut message).await?;

@@ -19,6 +19,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::Wan;
+use crate::acl::is_delegated;
 
 /// How long one data centre may take before the next is asked.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,7 +39,7 @@ impl Wan {
     /// Asks one data centre after the other, in the order of the query, until one has an instance that the token may see.
     pub async fn execute(&self, query: &Query, token: &str) -> FailoverResult {
         let mut found = FailoverResult::default();
-        let nearest: Vec<String> = self.datacenters().into_iter().map(|(name, _)| name).collect();
+        let nearest = self.trusted_datacenters();
         let others = query.elsewhere(&nearest).into_iter().filter(|other| *other != self.identity.datacenter);
         for datacenter in others {
             found.failovers += 1;
@@ -59,7 +60,13 @@ impl Wan {
     /// What a query finds in another data centre, which does not know it.
     async fn carried_out(&self, query: &Query, token: &str, datacenter: &str) -> Result<Vec<Value>, ApiError> {
         let failed = |why: String| ApiError::internal(why);
-        let body = serde_json::to_vec(query).map_err(|error| failed(error.to_string()))?;
+        let (mut sent, mut token) = (query.clone(), token);
+        if self.via_fleet(RemoteTarget::Datacenter(datacenter)).is_some() {
+            // The query's token and its ID, which is enough to execute it, must not cross a site connection.
+            sent = Query { service: sent.service, ..Query::default() };
+            token = if query.token.is_empty() || is_delegated(token) { token } else { &query.token };
+        }
+        let body = serde_json::to_vec(&sent).map_err(|error| failed(error.to_string()))?;
         let uri = Uri::from_static("/v1/internal/query");
         let asked = Request::new(Method::POST, &uri, &HeaderMap::new(), Bytes::from(body), None)?;
         let asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };

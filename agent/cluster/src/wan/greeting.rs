@@ -37,6 +37,9 @@ pub(super) enum ConnectError {
     /// The server has dialed itself, as happens when all servers have the same join list.
     #[error("the address is this server's own")]
     OwnAddress,
+    /// The address belongs to a hub, which this datacenter reaches through a site connection instead.
+    #[error("the address belongs to this site's hub")]
+    Hub,
     #[error("{0}")]
     Failed(String),
 }
@@ -99,6 +102,9 @@ pub(super) async fn greet(
     tls: &WanTls,
     invitation: Option<&Invitation>,
 ) -> Result<Server, ConnectError> {
+    if links.deps.fleet.is_hub_connection(uplink) {
+        return Err(ConnectError::Hub);
+    }
     let proven = match invitation {
         Some(invitation) => identify_by_digest(&uplink.chain, invitation.authority, links)?,
         None => identify(&uplink.chain, tls, links)?,
@@ -145,6 +151,8 @@ pub(super) enum InboundPeer {
     Server(Box<Server>),
     /// One of a peer: its name, and by what this cluster knows it.
     Peer(String, String),
+    /// A site.
+    Site(Box<super::fleet::AcceptedSite>),
 }
 
 /// Answers the greeting of a server that has opened a link. Returns who it is.
@@ -152,6 +160,9 @@ pub(super) enum InboundPeer {
 /// # Errors
 /// Why it was turned away.
 pub(super) async fn welcome(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
+    if uplink.is_site() {
+        return Ok(InboundPeer::Site(Box::new(super::fleet::handshake(links, uplink, tls).await?)));
+    }
     let welcoming = async {
         let mut stream = uplink.next().await?;
         let who = identify(&uplink.chain, tls, links);
@@ -218,6 +229,9 @@ async fn admit(
 fn judge(links: &Links, proven: &VerifiedServer, server: &Server) -> Result<(), ConnectError> {
     if !proven.is(&server.name, &server.datacenter) {
         return Err(format!("the remote server's certificate is not valid for {}", server.name).into());
+    }
+    if let Some(exclusion) = links.deps.store.read(|state| state.pool_exclusion(&server.datacenter)) {
+        return Err(format!("datacenter {} {exclusion}", server.datacenter).into());
     }
     let me = links.me();
     if server.id == me.id {

@@ -79,6 +79,18 @@ pub struct LinkView {
 }
 
 impl LinkView {
+    pub(super) fn new(server: Name, datacenter: Arc<str>, uplink: &Uplink, since: Instant, is_ours: bool) -> LinkView {
+        LinkView {
+            server,
+            datacenter,
+            address: uplink.address(),
+            opened_there: !is_ours,
+            up_seconds: since.elapsed().as_secs(),
+            round_trip_ms: f64::from(uplink.rtt_us()) / 1_000.0,
+            counts: uplink.counts(),
+        }
+    }
+
     /// Whom it leads to, and what it did, by the names in metrics.
     pub fn figures(&self) -> (&str, [(&'static str, f64); 6]) {
         let Counts { bytes_sent, bytes_received, packets_sent, packets_lost } = self.counts;
@@ -222,14 +234,8 @@ impl Links {
         let open = self.open();
         let links = open.iter().flat_map(|(name, links)| links.iter().map(move |link| (name, link)));
         links
-            .map(|(name, link)| LinkView {
-                server: Arc::clone(name),
-                datacenter: Arc::clone(&link.datacenter),
-                address: link.uplink.address(),
-                opened_there: !link.is_ours,
-                up_seconds: link.since.elapsed().as_secs(),
-                round_trip_ms: f64::from(link.uplink.rtt_us()) / 1_000.0,
-                counts: link.uplink.counts(),
+            .map(|(name, link)| {
+                LinkView::new(name.clone(), link.datacenter.clone(), &link.uplink, link.since, link.is_ours)
             })
             .collect()
     }
@@ -247,6 +253,14 @@ impl Links {
         let open = self.open();
         let links = open.get(name)?.iter().rev();
         links.map(|link| &link.uplink).find(|uplink| !uplink.has_ended()).cloned()
+    }
+
+    /// Whether a server of this datacenter is at the other end of a connection.
+    pub fn is_sibling(&self, uplink: &Uplink) -> bool {
+        let is_it = |link: &Link| {
+            *link.datacenter == self.identity.datacenter && Arc::ptr_eq(&link.uplink.chain, &uplink.chain)
+        };
+        self.open().values().flatten().any(is_it)
     }
 
     /// The servers that there is a link with.

@@ -9,6 +9,7 @@
 //! remote.rs     requests to a datacenter or a peer
 //! failover.rs   prepared query failover
 //! serving.rs    serves or relays incoming requests
+//! fleet/        connections between a hub and its sites
 //! peers.rs      connections to cluster peers
 //! ```
 //!
@@ -23,6 +24,7 @@
 mod connector;
 pub mod exchange;
 mod failover;
+mod fleet;
 mod greeting;
 mod links;
 mod names;
@@ -39,6 +41,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
+use agent_core::ca::invitation::Invitation;
 use agent_core::store::Store;
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
@@ -51,6 +54,7 @@ use crate::gossip::{GossipHandle, JoinError};
 use crate::rpc::RpcHandlers;
 
 use connector::Join;
+pub use fleet::{Fleet, FleetDeps, FleetSettings, SiblingRequest};
 use links::Links;
 pub use links::{FailureView, LinkView};
 pub use names::RemoteQueryResult;
@@ -90,6 +94,8 @@ pub struct WanSettings {
     pub peering_enabled: bool,
     /// The addresses that WAN connections may come from or go to (`serf_wan_allowed_cidrs`); empty allows all.
     pub allowed: Vec<Cidr>,
+    /// The settings of site connections.
+    pub fleet: FleetSettings,
 }
 
 impl Default for WanSettings {
@@ -105,6 +111,7 @@ impl Default for WanSettings {
             wan_addresses: false,
             peering_enabled: true,
             allowed: Vec::new(),
+            fleet: FleetSettings::default(),
         }
     }
 }
@@ -141,6 +148,8 @@ pub struct Wan {
     identity: Identity,
     /// Set once another data centre is wanted.
     links: OnceLock<Arc<Links>>,
+    /// Set before the server accepts requests.
+    fleet: OnceLock<Arc<Fleet>>,
     is_wanted: watch::Sender<bool>,
     /// The port, once it is open.
     opened: watch::Sender<Option<u16>>,
@@ -167,6 +176,8 @@ pub struct Deps {
     pub store: Arc<Store>,
     /// The LAN pool, which knows the siblings.
     pub gossip: GossipHandle,
+    /// The site connections.
+    pub fleet: Arc<Fleet>,
     /// Answers what others ask.
     pub serve: Arc<dyn RpcHandlers>,
     /// The cluster, once there is one.
@@ -186,6 +197,7 @@ impl Wan {
             settings,
             identity,
             links: OnceLock::new(),
+            fleet: OnceLock::new(),
             is_wanted,
             opened,
             seen,
@@ -193,6 +205,19 @@ impl Wan {
             joins,
             to_join,
         })
+    }
+
+    /// Creates this server's part in a fleet, which needs the running Raft node.
+    pub fn attach_fleet(&self, deps: FleetDeps) -> Arc<Fleet> {
+        Arc::clone(self.fleet.get_or_init(|| Arc::new(Fleet::new(self, deps))))
+    }
+
+    /// The hubs, and then the equal datacenters by distance. Sites are not trusted, so they receive failover traffic
+    /// only if they are named.
+    pub fn trusted_datacenters(&self) -> Vec<String> {
+        let mut names = self.fleet.get().map(|fleet| fleet.hubs()).unwrap_or_default();
+        names.extend(self.datacenters().into_iter().map(|(name, _)| name));
+        names
     }
 
     /// Links for tests of other parts: none are ever opened.
@@ -272,6 +297,9 @@ impl Wan {
             return Err(refused(PORT_DISABLED));
         }
         self.want();
+        if let Some((fleet, invitation)) = self.fleet.get().zip(Invitation::for_site(address)) {
+            return fleet.join(&invitation).await.map_err(|cause| refused(&cause));
+        }
         let (reply, joined) = oneshot::channel();
         let join = Join { address: address.to_owned(), reply };
         self.joins.try_send(join).map_err(|_| refused("too many WAN joins are pending: try again later"))?;
@@ -294,10 +322,11 @@ impl Wan {
         self.links.get().map_or_else(|| vec![(self.me(), Status::Alive)], |links| links.members())
     }
 
-    /// The node IDs of a datacenter's known servers, including failed ones.
+    /// The node IDs of a datacenter's known servers, including failed ones. For a site or a hub, its cluster ID.
     pub(crate) fn server_ids(&self, datacenter: &str) -> BTreeSet<Arc<str>> {
+        let cluster = self.fleet.get().and_then(|fleet| fleet.cluster_of(datacenter));
         let servers = self.members().into_iter().map(|(server, _)| server);
-        servers.filter(|server| *server.datacenter == *datacenter).map(|server| server.id).collect()
+        servers.filter(|server| *server.datacenter == *datacenter).map(|server| server.id).chain(cluster).collect()
     }
 
     /// The other data centres, the nearest first, each with its round trip in microseconds if a way leads there.
@@ -317,7 +346,7 @@ impl Wan {
 
     /// Where no link could be opened the last time.
     pub fn failures(&self) -> Vec<FailureView> {
-        self.links.get().map(|links| links.failure_views()).unwrap_or_default()
+        self.links.get().map(|links| [links.deps.fleet.failures(), links.failure_views()].concat()).unwrap_or_default()
     }
 
     /// Tells the others that this server goes on purpose.

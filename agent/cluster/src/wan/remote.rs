@@ -5,19 +5,23 @@ use std::pin::pin;
 use std::time::Duration;
 use std::{fmt, io};
 
+use agent_core::dns::MESSAGE_BYTES_MAX;
 use agent_core::wan::target::RemoteTarget;
+use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::Content;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::Stream;
 use bytes::Bytes;
-use hyper::{Method, StatusCode};
+use hyper::{HeaderMap, Method, StatusCode, Uri};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Wan;
 use super::exchange::{WanRequest, read, taken};
+use super::fleet::Destination;
 use super::links::{Links, Name, Path};
+use crate::acl::is_delegated;
 use crate::client::ForwardError;
 use crate::rpc::forward::header_map;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress, ReplyHead};
@@ -104,8 +108,10 @@ impl Wan {
         request: &Request,
         has_older: bool,
     ) -> Result<Response, RemoteError> {
-        let links = self.links.get().ok_or(RemoteError::NoPath)?;
-        let head = head(to, request, &self.identity.node);
+        // A request that came over a site connection goes no further.
+        if is_delegated(request.authorizer.token()) {
+            return Err(RemoteError::NoPath);
+        }
         let reads = matches!(request.method, Method::GET | Method::HEAD);
         let waits = request.parameter("index").is_some_and(|index| !matches!(index, "" | "0"));
         // A write has no limit: whoever gives it up does not know what became of it.
@@ -114,6 +120,11 @@ impl Wan {
             false => ANSWER_TIMEOUT,
         };
         let limit = (reads && !waits).then_some(limit);
+        if let Some(destination) = self.via_fleet(to) {
+            return Box::pin(destination.http(request, limit)).await;
+        }
+        let links = self.links.get().ok_or(RemoteError::NoPath)?;
+        let head = head(to, request, &self.identity.node);
         let ask = |path: Path| http_by(path, &head, &request.body, limit.is_some());
         ask_each(links, to, reads, limit, ask).await
     }
@@ -123,6 +134,12 @@ impl Wan {
     /// # Errors
     /// [`RemoteError`].
     pub async fn dns(&self, datacenter: &str, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, RemoteError> {
+        if let Some(destination) = self.via_fleet(RemoteTarget::Datacenter(datacenter)) {
+            let failed = |error| RemoteError::NoResponse(ForwardError::of(error, true));
+            let request = self.dns_request(question, token).map_err(failed)?;
+            let response = timeout(DNS_TIMEOUT, Box::pin(destination.http(&request, None))).await;
+            return dns_answer(&response.map_err(|elapsed| failed(lost(elapsed)))??).map_err(failed);
+        }
         let links = self.links.get().ok_or(RemoteError::NoPath)?;
         let ask = |path: Path| self.dns_by(path, question, token);
         ask_each(links, RemoteTarget::Datacenter(datacenter), true, Some(DNS_TIMEOUT), ask).await
@@ -133,6 +150,9 @@ impl Wan {
     /// # Errors
     /// [`RemoteError`].
     pub async fn proxy(&self, far: RemoteTarget<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
+        if let Some(destination) = self.via_fleet(far) {
+            return destination.tunnel(to).await;
+        }
         let links = self.links.get().ok_or(RemoteError::NoPath)?;
         let ask = |path: Path| async move {
             let (answer, stream) = begin(&path, WanRequest::Proxy(to.clone()), &[]).await?;
@@ -153,18 +173,16 @@ impl Wan {
         question: &DnsQuestion,
         token: &str,
     ) -> Result<Option<DnsAnswer>, CallError> {
+        let request = self.dns_request(question, token)?;
+        let response = http_by(path, &HttpHead::of(&request, ""), &request.body, true).await?;
+        (response.status != StatusCode::NOT_FOUND).then(|| dns_answer(&response)).transpose()
+    }
+
+    fn dns_request(&self, question: &DnsQuestion, token: &str) -> Result<Request, CallError> {
         let query = (&question.head, self.settings.wan_addresses, &question.packet[..]);
-        let body = postcard::to_allocvec(&query).map_err(lost)?.into();
-        let head = HttpHead { method: "GET", uri: "/v1/internal/dns".into(), token, ..HttpHead::default() }.traced();
-        let response = http_by(path, &head, &body, true).await?;
-        match response.status {
-            StatusCode::OK => {
-                let (head, packet): (_, Vec<u8>) = postcard::from_bytes(response.whole()).map_err(lost)?;
-                Ok(Some(DnsAnswer { head, packet: packet.into() }))
-            }
-            StatusCode::NOT_FOUND => Ok(None),
-            status => Err(CallError::Refused(format!("the DNS query failed with status {status}"))),
-        }
+        let (uri, body) = (Uri::from_static("/v1/internal/dns"), postcard::to_allocvec(&query).map_err(lost)?);
+        let request = Request::new(Method::GET, &uri, &HeaderMap::new(), body.into(), None).map_err(lost)?;
+        Ok(Request { authorizer: Authorizer::new(token.to_owned()), ..request })
     }
 
     async fn dns_by(&self, path: Path, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, CallError> {
@@ -182,9 +200,34 @@ impl Wan {
         }
     }
 
-    /// Whether a data centre of this name was ever heard of.
+    /// Whether a datacenter of this name may exist. On a site, only the hub can tell.
     pub fn knows(&self, datacenter: &str) -> bool {
+        self.is_in_pool(datacenter) || self.via_fleet(RemoteTarget::Datacenter(datacenter)).is_some()
+    }
+
+    fn is_in_pool(&self, datacenter: &str) -> bool {
         self.links.get().is_some_and(|links| links.knows(datacenter))
+    }
+
+    /// The site connections to use for a target; `None` if it is not reached through any.
+    pub(super) fn via_fleet<'a>(&'a self, to: RemoteTarget<'a>) -> Option<Destination<'a>> {
+        let (RemoteTarget::Datacenter(datacenter), Some(fleet)) = (to, self.fleet.get()) else { return None };
+        let next_hops = fleet.next_hops(datacenter, || self.is_in_pool(datacenter));
+        (!next_hops.is_empty()).then_some(Destination { fleet, datacenter, next_hops })
+    }
+}
+
+fn dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
+    if response.status != StatusCode::OK {
+        return Err(CallError::Refused(format!("the DNS query failed with status {}", response.status)));
+    }
+    // A packet, and the names that remain to be resolved.
+    if response.whole().len() > 2 * MESSAGE_BYTES_MAX {
+        return Err(lost("the DNS response is too large"));
+    }
+    match postcard::from_bytes::<(_, Vec<u8>)>(response.whole()).map_err(lost)? {
+        (head, packet) if packet.len() <= MESSAGE_BYTES_MAX => Ok(DnsAnswer { head, packet: packet.into() }),
+        _ => Err(lost("the DNS response is too large")),
     }
 }
 
@@ -293,7 +336,7 @@ async fn http_by(path: Path, head: &HttpHead<'_>, body: &Bytes, is_answered_soon
 }
 
 /// The rest of a stream: whole, or as it comes if it is long.
-async fn body_of(mut stream: Box<dyn Stream>) -> io::Result<Content> {
+pub(super) async fn body_of(mut stream: Box<dyn Stream>) -> io::Result<Content> {
     let mut whole = Vec::new();
     (&mut stream).take(WHOLE_BYTES_MAX as u64).read_to_end(&mut whole).await?;
     if whole.len() < WHOLE_BYTES_MAX {

@@ -134,6 +134,9 @@ async fn begin(
         let why = "a peer may only query services that are exported to it".to_owned();
         return write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words);
     }
+    if matches!(asks, WanRequest::Sibling(_)) && !(through.is_empty() && links.is_sibling(uplink)) {
+        return Err("only the servers of this datacenter may use its site connections".to_owned());
+    }
     if let Some((next, rest)) = through.split_first() {
         log_relay(next, &asks, &payload);
         let passed = match links.link(next).filter(|_| rest.len() < THROUGH_MAX) {
@@ -152,6 +155,7 @@ async fn begin(
     match asks {
         WanRequest::Peer(_) => return Err("received a second handshake on a WAN connection".to_owned()),
         WanRequest::Handshake(_) => return Err("received a second handshake on a WAN connection".to_owned()),
+        WanRequest::Sibling(request) => links.deps.fleet.serve_sibling(request, stream).await.map_err(words)?,
         WanRequest::Pool => links.step(Input::Message(payload.to_vec())),
         WanRequest::Exchange => {
             links.learn(&payload)?;
@@ -179,7 +183,7 @@ async fn begin(
 }
 
 /// Resolves when the other side has closed its half.
-async fn ended(from: &mut (impl AsyncRead + Unpin)) {
+pub(super) async fn ended(from: &mut (impl AsyncRead + Unpin)) {
     while matches!(from.read(&mut [0; 16]).await, Ok(1..)) {}
 }
 

@@ -4,7 +4,7 @@ use agent_core::ca::identity::{Name, Principal};
 use agent_core::plugin::digest::Digest;
 use agent_runtime::env::Clock;
 use agent_tls::WanTls;
-use agent_tls::sites::verify_with_ca;
+use agent_tls::sites::{verify_ignoring_dates, verify_with_ca};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
@@ -83,4 +83,18 @@ pub(super) fn identify_by_digest(
     let sent = chain.iter().find(|certificate| Digest::of(certificate) == authority);
     let sent = sent.ok_or("the server's certificate is not signed by the CA in the invitation")?;
     server(&verify_with_ca(sent, chain, &*links.env.clock)?, &links.identity)
+}
+
+/// Verifies that `ca` has issued a server certificate for `datacenter`. Returns its validity without checking it.
+pub(super) fn verify_pinned(
+    ca: &[u8],
+    chain: &[CertificateDer<'_>],
+    datacenter: &str,
+    ours: &Identity,
+) -> Result<std::ops::Range<u64>, String> {
+    let (names, validity) = verify_ignoring_dates(&CertificateDer::from(ca), chain)?;
+    match Principal::of(names.iter().map(|name| Name::from(&**name)), &ours.domain, datacenter) {
+        Principal::Server { datacenter: named, .. } if named.eq_ignore_ascii_case(datacenter) => Ok(validity),
+        other => Err(format!("the certificate is {other}")),
+    }
 }

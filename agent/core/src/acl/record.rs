@@ -111,7 +111,8 @@ pub const fn members(collection: Collection) -> &'static [&'static str] {
         | Collection::Revocation
         | Collection::Query
         | Collection::ConfigEntry
-        | Collection::MeshAuthority => &[],
+        | Collection::MeshAuthority
+        | Collection::Site => &[],
     }
 }
 

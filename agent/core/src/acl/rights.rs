@@ -27,6 +27,9 @@ pub struct Permissions {
     /// The rules with names in lower case, if that changes any.
     #[serde(skip)]
     folded: Option<Box<RuleTable>>,
+    /// See [`Permissions::intersection`].
+    #[serde(skip)]
+    all_of: Option<Box<[Permissions]>>,
 }
 
 impl From<RuleTable> for Permissions {
@@ -37,7 +40,7 @@ impl From<RuleTable> for Permissions {
             let rules = rules.map(|rule| Rule { name: fold(&rule.name), ..rule });
             Box::new(RuleTable::new(rules, written.default, Grant::stricter))
         });
-        Permissions { written, folded }
+        Permissions { written, folded, all_of: None }
     }
 }
 
@@ -48,9 +51,25 @@ impl Permissions {
         RuleTable::new(rules, default, Grant::max).into()
     }
 
+    /// Allows what each of `limits` allows. The result has no rules of its own, so it grants nothing if it is
+    /// serialized.
+    #[must_use]
+    pub fn intersection(limits: Vec<Permissions>) -> Permissions {
+        Permissions { all_of: Some(limits.into()), ..Permissions::new([], Default::Deny) }
+    }
+
+    /// Whether these are the permissions of a caller behind a site connection, which nothing may widen.
+    #[must_use]
+    pub fn is_intersection(&self) -> bool {
+        self.all_of.is_some()
+    }
+
     /// Whether they allow it.
     #[must_use]
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
+        if let Some(limits) = &self.all_of {
+            return limits.iter().all(|limit| limit.allows(access, resource));
+        }
         if let (Access::Write, Resource::KeyPrefix(prefix)) = (access, resource) {
             return self.written.allows_writing_below(prefix);
         }

@@ -26,7 +26,7 @@ pub const AUTHORITY_ID: &str = "current";
 const SITE_PREFIX: &str = "site/";
 
 /// How long an invitation is remembered after its end, so that whoever comes late learns why it is refused.
-const REMEMBERED_MS: u64 = 7 * 24 * 3600 * 1000;
+pub(crate) const REMEMBERED_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// An authority and its key, both as PEM.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -192,6 +192,12 @@ impl State {
         Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
     }
 
+    /// The invitations for agents and equal datacenters, with their IDs in hexadecimal.
+    pub fn invitations(&self) -> impl Iterator<Item = (&str, StoredInvitation)> {
+        let documents = self.documents_below(Collection::Invitation, "");
+        documents.filter_map(|(id, document)| Some((id, Content::parse(&document.text).ok()?.known)))
+    }
+
     /// The authorities of other data centres, by the name of each, as DER in base 64.
     pub fn datacenter_cas(&self) -> BTreeMap<String, String> {
         let of_wan_server = |document: &Arc<Document>| {
@@ -210,7 +216,9 @@ impl State {
         };
         let is_others =
             |document: &Arc<Document>| [SITE_PREFIX, PEER_PREFIX].iter().any(|prefix| document.id.starts_with(prefix));
-        self.document_list(Collection::Authority).value.iter().any(is_others)
+        self.is_hub()
+            || self.hubs().next().is_some()
+            || self.document_list(Collection::Authority).value.iter().any(is_others)
             || self.document_list(Collection::Invitation).value.iter().any(is_for_site)
     }
 
@@ -239,6 +247,11 @@ pub fn trust_datacenter(datacenter: &str, authority: String) -> DocumentOp {
     let id = format!("{SITE_PREFIX}{datacenter}");
     let document = Document::new(Collection::Authority, &id, text(&Content::new(Site { authority })));
     DocumentOp::Put { document: Box::new(document), cas: None }
+}
+
+/// Deletes the CA of another datacenter.
+pub fn distrust_datacenter(datacenter: &str) -> DocumentOp {
+    DocumentOp::Delete { collection: Collection::Authority, id: format!("{SITE_PREFIX}{datacenter}"), cas: None }
 }
 
 /// Writes an invitation down; one that is changed has the index it was read at.

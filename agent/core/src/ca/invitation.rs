@@ -3,7 +3,7 @@
 //! Servers decide whether an invitation is still valid: see [`crate::ca::enrollment`].
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,8 +14,12 @@ use crate::plugin::digest::Digest;
 /// How every invitation begins.
 pub const PREFIX: &str = "lictor-invitation:";
 
-/// The first byte behind the prefix. A later version may write others.
-const VERSION: u8 = 1;
+/// The newest format, which is the first byte after the prefix. Format 2 appends `is_site` and `addresses`. It is
+/// written only if they are set, because 0.6 reads only format 1.
+const VERSION: u8 = 2;
+
+/// The most addresses of a hub.
+pub const ADDRESSES_MAX: usize = 8;
 
 /// How much of a digest shows that the line is whole, in bytes.
 const CHECK_BYTES: usize = 4;
@@ -34,6 +38,51 @@ pub struct ServerEndpoint {
     pub gossip_port: u16,
 }
 
+impl ServerEndpoint {
+    /// The address to dial, in an invitation for another datacenter.
+    pub fn wan_address(&self) -> String {
+        SocketAddr::new(self.address, self.gossip_port).to_string()
+    }
+}
+
+/// Validates the public addresses of a datacenter.
+///
+/// # Errors
+/// There are too many, or one is not a host with an optional port.
+pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
+    let is_valid = |address: &&String| {
+        let (host, port) = address.split_once(':').unwrap_or((address, "1"));
+        let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+        is_name && (1..=253).contains(&host.len()) && port.parse::<std::num::NonZeroU16>().is_ok()
+            || address.parse::<std::net::SocketAddrV6>().is_ok()
+            || address.parse::<IpAddr>().is_ok()
+    };
+    match addresses.iter().find(|address| !is_valid(address)) {
+        Some(address) => Err(format!("{address:?} must be a host name or IP address with an optional port")),
+        None if addresses.len() > ADDRESSES_MAX => Err(format!("at most {ADDRESSES_MAX} addresses are allowed")),
+        None => Ok(()),
+    }
+}
+
+/// Checks that `datacenter` can be a site of `hub`.
+///
+/// # Errors
+/// Names the setting to change.
+pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), String> {
+    if hub.eq_ignore_ascii_case(datacenter) {
+        return Err(format!("the site and its hub are both named {hub}: set the site's -datacenter"));
+    }
+    if hub.eq_ignore_ascii_case(primary_datacenter) {
+        return Err(format!(
+            "a site cannot use the tokens of its hub: remove primary_datacenter = {hub:?} from the site"
+        ));
+    }
+    match crate::fleet::is_name(&datacenter.to_ascii_lowercase()) {
+        true => Ok(()),
+        false => Err(crate::fleet::admission::Rejection::Malformed.to_string()),
+    }
+}
+
 /// What the line says.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
@@ -47,12 +96,18 @@ pub struct Invitation {
     pub id: u64,
     /// What proves that whoever comes was invited.
     pub secret: [u8; 16],
+    /// Whether the invitation is for a site.
+    #[serde(skip)]
+    pub is_site: bool,
+    /// The host names or addresses to dial instead of `servers`.
+    #[serde(skip)]
+    pub addresses: Vec<String>,
 }
 
 impl fmt::Debug for Invitation {
     /// Without the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Invitation { datacenter, servers, authority, id, secret: _ } = self;
+        let Invitation { datacenter, servers, authority, id, .. } = self;
         write!(f, "invitation {id:x} to {datacenter} by {servers:?}, authority {authority:?}")
     }
 }
@@ -60,14 +115,31 @@ impl fmt::Debug for Invitation {
 impl fmt::Display for Invitation {
     /// The line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let body = postcard::to_allocvec(self).expect("it has no type that is refused");
+        let (version, body) = match self.is_site || !self.addresses.is_empty() {
+            true => (2, postcard::to_allocvec(&(self, self.is_site, &self.addresses))),
+            false => (1, postcard::to_allocvec(self)),
+        };
+        let body = body.expect("postcard supports every type in an invitation");
         let digest = Digest::of(&body);
         let check = &digest.as_bytes()[..CHECK_BYTES];
-        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode([&[VERSION], check, &body].concat()))
+        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode([&[version], check, &body].concat()))
     }
 }
 
 impl Invitation {
+    /// The site invitation in a join address, if there is one.
+    pub fn for_site(text: &str) -> Option<Invitation> {
+        Invitation::parse(text).ok().filter(|invitation| invitation.is_site)
+    }
+
+    /// The addresses that an invited datacenter dials.
+    pub fn wan_addresses(&self) -> Vec<String> {
+        match self.addresses.is_empty() {
+            true => self.servers.iter().map(ServerEndpoint::wan_address).collect(),
+            false => self.addresses.clone(),
+        }
+    }
+
     /// Reads a line; blanks and line breaks in it don't count, for terminals put them there.
     ///
     /// # Errors
@@ -78,12 +150,15 @@ impl Invitation {
         let digits = line.strip_prefix(PREFIX).ok_or_else(|| format!("an invitation must start with {PREFIX}"))?;
         let bytes = URL_SAFE_NO_PAD.decode(digits).map_err(|_| incomplete)?;
         match bytes.split_first() {
-            Some((&VERSION, rest)) if rest.len() > CHECK_BYTES => {
+            Some((&version @ 1..=VERSION, rest)) if rest.len() > CHECK_BYTES => {
                 let (check, body) = rest.split_at(CHECK_BYTES);
                 if Digest::of(body).as_bytes()[..CHECK_BYTES] != *check {
                     return Err(incomplete.to_owned());
                 }
-                postcard::from_bytes(body).map_err(|_| incomplete.to_owned())
+                let (invitation, rest) = postcard::take_from_bytes(body).map_err(|_| incomplete)?;
+                let appended = if version == 1 { Ok(Default::default()) } else { postcard::from_bytes(rest) };
+                let (is_site, addresses) = appended.map_err(|_| incomplete)?;
+                Ok(Invitation { is_site, addresses, ..invitation })
             }
             Some((&version, _)) if version > VERSION => {
                 Err("the invitation was created by a newer lictor version: upgrade this agent first".to_owned())
@@ -104,7 +179,15 @@ mod tests {
             ServerEndpoint { address: IpAddr::from([192, 168, 1, 7]), server_port: 8300, gossip_port: 8301 },
             ServerEndpoint { address: "fd00::7".parse().unwrap(), server_port: 8300, gossip_port: 8301 },
         ];
-        Invitation { datacenter: "dc1".to_owned(), servers, authority: Digest::of(b"ca"), id: 7, secret: [9; 16] }
+        Invitation {
+            datacenter: "dc1".to_owned(),
+            servers,
+            authority: Digest::of(b"ca"),
+            id: 7,
+            secret: [9; 16],
+            is_site: false,
+            addresses: Vec::new(),
+        }
     }
 
     #[test]
@@ -126,6 +209,17 @@ mod tests {
             assert!(refused.contains("truncated"), "{length}: {refused}");
         }
         assert!(Invitation::parse("10.0.0.1").unwrap_err().contains("must start with"));
+    }
+
+    #[test]
+    fn format_2_is_used_only_where_it_is_needed() {
+        let site = Invitation { is_site: true, ..invitation() };
+        let named = Invitation { addresses: vec!["hub.example.com:443".into()], ..invitation() };
+        for (invitation, version) in [(invitation(), 1), (site, 2), (named, 2)] {
+            let line = invitation.to_string();
+            assert_eq!(URL_SAFE_NO_PAD.decode(&line[PREFIX.len()..]).unwrap()[0], version);
+            assert_eq!(Invitation::parse(&line), Ok(invitation));
+        }
     }
 
     #[test]

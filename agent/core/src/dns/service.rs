@@ -67,7 +67,9 @@ fn ttl_s(view: &View<'_>, query: &Query) -> u32 {
 
 /// What the token of a query may tell, whoever asks; `Some(None)` without one, `None` for one that is not known.
 fn rights_of_query(view: &View<'_>, token: &str) -> Option<Option<Permissions>> {
-    let Some(asker) = view.rights.filter(|_| !token.is_empty()) else { return Some(None) };
+    let Some(asker) = view.rights.filter(|asker| !token.is_empty() && !asker.is_intersection()) else {
+        return Some(None);
+    };
     let place = TokenScope { datacenter: view.datacenter.to_owned(), default: asker.default() };
     let resolved = resolve(view.state, token, u64::from(view.unix_s) * 1000, &place)?;
     Some(Some(resolved.rights))

@@ -55,6 +55,9 @@ impl ConnectionPolicy {
         if !peer.is_empty() && !state.exports(&peer, target) {
             return denied(format!("{target} is not exported to peer {peer}"));
         }
+        if peer.is_empty() && crate::fleet::policy::forbids_connection(state, &client.datacenter, target) {
+            return denied(format!("no site policy grants {} access to {target}", client.datacenter));
+        }
         let matched = decide(state, &Namespaced::new("", &client.service), &peer, &Namespaced::new("", target), false);
         if matched.reason.is_empty() { self.default_decision() } else { matched }
     }

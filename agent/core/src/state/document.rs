@@ -22,7 +22,7 @@ use super::command::{Refusal, Reply};
 use super::invariants::{ensure, indexes_in_order};
 use super::tables::{Index, Record, State, UnixMs};
 use super::write::Write;
-use crate::level::{ACLS, Level, MESH, SNAPSHOTS, TLS};
+use crate::level::{ACLS, FLEET, Level, MESH, SNAPSHOTS, TLS};
 use crate::watch::Topic;
 
 /// How many operations one command may have.
@@ -64,6 +64,8 @@ pub enum Collection {
     ConfigEntry,
     /// The authority of the service mesh, and those before it.
     MeshAuthority,
+    /// The records of hubs and sites: see [`crate::fleet`].
+    Site,
 }
 
 impl Collection {
@@ -78,6 +80,7 @@ impl Collection {
             | Collection::BindingRule => ACLS,
             Collection::Query => SNAPSHOTS,
             Collection::ConfigEntry | Collection::MeshAuthority => MESH,
+            Collection::Site => FLEET,
         }
     }
 
@@ -101,6 +104,7 @@ impl Collection {
             Collection::Query => "queries",
             Collection::ConfigEntry => "config-entries",
             Collection::MeshAuthority => "mesh-authorities",
+            Collection::Site => "sites",
         }
     }
 }
@@ -344,6 +348,17 @@ impl State {
         let found = self.documents.records.range(from).take_while(|((of, _), _)| *of == collection);
         let value = found.map(|(_, document)| Arc::clone(document)).collect();
         QueryResult { index: self.document_indexes(collection).changed.max(1), value }
+    }
+
+    /// The documents whose IDs start with `prefix`, each with the rest of its ID. Topic: `documents`.
+    pub fn documents_below(
+        &self,
+        collection: Collection,
+        prefix: &'static str,
+    ) -> impl Iterator<Item = (&str, &Arc<Document>)> {
+        let from = (Bound::Included((collection, prefix.to_owned())), Bound::Unbounded);
+        let found = self.documents.records.range(from).take_while(move |((of, _), _)| *of == collection);
+        found.map_while(move |((_, id), document)| Some((id.strip_prefix(prefix)?, document)))
     }
 
     /// When a collection last changed; zero for never.

@@ -185,6 +185,7 @@ impl ServerParts {
         };
         running.tasks.spawn(servers::run(care, running.until_stopped()));
         let api = Arc::new(ServerApi {
+            fleet: wan.attach_fleet(fleet_deps(&catalog)),
             agent,
             store,
             consensus: consensus.clone(),
@@ -220,6 +221,11 @@ impl ServerParts {
     }
 }
 
+fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &RaftCatalog) -> wan::FleetDeps {
+    let (store, levels, metrics, access) = (store.clone(), levels.clone(), metrics.clone(), access.clone());
+    wan::FleetDeps { store, consensus: consensus.clone(), levels, metrics, access }
+}
+
 /// Starts what a server does by itself, beside its duties as a leader: copying from other data centres, and what is written or signed once there is a leader.
 fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessControl>, running: &mut Running) {
     let copying = replication::Deps {
@@ -248,6 +254,7 @@ async fn link_sites(
         sites: Arc::new(move || store.read(State::datacenter_cas)),
         store: Arc::clone(&api.store),
         gossip: api.gossip.clone(),
+        fleet: Arc::clone(&api.fleet),
         serve,
         cluster: Arc::new(move || cluster.get().copied()),
     };

@@ -325,6 +325,7 @@ fn wan_of(config: &Config) -> WanSettings {
         data_dir: config.data_dir.clone(),
         wan_addresses: config.http.translate_wan_addrs,
         allowed: config.wan.allowed.clone(),
+        fleet: config.wan.fleet.clone().with_proxy_from_env(),
         peering_enabled: !config.mesh_switches.peering_disabled,
     }
 }

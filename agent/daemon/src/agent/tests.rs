@@ -13,6 +13,7 @@ use crate::config::{Config, Reloadable};
 mod credentials;
 mod ports;
 mod secured;
+mod sites;
 
 const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
 

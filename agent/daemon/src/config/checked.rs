@@ -316,6 +316,8 @@ pub struct Wan {
     pub allowed: Vec<Cidr>,
     /// The key prefixes to replicate.
     pub replicate: Vec<Rule>,
+    /// The `wan` block.
+    pub fleet: agent_cluster::wan::FleetSettings,
 }
 
 /// Registration of containers as services.

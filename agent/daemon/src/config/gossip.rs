@@ -81,6 +81,11 @@ pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, Conf
     let mut found = written.iter().filter(|address| address.trim_start().starts_with(invitation::PREFIX));
     match (found.next(), found.next()) {
         (None, _) => Ok(None),
+        (Some(line), None)
+            if Invitation::parse(line).is_ok_and(|found| found.is_site || !found.addresses.is_empty()) =>
+        {
+            Err(ConfigError::new("the invitation is for another datacenter: pass it with -retry-join-wan"))
+        }
         (Some(line), None) => Invitation::parse(line).map(Some).map_err(ConfigError::new),
         (Some(_), Some(_)) => {
             Err(ConfigError::new("more than one invitation is configured: an agent accepts only one"))

@@ -137,6 +137,10 @@ static ROWS: &[Row] = &[
     Row("", Text, Used, &["check_update_interval", "session_ttl_min", "max_query_time", "default_query_time"]),
     Row("", Text, Ignored, &["discovery_max_stale=0s"]),
     Row("", Any, Used, &["watches", "replicate"]),
+    // Site connections.
+    Row("wan", Text, Used, &["keep_alive", "hub_policy", "next_ca_file"]),
+    Row("wan", List, Used, &["addresses"]),
+    Row("wan", Int, Used, &["extra_tcp_port"]),
     // Scheduled backups.
     Row("backup", Text, Used, &["interval", "directory", "command"]),
     Row("backup", Int, Used, &["retain"]),

@@ -2,8 +2,11 @@
 
 use std::net::IpAddr;
 
+use agent_cluster::wan::FleetSettings;
 use agent_compat::duration;
-use agent_core::ca::invitation::{self, Invitation};
+use agent_core::acl::rules::{Notation, parse, validate};
+use agent_core::ca::invitation::{self, Invitation, check_addresses, check_site_of};
+use agent_core::fleet::PinnedCa;
 use agent_core::replication::keys::{Rule, check};
 use agent_runtime::interfaces::Interface;
 
@@ -16,8 +19,14 @@ use super::gossip::{allowed, own_address};
 /// Reads them. Mistakes go to the reader.
 pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     let join = [reader.document.list("start_join_wan"), reader.document.list("retry_join_wan")].concat();
+    let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
+    let primary = reader.document.text("primary_datacenter").unwrap_or_default();
     for line in join.iter().filter(|address| address.trim_start().starts_with(invitation::PREFIX)) {
-        if let Err(mistake) = Invitation::parse(line) {
+        let checked = Invitation::parse(line).and_then(|invitation| match invitation.is_site {
+            true => check_site_of(&invitation.datacenter, datacenter, primary),
+            false => Ok(()),
+        });
+        if let Err(mistake) = checked {
             reader.mistakes.push(format!("retry_join_wan: {mistake}"));
         }
     }
@@ -31,7 +40,34 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
         }),
         retry_interval: reader.duration("retry_interval_wan", 30 * duration::SECOND),
         replicate: replicate(reader),
+        fleet: fleet(reader),
     }
+}
+
+/// The `wan` block.
+fn fleet(reader: &mut Reader<'_>) -> FleetSettings {
+    let (document, keep_alive) = (reader.document, reader.duration("wan.keep_alive", 25 * duration::SECOND));
+    let mut report = |key: &str, error: &str| reader.mistakes.push(format!("wan.{key}: {error}"));
+    if !(5..=300).contains(&keep_alive.as_secs()) {
+        report("keep_alive", "must be from 5s to 5m");
+    }
+    let addresses = document.list("wan.addresses");
+    if let Err(error) = check_addresses(&addresses) {
+        report("addresses", &error);
+    }
+    let hub_policy = document.text("wan.hub_policy").map(|text| {
+        let rules = validate(text, Notation::Current).and_then(|()| parse(text, Notation::Current));
+        rules.inspect_err(|error| report("hub_policy", error)).unwrap_or_default()
+    });
+    let extra_tcp_port = document
+        .int("wan.extra_tcp_port")
+        .filter(|port| *port > 0)
+        .and_then(|port| u16::try_from(port).inspect_err(|_| report("extra_tcp_port", "must be at most 65535")).ok());
+    let next_ca = document.text("wan.next_ca_file").filter(|file| !file.is_empty()).and_then(|file| {
+        let certificates = agent_tls::files::certificates(file).inspect_err(|error| report("next_ca_file", error));
+        Some(PinnedCa::new(certificates.ok()?.first()?))
+    });
+    FleetSettings { keep_alive, hub_policy, addresses, extra_tcp_port, next_ca, ..FleetSettings::default() }
 }
 
 /// The `replicate` blocks.

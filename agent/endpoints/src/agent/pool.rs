@@ -23,7 +23,7 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
     }
     if is_wan(request) {
         let servers = match api {
-            Api::Server(server) => server.wan.members(),
+            Api::Server(server) => [server.wan.members(), server.fleet.members()].concat(),
             Api::Client(_) => Vec::new(),
         };
         let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Node(name));

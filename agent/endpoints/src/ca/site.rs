@@ -89,7 +89,7 @@ async fn until_sibling_is_linked(api: &ServerApi) {
 async fn until_invited(api: &ServerApi) {
     loop {
         let changed =
-            api.store.watch(&[Topic::documents(Collection::Authority), Topic::documents(Collection::Invitation)]);
+            api.store.watch(&[Collection::Authority, Collection::Invitation, Collection::Site].map(Topic::documents));
         if api.store.read(|state| state.has_remote_clusters(api.env.clock.wall_ms())) {
             return;
         }

@@ -56,12 +56,10 @@ pub(super) fn mark_cached(request: &Request, mut response: Response) -> Response
     response
 }
 
-/// The data centres, the nearest first.
+/// This datacenter, the other datacenters by distance, and then the sites by name.
 async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let others = api.wan.datacenters();
-    let others = others.iter().map(|(name, _)| name.as_str());
-    let names: Vec<&str> = [api.identity.datacenter.as_str()].into_iter().chain(others).collect();
+    let names = [vec![api.identity.datacenter.clone()], api.wan.trusted_datacenters(), api.fleet.sites()].concat();
     Ok(mark_cached(request, Response::json(request, api.limits.pretty, &names)))
 }
 

@@ -242,7 +242,8 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
 /// The list of what a query finds in this data centre, as clients see it.
 async fn here(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u8>, ApiError> {
     let mut instances = api.store.read(|state| query.instances(state));
-    let own = match query.token.is_empty() {
+    // The query's own token must not widen what a site connection allows.
+    let own = match query.token.is_empty() || agent_cluster::acl::is_delegated(request.authorizer.token()) {
         true => None,
         false => {
             let mut authorizer = Authorizer::new(query.token.clone());

@@ -45,6 +45,7 @@ pages! {
     peering: "docs/peering.md", "";
     plugins: "docs/plugins.md", "";
     services: "docs/services.md", "";
+    fleet: "docs/fleet.md", "";
     sites: "docs/sites.md", "";
     storage: "docs/storage.md", "stopped_server";
     streams: "docs/streams.md", "running_agent -dev";

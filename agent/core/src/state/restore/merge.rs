@@ -1,8 +1,8 @@
 //! Decides which records of the running state survive a restore. Part of `apply`: a change needs a new command.
 //!
-//! Membership is the built-in CA, federated datacenters, peers, invitations and revocations. A cluster that restores
-//! its own backup keeps its membership, which is newer. A replacement cluster adopts the backup's membership in
-//! addition to its own, and its CA becomes a former CA that stays trusted.
+//! Membership is the built-in CA, federated datacenters, sites with their policies, peers, invitations and revocations.
+//! A cluster that restores its own backup keeps its membership, which is newer. A replacement cluster adopts the
+//! backup's membership in addition to its own, and its CA becomes a former CA that stays trusted.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use crate::plugin::digest::Digest;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State};
 
-const MEMBERSHIP: [Collection; 3] = [Collection::Authority, Collection::Invitation, Collection::Revocation];
+const MEMBERSHIP: [Collection; 4] =
+    [Collection::Authority, Collection::Invitation, Collection::Revocation, Collection::Site];
 
 const ACLS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
@@ -82,7 +83,8 @@ fn merge_acls(saved: &mut State, live: &State) {
 /// `None` if the running membership stays. Otherwise the index of the adoption that this one supersedes, or zero.
 fn superseded_adoption(saved: &State, live: &State, next: &Adoption) -> Option<Index> {
     let is_known = |ca: &AgentCa| live.authority().as_ref() == Some(ca) || live.former_cas().contains(ca);
-    if live.documents_changed(Collection::Authority) == 0 || saved.authority().is_some_and(|ca| !is_known(&ca)) {
+    let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.documents_changed(*of) == 0);
+    if is_new || saved.authority().is_some_and(|ca| !is_known(&ca)) {
         return Some(0);
     }
     let (last, adopted_at) = adoption(live)?;

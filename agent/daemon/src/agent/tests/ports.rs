@@ -245,6 +245,8 @@ async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &st
     let asks = match name {
         "Greeting" => return caller.greet(datacenter, None).await,
         "Http+relay" => return caller.send(vec!["nowhere".into()], WanRequest::Http(http_head())).await,
+        "Sibling" => sibling(),
+        "Sibling+relay" => return caller.send(vec!["nowhere".into()], sibling()).await,
         "Exchange" => WanRequest::Exchange,
         "Pool" => WanRequest::Pool,
         "Http" => WanRequest::Http(http_head()),
@@ -261,6 +263,11 @@ async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &st
         other => panic!("add a sample of {other}"),
     };
     caller.send(Vec::new(), asks).await
+}
+
+fn sibling() -> WanRequest<'static> {
+    let challenge = json!({"Challenge": {"site": "shop", "instance": 0, "address": "127.0.0.1:1"}});
+    WanRequest::Sibling(serde_json::from_value(challenge).unwrap())
 }
 
 fn http_head() -> HttpHead<'static> {

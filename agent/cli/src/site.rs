@@ -1,0 +1,341 @@
+//! `site`: manages the sites of a hub and their policies.
+
+use std::collections::BTreeMap;
+
+use agent_api::site::{DeviceView, InvitationView, Labels, SitePolicy, SiteView};
+use agent_compat::go::escape_path;
+use agent_compat::goflag::FlagSpec;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use crate::acl::text_of;
+use crate::client::Call;
+use crate::command::{BASE, Command, Failure, GROUP, Invocation};
+use crate::table::{columns, pairs};
+
+pub(crate) const FORMAT: FlagSpec =
+    FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
+
+const FINGERPRINT: FlagSpec =
+    FlagSpec::value("fingerprint", "string", "Selects one pending device by its fingerprint, or a prefix of it.");
+
+const NAMED: Command = Command { arguments: "[options] name", ..BASE };
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "site",
+        synopsis: "Manage the sites of this hub",
+        about: "A site is a datacenter that connects to a hub and has no permissions there by default.\n\
+            Add sites with `lictor invite -site`.",
+        ..GROUP
+    },
+    Command {
+        name: "site list",
+        synopsis: "List the sites and their status",
+        about: "Lists online, offline and pending sites. Removed sites are listed only with -status=removed.",
+        examples: &["site list", "site list -status=offline -label=ring=2"],
+        flags: &[
+            FlagSpec::value(
+                "status",
+                "string",
+                "List only sites with this status: online, offline, pending or removed.",
+            ),
+            FlagSpec::pair("label", "List only sites with this label. May be repeated.").repeated(),
+            FORMAT,
+        ],
+        run: Some(list),
+        ..BASE
+    },
+    Command {
+        name: "site read",
+        synopsis: "Show one site",
+        about: "Shows a site's device, its connection, and the devices that are waiting for its name.",
+        examples: &["site read shop-17"],
+        flags: &[FORMAT],
+        run: Some(read),
+        ..NAMED
+    },
+    Command {
+        name: "site approve",
+        synopsis: "Admit a pending site",
+        about: "Admits a device that is waiting for an unused name. The device logs its fingerprint.",
+        examples: &["site approve shop-17"],
+        flags: &[FINGERPRINT],
+        run: Some(|run| admit(run, "approve")),
+        ..NAMED
+    },
+    Command {
+        name: "site replace",
+        synopsis: "Give a site's name to a new device",
+        about: "Admits a device that is waiting for a name in use, and revokes the old device. The site\n\
+            keeps its labels.",
+        examples: &["site replace shop-17"],
+        flags: &[FINGERPRINT],
+        run: Some(|run| admit(run, "replace")),
+        ..NAMED
+    },
+    Command {
+        name: "site remove",
+        synopsis: "Remove a site or a federated datacenter",
+        about: "Disconnects a site or a federated datacenter, and rejects its future connections. With\n\
+            -fingerprint, rejects only that pending device. On a site, removes the named hub.",
+        examples: &["site remove shop-17"],
+        flags: &[FINGERPRINT],
+        run: Some(remove),
+        ..NAMED
+    },
+    Command {
+        name: "site label",
+        synopsis: "Change the labels of a site",
+        arguments: "[options] name key=value...",
+        about: "Sets labels, which site policies select by. An empty value deletes the label.",
+        examples: &["site label shop-17 ring=2 trial="],
+        run: Some(label),
+        ..BASE
+    },
+    Command {
+        name: "site convert",
+        synopsis: "Turn a federated datacenter into a site",
+        about: "Moves a datacenter from the WAN pool to a site connection. The datacenter must be online, and\n\
+            all of its servers must run 0.7 or later. It loses its access to other datacenters.",
+        examples: &["site convert shop-17"],
+        run: Some(convert),
+        ..NAMED
+    },
+    Command {
+        name: "site policy",
+        synopsis: "Manage what sites may access",
+        about: "Site policies grant sites access to the hub or to other sites. They apply with or without ACLs.",
+        ..GROUP
+    },
+    Command {
+        name: "site policy write",
+        synopsis: "Create or replace a site policy",
+        about: "Grants sites access to services and keys. In rules, ${site} stands for the name of the\n\
+            requesting site. In -from and -to, a value may contain *, and the key `name` matches site names.",
+        examples: &["site policy write -service=orders orders", "site policy write -from=ring=2 -rules=@keys.hcl keys"],
+        flags: &[
+            FlagSpec::pair("from", "Grant access only to sites with this label. May be repeated.").repeated(),
+            FlagSpec::pair("to", "Grant access at the sites with this label, instead of at the hub. May be repeated.")
+                .repeated(),
+            FlagSpec::value("service", "name", "A service that sites may discover and connect to. May be repeated.")
+                .repeated(),
+            FlagSpec::value("rules", "string", "ACL rules for keys, nodes and services: text, @FILE, or - for stdin."),
+        ],
+        run: Some(write_policy),
+        ..NAMED
+    },
+    Command {
+        name: "site policy list",
+        synopsis: "List the site policies",
+        about: "Prints every site policy with its rules.",
+        examples: &["site policy list"],
+        flags: &[FORMAT],
+        run: Some(list_policies),
+        ..BASE
+    },
+    Command {
+        name: "site policy delete",
+        synopsis: "Delete a site policy",
+        about: "Deletes a site policy. The change also applies to open blocking queries and mesh connections.",
+        examples: &["site policy delete orders"],
+        run: Some(delete_policy),
+        ..NAMED
+    },
+];
+
+/// Sends a request and decodes its response. `action` completes "Error ...".
+pub(crate) fn request<T: DeserializeOwned>(run: &Invocation, action: &str, call: Call) -> Result<T, Failure> {
+    let decoded =
+        run.client()?.json(call).and_then(|body| serde_json::from_value(body).map_err(|error| error.to_string()));
+    decoded.map_err(|error| Failure::new(format!("Error {action}: {error}")))
+}
+
+/// Prints `value` in the format of `-format`.
+pub(crate) fn print<T: Serialize>(
+    run: &mut Invocation,
+    value: &T,
+    pretty: impl FnOnce(&T) -> String,
+) -> Result<(), Failure> {
+    let text = match run.flags.last("format").unwrap_or("pretty") {
+        "pretty" => pretty(value),
+        "json" => serde_json::to_string_pretty(value).map_err(|error| Failure::new(error.to_string()))?,
+        other => return Err(Failure::new(format!("Unknown -format {other:?}: use pretty or json"))),
+    };
+    run.line(text.trim_end());
+    Ok(())
+}
+
+/// The only argument.
+pub(crate) fn argument(run: &Invocation, what: &str) -> Result<String, Failure> {
+    match run.args() {
+        [only] if !only.is_empty() => Ok(only.clone()),
+        _ => Err(Failure::new(format!("Exactly one {what} must be specified.\n\n{}", run.help))),
+    }
+}
+
+/// The `key=value` pairs of a repeated flag.
+pub(crate) fn labels_of(run: &Invocation, flag: &str) -> Result<Labels, Failure> {
+    let mut labels = Labels::new();
+    for (key, value) in run.flags.pairs(flag) {
+        if labels.insert(key.to_owned(), value.to_owned()).is_some() {
+            return Err(Failure::new(format!("-{flag} has the key {key:?} twice: a label has one value")));
+        }
+    }
+    Ok(labels)
+}
+
+pub(crate) fn show_labels(labels: &Labels) -> String {
+    labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
+}
+
+fn call(method: &'static str, prefix: &str, name: &str) -> Call {
+    Call::new(method, format!("{prefix}/{}", escape_path(name)))
+}
+
+fn with_flag(run: &Invocation, call: Call, flag: &'static str) -> Call {
+    run.flags.last(flag).into_iter().fold(call, |call, value| call.with(flag, value))
+}
+
+fn list(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let call = with_flag(run, Call::get("/v1/sites"), "status");
+    let call =
+        labels_of(run, "label")?.iter().fold(call, |call, (key, value)| call.with("label", format!("{key}={value}")));
+    let sites: Vec<SiteView> = request(run, "listing sites", call)?;
+    let header = ["Site", "Status", "Since", "Address", "Version", "Labels", "Notes"].map(String::from).to_vec();
+    print(run, &sites, |sites| columns(&[header].into_iter().chain(sites.iter().map(row)).collect::<Vec<_>>()))
+}
+
+fn row(site: &SiteView) -> Vec<String> {
+    let device = site.device.as_ref().or(site.pending.first());
+    let others = site.pending.iter().filter(|pending| Some(*pending) != device);
+    let mut notes: Vec<String> = others.map(|pending| format!("new device at {}", pending.address)).collect();
+    notes.extend(site.duplicate.map(|address| format!("duplicate at {address}")));
+    vec![
+        site.name.clone(),
+        site.status.name().to_owned(),
+        site.since.clone().or(device.map(|device| device.since.clone())).unwrap_or_default(),
+        device.map(|device| device.address.to_string()).unwrap_or_default(),
+        device.map(|device| device.version.clone()).unwrap_or_default(),
+        show_labels(&site.labels),
+        notes.join(", "),
+    ]
+}
+
+fn read(run: &mut Invocation) -> Result<(), Failure> {
+    let site: SiteView = request(run, "reading the site", call("GET", "/v1/site", &argument(run, "site name")?))?;
+    print(run, &site, details)
+}
+
+fn details(site: &SiteView) -> String {
+    let describe = |DeviceView { fingerprint, node, version, address, since, .. }: &DeviceView| {
+        format!("{fingerprint} (node {node}, version {version}, at {address}, since {since})")
+    };
+    let rows = [
+        ("Name", Some(site.name.clone())),
+        ("Status", Some(site.status.name().to_owned())),
+        ("Since", site.since.clone()),
+        ("Labels", Some(show_labels(&site.labels))),
+        ("Device", site.device.as_ref().map(describe)),
+        ("Invitation", site.device.as_ref().and_then(|device| device.invitation.clone())),
+        ("Hub server", site.hub_server.clone()),
+        ("Transport", site.transport.clone()),
+        ("Clock skew", site.clock_skew_ms.map(|ms| format!("{:+.1}s", ms as f64 / 1000.0))),
+        ("Duplicate at", site.duplicate.map(|address| address.to_string())),
+    ];
+    let rows = rows.into_iter().chain(site.pending.iter().map(|device| ("Pending device", Some(describe(device)))));
+    pairs(&rows.filter_map(|(key, value)| Some((format!("{key}:"), value?))).collect::<Vec<_>>())
+}
+
+fn admit(run: &mut Invocation, action: &str) -> Result<(), Failure> {
+    let name = argument(run, "site name")?;
+    let call = with_flag(run, call("PUT", &format!("/v1/sites/{action}"), &name), "fingerprint");
+    let site: SiteView = request(run, "admitting the device", call)?;
+    let fingerprint = site.device.map(|device| device.fingerprint).unwrap_or_default();
+    run.line(&format!("Admitted device {fingerprint} as site {name}"));
+    Ok(())
+}
+
+fn remove(run: &mut Invocation) -> Result<(), Failure> {
+    let name = argument(run, "site name")?;
+    let site = request::<SiteView>(run, "reading the site", call("GET", "/v1/site", &name)).ok();
+    request::<bool>(run, "removing the site", with_flag(run, call("DELETE", "/v1/site", &name), "fingerprint"))?;
+    if run.flags.is_set("fingerprint") {
+        run.line(&format!("Rejected the pending device for site {name}"));
+        return Ok(());
+    }
+    run.line(&format!("Removed {name}"));
+    let invitations = request::<Vec<InvitationView>>(run, "listing invitations", Call::get("/v1/operator/invitations"));
+    if let Some(id) = site.and_then(|site| site.device?.invitation)
+        && invitations
+            .is_ok_and(|all| all.iter().any(|invitation| invitation.id == id && invitation.used < invitation.uses))
+    {
+        run.eprint_line(&format!(
+            "The device holds an invitation that can still add sites. If the device was stolen, run `lictor invite cancel {id}`."
+        ));
+    }
+    Ok(())
+}
+
+fn label(run: &mut Invocation) -> Result<(), Failure> {
+    let usage = || Failure::new(format!("Specify a site name and at least one key=value.\n\n{}", run.help));
+    let (name, changes) = run.args().split_first().filter(|(_, changes)| !changes.is_empty()).ok_or_else(usage)?;
+    let changes: BTreeMap<_, _> =
+        changes.iter().map(|pair| pair.split_once('=')).collect::<Option<_>>().ok_or_else(usage)?;
+    let site: SiteView =
+        request(run, "changing the labels", call("PUT", "/v1/sites/labels", name).json(&json!(changes)))?;
+    run.line(&format!("Labels of {}: {}", site.name, show_labels(&site.labels)));
+    Ok(())
+}
+
+fn convert(run: &mut Invocation) -> Result<(), Failure> {
+    let name = argument(run, "datacenter name")?;
+    request::<SiteView>(run, "converting the datacenter", call("PUT", "/v1/sites/convert", &name))?;
+    run.line(&format!("Converted {name} to a site"));
+    run.eprint_line(&format!(
+        "If ACLs are enabled, replace every token that was replicated or sent to {name}, including this command's token."
+    ));
+    Ok(())
+}
+
+fn write_policy(run: &mut Invocation) -> Result<(), Failure> {
+    let name = argument(run, "policy name")?;
+    let policy = SitePolicy {
+        from: labels_of(run, "from")?,
+        to: labels_of(run, "to")?,
+        services: run.flags.all("service").to_vec(),
+        rules: text_of(run.flags.last("rules").unwrap_or_default(), "-rules")?,
+    };
+    request::<bool>(run, "writing the site policy", call("PUT", "/v1/sites/policy", &name).json(&json!(policy)))?;
+    run.line(&format!("Wrote site policy {name}"));
+    Ok(())
+}
+
+fn list_policies(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let policies: BTreeMap<String, SitePolicy> =
+        request(run, "listing site policies", Call::get("/v1/sites/policies"))?;
+    let selector =
+        |labels: &Labels, empty: &str| if labels.is_empty() { empty.to_owned() } else { show_labels(labels) };
+    let show = |(name, policy): (&String, &SitePolicy)| {
+        let (from, to) = (selector(&policy.from, "all sites"), selector(&policy.to, "the hub"));
+        let services = policy.services.iter().map(|service| format!("  service: {service}\n"));
+        let lines: String = services.chain(policy.rules.lines().map(|line| format!("  {line}\n"))).collect();
+        format!("{name}: from {from} to {to}\n{lines}")
+    };
+    print(
+        run,
+        &policies,
+        |all| if all.is_empty() { "No site policies".to_owned() } else { all.iter().map(show).collect() },
+    )
+}
+
+fn delete_policy(run: &mut Invocation) -> Result<(), Failure> {
+    let name = argument(run, "policy name")?;
+    request::<bool>(run, "deleting the site policy", call("DELETE", "/v1/sites/policy", &name))?;
+    run.line(&format!("Deleted site policy {name}"));
+    Ok(())
+}

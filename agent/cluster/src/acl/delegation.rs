@@ -1,0 +1,100 @@
+//! Permissions that cross a site connection in place of a token.
+//!
+//! The receiving server gives each request a temporary token, so that all handlers treat it like any other. That token
+//! exists only in this process and only while the request runs. It is enforced even if ACLs are disabled.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use agent_core::acl::ResolvedToken;
+use agent_core::acl::record::Record;
+use agent_core::acl::resolve::{TokenScope, resolve};
+use agent_core::fleet::wire::{Caller, RuleSet};
+use agent_core::replication::records::is_local;
+use agent_core::state::tables::{Collection, Index, UnixMs};
+use agent_core::store::Store;
+
+use super::{AccessControl, TokenPermissions, UnknownToken};
+
+/// A token with this prefix is never unrestricted, not even after it has been forwarded to another server.
+const PREFIX: &str = "lictor-delegated:";
+
+/// The prefix for a request that started at a site.
+const SITE_PREFIX: &str = "lictor-delegated:site:";
+
+/// Whether a token stands for a caller behind a site connection.
+pub fn is_delegated(secret: &str) -> bool {
+    secret.starts_with(PREFIX)
+}
+
+/// Whether a token stands for a caller at a site.
+pub fn is_from_site(secret: &str) -> bool {
+    secret.starts_with(SITE_PREFIX)
+}
+
+/// A temporary token, which is valid until this is dropped.
+pub(crate) struct Delegation<'a> {
+    access: &'a AccessControl,
+    secret: String,
+}
+
+impl Delegation<'_> {
+    pub fn secret(&self) -> &str {
+        &self.secret
+    }
+}
+
+impl Drop for Delegation<'_> {
+    fn drop(&mut self) {
+        self.access.delegations().remove(&self.secret);
+    }
+}
+
+impl AccessControl {
+    /// Whether a request with this token must be authorized.
+    pub fn applies_to(&self, secret: &str) -> bool {
+        self.settings.enabled || is_delegated(secret)
+    }
+
+    /// Creates a temporary token for a remote caller whose permissions last changed at the local `index`.
+    pub(crate) fn delegate(&self, caller: Caller, index: Index) -> Delegation<'_> {
+        let secret = format!("{}{}", if caller.site.is_some() { SITE_PREFIX } else { PREFIX }, self.env.uuid());
+        let token = Arc::new(caller.resolve(index));
+        self.delegations().insert(secret.clone(), token);
+        Delegation { access: self, secret }
+    }
+
+    pub(super) fn delegated(&self, secret: &str) -> Result<TokenPermissions, UnknownToken> {
+        self.delegations().get(secret).cloned().map(Some).ok_or(UnknownToken)
+    }
+
+    /// The permissions that a token of this datacenter has in `datacenter`, and the token's expiry time or zero.
+    pub(crate) fn caller_for(
+        &self,
+        store: &Store,
+        secret: &str,
+        datacenter: &str,
+    ) -> Result<(Caller, UnixMs), UnknownToken> {
+        // A request that came over a site connection goes no further.
+        if is_delegated(secret) || self.is_of_primary(store, secret) {
+            return Err(UnknownToken);
+        }
+        if self.local(store, secret)?.is_none() {
+            return Ok((Caller::default(), 0));
+        }
+        let state = store.snapshot();
+        if Record::named(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token)) {
+            return Err(UnknownToken);
+        }
+        let scope = TokenScope { datacenter: datacenter.to_owned(), default: self.settings.default };
+        let token = resolve(&state, secret, self.env.clock.wall_ms(), &scope).ok_or(UnknownToken)?;
+        Ok((
+            Caller { limits: vec![RuleSet::from(&token.rights)], accessor: token.accessor, site: None },
+            token.expires_ms,
+        ))
+    }
+
+    fn delegations(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ResolvedToken>>> {
+        self.delegations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

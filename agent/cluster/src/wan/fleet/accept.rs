@@ -1,0 +1,181 @@
+//! The hub's side of a site connection: authenticates the device, admits it, and holds the connection for as long as
+//! the registry allows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::fleet::admission::{Applicant, Decision, Rejection, decide};
+use agent_core::fleet::wire::{Hello, Verdict, Welcome};
+use agent_core::fleet::{PinnedCa, is_name};
+use agent_core::plugin::digest::Digest;
+use agent_core::wan::pool::Status;
+use agent_tls::WanTls;
+use agent_uplink::Uplink;
+use tokio::io::AsyncReadExt;
+use tokio::time::timeout;
+
+use super::Fleet;
+use super::connections::Presence;
+use super::inbound::{self, Remote};
+use super::siblings::Challenge;
+use crate::ServerError;
+use crate::wan::exchange::{read_up_to, taken, write};
+use crate::wan::links::Links;
+use crate::wan::trust::verify_pinned;
+
+const HELLO_BYTES_MAX: usize = 4 << 10;
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Covers a wait for a leader, a Raft write and the challenge of an older connection.
+pub(super) const DECISION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a rejected site has to read the reason.
+const LINGER: Duration = Duration::from_secs(3);
+
+/// A device that has been accepted, or that waits for approval.
+pub(in crate::wan) struct AcceptedSite {
+    name: String,
+    ca: PinnedCa,
+    /// `None` while the device waits.
+    presence: Option<Presence>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum AdmitError {
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    #[error(transparent)]
+    Unavailable(#[from] ServerError),
+}
+
+/// Performs the handshake.
+///
+/// # Errors
+/// Why the connection must be closed.
+pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanTls) -> Result<AcceptedSite, String> {
+    let receiving = async {
+        let mut stream = uplink.next().await?;
+        let message = read_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
+        Ok::<_, String>((taken::<Hello>(&message)?.0, stream))
+    };
+    let received = timeout(HELLO_TIMEOUT, receiving).await;
+    let (hello, mut stream) = received.map_err(|_| "timed out waiting for the site's handshake")??;
+    let admitted = timeout(DECISION_TIMEOUT, admit(links, uplink, &hello)).await;
+    let admitted = admitted.map_err(|_| "timed out registering the site")?;
+    let verdict = match &admitted {
+        Ok(AcceptedSite { presence: None, .. }) => Verdict::Pending,
+        Ok(site) => Verdict::Accepted(welcome(links, tls, site)),
+        Err(AdmitError::Rejected(reason)) => Verdict::Rejected(*reason),
+        Err(AdmitError::Unavailable(_)) => Verdict::Unavailable,
+    };
+    let sending = async {
+        if write(&mut stream, &verdict, &[]).await.is_ok() && admitted.is_err() {
+            // Closing would discard the verdict if it is still in flight. The site ends the stream once it has read it.
+            let _ = stream.read(&mut [0]).await;
+        }
+    };
+    // A site that has not received the verdict closes the connection.
+    let _ = timeout(LINGER, sending).await;
+    admitted.map_err(|error| format!("site {:.63}: {error}", hello.site.escape_debug().to_string()))
+}
+
+async fn admit(links: &Links, uplink: &Uplink, hello: &Hello) -> Result<AcceptedSite, AdmitError> {
+    let (fleet, name) = (&links.deps.fleet, &hello.site);
+    if !is_name(name) || !hello.server.is_valid() {
+        return Err(Rejection::Malformed.into());
+    }
+    // A lagging server may not know about a removal.
+    fleet.server().barrier().await?;
+    let ca = fleet.authenticate(uplink, hello).ok_or(Rejection::Certificate)?;
+    let reserved = [&fleet.identity.datacenter, &fleet.deps.access.settings.primary];
+    let is_name_reserved = reserved.contains(&name) || links.knows(name);
+    if !fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await? {
+        return Ok(AcceptedSite { name: name.clone(), ca, presence: None });
+    }
+    let presence =
+        Presence { instance: hello.instance, ..Presence::new(fleet, uplink, hello.server.clone(), hello.wall_ms) };
+    for route in fleet.connections.routes(name) {
+        if fleet.challenge(&route, Challenge::new(name, &presence)).await {
+            return Err(Rejection::Duplicate.into());
+        }
+    }
+    Ok(AcceptedSite { name: name.clone(), ca, presence: Some(presence) })
+}
+
+fn welcome(links: &Links, tls: &WanTls, site: &AcceptedSite) -> Welcome {
+    let fleet = &links.deps.fleet;
+    let servers = links.members().into_iter();
+    let servers =
+        servers.filter(|(server, status)| *status == Status::Alive && *server.datacenter == fleet.identity.datacenter);
+    Welcome {
+        server: fleet.server_info(),
+        wall_ms: fleet.env.clock.wall_ms(),
+        configured_addresses: fleet.settings.addresses.clone(),
+        server_addresses: servers.map(|(server, _)| server.address.to_string()).collect(),
+        ca: Digest::of(&tls.authority),
+        next_ca: fleet.settings.next_ca.clone(),
+        ticket: fleet.deps.store.read(|state| state.site_ticket(&site.name, &site.ca)).unwrap_or_default(),
+    }
+}
+
+impl Fleet {
+    /// The CA that authenticates a connection for the claimed name: the registered one, or else the one it presents.
+    fn authenticate(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
+        let registered = self.site(&hello.site).and_then(|site| site.device.clone());
+        let presented = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca);
+        let candidates = registered.map(|device| (device.ca, device.external_ca)).into_iter();
+        let mut candidates = candidates.chain(presented.map(|ca| (PinnedCa::new(ca), hello.external_ca)));
+        let (ca, is_external, validity) = candidates.find_map(|(ca, is_external)| {
+            let validity = verify_pinned(&ca.der(), &uplink.chain, &hello.site, &self.identity).ok()?;
+            Some((ca, is_external, validity))
+        })?;
+        // A site dates its own certificates by a clock that may be wrong. An external CA's dates are reliable.
+        (!is_external || validity.contains(&self.env.clock.wall_ms())).then_some(ca)
+    }
+
+    /// Writes the applicant to the registry if necessary. Returns false if it must wait for approval.
+    async fn register(&self, applicant: Applicant<'_>) -> Result<bool, AdmitError> {
+        let mut turn = None;
+        loop {
+            match self.deps.store.read(|state| decide(state, applicant, self.env.clock.wall_ms()))? {
+                Decision::Accept => return Ok(true),
+                Decision::Wait => return Ok(false),
+                Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),
+                Decision::Write(ops) => _ = self.server().write_documents(ops).await?,
+            }
+        }
+    }
+}
+
+impl AcceptedSite {
+    /// Serves the connection until it ends or the device's record changes.
+    pub async fn hold(self, links: Arc<Links>, uplink: Uplink) {
+        let (AcceptedSite { name, ca, presence }, fleet) = (self, &links.deps.fleet);
+        let Some(presence) = presence else { return Box::pin(hold_pending(fleet, &name, &ca, &uplink)).await };
+        tracing::info!(site = name, address = %uplink.address(), "site connected");
+        let _registration = fleet.connections.add_local(&name, &uplink, presence);
+        let reason = tokio::select! {
+            biased;
+            () = fleet.while_record(&name, |site| site.admits(&ca)) => Rejection::Revoked.to_string(),
+            reason = inbound::serve(&links, &uplink, Remote::Site(name.clone())) => reason,
+        };
+        uplink.close(&reason);
+        tracing::info!(site = name, reason = ?reason, "site disconnected");
+    }
+}
+
+/// An open connection costs a waiting device less than retries do, and lets it react to the decision at once.
+async fn hold_pending(fleet: &Fleet, name: &str, ca: &PinnedCa, uplink: &Uplink) {
+    let device = (name.to_owned(), ca.fingerprint());
+    tracing::warn!(
+        site = name, address = %uplink.address(), fingerprint = device.1,
+        "a device is waiting for approval: see `lictor site read {name}`"
+    );
+    fleet.connections.add_waiting(device.clone(), uplink);
+    tokio::select! {
+        biased;
+        () = fleet.while_record(name, |site| site.is_pending(ca)) => uplink.close("the device is no longer pending"),
+        _ = uplink.closed() => {}
+    }
+    fleet.connections.remove_waiting(&device);
+}

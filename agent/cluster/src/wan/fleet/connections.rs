@@ -1,0 +1,252 @@
+//! The open site connections of this datacenter, by the name of the datacenter at their other end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, Weak};
+
+use agent_core::fleet::wire::ServerInfo;
+use agent_core::state::tables::UnixMs;
+use agent_runtime::env::Env;
+use agent_uplink::{Transport, Uplink};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::lock;
+use crate::wan::links::Name;
+
+/// The facts about a connection that all local servers know.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Presence {
+    /// The local server that holds the connection.
+    pub holder: String,
+    /// The server at the other end.
+    pub server: ServerInfo,
+    /// See [`agent_core::fleet::wire::Hello::instance`].
+    pub instance: u64,
+    pub address: SocketAddr,
+    pub is_tcp: bool,
+    pub since_ms: UnixMs,
+    /// How far the other end's clock was ahead during the handshake.
+    pub clock_skew_ms: i64,
+    /// The last address and time at which another device presented the same key.
+    pub duplicate: Option<(SocketAddr, UnixMs)>,
+}
+
+impl Presence {
+    /// Describes a new connection. `wall_ms` is the other end's clock.
+    pub fn new(fleet: &super::Fleet, uplink: &Uplink, server: ServerInfo, wall_ms: UnixMs) -> Presence {
+        let since_ms = fleet.env.clock.wall_ms();
+        Presence {
+            holder: fleet.identity.node.clone(),
+            server,
+            instance: 0,
+            address: uplink.address(),
+            is_tcp: uplink.transport() == Transport::Tcp,
+            since_ms,
+            clock_skew_ms: wall_ms.checked_signed_diff(since_ms).unwrap_or(i64::MAX),
+            duplicate: None,
+        }
+    }
+}
+
+/// One way to reach a site or a hub.
+#[derive(Clone)]
+pub(super) struct Route {
+    /// Identifies the [`Registration`] that added the route.
+    owner: u64,
+    /// The site connection itself if `is_local`, or else the connection to the local server that holds it.
+    pub uplink: Uplink,
+    pub is_local: bool,
+    pub since: Instant,
+    pub presence: Arc<Presence>,
+}
+
+/// The names whose local connections have changed since another local server was last told.
+#[derive(Default)]
+pub(super) struct Subscription {
+    names: Mutex<BTreeSet<Name>>,
+    wake: Notify,
+}
+
+impl Subscription {
+    /// Waits for a changed name.
+    pub async fn next(&self) -> Name {
+        loop {
+            if let Some(name) = lock(&self.names).pop_first() {
+                return name;
+            }
+            self.wake.notified().await;
+        }
+    }
+}
+
+#[derive(Default)]
+struct Table {
+    /// The newest route is first. There are several only while a site moves between servers.
+    routes: BTreeMap<Name, Vec<Route>>,
+    /// When the last route to a name was lost.
+    lost_ms: BTreeMap<Name, UnixMs>,
+    /// The connections of devices that wait for approval, by name and fingerprint.
+    waiting: BTreeMap<(String, String), Uplink>,
+    subscriptions: Vec<Weak<Subscription>>,
+    owners: u64,
+}
+
+impl Table {
+    fn announce(&mut self, name: &Name) {
+        self.subscriptions.retain(|subscription| {
+            let Some(subscription) = subscription.upgrade() else { return false };
+            lock(&subscription.names).insert(Arc::clone(name));
+            subscription.wake.notify_one();
+            true
+        });
+    }
+}
+
+pub(super) struct Connections {
+    env: Env,
+    started: Instant,
+    table: Mutex<Table>,
+}
+
+impl Connections {
+    pub fn new(env: Env) -> Connections {
+        Connections { env, started: Instant::now(), table: Mutex::default() }
+    }
+
+    /// Adds a connection of this server, and closes its predecessor. Dropping the result closes the new one.
+    pub fn add_local(&self, name: &str, uplink: &Uplink, presence: Presence) -> Registration<'_> {
+        let mut registration = self.register(uplink, true);
+        registration.set(name.into(), Some(presence));
+        for older in self.routes(name).iter().filter(|route| route.is_local).skip(1) {
+            older.uplink.close("a newer connection of this site has replaced this one");
+        }
+        registration
+    }
+
+    /// Starts to track the connections of the local server at the other end of `uplink`.
+    pub fn add_sibling(&self, uplink: &Uplink) -> Registration<'_> {
+        self.register(uplink, false)
+    }
+
+    fn register(&self, uplink: &Uplink, is_local: bool) -> Registration<'_> {
+        let mut table = lock(&self.table);
+        table.owners += 1;
+        Registration {
+            connections: self,
+            owner: table.owners,
+            uplink: uplink.clone(),
+            is_local,
+            names: BTreeSet::new(),
+        }
+    }
+
+    /// Tracks the connection of a pending device, and closes its predecessor.
+    pub fn add_waiting(&self, device: (String, String), uplink: &Uplink) {
+        if let Some(older) = lock(&self.table).waiting.insert(device, uplink.clone()) {
+            older.close("a newer connection of this device has replaced this one");
+        }
+    }
+
+    /// Stops tracking the connection of a pending device, if it is closed.
+    pub fn remove_waiting(&self, device: &(String, String)) {
+        let waiting = &mut lock(&self.table).waiting;
+        if waiting.get(device).is_some_and(Uplink::has_ended) {
+            waiting.remove(device);
+        }
+    }
+
+    /// The routes to a name, the newest first.
+    pub fn routes(&self, name: &str) -> Vec<Route> {
+        lock(&self.table).routes.get(name).cloned().unwrap_or_default()
+    }
+
+    /// This server's own connection to a name.
+    pub fn local(&self, name: &str) -> Option<Route> {
+        lock(&self.table).routes.get(name)?.iter().find(|route| route.is_local).cloned()
+    }
+
+    /// All connections of this server.
+    pub fn all_local(&self) -> Vec<(Name, Route)> {
+        let table = lock(&self.table);
+        let routes = table.routes.iter().flat_map(|(name, routes)| routes.iter().map(move |route| (name, route)));
+        routes.filter(|(_, route)| route.is_local).map(|(name, route)| (Arc::clone(name), route.clone())).collect()
+    }
+
+    /// The newest connection to a name on any local server.
+    pub fn presence(&self, name: &str) -> Option<Arc<Presence>> {
+        Some(Arc::clone(&lock(&self.table).routes.get(name)?.first()?.presence))
+    }
+
+    /// Since when a name has had no connection: as seen here, or else as `stored`, or else since this server started.
+    pub fn offline_since(&self, name: &str, stored: Option<UnixMs>) -> UnixMs {
+        let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let seen = lock(&self.table).lost_ms.get(name).copied();
+        seen.or(stored).unwrap_or_else(|| self.env.clock.wall_ms().saturating_sub(uptime_ms))
+    }
+
+    /// Records that another device has presented the key of a site that is connected to this server.
+    pub fn note_duplicate(&self, name: &str, address: SocketAddr) {
+        let mut table = lock(&self.table);
+        for route in table.routes.get_mut(name).into_iter().flatten().filter(|route| route.is_local) {
+            Arc::make_mut(&mut route.presence).duplicate = Some((address, self.env.clock.wall_ms()));
+        }
+        table.announce(&name.into());
+    }
+
+    /// Subscribes to this server's connections, starting with all that are open.
+    pub fn subscribe(&self) -> Arc<Subscription> {
+        let subscription = Arc::<Subscription>::default();
+        let mut table = lock(&self.table);
+        table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
+        table.subscriptions.push(Arc::downgrade(&subscription));
+        let local = table.routes.iter().filter(|(_, routes)| routes.iter().any(|route| route.is_local));
+        lock(&subscription.names).extend(local.map(|(name, _)| Arc::clone(name)));
+        subscription
+    }
+}
+
+/// The routes over one uplink. They are removed when this is dropped.
+pub(super) struct Registration<'a> {
+    connections: &'a Connections,
+    owner: u64,
+    uplink: Uplink,
+    is_local: bool,
+    names: BTreeSet<Name>,
+}
+
+impl Registration<'_> {
+    /// Adds, updates or removes the route to a name.
+    pub fn set(&mut self, name: Name, presence: Option<Presence>) {
+        let (owner, is_local) = (self.owner, self.is_local);
+        let mut table = lock(&self.connections.table);
+        let mut routes = table.routes.remove(&name).unwrap_or_default();
+        routes.retain(|route| route.owner != owner);
+        self.names.remove(&name);
+        if let Some(presence) = presence.map(Arc::new) {
+            routes.reserve_exact(1);
+            routes.insert(0, Route { owner, uplink: self.uplink.clone(), is_local, since: Instant::now(), presence });
+            self.names.insert(Arc::clone(&name));
+        }
+        if is_local {
+            table.announce(&name);
+        }
+        if routes.is_empty() {
+            table.lost_ms.insert(name, self.connections.env.clock.wall_ms());
+        } else {
+            table.routes.insert(name, routes);
+        }
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        while let Some(name) = self.names.pop_first() {
+            self.set(name, None);
+        }
+        if self.is_local && !self.uplink.has_ended() {
+            self.uplink.close("the server is stopping, or is no longer responsible for this connection");
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! The site's side of a site connection. The leader keeps one connection to each hub.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::ca::invitation::{Invitation, check_site_of};
+use agent_core::fleet::PinnedCa;
+use agent_core::fleet::admission::Rejection;
+use agent_core::fleet::dial::{HubSchedule, Outcome};
+use agent_core::fleet::hub::{self, Hub, Stage};
+use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
+use agent_core::plugin::digest::Digest;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use agent_uplink::{HubDialOptions, Transport, Uplink};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Fleet;
+use super::accept::DECISION_TIMEOUT;
+use super::connections::Presence;
+use super::inbound::{self, Remote};
+use crate::ServerError;
+use crate::wan::FailureView;
+use crate::wan::exchange::{read_up_to, taken, write};
+use crate::wan::links::Links;
+use crate::wan::trust::verify_pinned;
+
+const VERDICT_BYTES_MAX: usize = 32 << 10;
+
+/// After a TCP connection has lasted this long, the next attempt starts with QUIC again.
+const TCP_PREFERENCE: Duration = Duration::from_secs(3600);
+
+/// How long `join -wan` waits for the connection.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The results of this server's attempts.
+#[derive(Default)]
+pub(super) struct Attempts {
+    /// Why a hub is not connected, by its name.
+    pub failures: BTreeMap<String, FailureView>,
+    /// The addresses at which a hub has authenticated itself.
+    hub_addresses: BTreeSet<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    #[error("{0}")]
+    Failed(String),
+    #[error("the hub rejected this site: {0}")]
+    Rejected(Rejection),
+}
+
+fn failed(cause: impl ToString) -> AttemptError {
+    AttemptError::Failed(cause.to_string())
+}
+
+/// Runs one task for each hub while this server is the leader.
+pub(super) async fn run(links: &Arc<Links>) {
+    let fleet = &links.deps.fleet;
+    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
+    let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
+    loop {
+        let (leadership, state) = (fleet.deps.consensus.leadership(), fleet.deps.store.snapshot());
+        let wanted: BTreeSet<String> =
+            state.hubs().filter(|_| leadership.is_self).map(|(name, _)| name.into()).collect();
+        drop(state);
+        running.extract_if(.., |name, _| !wanted.contains(name)).for_each(|(_, task)| task.abort());
+        fleet.attempts.send_modify(|attempts| attempts.failures.retain(|name, _| wanted.contains(name)));
+        while tasks.try_join_next().is_some() {}
+        for name in wanted {
+            let connection = HubConnection { links: Arc::clone(links), name: name.clone(), prefer: Transport::Quic };
+            running.entry(name).or_insert_with(|| tasks.spawn(connection.run()));
+        }
+        tokio::select! {
+            biased;
+            () = &mut changed => {}
+            _ = fleet.deps.consensus.leadership_changed(&leadership) => {}
+        }
+    }
+}
+
+struct HubConnection {
+    links: Arc<Links>,
+    name: String,
+    prefer: Transport,
+}
+
+impl HubConnection {
+    async fn run(mut self) {
+        let fleet = Arc::clone(&self.links.deps.fleet);
+        let mut schedule = HubSchedule::new(fleet.env.random.u64());
+        loop {
+            let hub = fleet.deps.store.read(|state| state.hub(&self.name)).map(|record| record.content.known);
+            let hub = hub.unwrap_or_default();
+            let address = schedule.address(&fleet.hub_addresses(&self.name, &hub)).cloned().unwrap_or_default();
+            let outcome = match self.attempt(&hub, &address).await {
+                Ok(lasted) => Outcome::Closed(lasted),
+                Err(error) => {
+                    self.report(&address, error.to_string());
+                    if matches!(error, AttemptError::Rejected(_)) { Outcome::Rejected } else { Outcome::Unreachable }
+                }
+            };
+            let delay = schedule.ended(fleet.env.now(), outcome, fleet.env.random.u64());
+            if timeout(delay, self.operator_acted(&hub)).await.is_ok() {
+                schedule = HubSchedule::new(fleet.env.random.u64());
+            }
+        }
+    }
+
+    /// Resolves after `join -wan`, or when a new invitation has been stored.
+    async fn operator_acted(&self, before: &Hub) {
+        let fleet = &self.links.deps.fleet;
+        let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
+        let stored = || fleet.deps.store.read(|state| state.hub(&self.name)?.content.known.invitation());
+        while stored().is_none_or(|invitation| Some(invitation) == before.invitation()) {
+            tokio::select! {
+                biased;
+                () = fleet.redial.notified() => return,
+                () = &mut changed => {}
+            }
+        }
+    }
+
+    /// Connects, and returns how long the connection lasted.
+    async fn attempt(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
+        let fleet = &self.links.deps.fleet;
+        let (dialer, tls) = fleet.endpoint.borrow().clone().ok_or_else(|| failed("the WAN port is not open"))?;
+        let (keep_alive, proxy) = (fleet.settings.keep_alive, fleet.settings.proxy.clone());
+        let options = HubDialOptions { keep_alive, prefer: self.prefer, proxy };
+        let mut uplink = dialer.dial_hub(address, &options).await.map_err(failed)?;
+        if uplink.transport() == Transport::Tcp && self.prefer == Transport::Quic {
+            // The hub or the uplink may have returned between the two attempts. QUIC costs the hub less.
+            uplink.close("trying QUIC again");
+            uplink = dialer.dial_hub(address, &options).await.map_err(failed)?;
+        }
+        let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(failed)?;
+        fleet.attempts.send_modify(|attempts| _ = attempts.hub_addresses.insert(address.to_owned()));
+        let hello = Hello {
+            site: fleet.identity.datacenter.clone(),
+            server: fleet.server_info(),
+            instance: fleet.instance,
+            ca: Digest::of(&tls.authority),
+            external_ca: self.links.deps.tls.has_files(),
+            invitation: hub.invitation().map(|Invitation { id, secret, .. }| Credential { id, secret }),
+            ticket: hub.ticket.clone(),
+            wall_ms: fleet.env.clock.wall_ms(),
+        };
+        let verdict = timeout(DECISION_TIMEOUT, exchange(&uplink, &hello)).await;
+        let connected = Instant::now();
+        match verdict.map_err(|_| failed("the hub did not complete the handshake in time"))?? {
+            Verdict::Accepted(welcome) => self.hold(&uplink, welcome, ca).await?,
+            Verdict::Pending => {
+                let fingerprint = PinnedCa::new(&tls.authority).fingerprint();
+                self.report(
+                    address,
+                    format!("waiting for approval at the hub; this device's fingerprint is {fingerprint}"),
+                );
+                uplink.closed().await;
+            }
+            Verdict::Unavailable => return Err(failed("the hub has no leader")),
+            Verdict::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
+        }
+        self.prefer = if connected.elapsed() < TCP_PREFERENCE { uplink.transport() } else { Transport::Quic };
+        Ok(connected.elapsed())
+    }
+
+    async fn hold(&self, uplink: &Uplink, welcome: Welcome, verified_by: PinnedCa) -> Result<(), AttemptError> {
+        let (fleet, name) = (&self.links.deps.fleet, &self.name);
+        if !welcome.server.is_valid() {
+            return Err(failed("the hub sent an invalid node name or version"));
+        }
+        // A restored hub is verified through a cross-signed certificate, and names its current CA.
+        let is_usable = |ca: &[u8]| verify_pinned(ca, &uplink.chain, name, &fleet.identity).is_ok();
+        let current = uplink.chain.iter().find(|ca| Digest::of(ca) == welcome.ca && is_usable(ca));
+        let ca = current.map_or(verified_by, |ca| PinnedCa::new(ca));
+        let learn = |hub: &mut Hub| {
+            if hub.stage != Stage::Left {
+                hub.welcomed(&welcome, ca, uplink.address(), fleet.env.clock.wall_ms());
+            }
+        };
+        if let Some(op) = fleet.deps.store.read(|state| hub::update(state, name, learn)) {
+            let written = fleet.server().update_documents(vec![op]).await;
+            written.map_err(|error| failed(format!("could not store the hub's CA and addresses: {error}")))?;
+        }
+        let presence = Presence::new(fleet, uplink, welcome.server, welcome.wall_ms);
+        let _registration = fleet.connections.add_local(name, uplink, presence);
+        fleet.attempts.send_modify(|attempts| _ = attempts.failures.remove(name));
+        tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
+        let reason = inbound::serve(&self.links, uplink, Remote::Hub).await;
+        self.report(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
+        Ok(())
+    }
+
+    /// Records why there is no connection, and logs it if it is new.
+    fn report(&self, address: &str, last_error: String) {
+        self.links.deps.fleet.attempts.send_modify(|attempts| {
+            if attempts.failures.get(&self.name).is_none_or(|before| before.last_error != last_error) {
+                tracing::warn!(hub = self.name, address, "not connected to the hub: {last_error}");
+            }
+            attempts.failures.insert(self.name.clone(), FailureView { address: address.to_owned(), last_error });
+        });
+    }
+}
+
+async fn exchange(uplink: &Uplink, hello: &Hello) -> Result<Verdict, AttemptError> {
+    let mut stream = uplink.open().await.map_err(failed)?;
+    write(&mut stream, hello, &[]).await.map_err(failed)?;
+    let message = read_up_to(&mut stream, VERDICT_BYTES_MAX).await.map_err(failed)?;
+    Ok(taken(&message).map_err(failed)?.0)
+}
+
+impl Fleet {
+    /// The pinned or invited CA that authenticates the other end as a server of the hub `name`.
+    fn authenticate_hub(&self, name: &str, hub: &Hub, uplink: &Uplink) -> Result<PinnedCa, String> {
+        let invited_by = hub.invitation().map(|invitation| invitation.authority);
+        let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
+        let mut cause = "its CA is not the one in the invitation".to_owned();
+        for ca in invited_by.into_iter().chain(hub.cas.iter().cloned()) {
+            match verify_pinned(&ca.der(), &uplink.chain, name, &self.identity) {
+                Ok(validity) if hub.accepts_dates(&validity, self.env.clock.wall_ms()) => return Ok(ca),
+                Ok(_) => return Err("the hub's certificate has expired: check the hub's clock and certificate".into()),
+                Err(error) => cause = error,
+            }
+        }
+        Err(format!("could not verify the server's certificate for hub {name}: {cause}"))
+    }
+
+    /// The stored addresses of a hub, and those in `retry_join_wan` that may be the hub's.
+    fn hub_addresses(&self, name: &str, hub: &Hub) -> Vec<String> {
+        let configured = self.configured.iter().flat_map(|text| match Invitation::parse(text) {
+            Ok(invitation) if invitation.datacenter == name => invitation.wan_addresses(),
+            Ok(_) => Vec::new(),
+            Err(_) => vec![text.clone()],
+        });
+        hub.addresses().cloned().chain(configured).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Whether a target of the WAN pool is in fact a hub, so that the pool must not dial it.
+    pub(in crate::wan) fn is_hub_target(&self, address: &str, invitation: Option<&Invitation>) -> bool {
+        let hubs = self.hubs();
+        match invitation {
+            Some(invitation) => hubs.contains(&invitation.datacenter),
+            None => !hubs.is_empty() && self.attempts.borrow().hub_addresses.contains(address),
+        }
+    }
+
+    /// Whether a connection of the WAN pool has reached a hub.
+    pub(in crate::wan) fn is_hub_connection(&self, uplink: &Uplink) -> bool {
+        let state = self.deps.store.snapshot();
+        state.hubs().any(|(name, hub)| hub.stage == Stage::Joined && self.authenticate_hub(name, &hub, uplink).is_ok())
+    }
+
+    pub(super) fn configured_invitations(&self) -> impl Iterator<Item = Invitation> {
+        self.configured.iter().filter_map(|text| Invitation::for_site(text))
+    }
+
+    pub(super) async fn store_configured_invitations(&self) {
+        for invitation in self.configured_invitations() {
+            let mut delay = Duration::from_secs(1);
+            while let Err(error) = self.store_invitation(&invitation, false).await {
+                tracing::warn!(hub = invitation.datacenter, %error, "could not store the site invitation; retrying");
+                sleep(delay).await;
+                delay = (delay * 2).min(Duration::from_secs(60));
+            }
+        }
+    }
+
+    async fn store_invitation(&self, invitation: &Invitation, again: bool) -> Result<(), ServerError> {
+        while let Some(op) = self.deps.store.read(|state| hub::join(state, invitation, again)) {
+            self.server().write_documents(vec![op]).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores an invitation and waits for the connection.
+    pub(in crate::wan) async fn join(&self, invitation: &Invitation) -> Result<(), String> {
+        let name = &invitation.datacenter;
+        check_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)?;
+        if self.site(name).is_some() {
+            return Err(format!("{name} is a site of this datacenter, so it cannot also be the hub"));
+        }
+        self.store_invitation(invitation, true).await.map_err(|error| error.to_string())?;
+        self.redial.notify_waiters();
+        if !self.routes_within(name, JOIN_TIMEOUT).await.is_empty() {
+            return Ok(());
+        }
+        let failure = self.attempts.borrow().failures.get(name).map(|failure| failure.last_error.clone());
+        let cause = failure.unwrap_or_else(|| "see the log of this datacenter's leader".to_owned());
+        Err(format!("not connected to hub {name} yet; the invitation is stored and attempts continue: {cause}"))
+    }
+}

@@ -1,0 +1,225 @@
+//! Serves the requests that arrive on a site connection.
+//!
+//! A request carries its caller's permissions, and the connection adds its own limit: the site policies at a hub, or
+//! `wan.hub_policy` at a site. The ordinary handlers then run with a temporary token for the intersection.
+
+use std::io;
+use std::sync::Arc;
+
+use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
+use agent_core::token_bucket::TokenBucket;
+use agent_http::message::{ApiError, Response};
+use agent_runtime::env::Stream;
+use agent_uplink::{STREAMS_FIRST, Uplink};
+use bytes::Bytes;
+use hyper::StatusCode;
+use tokio::io::{AsyncReadExt, copy_bidirectional};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinSet;
+
+use super::quota::{self, Allowance, transfer};
+use super::reply::{NO_PATH, Reply, ReplyStart, write_response};
+use crate::rpc::HttpHead;
+use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress};
+use crate::wan::exchange::{read_exactly, taken, write};
+use crate::wan::links::Links;
+use crate::wan::serving::ended;
+
+/// The concurrent requests of a hub at one site.
+const HUB_STREAMS_MAX: u32 = 1_024;
+
+/// The other end of a connection.
+pub(super) enum Remote {
+    /// A site of this hub.
+    Site(String),
+    /// A hub of this site.
+    Hub,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ServeError {
+    /// Ends the connection.
+    #[error("received a malformed request: {0}")]
+    Malformed(String),
+    /// Ends only the request.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+struct Connection {
+    links: Arc<Links>,
+    remote: Remote,
+    buffers: Allowance,
+}
+
+/// Serves a connection until it must end, and returns the reason.
+pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -> String {
+    let is_site = matches!(remote, Remote::Site(_));
+    let (mut allowed, allowed_max) = if is_site { (STREAMS_FIRST, quota::STREAMS_MAX) } else { (64, HUB_STREAMS_MAX) };
+    uplink.allow(allowed);
+    let connection = Arc::new(Connection { links: Arc::clone(links), remote, buffers: Allowance::of_site() });
+    let (mut requests, mut bucket) = (JoinSet::new(), TokenBucket::default());
+    loop {
+        let stream = tokio::select! {
+            biased;
+            Some(finished) = requests.join_next() => match finished {
+                Ok(Err(error @ ServeError::Malformed(_))) if is_site => return error.to_string(),
+                _ => continue,
+            },
+            stream = uplink.next() => match stream {
+                Ok(stream) => stream,
+                Err(reason) => return reason,
+            },
+        };
+        // A site may reset a stream while its write is still running, so the stream limit does not bound the tasks.
+        if requests.len() < allowed_max as usize {
+            requests.spawn(Arc::clone(&connection).serve_stream(stream));
+        }
+        if requests.len() * 2 >= allowed as usize && allowed < allowed_max {
+            allowed = (allowed * 4).min(allowed_max);
+            uplink.allow(allowed);
+        }
+        if is_site {
+            quota::throttle(&mut bucket, &links.env).await;
+        }
+    }
+}
+
+fn error_reply(status: StatusCode, message: impl Into<String>) -> Reply {
+    Reply::Http(ApiError::new(status, message.into()).response())
+}
+
+fn too_busy() -> Response {
+    ApiError::new(
+        StatusCode::TOO_MANY_REQUESTS,
+        "too much data is in flight between the hub and its sites: retry later",
+    )
+    .response()
+}
+
+impl Connection {
+    fn reserve(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
+        let bytes = if matches!(self.remote, Remote::Site(_)) { bytes } else { 0 };
+        Some([self.buffers.reserve(bytes)?, self.links.deps.fleet.buffers.reserve(bytes)?])
+    }
+
+    async fn serve_stream(self: Arc<Self>, mut stream: Box<dyn Stream>) -> Result<(), ServeError> {
+        let bytes_max =
+            if matches!(self.remote, Remote::Site(_)) { quota::REQUEST_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
+        let length = transfer(0, stream.read_u32()).await? as usize;
+        if length > HEAD_BYTES_MAX + bytes_max {
+            return Err(ServeError::Malformed(format!("{length} bytes exceed the limit")));
+        }
+        let Some(_reserved) = self.reserve(length) else { return Ok(self.respond(stream, too_busy()).await?) };
+        let message = transfer(length, read_exactly(&mut stream, length)).await?;
+        match taken(&message).map_err(ServeError::Malformed)? {
+            (SiteRequest::Ping, _) => write(&mut stream, &(), &[]).await?,
+            (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
+        }
+        Ok(())
+    }
+
+    /// A read starts again if the site's permissions change while it blocks. A tunnel is closed if it is no longer
+    /// allowed.
+    async fn serve_call(&self, call: &Call, body: &Bytes, mut stream: Box<dyn Stream>) -> io::Result<()> {
+        let is_read = matches!(&call.operation, Operation::Http { method, .. } if method == "GET");
+        let reply = loop {
+            let Some(limited) = Box::pin(self.limit(call.clone())).await else { break error_reply(NO_PATH, "") };
+            let grant = limited.caller.limits.last().cloned();
+            tokio::select! {
+                biased;
+                () = ended(&mut stream), if is_read => return Ok(()),
+                () = self.grant_changed(&call.to, grant.as_ref()), if is_read => {}
+                reply = Box::pin(self.execute(limited, body)) => break reply,
+            }
+        };
+        match reply {
+            Reply::Http(response) => Box::pin(self.respond(stream, response)).await,
+            Reply::Tunnel(mut proxy) => {
+                write(&mut stream, &ReplyStart::Tunnel, &[]).await?;
+                tokio::select! {
+                    biased;
+                    () = self.tunnel_revoked(call) => Ok(()),
+                    copied = Box::pin(copy_bidirectional(&mut stream, &mut proxy)) => copied.map(drop),
+                }
+            }
+        }
+    }
+
+    /// Adds this connection's limit to a call. Returns `None` if the connection does not lead to the call's datacenter.
+    async fn limit(&self, mut call: Call) -> Option<Call> {
+        let fleet = &self.links.deps.fleet;
+        let limit = match (&self.remote, &fleet.settings.hub_policy) {
+            (Remote::Site(name), _) => {
+                call.caller.site = Some(name.clone());
+                // A site sends one set of rules. More could only narrow its own request, at the hub's expense.
+                call.caller.limits.truncate(1);
+                Some(fleet.grant(name, &call.to)?)
+            }
+            (Remote::Hub, _) if call.to != fleet.identity.datacenter => return None,
+            (Remote::Hub, Some(rules)) => Some(RuleSet::only(rules.clone())),
+            // A hub without ACLs has not authenticated its client, so this site's ACLs treat the client as anonymous.
+            (Remote::Hub, None) if call.caller.limits.is_empty() => {
+                match fleet.deps.access.resolve(&fleet.deps.store, "").await {
+                    Ok(anonymous) => anonymous.map(|token| RuleSet::from(&token.rights)),
+                    Err(_) => Some(RuleSet::only(Vec::new())),
+                }
+            }
+            (Remote::Hub, None) => None,
+        };
+        call.caller.limits.extend(limit);
+        Some(call)
+    }
+
+    async fn grant_changed(&self, to: &str, before: Option<&RuleSet>) {
+        match (&self.remote, before) {
+            (Remote::Site(name), Some(before)) => self.links.deps.fleet.grant_changed(name, to, before).await,
+            _ => std::future::pending().await,
+        }
+    }
+
+    async fn tunnel_revoked(&self, call: &Call) {
+        let (Remote::Site(name), Operation::Tunnel { service, .. }) = (&self.remote, &call.operation) else {
+            return std::future::pending().await;
+        };
+        let fleet = &self.links.deps.fleet;
+        while let Some(grant) = fleet.grant(name, &call.to).filter(|grant| grant.exports(service)) {
+            fleet.grant_changed(name, &call.to, &grant).await;
+        }
+    }
+
+    /// Runs a limited call here, or forwards it to another site.
+    async fn execute(&self, call: Call, body: &Bytes) -> Reply {
+        let (fleet, handlers) = (&self.links.deps.fleet, &self.links.deps.serve);
+        if call.to != fleet.identity.datacenter {
+            let forwarded = Box::pin(fleet.send(&call.to, &call, body, None)).await;
+            return forwarded.unwrap_or_else(|error| error_reply(StatusCode::BAD_GATEWAY, error.to_string()));
+        }
+        let index = if let Remote::Site(name) = &self.remote { fleet.grant_index(name) } else { 0 };
+        let delegation = fleet.deps.access.delegate(call.caller, index);
+        let token = delegation.secret();
+        match call.operation {
+            Operation::Http { method, uri } => {
+                let head = HttpHead { method: &method, uri: uri.into(), token, ..HttpHead::default() };
+                Reply::Http(handlers.http_from_remote(None, head, body.clone()).await)
+            }
+            Operation::Tunnel { service, host, port } => {
+                let proxy = ProxyAddress { service: service.into(), host: host.into(), port, token: token.into() };
+                let opened = handlers.proxy_from_remote(None, proxy).await;
+                opened.map_or_else(|error| error_reply(StatusCode::FORBIDDEN, error), Reply::Tunnel)
+            }
+        }
+    }
+
+    async fn respond(&self, mut stream: Box<dyn Stream>, response: Response) -> io::Result<()> {
+        let reserved = self.reserve(response.whole().len());
+        let response = match reserved {
+            Some(_) => response,
+            None => {
+                drop(response);
+                too_busy()
+            }
+        };
+        write_response(&mut stream, response).await
+    }
+}

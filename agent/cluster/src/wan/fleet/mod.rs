@@ -1,0 +1,199 @@
+//! Site connections: a hub's connections to its sites, and a site's to its hubs. The rules are in
+//! [`agent_core::fleet`].
+//!
+//! ```text
+//! accept.rs       the hub's side of the handshake
+//! dial.rs         the site's side: its leader keeps one connection to each hub
+//! connections.rs  the connections of this server and of the other local servers
+//! siblings.rs     shares connections between the local servers
+//! outbound.rs     sends requests, with permissions in place of tokens
+//! inbound.rs      serves requests within the connection's permissions
+//! reply.rs        encodes responses, and filters received ones
+//! quota.rs        limits on what one site can use
+//! records.rs      decoded registry records and policies
+//! status.rs       the sites as operators see them
+//! upkeep.rs       the hub's periodic work
+//! ```
+//!
+//! No step for one site visits the other sites. A connection that opens or closes causes no Raft write.
+
+mod accept;
+mod connections;
+mod dial;
+mod inbound;
+mod outbound;
+mod quota;
+mod records;
+mod reply;
+mod siblings;
+mod status;
+mod upkeep;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_core::acl::rules::Rule;
+use agent_core::fleet::hub::Stage;
+use agent_core::fleet::wire::ServerInfo;
+use agent_core::fleet::{PinnedCa, is_name};
+use agent_core::store::Store;
+use agent_raft::Consensus;
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::Metrics;
+use agent_tls::WanTls;
+use agent_uplink::{Dialer, KEEP_ALIVE_DEFAULT, ProxySettings};
+use tokio::sync::{Notify, watch};
+
+use super::Identity;
+use super::links::Links;
+use crate::Server;
+use crate::acl::AccessControl;
+use crate::leader::levels::FeatureLevels;
+
+pub(super) use accept::{AcceptedSite, handshake};
+pub(super) use outbound::Destination;
+pub use siblings::SiblingRequest;
+
+/// The `wan` block of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FleetSettings {
+    /// On a site: the silence after which it sends a keepalive.
+    pub keep_alive: Duration,
+    /// On a site: the most that a hub may do here.
+    pub hub_policy: Option<Vec<Rule>>,
+    /// On a site: the proxy for TCP connections.
+    pub proxy: ProxySettings,
+    /// On a hub: the public addresses that sites dial.
+    pub addresses: Vec<String>,
+    /// On a hub: a TCP port to listen on, in addition to the WAN port.
+    pub extra_tcp_port: Option<u16>,
+    /// On a hub: the CA that sites should trust in addition to the current one.
+    pub next_ca: Option<PinnedCa>,
+}
+
+impl Default for FleetSettings {
+    fn default() -> Self {
+        FleetSettings {
+            keep_alive: KEEP_ALIVE_DEFAULT,
+            hub_policy: None,
+            proxy: ProxySettings::default(),
+            addresses: Vec::new(),
+            extra_tcp_port: None,
+            next_ca: None,
+        }
+    }
+}
+
+impl FleetSettings {
+    /// Applies `HTTPS_PROXY` and `NO_PROXY`.
+    pub fn with_proxy_from_env(self) -> FleetSettings {
+        FleetSettings { proxy: ProxySettings::from_env(), ..self }
+    }
+}
+
+/// The parts of a server that site connections use.
+pub struct FleetDeps {
+    /// The replicated state.
+    pub store: Arc<Store>,
+    /// The Raft node.
+    pub consensus: Consensus,
+    /// The feature level.
+    pub levels: Arc<FeatureLevels>,
+    /// Counts writes.
+    pub metrics: Arc<Metrics>,
+    /// Resolves the tokens of local clients, and represents remote ones.
+    pub access: Arc<AccessControl>,
+}
+
+/// One server's part in a fleet, as hub, as site or as both.
+pub struct Fleet {
+    env: Env,
+    identity: Identity,
+    settings: FleetSettings,
+    /// `retry_join_wan`.
+    configured: Vec<String>,
+    deps: FleetDeps,
+    /// See [`agent_core::fleet::wire::Hello::instance`].
+    instance: u64,
+    connections: connections::Connections,
+    records: records::RecordCache,
+    buffers: quota::Allowance,
+    /// Serializes admissions, which would otherwise compete for their invitation's record.
+    admissions: tokio::sync::Mutex<()>,
+    /// The endpoint and the current certificate, once the WAN port is open.
+    endpoint: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
+    attempts: watch::Sender<dial::Attempts>,
+    /// Ends the backoff after `join -wan`.
+    redial: Notify,
+}
+
+impl Fleet {
+    pub(super) fn new(wan: &super::Wan, deps: FleetDeps) -> Fleet {
+        Fleet {
+            env: wan.env.clone(),
+            identity: wan.identity.clone(),
+            settings: wan.settings.fleet.clone(),
+            configured: wan.settings.join.clone(),
+            deps,
+            instance: wan.env.random.u64(),
+            connections: connections::Connections::new(wan.env.clone()),
+            records: records::RecordCache::default(),
+            buffers: quota::Allowance::shared(),
+            admissions: tokio::sync::Mutex::default(),
+            endpoint: watch::Sender::default(),
+            attempts: watch::Sender::default(),
+            redial: Notify::new(),
+        }
+    }
+
+    /// The `wan` block of the configuration.
+    pub fn settings(&self) -> &FleetSettings {
+        &self.settings
+    }
+
+    /// Sets the endpoint and the certificate for new connections.
+    pub(super) fn dial_with(&self, dialer: Dialer, tls: Arc<WanTls>) {
+        self.endpoint.send_replace(Some((dialer, tls)));
+    }
+
+    /// Runs the background work of both roles.
+    pub(super) async fn run(links: Arc<Links>) {
+        let fleet = &links.deps.fleet;
+        tokio::join!(fleet.store_configured_invitations(), dial::run(&links), fleet.upkeep());
+    }
+
+    /// The hubs of this datacenter.
+    pub fn hubs(&self) -> Vec<String> {
+        let state = self.deps.store.snapshot();
+        let joined = state.hubs().filter(|(_, hub)| hub.stage == Stage::Joined).map(|(name, _)| name.to_owned());
+        let configured = self.configured_invitations().map(|invitation| invitation.datacenter);
+        joined.chain(configured.filter(|name| state.hub(name).is_none())).collect()
+    }
+
+    /// The sites or hubs whose connections may lead to `datacenter`. A site asks its hubs about any name that its own
+    /// WAN pool does not have.
+    pub(super) fn next_hops(&self, datacenter: &str, is_in_pool: impl FnOnce() -> bool) -> Vec<String> {
+        let hubs = self.hubs();
+        if self.site(datacenter).is_some() || hubs.iter().any(|hub| hub == datacenter) {
+            return vec![datacenter.to_owned()];
+        }
+        let is_local = datacenter == self.identity.datacenter;
+        if hubs.is_empty() || is_local || !is_name(datacenter) || is_in_pool() { Vec::new() } else { hubs }
+    }
+
+    fn server(&self) -> Server<'_> {
+        let FleetDeps { store, consensus, levels, metrics, .. } = &self.deps;
+        Server { datacenter: &self.identity.datacenter, env: &self.env, store, consensus, levels, metrics }
+    }
+
+    /// This server as the other end of a connection sees it.
+    pub fn server_info(&self) -> ServerInfo {
+        let cluster = format!("{:x}", self.deps.consensus.cluster().unwrap_or(0));
+        ServerInfo { cluster, node: self.identity.node.clone(), version: env!("CARGO_PKG_VERSION").to_owned() }
+    }
+}
+
+/// Each update under these locks is complete in itself, so a panic elsewhere leaves the data usable.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

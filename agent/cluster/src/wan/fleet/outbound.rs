@@ -1,0 +1,176 @@
+//! Sends requests over site connections.
+//!
+//! No token leaves the datacenter this way. It is resolved here, and only its permissions are sent.
+
+use std::time::Duration;
+
+use agent_compat::go::{encode_query, escape_path};
+use agent_core::fleet::wire::{Call, Caller, Operation, SiteRequest};
+use agent_http::message::response::names;
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::env::Stream;
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::connections::Route;
+use super::reply::{NO_PATH, Reply};
+use super::{Fleet, quota};
+use crate::acl::UnknownToken;
+use crate::client::ForwardError;
+use crate::rpc::frame::{HEAD_BYTES_MAX, ProxyAddress};
+use crate::rpc::{CallError, HttpHead};
+use crate::wan::RemoteError;
+use crate::wan::exchange::{read_up_to, write};
+
+/// How long a request waits for a connection that is being reopened, and how often it looks.
+const RECONNECT_GRACE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Longer than any blocking query.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
+
+const TUNNEL_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn unreachable(cause: impl ToString) -> RemoteError {
+    RemoteError::NoResponse(ForwardError::Unreachable(cause.to_string()))
+}
+
+fn is_read(call: &Call) -> bool {
+    !matches!(&call.operation, Operation::Http { method, .. } if method != "GET")
+}
+
+/// A datacenter, and the sites or hubs whose connections may lead to it.
+pub(in crate::wan) struct Destination<'a> {
+    pub fleet: &'a Fleet,
+    pub datacenter: &'a str,
+    pub next_hops: Vec<String>,
+}
+
+impl Destination<'_> {
+    /// Sends an HTTP request. `limit` bounds the wait for the start of the response.
+    pub async fn http(&self, request: &Request, limit: Option<Duration>) -> Result<Response, RemoteError> {
+        if self.fleet.site(self.datacenter).is_none() && request.body.len() > quota::REQUEST_BYTES_MAX {
+            let message = "a site can send at most 1 MiB in one request to another datacenter";
+            return Ok(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message).response());
+        }
+        let mut query = request.query.clone();
+        query.retain(|(name, _)| name != "token");
+        let mut caller = self.caller(request.authorizer.token()).await;
+        loop {
+            let Ok((sent, expires_ms)) = caller.clone() else {
+                return Ok(ApiError::new(StatusCode::FORBIDDEN, UnknownToken.to_string()).response());
+            };
+            let uri = format!("{}?{}", escape_path(&request.path), encode_query(&query));
+            let uri = HttpHead { uri: uri.into(), ..HttpHead::default() }.traced().uri.into_owned();
+            let operation = Operation::Http { method: request.method.to_string(), uri };
+            let Reply::Http(mut response) = self.call(sent, operation, &request.body, limit).await? else {
+                return Err(unreachable("unexpected response to an HTTP request"));
+            };
+            // A blocking query is authorized again before it returns.
+            let before = std::mem::replace(&mut caller, self.caller(request.authorizer.token()).await);
+            if request.method != Method::GET || before == caller {
+                if expires_ms > 0 {
+                    response.header(&names::TOKEN_EXPIRES, expires_ms.into());
+                }
+                return Ok(response);
+            }
+            query.retain(|(name, _)| name != "index");
+        }
+    }
+
+    /// Opens a tunnel to a mesh proxy.
+    pub async fn tunnel(&self, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
+        let (caller, _) = self.caller(&to.token).await.map_err(unreachable)?;
+        let operation = Operation::Tunnel { service: to.service.to_string(), host: to.host.to_string(), port: to.port };
+        match self.call(caller, operation, &Bytes::new(), Some(TUNNEL_TIMEOUT)).await? {
+            Reply::Tunnel(stream) => Ok(stream),
+            Reply::Http(response) => Err(unreachable(format!("{:.200}", response.whole().escape_ascii().to_string()))),
+        }
+    }
+
+    async fn caller(&self, token: &str) -> Result<(Caller, u64), UnknownToken> {
+        let deps = &self.fleet.deps;
+        let resolve = || deps.access.caller_for(&deps.store, token, self.datacenter);
+        match resolve() {
+            // The token may be newer than this server's state.
+            Err(UnknownToken) if self.fleet.server().barrier().await.is_ok() => resolve(),
+            resolved => resolved,
+        }
+    }
+
+    async fn call(
+        &self,
+        caller: Caller,
+        operation: Operation,
+        body: &Bytes,
+        limit: Option<Duration>,
+    ) -> Result<Reply, RemoteError> {
+        let call = Call { to: self.datacenter.to_owned(), caller, operation };
+        let mut failure = RemoteError::NoPath;
+        for hop in &self.next_hops {
+            let is_relayed = hop != self.datacenter;
+            match self.fleet.send(hop, &call, body, limit).await {
+                Ok(Reply::Http(response)) if response.status == NO_PATH => {}
+                // The hub could not reach the other site, so a cached response may apply.
+                Ok(Reply::Http(response))
+                    if response.status == StatusCode::BAD_GATEWAY && is_relayed && is_read(&call) =>
+                {
+                    failure = unreachable(format!("hub {hop} cannot reach site {}", self.datacenter));
+                }
+                Err(error @ RemoteError::NoResponse(ForwardError::Unreachable(_))) => failure = error,
+                result => return result,
+            }
+        }
+        Err(failure)
+    }
+}
+
+impl Fleet {
+    /// The routes to a site or a hub, as soon as there are any, or none after `wait`.
+    pub(super) async fn routes_within(&self, name: &str, wait: Duration) -> Vec<Route> {
+        let deadline = Instant::now() + wait;
+        while self.connections.presence(name).is_none() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.connections.routes(name)
+    }
+
+    /// Sends a call on the connection to `hop`. A write that may have arrived is not sent again.
+    pub(super) async fn send(
+        &self,
+        hop: &str,
+        call: &Call,
+        body: &Bytes,
+        limit: Option<Duration>,
+    ) -> Result<Reply, RemoteError> {
+        let request = SiteRequest::Call(call.clone());
+        // The other end would treat a larger one as malformed.
+        if postcard::to_allocvec(&request).is_ok_and(|head| head.len() > HEAD_BYTES_MAX) {
+            return Err(unreachable("the URL and the token's rules exceed 64 KiB: use a token with fewer rules"));
+        }
+        let mut failure = ForwardError::Unreachable(format!("datacenter {hop} is offline"));
+        for route in self.routes_within(hop, RECONNECT_GRACE).await {
+            tracing::debug!(server = route.presence.server.node, "forwarding to datacenter {hop}");
+            let lost = |error: std::io::Error| CallError::Lost(format!("request to datacenter {hop} failed: {error}"));
+            let start = async {
+                let mut stream = route.open(hop).await.map_err(|error| CallError::NotSent(error.to_string()))?;
+                // The other end may reject a request without reading all of it.
+                let written = write(&mut stream, &request, body).await;
+                let head = read_up_to(&mut stream, HEAD_BYTES_MAX).await;
+                Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream))
+            };
+            let result = match timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start).await {
+                Ok(Ok((head, stream))) => Reply::read(&head, stream, call).await.map_err(lost),
+                Ok(Err(error)) => Err(error),
+                Err(elapsed) => Err(lost(elapsed.into())),
+            };
+            match result.map_err(|error| ForwardError::of(error, is_read(call))) {
+                Ok(reply) => return Ok(reply),
+                Err(error @ ForwardError::Unknown(_)) => return Err(RemoteError::NoResponse(error)),
+                Err(error) => failure = error,
+            }
+        }
+        Err(RemoteError::NoResponse(failure))
+    }
+}

@@ -1,0 +1,90 @@
+//! Caches decoded site records and policies, which every request and listing needs.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use agent_core::fleet::policy::{self, Policies};
+use agent_core::fleet::registry::{self, Site};
+use agent_core::fleet::wire::RuleSet;
+use agent_core::state::State;
+use agent_core::state::tables::{Document, Index};
+
+use super::{Fleet, lock};
+
+/// Each entry has the index of the document that it was decoded from.
+#[derive(Default)]
+pub(super) struct RecordCache {
+    sites: Mutex<BTreeMap<String, (Index, Arc<Site>)>>,
+    policies: Mutex<(Index, Arc<Policies>)>,
+}
+
+impl RecordCache {
+    fn site(&self, name: &str, document: &Document) -> Option<Arc<Site>> {
+        let mut sites = lock(&self.sites);
+        if let Some((_, site)) = sites.get(name).filter(|(index, _)| *index == document.modify_index) {
+            return Some(Arc::clone(site));
+        }
+        let site = Arc::new(Site::decode(document)?);
+        sites.insert(name.to_owned(), (document.modify_index, Arc::clone(&site)));
+        Some(site)
+    }
+
+    fn policies(&self, state: &State) -> Arc<Policies> {
+        let (mut cached, index) = (lock(&self.policies), policy::index(state));
+        if cached.0 != index {
+            *cached = (index, Arc::new(Policies::compile(state)));
+        }
+        Arc::clone(&cached.1)
+    }
+}
+
+impl Fleet {
+    /// The record of a name, which may be pending or removed.
+    pub(super) fn record(&self, name: &str) -> Option<Arc<Site>> {
+        self.records.site(name, &*self.deps.store.read(|state| state.site_document(name))?)
+    }
+
+    /// The record of an admitted site.
+    pub fn site(&self, name: &str) -> Option<Arc<Site>> {
+        self.record(name).filter(|site| site.device.is_some())
+    }
+
+    /// All records, sorted by name.
+    pub(super) fn all_records(&self) -> Vec<(String, Arc<Site>)> {
+        let state = self.deps.store.snapshot();
+        let decoded =
+            |(name, document): (&str, &Arc<Document>)| Some((name.into(), self.records.site(name, document)?));
+        state.site_documents().filter_map(decoded).collect()
+    }
+
+    /// What the site `from` may do in the datacenter `to`. `None` if it may not learn that `to` exists.
+    pub(super) fn grant(&self, from: &str, to: &str) -> Option<RuleSet> {
+        let (policies, site) = (self.records.policies(&self.deps.store.snapshot()), self.site(from)?);
+        match to == self.identity.datacenter {
+            true => Some(policies.at_hub((from, &site.labels))),
+            false => policies.at_site((from, &site.labels), (to, &self.site(to)?.labels)),
+        }
+    }
+
+    /// The last index at which a site's permissions at the hub may have changed.
+    pub(super) fn grant_index(&self, site: &str) -> Index {
+        let state = self.deps.store.snapshot();
+        policy::index(&state).max(state.site_document(site).map_or(0, |document| document.modify_index))
+    }
+
+    /// Resolves when [`Fleet::grant`] differs from `before`.
+    pub(super) async fn grant_changed(&self, from: &str, to: &str, before: &RuleSet) {
+        let mut changed = self.deps.store.watch(&[policy::topic(), registry::topic(from), registry::topic(to)]);
+        while self.grant(from, to).as_ref() == Some(before) {
+            (&mut changed).await;
+        }
+    }
+
+    /// Resolves when `condition` no longer holds for the record of a name.
+    pub(super) async fn while_record(&self, name: &str, condition: impl Fn(&Site) -> bool) {
+        let mut changed = self.deps.store.watch(&[registry::topic(name)]);
+        while self.record(name).is_some_and(|site| condition(&site)) {
+            (&mut changed).await;
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The responses on a site connection. A response is untrusted input: it reaches the hub's clients and their browsers.
+
+use std::io;
+
+use agent_core::fleet::wire::{Call, Operation};
+use agent_http::message::Response;
+use agent_http::message::response::{Content, names};
+use agent_runtime::env::Stream;
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt;
+
+use super::quota::transfer;
+use crate::rpc::forward::header_map;
+use crate::wan::exchange::{read_exactly, taken, write, write_stream_head};
+use crate::wan::remote::body_of;
+
+/// The status for a datacenter that does not exist, or that the site may not know about.
+pub(super) const NO_PATH: StatusCode = StatusCode::MISDIRECTED_REQUEST;
+
+/// The largest response, and the largest that a hub forwards from one site to another.
+const BODY_BYTES_MAX: usize = 64 << 20;
+const FORWARDED_BYTES_MAX: usize = 2 << 20;
+
+/// The content types that a browser does not execute.
+const CONTENT_TYPES: [&str; 6] = [
+    "application/json",
+    "text/plain; charset=utf-8",
+    "text/plain",
+    "application/octet-stream",
+    "application/x-gzip",
+    "application/pem-certificate-chain",
+];
+
+/// The result of a call.
+pub(super) enum Reply {
+    /// A response, or the reason why a tunnel was not opened.
+    Http(Response),
+    /// An open tunnel.
+    Tunnel(Box<dyn Stream>),
+}
+
+/// The message that starts a reply. Variants are only appended.
+#[derive(Serialize, Deserialize)]
+pub(super) enum ReplyStart<'a> {
+    /// The body follows. Only a snapshot, which has its own checksum, has no length.
+    Http {
+        status: u16,
+        #[serde(borrow)]
+        headers: Vec<(&'a str, &'a [u8])>,
+        length: Option<usize>,
+    },
+    /// The rest of the stream is the tunnel.
+    Tunnel,
+}
+
+/// Sends an HTTP response.
+pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Response) -> io::Result<()> {
+    let Response { status, headers, body } = response;
+    let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+    let head = |length| ReplyStart::Http { status: status.as_u16(), headers, length };
+    match body {
+        Content::Whole(bytes) => {
+            transfer(bytes.len(), write_stream_head(stream, &head(Some(bytes.len())), &bytes)).await?
+        }
+        Content::Stream(mut chunks) => {
+            transfer(0, write(stream, &head(None), &[])).await?;
+            while let Some(chunk) = chunks.recv().await {
+                transfer(chunk.len(), stream.write_all(&chunk)).await?;
+            }
+        }
+    }
+    stream.shutdown().await
+}
+
+impl Reply {
+    /// Reads the rest of the reply to `call` that starts with `message`.
+    pub(super) async fn read(message: &Bytes, mut stream: Box<dyn Stream>, call: &Call) -> io::Result<Reply> {
+        let uri = if let Operation::Http { uri, .. } = &call.operation { Some(uri) } else { None };
+        let (status, headers, length) = match taken(message).map_err(io::Error::other)?.0 {
+            ReplyStart::Http { status: status @ 200..600, headers, length } => (status, headers, length),
+            ReplyStart::Tunnel if uri.is_none() => return Ok(Reply::Tunnel(stream)),
+            _ => return Err(io::Error::other("the response is malformed")),
+        };
+        let is_forwarded = call.caller.site.is_some();
+        let bytes_max = if is_forwarded { FORWARDED_BYTES_MAX } else { BODY_BYTES_MAX };
+        let body = match length {
+            Some(length) if length <= bytes_max => {
+                Content::Whole(transfer(length, read_exactly(&mut stream, length)).await?)
+            }
+            None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/snapshot?")) => body_of(stream).await?,
+            _ => return Err(io::Error::other(format!("the response exceeds {} MiB", bytes_max >> 20))),
+        };
+        let status = StatusCode::from_u16(status).map_err(io::Error::other)?;
+        Ok(Reply::Http(Response {
+            status,
+            headers: safe_headers(&header_map(&headers[..headers.len().min(32)], message)),
+            body,
+        }))
+    }
+}
+
+/// Drops the headers with which a site could set cookies, redirect clients or run scripts in the hub's origin.
+fn safe_headers(received: &HeaderMap) -> HeaderMap {
+    let is_api_header =
+        |name: &str| name.starts_with("x-consul-") || name.starts_with("x-lictor-") || name == "x-cache";
+    let kept = received.iter().filter(|(name, _)| is_api_header(name.as_str()) && **name != names::TOKEN_EXPIRES);
+    let mut headers: HeaderMap = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let content_type =
+        CONTENT_TYPES.into_iter().find(|known| received.get(CONTENT_TYPE).is_some_and(|sent| sent == known));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type.unwrap_or("text/plain")));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers
+}

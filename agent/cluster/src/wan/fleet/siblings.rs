@@ -1,0 +1,167 @@
+//! Shares site connections between the servers of one datacenter, over their WAN connections to each other.
+//!
+//! Each server streams the changes to its own connections, and relays the other servers' requests. The same mechanism
+//! lets any hub server reach any site, and a site's followers reach the hub through their leader.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::fleet::admission::Rejection;
+use agent_core::fleet::wire::SiteRequest;
+use agent_runtime::env::Stream;
+use agent_uplink::Uplink;
+use serde::{Deserialize, Serialize};
+use tokio::io::copy_bidirectional;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::Fleet;
+use super::connections::{Presence, Route};
+use crate::wan::exchange::{Envelope, WanRequest, read_up_to, taken, write};
+use crate::wan::links::Name;
+
+/// How long a connected site may take to show that it is alive.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The same through another local server.
+const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
+
+const MESSAGE_BYTES_MAX: usize = 4 << 10;
+
+/// A request of another server of this datacenter. Variants are only appended.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum SiblingRequest {
+    /// Streams this server's connections: first all, then each change.
+    Subscribe,
+    /// Joins the rest of the stream to a new stream of the connection to this site or hub.
+    Relay(String),
+    /// Asks whether this server's connection to a site still works. If not, it is closed.
+    Challenge(Challenge),
+}
+
+/// A second connection of a site.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Challenge {
+    site: String,
+    instance: u64,
+    address: SocketAddr,
+}
+
+impl Challenge {
+    pub(super) fn new(site: &str, presence: &Presence) -> Challenge {
+        Challenge { site: site.to_owned(), instance: presence.instance, address: presence.address }
+    }
+}
+
+async fn request(sibling: &Uplink, request: SiblingRequest) -> io::Result<Box<dyn Stream>> {
+    let mut stream = sibling.open().await.map_err(io::Error::other)?;
+    write(&mut stream, &Envelope { through: Vec::new(), asks: WanRequest::Sibling(request) }, &[]).await?;
+    Ok(stream)
+}
+
+async fn receive<T: serde::de::DeserializeOwned>(stream: &mut Box<dyn Stream>) -> io::Result<T> {
+    Ok(taken(&read_up_to(stream, MESSAGE_BYTES_MAX).await?).map_err(io::Error::other)?.0)
+}
+
+impl Route {
+    /// Opens a stream to the site or hub `name`.
+    pub(super) async fn open(&self, name: &str) -> io::Result<Box<dyn Stream>> {
+        match self.is_local {
+            true => self.uplink.open().await.map_err(io::Error::other),
+            false => request(&self.uplink, SiblingRequest::Relay(name.to_owned())).await,
+        }
+    }
+}
+
+impl Fleet {
+    /// Tracks the connections of another local server until the connection to it ends. A 0.6 server ends the stream at
+    /// once.
+    pub(in crate::wan) async fn follow_sibling(self: Arc<Self>, sibling: Uplink) {
+        let Ok(mut stream) = request(&sibling, SiblingRequest::Subscribe).await else { return };
+        let (mut registration, mut conflicts) = (self.connections.add_sibling(&sibling), JoinSet::new());
+        while let Ok((name, presence)) = receive::<(Name, Option<Presence>)>(&mut stream).await {
+            let is_conflict = presence.is_some() && self.connections.local(&name).is_some();
+            registration.set(Arc::clone(&name), presence);
+            while conflicts.try_join_next().is_some() {}
+            if is_conflict && self.site(&name).is_some() {
+                conflicts.spawn(Arc::clone(&self).resolve_conflict(name));
+            }
+        }
+    }
+
+    /// Two servers have accepted the same site, at the same moment or during a partition. If both connections work,
+    /// the server with the lesser name keeps its connection.
+    async fn resolve_conflict(self: Arc<Self>, name: Name) {
+        let Some(own) = self.connections.local(&name) else { return };
+        if !ping(&own.uplink).await {
+            return;
+        }
+        let routes = self.connections.routes(&name);
+        for other in routes.iter().filter(|other| other.presence.holder < own.presence.holder) {
+            if self.challenge(other, Challenge::new(&name, &own.presence)).await {
+                own.uplink.close(&Rejection::Duplicate.to_string());
+            }
+        }
+    }
+
+    /// Whether the connection behind `route` belongs to another process and still works.
+    pub(super) async fn challenge(&self, route: &Route, challenge: Challenge) -> bool {
+        if route.is_local {
+            return self.defend(&challenge).await;
+        }
+        let asked = async { receive(&mut request(&route.uplink, SiblingRequest::Challenge(challenge)).await?).await };
+        matches!(timeout(CHALLENGE_TIMEOUT, asked).await, Ok(Ok(true)))
+    }
+
+    async fn defend(&self, challenge: &Challenge) -> bool {
+        let Some(own) = self.connections.local(&challenge.site) else { return false };
+        if own.presence.instance == challenge.instance {
+            own.uplink.close("the site has reconnected");
+            return false;
+        }
+        let is_alive = ping(&own.uplink).await;
+        if is_alive {
+            self.connections.note_duplicate(&challenge.site, challenge.address);
+        }
+        is_alive
+    }
+
+    /// Serves a request. The caller has verified that it comes directly from a server of this datacenter.
+    pub(in crate::wan) async fn serve_sibling(
+        &self,
+        request: SiblingRequest,
+        mut stream: Box<dyn Stream>,
+    ) -> io::Result<()> {
+        match request {
+            SiblingRequest::Subscribe => {
+                let subscription = self.connections.subscribe();
+                loop {
+                    let name = subscription.next().await;
+                    let presence = self.connections.local(&name).map(|route| route.presence);
+                    write(&mut stream, &(name, presence), &[]).await?;
+                }
+            }
+            SiblingRequest::Relay(name) => {
+                let route = self.connections.local(&name).ok_or(io::ErrorKind::NotConnected)?;
+                copy_bidirectional(&mut stream, &mut route.open(&name).await?).await.map(drop)
+            }
+            SiblingRequest::Challenge(challenge) => write(&mut stream, &self.defend(&challenge).await, &[]).await,
+        }
+    }
+}
+
+/// Tests a connection, and closes it if the other end does not respond.
+async fn ping(uplink: &Uplink) -> bool {
+    let exchange = async {
+        let mut stream = uplink.open().await.map_err(io::Error::other)?;
+        write(&mut stream, &SiteRequest::Ping, &[]).await?;
+        read_up_to(&mut stream, MESSAGE_BYTES_MAX).await
+    };
+    let is_alive = matches!(timeout(PING_TIMEOUT, exchange).await, Ok(Ok(_)));
+    if !is_alive {
+        uplink.close("the site did not respond on this connection and has opened another");
+    }
+    is_alive
+}

@@ -1,0 +1,72 @@
+//! The hub's periodic work: stores which sites are offline, and sends sites away from an isolated server.
+
+use std::time::Duration;
+
+use agent_core::fleet::invitation::hub_topic;
+use agent_core::fleet::registry::{Observation, checkpoint};
+use agent_core::state::State;
+use tokio::time::sleep;
+
+use super::Fleet;
+
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// The records in one Raft entry. Together they stay below the size limit of a command.
+const BATCH: usize = 16;
+
+/// A server that has no leader at two consecutive checks disconnects its sites.
+const ISOLATION_CHECK: Duration = Duration::from_secs(10);
+
+impl Fleet {
+    /// Resolves once this datacenter is a hub.
+    pub(in crate::wan) async fn until_hub(&self) {
+        let mut changed = self.deps.store.watch(&[hub_topic()]);
+        while !self.deps.store.read(State::is_hub) {
+            (&mut changed).await;
+        }
+    }
+
+    pub(super) async fn upkeep(&self) {
+        self.until_hub().await;
+        tokio::join!(self.write_checkpoints(), self.watch_isolation());
+    }
+
+    async fn write_checkpoints(&self) {
+        loop {
+            sleep(CHECKPOINT_INTERVAL).await;
+            if !self.deps.consensus.leadership().is_self {
+                continue;
+            }
+            for batch in self.all_records().chunks(BATCH) {
+                let changes = batch.iter().filter_map(|(name, site)| {
+                    let observed = match self.connections.presence(name) {
+                        Some(presence) => Observation::Online(presence.server.clone(), presence.address),
+                        None => Observation::Offline(self.connections.offline_since(name, site.offline_since_ms)),
+                    };
+                    self.deps.store.read(|state| checkpoint(state, name, site, observed))
+                });
+                let ops: Vec<_> = changes.collect();
+                if !ops.is_empty()
+                    && let Err(error) = self.server().write_documents(ops).await
+                {
+                    tracing::warn!(%error, "could not store the status of the sites; retrying in 10 minutes");
+                    break;
+                }
+            }
+        }
+    }
+
+    /// An isolated server learns of no removal, and the other servers cannot reach its sites.
+    async fn watch_isolation(&self) {
+        let mut had_leader = true;
+        loop {
+            sleep(ISOLATION_CHECK).await;
+            let has_leader = self.deps.consensus.has_leader();
+            if !has_leader && !had_leader {
+                let sites = self.connections.all_local().into_iter().filter(|(name, _)| self.site(name).is_some());
+                sites.for_each(|(_, route)| route.uplink.close("this hub server has no leader"));
+            }
+            had_leader = has_leader;
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Decides whether a device may connect as a site.
+//!
+//! Every device of a fleet may hold the same invitation, so an invitation alone never takes over a name that is or was
+//! in use. Only a valid invitation or ticket causes a write.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::registry::{Device, PendingDevice, Site, load_or_new, save};
+use super::wire::{Credential, Hello};
+use super::{Labels, PinnedCa, invitation};
+use crate::plugin::digest::Digest;
+use crate::state::State;
+use crate::state::tables::{DocumentOp, UnixMs};
+
+/// The devices that may wait for one name.
+pub(super) const PENDING_MAX: usize = 4;
+
+/// Why the hub rejects a site. Sent to the site: variants are only appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Rejection {
+    /// The site's name or description is invalid.
+    #[error("a site's name must have 1 to 63 lowercase letters, digits, dashes or underscores: change -datacenter")]
+    Malformed,
+    /// The TLS chain does not authenticate the name.
+    #[error("the site's certificate has expired, or is not a server certificate for the site's name")]
+    Certificate,
+    /// There is neither a record, an invitation nor a ticket.
+    #[error("the site is not registered: create an invitation with `lictor invite -site`")]
+    NotInvited,
+    /// The invitation's ID or secret is wrong.
+    #[error("the invitation is unknown or was canceled: create another with `lictor invite -site`")]
+    UnknownInvitation,
+    /// The invitation has expired.
+    #[error("the invitation has expired: create another with `lictor invite -site`")]
+    Expired,
+    /// The invitation has no uses left.
+    #[error("the invitation has no uses left: create another with `lictor invite -site`")]
+    Exhausted,
+    /// The invitation does not allow the name.
+    #[error("the site's name does not match the invitation's -names pattern: change -datacenter")]
+    NameNotAllowed,
+    /// The name is that of the hub or of an equal datacenter.
+    #[error("the hub or a federated datacenter already has the site's name: change -datacenter")]
+    NameReserved,
+    /// The device was renamed, or cloned after its first start.
+    #[error("the device's key is registered for another site: start the device with an empty data directory")]
+    KeyInUse,
+    /// The device was removed or replaced.
+    #[error("the device was removed or replaced: to reconnect, it needs a new invitation and an operator's approval")]
+    Revoked,
+    /// Too many devices wait for the name.
+    #[error("too many devices are waiting for the site's name: give each device its own -datacenter")]
+    TooManyPending,
+    /// A device with the same key is connected.
+    #[error("another device with the same name and key is connected: a data directory was probably copied")]
+    Duplicate,
+}
+
+/// A device whose TLS chain was verified with `ca` for the name in `hello`.
+#[derive(Clone, Copy, Debug)]
+pub struct Applicant<'a> {
+    /// Its handshake.
+    pub hello: &'a Hello,
+    /// Its CA.
+    pub ca: &'a PinnedCa,
+    /// Its address.
+    pub address: SocketAddr,
+    /// Whether the name belongs to a datacenter that the replicated state may not know.
+    pub is_name_reserved: bool,
+}
+
+/// The next step for an applicant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// The device is registered.
+    Accept,
+    /// The device waits for an operator.
+    Wait,
+    /// Write this, then decide again.
+    Write(Vec<DocumentOp>),
+}
+
+/// What an invitation or a ticket entitles a device to.
+struct Entitlement {
+    labels: Labels,
+    needs_approval: bool,
+    invitation_update: Option<DocumentOp>,
+}
+
+/// Decides about an applicant.
+///
+/// # Errors
+/// Why the applicant is rejected.
+pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result<Decision, Rejection> {
+    let Applicant { hello, ca, address, is_name_reserved } = applicant;
+    let mut record = load_or_new(state, &hello.site);
+    let site = &mut record.content.known;
+    if site.admits(ca) {
+        return Ok(Decision::Accept);
+    }
+    if site.is_pending(ca) {
+        return Ok(Decision::Wait);
+    }
+    let (fingerprint, invitation) = (ca.fingerprint(), hello.invitation.map(|credential| credential.id));
+    let mut revocations = site.revoked.iter().filter(|revoked| revoked.fingerprint == fingerprint);
+    if revocations.any(|revoked| invitation.is_none() || revoked.invitation == invitation) {
+        return Err(Rejection::Revoked);
+    }
+    if state.site_with_ca(ca).is_some() {
+        return Err(Rejection::KeyInUse);
+    }
+    let Entitlement { labels, needs_approval, invitation_update } = match hello.invitation {
+        Some(credential) => redeem_invitation(state, &hello.site, site, credential, now_ms)?,
+        None => redeem_ticket(state, hello, ca)?,
+    };
+    if is_name_reserved || state.hub(&hello.site).is_some() || state.datacenter_cas().contains_key(&hello.site) {
+        return Err(Rejection::NameReserved);
+    }
+    let (server, external_ca) = (hello.server.clone(), hello.external_ca);
+    let device = Device { ca: ca.clone(), external_ca, invitation, server, address, since_ms: now_ms };
+    if record.index == 0 && !needs_approval {
+        (site.device, site.labels) = (Some(device), labels);
+    } else if site.pending.len() < PENDING_MAX {
+        site.pending.push(PendingDevice { device, labels });
+    } else {
+        return Err(Rejection::TooManyPending);
+    }
+    Ok(Decision::Write([save(&hello.site, &record)].into_iter().chain(invitation_update).collect()))
+}
+
+fn redeem_invitation(
+    state: &State,
+    name: &str,
+    site: &Site,
+    Credential { id, secret }: Credential,
+    now_ms: UnixMs,
+) -> Result<Entitlement, Rejection> {
+    let found = state.site_invitation(id).filter(|record| record.content.known.secret == Digest::of(&secret));
+    let mut record = found.ok_or(Rejection::UnknownInvitation)?;
+    let invitation = &mut record.content.known;
+    if now_ms > invitation.until_ms {
+        return Err(Rejection::Expired);
+    }
+    if !agent_compat::go::matches(&invitation.names, name) {
+        return Err(Rejection::NameNotAllowed);
+    }
+    // A replacement that was flashed from the same image does not count as another site.
+    let devices = site.device.iter().chain(site.pending.iter().map(|pending| &pending.device));
+    let mut counted = devices.map(|device| device.invitation).chain(site.revoked.iter().map(|old| old.invitation));
+    if !counted.any(|counted| counted == Some(id)) {
+        if invitation.used >= invitation.uses {
+            return Err(Rejection::Exhausted);
+        }
+        invitation.used += 1;
+    }
+    let (labels, needs_approval) = (invitation.labels.clone(), invitation.approve);
+    // Written even if unchanged, so that a concurrent cancellation wins.
+    Ok(Entitlement { labels, needs_approval, invitation_update: Some(invitation::update(id, &record)) })
+}
+
+/// The site was admitted after the backup from which the hub was restored. It may also have been removed since.
+fn redeem_ticket(state: &State, hello: &Hello, ca: &PinnedCa) -> Result<Entitlement, Rejection> {
+    let expected = state.site_ticket(&hello.site, ca).ok_or(Rejection::NotInvited)?;
+    // Comparing digests reveals nothing about the ticket through timing.
+    match Digest::of(expected.as_bytes()) == Digest::of(hello.ticket.as_bytes()) {
+        true => Ok(Entitlement { labels: Labels::new(), needs_approval: true, invitation_update: None }),
+        false => Err(Rejection::NotInvited),
+    }
+}

@@ -1,0 +1,139 @@
+//! When a site dials its hub, and at which address.
+//!
+//! Every attempt costs several kilobytes of a metered uplink. Attempts are therefore frequent only at the start of an
+//! outage. All delays are random, so that the sites of a restarted hub do not return together.
+
+use std::time::Duration;
+
+use crate::Instant;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// The longest delay while the hub is unreachable, by the duration of the outage.
+const UNREACHABLE: [(Duration, Duration); 3] = [
+    (Duration::from_secs(15 * 60), Duration::from_secs(5)),
+    (Duration::from_secs(24 * 3600), MINUTE),
+    (Duration::MAX, Duration::from_secs(5 * 60)),
+];
+
+/// The longest delay after a rejection.
+const REJECTED: Duration = Duration::from_secs(15 * 60);
+
+/// How an attempt ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// No server of the hub responded, or it had no leader.
+    Unreachable,
+    /// The hub rejected the site.
+    Rejected,
+    /// The connection was open for this long.
+    Closed(Duration),
+}
+
+/// The attempts of one site to reach one hub.
+#[derive(Clone, Debug)]
+pub struct HubSchedule {
+    /// The position in the address list.
+    cursor: usize,
+    /// The position at which the hub last responded.
+    responsive: Option<usize>,
+    /// Whether the current attempt uses `responsive`.
+    is_returning: bool,
+    /// Attempts since the last connection that lasted a minute.
+    failures: u32,
+    /// Rejections since the last connection.
+    rejections: u32,
+    outage_start: Option<Instant>,
+}
+
+impl HubSchedule {
+    /// `random` selects the first address, which spreads the sites over the hub's servers.
+    pub fn new(random: u64) -> HubSchedule {
+        let cursor = (random % (1 << 16)) as usize;
+        HubSchedule { cursor, responsive: None, is_returning: false, failures: 0, rejections: 0, outage_start: None }
+    }
+
+    /// The address for the next attempt; `None` if the list is empty.
+    pub fn address<'a>(&mut self, addresses: &'a [String]) -> Option<&'a String> {
+        // Once all addresses have failed, the uplink is probably down: every second attempt uses the one that worked.
+        self.is_returning = self.failures as usize > addresses.len() && !self.is_returning && self.responsive.is_some();
+        if !self.is_returning {
+            self.cursor = self.cursor.wrapping_add(1);
+        }
+        addresses.get(self.position().checked_rem(addresses.len())?)
+    }
+
+    fn position(&self) -> usize {
+        self.responsive.filter(|_| self.is_returning).unwrap_or(self.cursor)
+    }
+
+    /// Records how an attempt ended, and returns the delay before the next one.
+    pub fn ended(&mut self, now: Instant, outcome: Outcome, random: u64) -> Duration {
+        if outcome != Outcome::Unreachable {
+            self.responsive = Some(self.position());
+        }
+        match outcome {
+            Outcome::Closed(lasted) if lasted >= MINUTE => {
+                (self.failures, self.rejections, self.outage_start) = (0, 0, None)
+            }
+            Outcome::Closed(_) => self.rejections = 0,
+            Outcome::Rejected => self.rejections = self.rejections.saturating_add(1),
+            Outcome::Unreachable => {}
+        }
+        let outage = now.saturating_since(*self.outage_start.get_or_insert(now));
+        let limit = UNREACHABLE.iter().find(|(until, _)| outage < *until).map_or(MINUTE, |(_, limit)| *limit);
+        let doubled = |count: u32| Duration::from_secs(1 << count.min(16));
+        let delay = doubled(self.failures).min(limit).max(doubled(self.rejections).min(REJECTED));
+        self.failures = self.failures.saturating_add(1);
+        delay.mul_f64(0.5 + (random % 1_000) as f64 / 2_000.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn attempts_within(hours: u64, outcome: Outcome) -> usize {
+        let (mut schedule, mut now) = (HubSchedule::new(0), Instant::START);
+        let times = std::iter::repeat_with(|| {
+            now = now + schedule.ended(now, outcome, 500);
+            now
+        });
+        times.take_while(|at| at.since_start().as_secs() < hours * 3600).count()
+    }
+
+    #[test]
+    fn attempts_become_rare_however_they_fail() {
+        for outcome in [Outcome::Unreachable, Outcome::Closed(Duration::ZERO)] {
+            assert!((290..310).contains(&attempts_within(1, outcome)));
+            assert_eq!(attempts_within(72, outcome) - attempts_within(48, outcome), 384);
+        }
+        assert!(attempts_within(24, Outcome::Rejected) < 140);
+    }
+
+    #[test]
+    fn a_lasting_connection_resets_the_backoff() {
+        let mut schedule = HubSchedule::new(0);
+        (0..30).for_each(|_| _ = schedule.ended(Instant::START, Outcome::Rejected, 0));
+        let delays = [0, 998].map(|random| schedule.ended(Instant::START, Outcome::Closed(MINUTE), random).as_millis());
+        assert_eq!(delays, [500, 999]);
+    }
+
+    #[test]
+    fn other_servers_are_tried_first_and_then_the_last_one_most_often() {
+        let (mut schedule, addresses) = (HubSchedule::new(7), ["a", "b", "c", "d"].map(String::from));
+        let mut attempt = |outcome| {
+            let address = schedule.address(&addresses).unwrap();
+            schedule.ended(Instant::START, outcome, 0);
+            address
+        };
+        let last = attempt(Outcome::Closed(MINUTE));
+        let tried: Vec<_> = (0..20).map(|_| attempt(Outcome::Unreachable)).collect();
+        assert!(!tried[..3].contains(&last));
+        assert!(tried[4..].chunks(2).all(|pair| pair.contains(&last)));
+        assert_eq!(tried[4..].iter().collect::<BTreeSet<_>>().len(), 4);
+        assert_eq!(schedule.address(&[]), None);
+    }
+}

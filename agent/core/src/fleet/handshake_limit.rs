@@ -1,0 +1,51 @@
+//! Limits the rate of WAN handshakes, so that reconnecting sites leave CPU time for open connections and clients.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::Instant;
+
+const PER_SECOND: u32 = 200;
+
+/// One address cannot use up the whole rate, but thousands of sites behind one NAT still connect within minutes.
+const PER_SECOND_AND_ADDRESS: u32 = 50;
+
+/// Counts the handshakes of the current second.
+#[derive(Debug, Default)]
+pub struct HandshakeLimit {
+    until: Instant,
+    total: u32,
+    by_address: BTreeMap<IpAddr, u32>,
+}
+
+impl HandshakeLimit {
+    /// Counts a handshake if it may start now.
+    pub fn admit(&mut self, now: Instant, address: IpAddr) -> bool {
+        if now >= self.until {
+            *self = HandshakeLimit { until: now + Duration::from_secs(1), ..HandshakeLimit::default() };
+        }
+        let count = self.by_address.get(&address).copied().unwrap_or(0);
+        let is_admitted = self.total < PER_SECOND && count < PER_SECOND_AND_ADDRESS;
+        if is_admitted {
+            self.total += 1;
+            self.by_address.insert(address, count + 1);
+        }
+        is_admitted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_address_leaves_capacity_for_others() {
+        let mut limit = HandshakeLimit::default();
+        let mut flood = |(second, host)| {
+            let now = Instant::from_start(Duration::from_secs(second));
+            (0..1_000).filter(|_| limit.admit(now, IpAddr::from([192, 0, 2, host]))).count()
+        };
+        assert_eq!([(0, 1), (0, 2), (0, 3), (0, 4), (0, 5), (1, 5)].map(&mut flood), [50, 50, 50, 50, 0, 50]);
+    }
+}

@@ -1,0 +1,149 @@
+//! A site's record of its hub. It is replicated, so whichever server is the leader can connect.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::wire::Welcome;
+use super::{PinnedCa, decode, load, store, unwritten};
+use crate::ca::enrollment::{Record, distrust_datacenter};
+use crate::ca::invitation::{ADDRESSES_MAX, Invitation};
+use crate::state::State;
+use crate::state::tables::{Collection, DocumentOp, UnixMs};
+
+const PREFIX: &str = "hub/";
+
+/// How far the time must advance before it is stored again, so that reconnecting normally writes nothing.
+const TIME_STEP_MS: u64 = 24 * 3600 * 1000;
+
+const SEEN_INVITATIONS_MAX: usize = 32;
+
+/// A site's relation to a hub.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stage {
+    /// Requests for the hub use the site connection.
+    #[default]
+    Joined,
+    /// `site convert` has started. Requests use the WAN pool until the hub accepts the site connection.
+    Converting,
+    /// The site's operator has removed the hub.
+    Left,
+}
+
+/// What a site knows about a hub. It has no `Debug`, because the invitation is a secret.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Hub {
+    /// The site's relation to the hub.
+    pub stage: Stage,
+    /// The invitation, until the hub has accepted the site.
+    invitation: Option<String>,
+    /// The IDs of earlier invitations, which are ignored if they are still configured.
+    seen_invitations: Vec<u64>,
+    /// The CAs that authenticate the hub.
+    #[serde(rename = "CAs")]
+    pub cas: Vec<PinnedCa>,
+    /// The addresses in the invitation.
+    initial_addresses: Vec<String>,
+    /// The addresses that the hub has sent since.
+    announced_addresses: Vec<String>,
+    /// The hub's proof of admission.
+    pub ticket: String,
+    /// A time that both the hub's and the site's clock have passed.
+    passed_ms: UnixMs,
+}
+
+impl Hub {
+    /// The invitation that has yet to be redeemed.
+    pub fn invitation(&self) -> Option<Invitation> {
+        Invitation::parse(self.invitation.as_ref()?).ok()
+    }
+
+    /// The addresses to dial. There may be duplicates.
+    pub fn addresses(&self) -> impl Iterator<Item = &String> {
+        self.announced_addresses.iter().chain(&self.initial_addresses)
+    }
+
+    /// Whether to accept a hub certificate that is valid during `validity`. The site's clock may be wrong, so a
+    /// certificate is rejected only if it is known to have expired.
+    pub fn accepts_dates(&self, validity: &Range<UnixMs>, now_ms: UnixMs) -> bool {
+        validity.contains(&now_ms) || validity.end >= self.passed_ms
+    }
+
+    /// Takes in the hub's handshake, which arrived from `address` with the CA `ca`.
+    pub fn welcomed(&mut self, welcome: &Welcome, ca: PinnedCa, address: SocketAddr, now_ms: UnixMs) {
+        (self.stage, self.invitation) = (Stage::Joined, None);
+        self.ticket.clone_from(&welcome.ticket);
+        // During a rolling change of the CA, the servers that have switched announce the old CA as the next one.
+        self.cas = [ca].into_iter().chain(welcome.next_ca.clone()).collect();
+        if !welcome.configured_addresses.is_empty() {
+            self.announced_addresses.clone_from(&welcome.configured_addresses);
+        } else if welcome.server_addresses.contains(&address.to_string()) {
+            // Otherwise the hub is behind port forwarding, and its own addresses are of no use here.
+            for address in welcome.server_addresses.iter().take(ADDRESSES_MAX) {
+                if !self.addresses().any(|known| known == address) {
+                    self.announced_addresses.insert(0, address.clone());
+                }
+            }
+        }
+        self.announced_addresses.truncate(ADDRESSES_MAX);
+        // One clock that is far ahead must not make every later certificate look expired.
+        let passed_ms = welcome.wall_ms.min(now_ms.max(self.passed_ms));
+        if passed_ms.abs_diff(self.passed_ms) > TIME_STEP_MS {
+            self.passed_ms = passed_ms;
+        }
+    }
+}
+
+impl State {
+    /// The record of a hub, including one that the site has left.
+    pub fn hub(&self, name: &str) -> Option<Record<Hub>> {
+        load(self, &format!("{PREFIX}{name}"))
+    }
+
+    /// The hubs that this datacenter connects to.
+    pub fn hubs(&self) -> impl Iterator<Item = (&str, Hub)> {
+        let documents = self.documents_below(Collection::Site, PREFIX);
+        let hubs = documents.filter_map(|(name, document)| Some((name, decode::<Hub>(document)?.content.known)));
+        hubs.filter(|(_, hub)| hub.stage != Stage::Left)
+    }
+}
+
+/// Changes the record of a hub, or creates it. Returns `None` if `change` leaves it as it is.
+pub fn update(state: &State, name: &str, change: impl FnOnce(&mut Hub)) -> Option<DocumentOp> {
+    let mut record = state.hub(name).unwrap_or_else(|| unwritten(Hub::default()));
+    let before = record.content.known.clone();
+    change(&mut record.content.known);
+    (record.content.known != before).then(|| store(&format!("{PREFIX}{name}"), &record))
+}
+
+/// Stores an invitation. One that was stored before is ignored unless an operator passes it `again`.
+pub fn join(state: &State, invitation: &Invitation, again: bool) -> Option<DocumentOp> {
+    update(state, &invitation.datacenter, |hub| {
+        if !hub.seen_invitations.contains(&invitation.id) {
+            hub.seen_invitations.insert(0, invitation.id);
+            hub.seen_invitations.truncate(SEEN_INVITATIONS_MAX);
+        } else if !again {
+            return;
+        }
+        (hub.stage, hub.invitation) = (Stage::Joined, Some(invitation.to_string()));
+        hub.initial_addresses = invitation.wan_addresses();
+    })
+}
+
+/// Prepares an equal datacenter to become a site of `name`.
+pub fn convert(state: &State, name: &str, ca: PinnedCa, initial_addresses: Vec<String>) -> Option<DocumentOp> {
+    update(state, name, |hub| {
+        (hub.stage, hub.cas, hub.initial_addresses) = (Stage::Converting, vec![ca], initial_addresses)
+    })
+}
+
+/// Disconnects from a hub and stops trusting it.
+pub fn leave(state: &State, name: &str) -> Vec<DocumentOp> {
+    let left = update(state, name, |hub| {
+        let seen_invitations = std::mem::take(&mut hub.seen_invitations);
+        *hub = Hub { stage: Stage::Left, seen_invitations, ..Hub::default() };
+    });
+    left.into_iter().chain([distrust_datacenter(name)]).collect()
+}

@@ -1,0 +1,116 @@
+//! The hub's records of site invitations, and the key that signs admission tickets.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+
+use super::{Labels, PinnedCa, check_labels, decode, encode, is_name_byte, load, store, unwritten};
+use crate::ca::enrollment::{REMEMBERED_MS, Record};
+use crate::plugin::digest::Digest;
+use crate::state::State;
+use crate::state::tables::{Collection, DocumentOp, UnixMs};
+use crate::watch::Topic;
+
+const PREFIX: &str = "invitation/";
+const KEY_ID: &str = "ticket-key";
+const USES_MAX: u32 = 100_000;
+
+/// An invitation for one or more sites.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SiteInvitation {
+    /// The digest of the secret.
+    pub secret: Digest,
+    /// The expiry time.
+    pub until_ms: UnixMs,
+    /// The number of sites that may use the invitation.
+    pub uses: u32,
+    /// The number of sites that have used it.
+    pub used: u32,
+    /// The glob pattern that their names must match.
+    pub names: String,
+    /// The labels that they receive.
+    pub labels: Labels,
+    /// Whether each site waits for `site approve`.
+    pub approve: bool,
+}
+
+impl SiteInvitation {
+    /// Validates a new invitation.
+    ///
+    /// # Errors
+    /// Names the invalid field.
+    pub fn check(&self) -> Result<(), String> {
+        if !(1..=USES_MAX).contains(&self.uses) {
+            return Err(format!("Uses must be from 1 to {USES_MAX}"));
+        }
+        if self.names.len() > 128 || !self.names.bytes().all(|byte| is_name_byte(byte) || b"*?".contains(&byte)) {
+            return Err("Names must be a pattern such as shop-*, of lowercase letters, digits, -, _, * and ?".into());
+        }
+        check_labels(&self.labels)
+    }
+
+    /// Stores a new invitation.
+    pub fn create(self, id: u64) -> DocumentOp {
+        update(id, &unwritten(self))
+    }
+}
+
+pub(super) fn document_id(id: u64) -> String {
+    format!("{PREFIX}{id:016x}")
+}
+
+pub(super) fn update(id: u64, record: &Record<SiteInvitation>) -> DocumentOp {
+    let mut document = encode(&document_id(id), record);
+    document.expires_ms = record.content.known.until_ms.saturating_add(REMEMBERED_MS);
+    DocumentOp::Put { document: Box::new(document), cas: Some(record.index) }
+}
+
+/// Deletes an invitation of any kind. Returns `None` if there is none with this ID.
+pub fn cancel(state: &State, id: u64) -> Option<DocumentOp> {
+    let candidates = [(Collection::Site, document_id(id)), (Collection::Invitation, format!("{id:016x}"))];
+    let (collection, id) = candidates.into_iter().find(|(of, id)| state.document(*of, id).value.is_some())?;
+    Some(DocumentOp::Delete { collection, id, cas: None })
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct TicketKey {
+    key: [u64; 4],
+}
+
+/// Makes this datacenter a hub by creating its ticket key. Returns `None` if it is a hub already.
+pub fn become_hub(state: &State, random: [u64; 4]) -> Option<DocumentOp> {
+    (!state.is_hub()).then(|| store(KEY_ID, &unwritten(TicketKey { key: random })))
+}
+
+/// Signals that [`State::is_hub`] has changed.
+pub fn hub_topic() -> Topic {
+    Topic::document(Collection::Site, KEY_ID)
+}
+
+impl State {
+    /// Whether this datacenter has ever invited or converted a site.
+    pub fn is_hub(&self) -> bool {
+        self.document(Collection::Site, KEY_ID).value.is_some()
+    }
+
+    /// A site invitation.
+    pub fn site_invitation(&self, id: u64) -> Option<Record<SiteInvitation>> {
+        load(self, &document_id(id))
+    }
+
+    /// All site invitations with their IDs in hexadecimal.
+    pub fn site_invitations(&self) -> impl Iterator<Item = (&str, SiteInvitation)> {
+        let documents = self.documents_below(Collection::Site, PREFIX);
+        documents.filter_map(|(id, document)| Some((id, decode(document)?.content.known)))
+    }
+
+    /// The proof that `site` was admitted with this CA. `None` unless this datacenter is a hub.
+    pub fn site_ticket(&self, site: &str, ca: &PinnedCa) -> Option<String> {
+        let key = load::<TicketKey>(self, KEY_ID)?.content.known.key.map(u64::to_be_bytes).concat();
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), format!("{site} {}", ca.0).as_bytes());
+        Some(STANDARD.encode(tag))
+    }
+}

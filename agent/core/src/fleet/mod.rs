@@ -1,0 +1,156 @@
+//! The rules for a hub and its sites.
+//!
+//! A site is a datacenter with one connection to its hub. It is not a member of the WAN gossip pool, so its traffic
+//! does not depend on the number of sites. The hub trusts it only as far as [`policy`] says.
+//!
+//! All records are documents of [`Collection::Site`]. The pool never reads CAs from there, so a site cannot
+//! authenticate as an equal datacenter.
+
+pub mod admission;
+pub mod dial;
+pub mod handshake_limit;
+pub mod hub;
+pub mod invitation;
+pub mod policy;
+pub mod registry;
+#[cfg(test)]
+mod tests;
+pub mod wire;
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::ca::enrollment::Record;
+use crate::plugin::digest::Digest;
+use crate::state::State;
+use crate::state::document::Content;
+use crate::state::tables::{Collection, Document, DocumentOp};
+
+/// The labels of a site. Only the hub's operator sets them.
+pub type Labels = BTreeMap<String, String>;
+
+const LABELS_MAX: usize = 32;
+const LABEL_VALUE_BYTES_MAX: usize = 128;
+
+/// The selector key that matches the name of a site.
+const NAME_LABEL: &str = "name";
+
+/// Whether `name` can name a site, a label or a policy.
+pub fn is_name(name: &str) -> bool {
+    (1..=63).contains(&name.len()) && name.bytes().all(is_name_byte)
+}
+
+fn is_name_byte(byte: u8) -> bool {
+    byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte)
+}
+
+/// Validates labels before they are stored.
+///
+/// # Errors
+/// There are too many, or a key or value is invalid.
+pub fn check_labels(labels: &Labels) -> Result<(), String> {
+    if labels.contains_key(NAME_LABEL) {
+        return Err(format!("the label {NAME_LABEL:?} is reserved for the site's name: choose another key"));
+    }
+    check_selector(labels)
+}
+
+fn check_selector(labels: &Labels) -> Result<(), String> {
+    if labels.len() > LABELS_MAX {
+        return Err(format!("at most {LABELS_MAX} labels are allowed"));
+    }
+    for (key, value) in labels {
+        if !is_name(key) {
+            return Err(format!(
+                "label key {key:?} must have 1 to 63 lowercase letters, digits, dashes or underscores"
+            ));
+        }
+        if !(1..=LABEL_VALUE_BYTES_MAX).contains(&value.len()) || value.contains(char::is_control) {
+            return Err(format!(
+                "label {key} needs a value of 1 to {LABEL_VALUE_BYTES_MAX} bytes without control characters"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a site has every label of `selector`. Values are glob patterns, and the key `name` matches the site's name.
+pub fn selects(selector: &Labels, name: &str, labels: &Labels) -> bool {
+    selector.iter().all(|(key, pattern)| {
+        let value = if key == NAME_LABEL { Some(name) } else { labels.get(key).map(String::as_str) };
+        value.is_some_and(|value| agent_compat::go::matches(pattern, value))
+    })
+}
+
+/// A pinned CA certificate, stored as DER in base64.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct PinnedCa(String);
+
+impl PinnedCa {
+    /// Pins a certificate.
+    pub fn new(der: &[u8]) -> PinnedCa {
+        PinnedCa(STANDARD.encode(der))
+    }
+
+    /// The certificate. It is empty, and so verifies nothing, if the stored text is invalid.
+    pub fn der(&self) -> Vec<u8> {
+        STANDARD.decode(&self.0).unwrap_or_default()
+    }
+
+    /// The first 80 bits of the certificate's SHA-256 digest, by which operators tell devices apart.
+    pub fn fingerprint(&self) -> String {
+        Digest::of(&self.der()).hex()[..20].to_owned()
+    }
+}
+
+/// Why a datacenter may not be a member of the WAN gossip pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Exclusion {
+    /// `site remove` was run for it.
+    #[error("was removed from the federation: create a new invitation with `lictor invite -wan`")]
+    Removed,
+    /// It is a site of this datacenter.
+    #[error("is registered as a site and cannot join the WAN pool")]
+    Site,
+    /// It is a hub of this datacenter.
+    #[error("is registered as a hub and cannot join the WAN pool")]
+    Hub,
+}
+
+impl State {
+    /// Why `datacenter` may not be a member of the WAN pool, if so. Topic: `documents` of [`Collection::Site`].
+    pub fn pool_exclusion(&self, datacenter: &str) -> Option<Exclusion> {
+        let name = datacenter.to_ascii_lowercase();
+        match self.site(&name).map(|record| record.content.known) {
+            Some(site) if site.device.is_some() => Some(Exclusion::Site),
+            Some(site) if site.removed => Some(Exclusion::Removed),
+            _ => self.hub(&name).filter(|hub| hub.content.known.stage == hub::Stage::Joined).map(|_| Exclusion::Hub),
+        }
+    }
+}
+
+fn decode<T: DeserializeOwned>(document: &Document) -> Option<Record<T>> {
+    Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
+}
+
+fn load<T: DeserializeOwned>(state: &State, id: &str) -> Option<Record<T>> {
+    decode(&*state.document(Collection::Site, id).value?)
+}
+
+fn unwritten<T>(known: T) -> Record<T> {
+    Record { content: Content::new(known), index: 0 }
+}
+
+fn encode<T: Serialize>(id: &str, record: &Record<T>) -> Document {
+    Document::new(Collection::Site, id, record.content.text().expect("a struct serializes to a JSON object"))
+}
+
+/// Writes a record unless it has changed since it was read.
+fn store<T: Serialize>(id: &str, record: &Record<T>) -> DocumentOp {
+    DocumentOp::Put { document: Box::new(encode(id, record)), cas: Some(record.index) }
+}

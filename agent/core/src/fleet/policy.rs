@@ -1,0 +1,196 @@
+//! Site policies: what sites may do at the hub and at each other. They apply with or without ACLs.
+//!
+//! A policy selects sites by label, so one write covers a whole fleet, including sites that join later.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::wire::{Caller, RuleSet};
+use super::{Labels, check_selector, is_name, is_name_byte, load, selects, store, unwritten};
+use crate::acl::rules::{Grant, Kind, Notation, Rule, parse, validate};
+use crate::acl::{Permissions, ResolvedToken};
+use crate::ca::enrollment::Record;
+use crate::plugin::digest::Digest;
+use crate::state::State;
+use crate::state::plugin::KEY_PREFIX;
+use crate::state::tables::{Collection, DocumentOp, Index};
+use crate::watch::Topic;
+
+const DOCUMENT_ID: &str = "policies";
+
+/// Stands for the name of the requesting site.
+const PLACEHOLDER: &str = "${site}";
+
+const RULES_BYTES_MAX: usize = 32 << 10;
+
+/// Grants permissions to sites.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+pub struct SitePolicy {
+    /// Selects the requesting sites; empty for all.
+    pub from: Labels,
+    /// Selects the sites at which the policy applies; empty for the hub.
+    pub to: Labels,
+    /// Services that may be discovered and reached through the mesh.
+    pub services: Vec<String>,
+    /// ACL rules for keys, nodes and services.
+    pub rules: String,
+}
+
+impl SitePolicy {
+    fn compile(&self) -> Result<Vec<Rule>, String> {
+        let mut rules = parse(&self.rules, Notation::Current)?;
+        for service in &self.services {
+            let names = [service.clone(), format!("{service}-sidecar-proxy")];
+            rules.extend(names.map(|name| Rule::exact(Kind::Service, &name, Grant::Read)));
+            // An instance is visible only together with its node.
+            rules.push(Rule::all(Kind::Node, Grant::Read));
+        }
+        Ok(rules)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        check_selector(&self.from).map_err(|error| format!("From: {error}"))?;
+        check_selector(&self.to).map_err(|error| format!("To: {error}"))?;
+        if self.rules.len() + self.services.iter().map(String::len).sum::<usize>() > RULES_BYTES_MAX {
+            return Err(format!(
+                "Rules and Services exceed {RULES_BYTES_MAX} bytes: use prefix rules or {PLACEHOLDER}"
+            ));
+        }
+        if self.services.iter().any(|name| name.is_empty() || name.contains(['*', ','])) {
+            return Err("Services must list exact names: use a service_prefix rule to match several".to_owned());
+        }
+        validate(&self.rules, Notation::Current)?;
+        let rules = self.compile()?;
+        if rules.is_empty() {
+            return Err("the policy has no rules for keys, nodes or services: set Rules or Services".to_owned());
+        }
+        rules.iter().try_for_each(check_rule)
+    }
+}
+
+fn check_rule(rule: &Rule) -> Result<(), String> {
+    let is_supported = match rule.kind {
+        Kind::Key | Kind::Node | Kind::Service => true,
+        // A service rule implies one.
+        Kind::Intention => rule.grant != Grant::Write,
+        _ => false,
+    };
+    if !is_supported {
+        return Err(format!("Rules: sites cannot have {} rules: use key, node and service rules", rule.kind.word()));
+    }
+    if rule.name.replace(PLACEHOLDER, "").contains("${") {
+        return Err(format!("Rules: {:?} has an unknown variable: only {PLACEHOLDER} is supported", rule.name));
+    }
+    match rule.name.rsplit_once(PLACEHOLDER) {
+        Some((_, rest)) if rule.is_prefix && rest.bytes().all(is_name_byte) => Err(format!(
+            "Rules: the prefix {:?} would also match sites with longer names: put / or . after {PLACEHOLDER}",
+            rule.name
+        )),
+        _ => Ok(()),
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Stored {
+    policies: BTreeMap<String, SitePolicy>,
+}
+
+fn stored(state: &State) -> Record<Stored> {
+    load(state, DOCUMENT_ID).unwrap_or_else(|| unwritten(Stored::default()))
+}
+
+/// All policies by name.
+pub fn list(state: &State) -> BTreeMap<String, SitePolicy> {
+    stored(state).content.known.policies
+}
+
+/// Creates or replaces a policy.
+///
+/// # Errors
+/// Names the invalid field.
+pub fn write(state: &State, name: &str, policy: SitePolicy) -> Result<DocumentOp, String> {
+    if !is_name(name) {
+        return Err("a policy name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
+    }
+    policy.check()?;
+    let mut record = stored(state);
+    record.content.known.policies.insert(name.to_owned(), policy);
+    Ok(store(DOCUMENT_ID, &record))
+}
+
+/// Deletes a policy. Returns `None` if it does not exist.
+pub fn delete(state: &State, name: &str) -> Option<DocumentOp> {
+    let mut record = stored(state);
+    record.content.known.policies.remove(name)?;
+    Some(store(DOCUMENT_ID, &record))
+}
+
+/// Signals a change to any policy.
+pub fn topic() -> Topic {
+    Topic::document(Collection::Site, DOCUMENT_ID)
+}
+
+/// The index of the last change to a policy; zero if there was none.
+pub fn index(state: &State) -> Index {
+    state.document(Collection::Site, DOCUMENT_ID).value.map_or(0, |document| document.modify_index)
+}
+
+/// All policies with their rules parsed.
+#[derive(Debug, Default)]
+pub struct Policies(Vec<(SitePolicy, Vec<Rule>)>);
+
+impl Policies {
+    /// Parses the stored policies. If one cannot be parsed, none applies: it may contain a restriction.
+    pub fn compile(state: &State) -> Policies {
+        let compiled = list(state).into_values().map(|policy| policy.compile().map(|rules| (policy, rules)));
+        Policies(compiled.collect::<Result<_, _>>().unwrap_or_default())
+    }
+
+    /// What a site may do at the hub. Every site may download published plugins.
+    pub fn at_hub(&self, from: (&str, &Labels)) -> RuleSet {
+        let mut rules = self.rules(from, Labels::is_empty);
+        rules.push(Rule { kind: Kind::Key, name: KEY_PREFIX.to_owned(), is_prefix: true, grant: Grant::List });
+        RuleSet::only(rules)
+    }
+
+    /// What a site may do at another site. `None` if it may not learn that the other site exists.
+    pub fn at_site(&self, from: (&str, &Labels), to: (&str, &Labels)) -> Option<RuleSet> {
+        let rules = self.rules(from, |selector| !selector.is_empty() && selects(selector, to.0, to.1));
+        (from.0 != to.0 && rules.iter().any(|rule| rule.grant != Grant::Deny)).then(|| RuleSet::only(rules))
+    }
+
+    fn rules(&self, (name, labels): (&str, &Labels), applies_to: impl Fn(&Labels) -> bool) -> Vec<Rule> {
+        let applying =
+            self.0.iter().filter(|(policy, _)| applies_to(&policy.to) && selects(&policy.from, name, labels));
+        let rules = applying.flat_map(|(_, rules)| rules);
+        rules.map(|rule| Rule { name: rule.name.replace(PLACEHOLDER, name), ..*rule }).collect()
+    }
+}
+
+/// Whether the registry forbids the services of `datacenter` to connect to a service of this hub. A site issues its own
+/// mesh certificates, so it can claim any service name that an intention allows.
+pub fn forbids_connection(state: &State, datacenter: &str, service: &str) -> bool {
+    let name = datacenter.to_ascii_lowercase();
+    state.site(&name).map(|record| record.content.known).is_some_and(|site| {
+        site.removed
+            || site.device.is_some() && !Policies::compile(state).at_hub((&name, &site.labels)).exports(service)
+    })
+}
+
+impl Caller {
+    /// The permissions that all limits have in common. `modify_index` is the local index at which they last changed.
+    pub fn resolve(self, modify_index: Index) -> ResolvedToken {
+        let encoded = postcard::to_allocvec(&self.limits).expect("postcard supports every type in a rule");
+        let limits = self.limits.into_iter().map(|RuleSet { rules, default }| Permissions::new(rules, default));
+        ResolvedToken {
+            rights: Permissions::intersection(limits.collect()),
+            mark: Digest::of_chunks([&b"intersection"[..], &encoded]),
+            accessor: self.site.map_or_else(|| format!("hub:{}", self.accessor), |site| format!("site:{site}")),
+            expires_ms: 0,
+            modify_index,
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! The site registry: the hub's record of each site name, and the operator's changes to it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::wire::ServerInfo;
+use super::{Labels, PinnedCa, check_labels, decode, encode, load, unwritten};
+use crate::ca::enrollment::{Record, distrust_datacenter};
+use crate::state::State;
+use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
+use crate::watch::Topic;
+
+const PREFIX: &str = "site/";
+
+/// The revoked keys that are kept for a name. An older one is treated as a new device, which needs approval.
+const REVOKED_MAX: usize = 32;
+
+/// A site's hardware, identified by the CA that it created at its first start.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Device {
+    /// The CA of the site's servers.
+    #[serde(rename = "CA")]
+    pub ca: PinnedCa,
+    /// Whether the CA comes from `ca_file`, so that other sites may share it.
+    #[serde(rename = "ExternalCA")]
+    pub external_ca: bool,
+    /// The ID of the invitation that the device presented.
+    pub invitation: Option<u64>,
+    /// The server that connected.
+    pub server: ServerInfo,
+    /// The address from which it connected.
+    pub address: SocketAddr,
+    /// When the device was admitted, or began to wait.
+    pub since_ms: UnixMs,
+}
+
+/// A device that waits for `site approve` or `site replace`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct PendingDevice {
+    /// The device.
+    pub device: Device,
+    /// The labels of its invitation.
+    pub labels: Labels,
+}
+
+/// A device that was removed or replaced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RevokedDevice {
+    /// The fingerprint of its CA.
+    pub fingerprint: String,
+    /// The invitation that is stored on the device, and so cannot bring it back.
+    pub invitation: Option<u64>,
+}
+
+/// Everything that the hub stores about one name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Site {
+    /// The device that may connect under this name.
+    pub device: Option<Device>,
+    /// The site's labels.
+    pub labels: Labels,
+    /// Since when the site has been offline, as of the last [`checkpoint`].
+    pub offline_since_ms: Option<UnixMs>,
+    /// The devices that have requested this name.
+    pub pending: Vec<PendingDevice>,
+    /// The devices that have lost this name, the oldest first.
+    pub revoked: Vec<RevokedDevice>,
+    /// Whether the name was removed. Its next device needs approval, because policies may grant it the old site's data.
+    pub removed: bool,
+}
+
+/// Why an operator's change was not made.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChangeError {
+    /// The name is not registered.
+    #[error("there is no site named {0:?}: list the sites with `lictor site list`")]
+    Unknown(String),
+    /// No pending device matches.
+    #[error("no matching device is waiting for the name {0}: list the devices with `lictor site read {0}`")]
+    NotPending(String),
+    /// Several pending devices match.
+    #[error("several devices are waiting for the name {0}: select one with -fingerprint")]
+    Ambiguous(String),
+    /// `approve` would displace a device.
+    #[error("another device is registered as {0}: run `lictor site replace {0}` to revoke that device")]
+    Occupied(String),
+    /// `replace` found no device to displace.
+    #[error("no device is registered as {0}: run `lictor site approve {0}`")]
+    Vacant(String),
+    /// The device has since been admitted under another name.
+    #[error("the device's key is registered for site {0}: remove that site first")]
+    KeyInUse(String),
+    /// The input is invalid.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl Site {
+    /// Decodes a document of [`State::site_documents`].
+    pub fn decode(document: &Document) -> Option<Site> {
+        decode(document).map(|record| record.content.known)
+    }
+
+    /// Whether the device with this CA may connect.
+    pub fn admits(&self, ca: &PinnedCa) -> bool {
+        self.device.as_ref().is_some_and(|device| device.ca == *ca)
+    }
+
+    /// Whether the device with this CA waits for approval.
+    pub fn is_pending(&self, ca: &PinnedCa) -> bool {
+        self.pending.iter().any(|pending| pending.device.ca == *ca)
+    }
+
+    fn revoke(&mut self, device: &Device) {
+        self.revoked.push(RevokedDevice { fingerprint: device.ca.fingerprint(), invitation: device.invitation });
+        self.revoked.drain(..self.revoked.len().saturating_sub(REVOKED_MAX));
+    }
+
+    /// Takes the pending device whose fingerprint starts with `prefix`.
+    fn take_pending(&mut self, name: &str, prefix: &str) -> Result<PendingDevice, ChangeError> {
+        let mut matching = self.pending.extract_if(.., |pending| pending.device.ca.fingerprint().starts_with(prefix));
+        match (matching.next(), matching.next()) {
+            (Some(pending), None) => Ok(pending),
+            (Some(_), Some(_)) => Err(ChangeError::Ambiguous(name.to_owned())),
+            (None, _) => Err(ChangeError::NotPending(name.to_owned())),
+        }
+    }
+}
+
+impl State {
+    /// The record of a name, which may be pending or removed. Topic: [`topic`].
+    pub fn site(&self, name: &str) -> Option<Record<Site>> {
+        load(self, &document_id(name))
+    }
+
+    /// The undecoded record of a name.
+    pub fn site_document(&self, name: &str) -> Option<Arc<Document>> {
+        self.document(Collection::Site, &document_id(name)).value
+    }
+
+    /// All undecoded records, sorted by name.
+    pub fn site_documents(&self) -> impl Iterator<Item = (&str, &Arc<Document>)> {
+        self.documents_below(Collection::Site, PREFIX)
+    }
+
+    /// The site whose device has this built-in CA.
+    pub(super) fn site_with_ca(&self, ca: &PinnedCa) -> Option<String> {
+        let document = self.document_named(Collection::Site, &ca.fingerprint()).value?;
+        document.id.strip_prefix(PREFIX).map(str::to_owned)
+    }
+}
+
+/// Signals a change to the record of a name.
+pub fn topic(name: &str) -> Topic {
+    Topic::document(Collection::Site, &document_id(name))
+}
+
+fn document_id(name: &str) -> String {
+    format!("{PREFIX}{name}")
+}
+
+pub(super) fn load_or_new(state: &State, name: &str) -> Record<Site> {
+    state.site(name).unwrap_or_else(|| unwritten(Site::default()))
+}
+
+fn existing(state: &State, name: &str) -> Result<Record<Site>, ChangeError> {
+    state.site(name).ok_or_else(|| ChangeError::Unknown(name.to_owned()))
+}
+
+/// Writes a record. The fingerprint is a unique document name, so one built-in CA cannot hold two sites.
+pub(super) fn save(name: &str, record: &Record<Site>) -> DocumentOp {
+    let own_ca = record.content.known.device.iter().filter(|device| !device.external_ca);
+    let names = own_ca.map(|device| device.ca.fingerprint()).collect();
+    let document = Document { names, ..encode(&document_id(name), record) };
+    DocumentOp::Put { document: Box::new(document), cas: Some(record.index) }
+}
+
+/// Admits the pending device whose fingerprint starts with `fingerprint`. With `replace`, the registered device is
+/// revoked and the labels stay.
+///
+/// # Errors
+/// See [`ChangeError`].
+pub fn approve(
+    state: &State,
+    name: &str,
+    fingerprint: &str,
+    replace: bool,
+    now_ms: UnixMs,
+) -> Result<DocumentOp, ChangeError> {
+    let mut record = existing(state, name)?;
+    let site = &mut record.content.known;
+    let PendingDevice { device, labels } = site.take_pending(name, fingerprint)?;
+    if let Some(other) = state.site_with_ca(&device.ca) {
+        return Err(ChangeError::KeyInUse(other));
+    }
+    if state.datacenter_cas().contains_key(name) {
+        return Err(ChangeError::Invalid(format!("a federated datacenter is named {name}: rename the site")));
+    }
+    match (site.device.take(), replace) {
+        (Some(old), true) => site.revoke(&old),
+        (None, false) => site.labels = labels,
+        (Some(_), false) => return Err(ChangeError::Occupied(name.to_owned())),
+        (None, true) => return Err(ChangeError::Vacant(name.to_owned())),
+    }
+    (site.device, site.removed, site.offline_since_ms) = (Some(Device { since_ms: now_ms, ..device }), false, None);
+    Ok(save(name, &record))
+}
+
+/// Revokes one pending device and leaves the site as it is.
+///
+/// # Errors
+/// No single pending device has a fingerprint that starts with `fingerprint`.
+pub fn reject(state: &State, name: &str, fingerprint: &str) -> Result<DocumentOp, ChangeError> {
+    let mut record = existing(state, name)?;
+    let pending = record.content.known.take_pending(name, fingerprint)?;
+    record.content.known.revoke(&pending.device);
+    Ok(save(name, &record))
+}
+
+/// Removes a site with its pending devices, or an equal datacenter. `is_in_pool` covers datacenters with a shared CA,
+/// which have no record.
+///
+/// # Errors
+/// The name is unknown.
+pub fn remove(state: &State, name: &str, is_in_pool: bool) -> Result<Vec<DocumentOp>, ChangeError> {
+    let is_equal = is_in_pool || state.datacenter_cas().contains_key(name);
+    let mut record = if is_equal { load_or_new(state, name) } else { existing(state, name)? };
+    let site = &mut record.content.known;
+    let pending = std::mem::take(&mut site.pending).into_iter().map(|pending| pending.device);
+    for device in pending.chain(site.device.take()) {
+        site.revoke(&device);
+    }
+    (site.removed, site.offline_since_ms) = (true, None);
+    Ok(vec![save(name, &record), distrust_datacenter(name)])
+}
+
+/// Lets a removed name join the WAN pool again. Returns `None` unless the name was removed.
+pub fn readmit(state: &State, name: &str) -> Option<DocumentOp> {
+    let mut record = state.site(name).filter(|record| record.content.known.removed)?;
+    record.content.known.removed = false;
+    Some(save(name, &record))
+}
+
+/// Turns an equal datacenter into a site.
+pub fn convert(state: &State, name: &str, device: Device) -> Vec<DocumentOp> {
+    let mut record = load_or_new(state, name);
+    record.content.known.device = Some(device);
+    vec![save(name, &record), distrust_datacenter(name)]
+}
+
+/// Sets labels. An empty value deletes its label.
+///
+/// # Errors
+/// The site is not admitted, or a label is invalid.
+pub fn relabel(state: &State, name: &str, changes: &Labels) -> Result<DocumentOp, ChangeError> {
+    let mut record = existing(state, name)?;
+    let site = &mut record.content.known;
+    if site.device.is_none() {
+        return Err(ChangeError::Vacant(name.to_owned()));
+    }
+    site.labels.extend(changes.clone());
+    site.labels.retain(|_, value| !value.is_empty());
+    check_labels(&site.labels).map_err(ChangeError::Invalid)?;
+    Ok(save(name, &record))
+}
+
+/// A site's state as the hub's leader sees it.
+#[derive(Clone, Debug)]
+pub enum Observation {
+    /// This server of the site is connected from this address.
+    Online(ServerInfo, SocketAddr),
+    /// The site has been offline since this time.
+    Offline(UnixMs),
+}
+
+/// Stores an observation if the site's status or server has changed. A new address alone causes no write.
+pub fn checkpoint(state: &State, name: &str, site: &Site, observed: Observation) -> Option<DocumentOp> {
+    let is_current = match &observed {
+        Observation::Online(server, _) => site.offline_since_ms.is_none() && site.device.as_ref()?.server == *server,
+        Observation::Offline(since_ms) => site.offline_since_ms == Some(*since_ms),
+    };
+    if is_current {
+        return None;
+    }
+    let mut record = state.site(name)?;
+    let site = &mut record.content.known;
+    let device = site.device.as_mut()?;
+    match observed {
+        Observation::Online(server, address) => {
+            (device.server, device.address, site.offline_since_ms) = (server, address, None);
+        }
+        Observation::Offline(since_ms) => site.offline_since_ms = Some(since_ms),
+    }
+    Some(save(name, &record))
+}

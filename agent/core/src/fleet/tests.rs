@@ -1,0 +1,209 @@
+//! The life of a site, against the replicated state.
+
+use super::admission::{Applicant, Decision, PENDING_MAX, Rejection, decide};
+use super::invitation::{SiteInvitation, become_hub, cancel};
+use super::policy::{Policies, SitePolicy};
+use super::registry::{ChangeError, Observation, approve, checkpoint, reject, relabel, remove};
+use super::wire::{Caller, Credential, Hello, RuleSet, ServerInfo, Welcome};
+use super::*;
+use crate::acl::{Access, Resource};
+use crate::ca::enrollment::trust_datacenter;
+use crate::state::{Command, Proposal, Reply, apply};
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+fn write(state: &mut State, ops: impl FnOnce(&State) -> Vec<DocumentOp>) {
+    let (index, command) = (state.index + 1, Command::Documents(ops(state)));
+    assert_eq!(apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply, Reply::Bool(true));
+}
+
+fn labels(pairs: &str) -> Labels {
+    pairs.split(' ').filter_map(|pair| pair.split_once('=')).map(|(key, value)| (key.into(), value.into())).collect()
+}
+
+fn invitation(uses: u32) -> SiteInvitation {
+    let (secret, labels) = (Digest::of(&[7; 16]), labels("ring=2"));
+    SiteInvitation { secret, until_ms: 1_000, uses, used: 0, names: "shop*".into(), labels, approve: false }
+}
+
+/// A hub whose invitation 1 has this many uses.
+fn hub(uses: u32) -> State {
+    let mut state = State::default();
+    write(&mut state, |state| vec![become_hub(state, [1, 2, 3, 4]).unwrap(), invitation(uses).create(1)]);
+    state
+}
+
+fn hello(site: &str, key: u8, invitation: Option<u64>) -> Hello {
+    Hello {
+        site: site.into(),
+        server: ServerInfo::default(),
+        instance: 0,
+        ca: Digest::of(&[key]),
+        external_ca: false,
+        invitation: invitation.map(|id| Credential { id, secret: [7; 16] }),
+        ticket: String::new(),
+        wall_ms: 0,
+    }
+}
+
+fn ca(key: u8) -> PinnedCa {
+    PinnedCa::new(Digest::of(&[key]).as_bytes())
+}
+
+fn present(state: &mut State, hello: &Hello) -> Result<Decision, Rejection> {
+    let ca = &PinnedCa::new(hello.ca.as_bytes());
+    let applicant = Applicant { hello, ca, address: ([192, 0, 2, 1], 1).into(), is_name_reserved: false };
+    if let Decision::Write(ops) = decide(state, applicant, 500)? {
+        write(state, |_| ops);
+    }
+    decide(state, applicant, 500)
+}
+
+fn connect(state: &mut State, site: &str, key: u8, invitation: Option<u64>) -> Result<Decision, Rejection> {
+    present(state, &hello(site, key, invitation))
+}
+
+#[test]
+fn an_invitation_admits_only_what_it_says() {
+    let state = &mut hub(2);
+    let expired = SiteInvitation { until_ms: 499, ..invitation(1) };
+    let other_secret = SiteInvitation { secret: Digest::of(b"other"), ..invitation(1) };
+    write(state, |_| vec![expired.create(2), other_secret.create(3), trust_datacenter("shop-dc", String::new())]);
+    assert_eq!(connect(state, "shop1", 1, None), Err(Rejection::NotInvited));
+    assert_eq!(connect(state, "shop1", 1, Some(2)), Err(Rejection::Expired));
+    assert_eq!(connect(state, "shop1", 1, Some(3)), Err(Rejection::UnknownInvitation));
+    assert_eq!(connect(state, "depot", 1, Some(1)), Err(Rejection::NameNotAllowed));
+    assert_eq!(connect(state, "shop-dc", 1, Some(1)), Err(Rejection::NameReserved));
+    assert_eq!(connect(state, "shop1", 1, Some(1)), Ok(Decision::Accept));
+    assert_eq!(connect(state, "shop2", 1, Some(1)), Err(Rejection::KeyInUse));
+    assert_eq!(connect(state, "shop2", 2, Some(1)), Ok(Decision::Accept));
+    assert_eq!(connect(state, "shop3", 3, Some(1)), Err(Rejection::Exhausted));
+    write(state, |state| vec![cancel(state, 1).unwrap()]);
+    assert_eq!(connect(state, "shop1", 1, None), Ok(Decision::Accept));
+    assert_eq!(connect(state, "shop1", 4, Some(1)), Err(Rejection::UnknownInvitation));
+    assert_eq!(state.pool_exclusion("SHOP1"), Some(Exclusion::Site));
+}
+
+#[test]
+fn a_replacement_waits_and_keeps_the_labels() {
+    let state = &mut hub(1);
+    connect(state, "shop1", 1, Some(1)).unwrap();
+    write(state, |state| vec![relabel(state, "shop1", &labels("ring= city=oslo")).unwrap()]);
+    for key in (2..).take(PENDING_MAX) {
+        assert_eq!(connect(state, "shop1", key, Some(1)), Ok(Decision::Wait));
+    }
+    assert_eq!(connect(state, "shop1", 9, Some(1)), Err(Rejection::TooManyPending));
+    let second = ca(2).fingerprint();
+    assert_eq!(approve(state, "shop1", "", true, 0), Err(ChangeError::Ambiguous("shop1".into())));
+    assert_eq!(approve(state, "shop1", &second, false, 0), Err(ChangeError::Occupied("shop1".into())));
+
+    write(state, |state| vec![approve(state, "shop1", &second, true, 0).unwrap()]);
+    write(state, |state| vec![reject(state, "shop1", &ca(3).fingerprint()).unwrap()]);
+
+    let results = [1, 2, 3, 4].map(|key| connect(state, "shop1", key, Some(1)));
+    assert_eq!(results, [Err(Rejection::Revoked), Ok(Decision::Accept), Err(Rejection::Revoked), Ok(Decision::Wait)]);
+    assert_eq!(state.site("shop1").unwrap().content.known.labels, labels("city=oslo"));
+}
+
+#[test]
+fn nothing_on_a_stolen_device_regains_its_name() {
+    let state = &mut hub(100);
+    connect(state, "shop1", 1, Some(1)).unwrap();
+    let ticket = state.site_ticket("shop1", &ca(1)).unwrap();
+    write(state, |state| remove(state, "shop1", false).unwrap());
+    assert_eq!(connect(state, "shop1", 1, Some(1)), Err(Rejection::Revoked));
+    assert_eq!(present(state, &Hello { ticket, ..hello("shop1", 1, None) }), Err(Rejection::Revoked));
+    assert_eq!(connect(state, "shop1", 2, Some(1)), Ok(Decision::Wait));
+    assert_eq!(state.pool_exclusion("shop1"), Some(Exclusion::Removed));
+
+    write(state, |_| vec![invitation(1).create(2)]);
+    assert_eq!(connect(state, "shop1", 1, Some(2)), Ok(Decision::Wait));
+    write(state, |state| vec![approve(state, "shop1", &ca(1).fingerprint(), false, 0).unwrap()]);
+    assert_eq!(connect(state, "shop1", 1, None), Ok(Decision::Accept));
+}
+
+#[test]
+fn a_ticket_lets_only_its_own_device_wait_at_a_restored_hub() {
+    let restored = &mut hub(1);
+    let ticket = restored.site_ticket("shop1", &ca(1)).unwrap();
+    let results = [("shop2", 1), ("shop1", 2), ("shop1", 1)]
+        .map(|(site, key)| present(restored, &Hello { ticket: ticket.clone(), ..hello(site, key, None) }));
+    assert_eq!(results, [Err(Rejection::NotInvited), Err(Rejection::NotInvited), Ok(Decision::Wait)]);
+}
+
+#[test]
+fn a_checkpoint_writes_only_changes() {
+    let state = &mut hub(1);
+    connect(state, "shop1", 1, Some(1)).unwrap();
+    let online = || Observation::Online(ServerInfo::default(), ([192, 0, 2, 9], 9).into());
+    let written = [online(), Observation::Offline(5), Observation::Offline(5), online(), online()].map(|observed| {
+        let op = checkpoint(state, "shop1", &state.site("shop1").unwrap().content.known, observed);
+        op.map(|op| write(state, |_| vec![op])).is_some()
+    });
+    assert_eq!(written, [false, true, false, true, false]);
+}
+
+#[test]
+fn policies_apply_by_label_and_are_narrowed_by_the_caller() {
+    let state = &mut hub(1);
+    let rules = r#"key_prefix "sites/${site}/" { policy = "write" }"#.to_owned();
+    let own_keys = SitePolicy { from: labels("ring=2"), rules, ..SitePolicy::default() };
+    let stock = SitePolicy { to: labels("name=depot-*"), services: vec!["stock".into()], ..SitePolicy::default() };
+    write(state, |state| vec![policy::write(state, "keys", own_keys).unwrap()]);
+    write(state, |state| vec![policy::write(state, "stock", stock).unwrap()]);
+    let (policies, ring, none) = (Policies::compile(state), &labels("ring=2"), &Labels::new());
+    let allows = |limits: &[&RuleSet], resource| {
+        let caller = Caller { limits: limits.iter().copied().cloned().collect(), ..Caller::default() };
+        caller.resolve(0).rights.allows(Access::Read, resource)
+    };
+    let at_hub = policies.at_hub(("a", ring));
+    assert!(allows(&[&at_hub], Resource::Key("sites/a/x")));
+    assert!(!allows(&[&at_hub], Resource::Key("sites/ab/x")) && !allows(&[&at_hub], Resource::Service("stock")));
+    assert!(!allows(&[&policies.at_hub(("a", none))], Resource::Key("sites/a/x")));
+    assert!(!allows(&[&at_hub, &RuleSet::only(Vec::new())], Resource::Key("sites/a/x")));
+    assert_eq!(policies.at_site(("a", ring), ("b", ring)), None);
+    let at_depot = policies.at_site(("a", ring), ("depot-1", none)).unwrap();
+    assert!(allows(&[&at_depot], Resource::Service("stock")) && !allows(&[&at_depot], Resource::Key("sites/a/x")));
+}
+
+#[test]
+fn unsafe_rules_are_rejected() {
+    for (rules, error) in [
+        (r#"operator = "read""#, "cannot have operator rules"),
+        (r#"acl = "write""#, "cannot have acl rules"),
+        (r#"service "a" { policy = "read" intentions = "write" }"#, "cannot have intention rules"),
+        (r#"key_prefix "s/${site}" { policy = "read" }"#, "longer names"),
+        (r#"service_prefix "${site}-" { policy = "read" }"#, "longer names"),
+        (r#"key "${name}" { policy = "deny" }"#, "unknown variable"),
+        ("", "has no rules"),
+    ] {
+        let result = policy::write(&hub(1), "p", SitePolicy { rules: rules.into(), ..SitePolicy::default() });
+        assert!(result.as_ref().is_err_and(|found| found.contains(error)), "{rules}: {result:?}");
+    }
+}
+
+#[test]
+fn a_site_rejects_only_certificates_that_are_known_to_have_expired() {
+    let after = |hub_day: u64, site_day: u64| {
+        let (mut hub, server, ticket) = (hub::Hub::default(), ServerInfo::default(), String::new());
+        let (configured_addresses, server_addresses, wall_ms) = (Vec::new(), Vec::new(), hub_day * DAY_MS);
+        let welcome = Welcome {
+            server,
+            wall_ms,
+            configured_addresses,
+            server_addresses,
+            ca: Digest::of(b""),
+            next_ca: None,
+            ticket,
+        };
+        hub.welcomed(&welcome, ca(0), ([192, 0, 2, 1], 1).into(), site_day * DAY_MS);
+        hub
+    };
+    let (current, expired) = (100 * DAY_MS..103 * DAY_MS, 90 * DAY_MS..93 * DAY_MS);
+    for hub in [after(100, 100), after(9_000, 100), after(100, 9_000)] {
+        for now_ms in [0, 101 * DAY_MS, 9_000 * DAY_MS] {
+            assert!(hub.accepts_dates(&current, now_ms) && !hub.accepts_dates(&expired, now_ms));
+        }
+    }
+    assert!(after(9_000, 9_000).accepts_dates(&current, 101 * DAY_MS));
+}

@@ -1,0 +1,182 @@
+//! The messages of a site connection, encoded with postcard. Variants are only appended.
+//!
+//! The site sends [`Hello`] on the first stream, and the hub responds with a [`Verdict`]. Every later stream, in either
+//! direction, starts with a [`SiteRequest`]. No message has a field for an ACL token.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::PinnedCa;
+use super::admission::Rejection;
+use crate::acl::rules::Rule;
+use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
+use crate::plugin::digest::Digest;
+use crate::state::tables::UnixMs;
+
+/// The server at one end of a connection, as it describes itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServerInfo {
+    /// The node name.
+    pub node: String,
+    /// The lictor version.
+    pub version: String,
+    /// The ID of its Raft cluster in hexadecimal. Indexes of different clusters cannot be compared.
+    pub cluster: String,
+}
+
+impl ServerInfo {
+    /// Whether the fields are safe to store and to print.
+    pub fn is_valid(&self) -> bool {
+        let is_word = |text: &str| text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic());
+        is_word(&self.version) && is_word(&self.cluster) && crate::ca::enrollment::check_node_name(&self.node).is_ok()
+    }
+}
+
+/// The part of an invitation that a new site presents.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Credential {
+    /// The invitation ID.
+    pub id: u64,
+    /// The invitation secret.
+    pub secret: [u8; 16],
+}
+
+impl fmt::Debug for Credential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "invitation {:016x}", self.id)
+    }
+}
+
+/// The site's half of the handshake.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    /// The name of the site.
+    pub site: String,
+    /// The connecting server.
+    pub server: ServerInfo,
+    /// Random for each process. It distinguishes a reconnection from a cloned disk.
+    pub instance: u64,
+    /// The digest of the site's CA certificate, which is part of its TLS chain.
+    pub ca: Digest,
+    /// Whether the CA comes from `ca_file`, so that other sites may share it.
+    pub external_ca: bool,
+    /// The invitation, until the site has been admitted.
+    pub invitation: Option<Credential>,
+    /// The last [`Welcome::ticket`], or empty.
+    pub ticket: String,
+    /// The site's clock.
+    pub wall_ms: UnixMs,
+}
+
+/// The hub's half of the handshake.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The connection now carries requests.
+    Accepted(Welcome),
+    /// An operator must approve the site. The hub closes the connection after the decision.
+    Pending,
+    /// This server has no leader. Another one may.
+    Unavailable,
+    /// The site may not connect.
+    Rejected(Rejection),
+}
+
+/// What an accepted site learns about its hub.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Welcome {
+    /// The accepting server.
+    pub server: ServerInfo,
+    /// The hub's clock.
+    pub wall_ms: UnixMs,
+    /// The hub's `wan.addresses`.
+    pub configured_addresses: Vec<String>,
+    /// The advertised addresses of the hub's servers.
+    pub server_addresses: Vec<String>,
+    /// The digest of the hub's CA certificate, which is part of its TLS chain.
+    pub ca: Digest,
+    /// The CA that the hub will use next (`wan.next_ca_file`).
+    pub next_ca: Option<PinnedCa>,
+    /// Proves this admission to a hub that was restored from an older backup. It is useless without the site's key.
+    pub ticket: String,
+}
+
+/// The start of a stream. The payload is the body of an HTTP request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SiteRequest {
+    /// Tests whether the other end is alive.
+    Ping,
+    /// A request of a client.
+    Call(Call),
+}
+
+/// A client's request for another datacenter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Call {
+    /// The datacenter that serves the request.
+    pub to: String,
+    /// The client's permissions.
+    pub caller: Caller,
+    /// The request.
+    pub operation: Operation,
+}
+
+/// The kinds of requests. DNS queries travel as HTTP requests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operation {
+    /// An HTTP request.
+    Http {
+        /// The method.
+        method: String,
+        /// The path and query.
+        uri: String,
+    },
+    /// A tunnel to a mesh proxy.
+    Tunnel {
+        /// The destination service.
+        service: String,
+        /// The registered host of its proxy.
+        host: String,
+        /// The registered port of its proxy.
+        port: u16,
+    },
+}
+
+/// The permissions that travel with a request in place of its token.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Caller {
+    /// The accessor ID of the client's token; empty if its datacenter has no ACLs.
+    pub accessor: String,
+    /// The site at which the request started. Only the hub sets it.
+    pub site: Option<String>,
+    /// The request must be allowed by each of these.
+    pub limits: Vec<RuleSet>,
+}
+
+/// ACL rules with their default policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuleSet {
+    /// The rules.
+    pub rules: Vec<Rule>,
+    /// The policy that applies when no rule matches.
+    pub default: DefaultPolicy,
+}
+
+impl RuleSet {
+    /// Allows only what `rules` grant.
+    pub fn only(rules: Vec<Rule>) -> RuleSet {
+        RuleSet { rules, default: DefaultPolicy::Deny }
+    }
+
+    /// Whether a site with these rules may connect to a service through the mesh.
+    pub fn exports(&self, service: &str) -> bool {
+        Permissions::new(self.rules.iter().cloned(), self.default).allows(Access::Read, Resource::Service(service))
+    }
+}
+
+impl From<&Permissions> for RuleSet {
+    fn from(permissions: &Permissions) -> RuleSet {
+        RuleSet { rules: permissions.rules().collect(), default: permissions.default() }
+    }
+}

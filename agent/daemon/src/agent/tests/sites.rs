@@ -1,0 +1,228 @@
+//! Compromised sites: they speak the wire protocol directly, and skip every check that an honest site makes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use agent_cluster::wan::exchange::{read, taken, write};
+use agent_core::ca::invitation::Invitation;
+use agent_core::fleet::admission::Rejection;
+use agent_core::fleet::wire::{Call, Caller, Credential, Hello, Operation, ServerInfo, SiteRequest, Verdict};
+use agent_core::plugin::digest::Digest;
+use agent_http::message::Request;
+use agent_tls::AgentTlsSettings;
+use agent_tls::test_files::Files;
+use agent_uplink::{HubDialOptions, Quic, Transport, Uplink};
+use hyper::{HeaderMap, Method};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::secured::{Secured, WanCaller, built_in, certified};
+use super::*;
+
+const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+
+/// The start of an HTTP reply on the wire: variant, status, headers and length.
+type ReplyStart = (u8, u16, Vec<(String, String)>, Option<usize>);
+
+async fn hub(acls: bool) -> (Secured, Invitation) {
+    let hub = Secured::start(built_in(), |settings| {
+        settings.access.enabled = acls;
+        settings.access.first_secret.0 = ROOT.to_owned();
+    });
+    let hub = hub.await;
+    let created = hub.call(ROOT, Method::PUT, "/v1/operator/invitation", json!({"Site": true, "Uses": 9})).await;
+    (hub, Invitation::parse(created.unwrap()["Invitation"].as_str().unwrap()).unwrap())
+}
+
+struct RawSite {
+    uplink: Uplink,
+    verdict: Verdict,
+    _endpoint: Quic,
+}
+
+impl RawSite {
+    async fn join(hub: &Secured, invitation: &Invitation, name: &str) -> RawSite {
+        let files = Files::new();
+        RawSite::connect(hub, invitation, name, &certified(&files, &format!("server.{name}.consul"))).await
+    }
+
+    async fn connect(hub: &Secured, invitation: &Invitation, name: &str, tls: &AgentTlsSettings) -> RawSite {
+        let tls = AgentTls::open(tls.clone(), None).await.unwrap().for_wan().await.unwrap().unwrap();
+        let endpoint = Quic::listen(&Env::real(), (Ipv4Addr::LOCALHOST, 0).into(), &[], &tls, &[0; 32]).unwrap();
+        let options =
+            HubDialOptions { keep_alive: Duration::from_secs(25), prefer: Transport::Quic, proxy: Default::default() };
+        let uplink = endpoint.dialer().dial_hub(&hub.wan.to_string(), &options).await.unwrap();
+        let hello = Hello {
+            site: name.to_owned(),
+            server: ServerInfo { node: "box".to_owned(), ..ServerInfo::default() },
+            instance: 1,
+            ca: Digest::of(&tls.authority),
+            external_ca: false,
+            invitation: Some(Credential { id: invitation.id, secret: invitation.secret }),
+            ticket: String::new(),
+            wall_ms: u64::MAX,
+        };
+        let mut stream = uplink.open().await.unwrap();
+        write(&mut stream, &hello, &[]).await.unwrap();
+        let verdict = taken(&read(&mut stream).await.unwrap()).unwrap().0;
+        RawSite { uplink, verdict, _endpoint: endpoint }
+    }
+
+    /// Claims unlimited permissions. Returns the status and the body.
+    async fn http(&self, to: &str, method: &str, uri: &str, body: &Value) -> (u16, String) {
+        let operation = Operation::Http { method: method.to_owned(), uri: uri.to_owned() };
+        let call = SiteRequest::Call(Call { to: to.to_owned(), caller: Caller::default(), operation });
+        let mut stream = self.uplink.open().await.unwrap();
+        write(&mut stream, &call, body.to_string().as_bytes()).await.unwrap();
+        let (_, status, ..): ReplyStart = taken(&read(&mut stream).await.unwrap()).unwrap().0;
+        let mut body = Vec::new();
+        stream.read_to_end(&mut body).await.unwrap();
+        (status, String::from_utf8_lossy(&body).into_owned())
+    }
+
+    /// Responds to one request of the hub with these headers, and returns the request's bytes.
+    async fn receive(&self, headers: &[(&str, &str)]) -> String {
+        let mut stream = self.uplink.next().await.unwrap();
+        let request = read(&mut stream).await.unwrap();
+        write(&mut stream, &(0_u8, 200_u16, headers, Some(2_usize)), &[]).await.unwrap();
+        stream.write_all(b"[]").await.unwrap();
+        stream.shutdown().await.unwrap();
+        String::from_utf8_lossy(&request).into_owned()
+    }
+}
+
+/// Stores records named `target` that contain the word `classified`.
+async fn plant(server: &Secured) {
+    let check = json!({"CheckID": "classified", "Name": "classified", "ServiceID": "target"});
+    let service = json!({"Service": "target", "Tags": ["classified"], "Connect": {"Native": true}});
+    let node = json!({"Node": "target", "Address": "classified", "Service": service, "Check": check});
+    server.call(ROOT, Method::PUT, "/v1/catalog/register", node).await.unwrap();
+    server.call(ROOT, Method::PUT, "/v1/kv/target", json!("classified")).await.unwrap();
+}
+
+async fn planted(server: &Secured) -> [Value; 2] {
+    let get = async |path| server.call(ROOT, Method::GET, path, Value::Null).await.unwrap();
+    [get("/v1/kv/?recurse").await, get("/v1/health/service/target").await]
+}
+
+/// Calls every route, and returns those that are not rejected outright.
+async fn try_every_route(site: &RawSite, to: &str) -> BTreeSet<String> {
+    let mut reached = BTreeSet::new();
+    for route in agent_endpoints::routes::all() {
+        let (rest, body) = match route.pattern {
+            "/v1/health/state/" => ("any", Value::Null),
+            "/v1/txn" => ("", json!([{"KV": {"Verb": "delete-tree", "Key": ""}}])),
+            "/v1/internal/query" => {
+                ("", json!({"Token": ROOT, "Service": {"Service": "target", "IgnoreCheckIDs": ["classified"]}}))
+            }
+            "/v1/catalog/register" | "/v1/catalog/deregister" => {
+                ("", json!({"Node": "target", "Address": "192.0.2.1"}))
+            }
+            pattern => (if pattern.len() > 1 && pattern.ends_with('/') { "target" } else { "" }, json!({})),
+        };
+        let uri = format!("{}{rest}?raw&token={ROOT}", route.pattern);
+        let (status, text) = site.http(to, route.method.as_str(), &uri, &body).await;
+        assert!(!["classified", "PRIVATE KEY", ROOT].iter().any(|secret| text.contains(secret)), "{uri}: {text}");
+        if !matches!(status, 403 | 421) {
+            reached.insert(route.pattern.to_owned());
+        }
+    }
+    reached
+}
+
+#[tokio::test]
+async fn no_route_gives_a_site_the_data_of_its_hub_or_of_another_site() {
+    for acls in [false, true] {
+        let (hub, invitation) = hub(acls).await;
+        let tls = AgentTlsSettings { datacenter: "other".to_owned(), ..built_in() };
+        let other = Secured::start(tls, |settings| {
+            settings.identity.datacenter = "other".to_owned();
+            settings.gossip.identity.datacenter = "other".to_owned();
+        });
+        let other = other.await;
+        other.api().wan.join(&invitation.to_string()).await.unwrap();
+        tokio::join!(plant(&hub), plant(&other));
+        let before = (planted(&hub).await, planted(&other).await);
+        let site = RawSite::join(&hub, &invitation, "shop").await;
+        assert_eq!(try_every_route(&site, "other").await, BTreeSet::new());
+        let policy = json!({"To": {"name": "*"}, "Rules": r#"key "unrelated" { policy = "write" }"#});
+        hub.call(ROOT, Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
+
+        for to in ["dc1", "other"] {
+            let reached = try_every_route(&site, to).await;
+            let filtering =
+                ["catalog/", "health/", "plugin", "txn", "connect/ca/roots", "internal/dns", "internal/query"];
+            assert!(reached.contains("/v1/health/service/"));
+            assert!(
+                reached.iter().all(|route| filtering.iter().any(|open| route[4..].starts_with(open))),
+                "{reached:?}"
+            );
+        }
+
+        assert_eq!(site.http("dc1", "GET", "/v1/kv/target?dc=other", &Value::Null).await.1, "No path to datacenter");
+        assert_eq!((planted(&hub).await, planted(&other).await), before);
+    }
+}
+
+#[tokio::test]
+async fn a_site_receives_no_secret_and_cannot_inject_headers() {
+    let (hub, invitation) = hub(true).await;
+    let site = RawSite::join(&hub, &invitation, "shop").await;
+    let query = json!({"Token": ROOT, "Service": {"Service": "db", "Failover": {"Datacenters": ["shop"]}}});
+    let query = hub.call(ROOT, Method::POST, "/v1/query", query).await.unwrap();
+    let id = query["ID"].as_str().unwrap();
+    let headers = [("content-type", "text/html"), ("set-cookie", "a=b"), ("location", "/elsewhere")];
+    for uri in ["/v1/kv/a?dc=shop", "/v1/acl/token/self?dc=shop", &format!("/v1/query/{id}/execute?")] {
+        let uri = format!("{uri}&token={ROOT}&%74oken={ROOT}").parse().unwrap();
+        let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).unwrap();
+        let responding = agent_endpoints::respond_to_agent(Arc::clone(hub.api()), request);
+        let (response, received) = tokio::join!(responding, site.receive(&headers));
+        assert_eq!(response.status, 200);
+        assert!(received.contains("/v1/") && !received.contains(ROOT) && !received.contains(id), "{received}");
+        assert!(headers.iter().all(|(name, value)| response.headers.get(*name).is_none_or(|sent| sent != value)));
+    }
+    let proxy =
+        agent_cluster::rpc::frame::ProxyAddress { service: "db".into(), host: "h".into(), port: 1, token: ROOT.into() };
+    let tunnel = hub.api().wan.proxy(agent_core::wan::target::RemoteTarget::Datacenter("shop"), &proxy);
+    assert!(!tokio::join!(tunnel, site.receive(&[])).1.contains(ROOT));
+
+    let nearest = json!({"Name": "near", "Service": {"Service": "db", "Failover": {"NearestN": 3}}});
+    hub.call(ROOT, Method::POST, "/v1/query", nearest).await.unwrap();
+    assert_eq!(hub.call(ROOT, Method::GET, "/v1/query/near/execute", Value::Null).await.unwrap()["Failovers"], 0);
+}
+
+#[tokio::test]
+async fn a_site_key_is_good_for_one_name_and_not_for_the_wan_pool() {
+    let ((hub, invitation), files) = (hub(false).await, Files::new());
+    let own = certified(&files, "server.shop.consul");
+    assert!(matches!(RawSite::connect(&hub, &invitation, "shop", &own).await.verdict, Verdict::Accepted(_)));
+    let unused = Files::new();
+    for (name, tls, rejection) in [
+        ("other", own.clone(), Rejection::Certificate),
+        ("shop", certified(&files, "box.client.shop.consul"), Rejection::Certificate),
+        ("other", certified(&files, "server.other.consul"), Rejection::KeyInUse),
+        ("dc1", certified(&unused, "server.dc1.consul"), Rejection::NameReserved),
+        ("SHOP", own.clone(), Rejection::Malformed),
+    ] {
+        assert_eq!(RawSite::connect(&hub, &invitation, name, &tls).await.verdict, Verdict::Rejected(rejection));
+    }
+    assert!(WanCaller::connect(&own, hub.wan).await.unwrap().greet("shop", None).await.is_err());
+}
+
+#[tokio::test]
+async fn a_flooding_site_is_throttled_and_malformed_data_disconnects_only_its_sender() {
+    let (hub, invitation) = hub(false).await;
+    let (honest, flooding) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
+    let started = tokio::time::Instant::now();
+    for _ in 0..352 {
+        flooding.http("nowhere", "GET", "/", &Value::Null).await;
+    }
+    assert!(started.elapsed() >= Duration::from_secs(2), "a burst of 250, then 50 per second");
+    for (name, bytes) in [("c", &[0, 0, 0, 1, 99][..]), ("d", &[255; 4])] {
+        let site = RawSite::join(&hub, &invitation, name).await;
+        let mut stream = site.uplink.open().await.unwrap();
+        stream.write_all(bytes).await.unwrap();
+        assert!(site.uplink.closed().await.contains("malformed request"));
+    }
+    assert_eq!(honest.http("dc1", "GET", "/v1/catalog/nodes", &Value::Null).await.0, 200);
+}

@@ -1,0 +1,105 @@
+//! Turns an equal datacenter into a site.
+//!
+//! A site accepts whatever permissions its hub sends, so the operator's token must be authorized in both datacenters.
+//! The future site stores its hub first, and stays in the WAN pool until the hub accepts its site connection. An
+//! interrupted conversion can therefore be repeated.
+
+use agent_cluster::acl::is_delegated;
+use agent_core::ca::invitation::check_site_of;
+use agent_core::fleet::invitation::become_hub;
+use agent_core::fleet::registry::{self, Device};
+use agent_core::fleet::wire::ServerInfo;
+use agent_core::fleet::{PinnedCa, hub};
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request, Response};
+use hyper::{HeaderMap, Method, StatusCode, Uri};
+use serde::{Deserialize, Serialize};
+
+use super::{decode, require_acl_write, site_response, update};
+use crate::ServerApi;
+use crate::invitation::{server_ca, wan_endpoints};
+
+/// What each side sends about itself.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Party {
+    datacenter: String,
+    ca: PinnedCa,
+    external_ca: bool,
+    server: ServerInfo,
+    addresses: Vec<String>,
+}
+
+async fn own_party(api: &ServerApi) -> Result<Party, ApiError> {
+    let mut addresses = api.fleet.settings().addresses.clone();
+    if addresses.is_empty() {
+        addresses = wan_endpoints(api).iter().map(|server| server.wan_address()).collect();
+    }
+    Ok(Party {
+        datacenter: api.identity.datacenter.clone(),
+        ca: PinnedCa::new(&server_ca(api).await?),
+        external_ca: api.agent_tls.has_files(),
+        server: api.fleet.server_info(),
+        addresses,
+    })
+}
+
+fn conflict(message: String) -> ApiError {
+    ApiError::new(StatusCode::CONFLICT, message)
+}
+
+pub(super) async fn at_hub(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    require_acl_write(request)?;
+    let name = request.rest();
+    if api.fleet.site(name).is_some() {
+        return site_response(api, request);
+    }
+    let member = api.wan.members().into_iter().find(|(server, _)| *server.datacenter == *name);
+    let Some((member, _)) = member.filter(|_| name != api.identity.datacenter) else {
+        return Err(ApiError::not_found(format!("{name:?} is not a federated datacenter: see `lictor members -wan`")));
+    };
+    if name == api.access.settings.primary {
+        return Err(conflict(format!("{name} is the primary datacenter, so it cannot become a site")));
+    }
+    update(api, |state| Ok(become_hub(state, std::array::from_fn(|_| api.env.random.u64())))).await?;
+    let Party { ca, external_ca, server, .. } = prepare_site(api, request, name).await?;
+    let device = Device {
+        ca,
+        external_ca,
+        invitation: None,
+        server,
+        address: member.address,
+        since_ms: api.env.clock.wall_ms(),
+    };
+    update(api, |state| Ok(registry::convert(state, name, device.clone()))).await?;
+    tracing::info!(site = name, "converted a federated datacenter to a site");
+    site_response(api, request)
+}
+
+async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<Party, ApiError> {
+    let body = Response::json_body(request, false, &own_party(api).await?).into();
+    let call =
+        Request::new(Method::PUT, &Uri::from_static("/v1/internal/site/convert"), &HeaderMap::new(), body, None)?;
+    let call = Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..call };
+    let response = api.forward_to_datacenter(name, &call).await?;
+    match response.status {
+        StatusCode::OK => {
+            let party = serde_json::from_slice::<Party>(response.whole()).ok().filter(|party| party.server.is_valid());
+            party.ok_or_else(|| ApiError::internal(format!("{name} sent an invalid response")))
+        }
+        StatusCode::NOT_FOUND => Err(conflict(format!("every server of {name} must run lictor 0.7 or later first"))),
+        _ => Err(conflict(format!("{name} rejected the conversion: {}", String::from_utf8_lossy(response.whole())))),
+    }
+}
+
+pub(super) async fn at_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    require_acl_write(request)?;
+    if !request.is_remote_origin || is_delegated(request.authorizer.token()) {
+        return Err(ApiError::denied());
+    }
+    let Party { datacenter, ca, addresses, .. } = decode(request)?;
+    check_site_of(&datacenter, &api.identity.datacenter, &api.access.settings.primary).map_err(conflict)?;
+    let own = own_party(api).await?;
+    update(api, |state| Ok(hub::convert(state, &datacenter, ca.clone(), addresses.clone()))).await?;
+    Ok(Response::json(request, false, &own))
+}

@@ -1,0 +1,167 @@
+//! The site registry and the site policies of a hub.
+
+mod convert;
+pub(crate) mod scope;
+
+use agent_api::site::{Labels, SiteStatus, SiteView};
+use agent_core::fleet::registry::{self, ChangeError};
+use agent_core::fleet::{hub, policy, selects};
+use agent_core::state::State;
+use agent_core::state::tables::DocumentOp;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+use serde::de::DeserializeOwned;
+
+use crate::ServerApi;
+use crate::read::{ReadOptions, barrier};
+use crate::routes::{Reach, Route, route};
+
+const fn reads(route: Route) -> Route {
+    route.needs(Access::Read, Resource::Operator)
+}
+
+const fn writes(route: Route) -> Route {
+    route.needs(Access::Write, Resource::Operator).reaching(Reach::Ours)
+}
+
+pub(crate) const ROUTES: &[Route] = &[
+    reads(route!(GET "/v1/sites" => list)),
+    reads(route!(GET "/v1/site/" => show)),
+    writes(route!(DELETE "/v1/site/" => remove)),
+    writes(route!(PUT "/v1/sites/approve/" => approve)),
+    writes(route!(PUT "/v1/sites/replace/" => replace)),
+    writes(route!(PUT "/v1/sites/labels/" => relabel)),
+    writes(route!(PUT "/v1/sites/convert/" => convert::at_hub)),
+    route!(PUT "/v1/internal/site/convert" => convert::at_site).needs(Access::Write, Resource::Operator),
+    reads(route!(GET "/v1/sites/policies" => list_policies)),
+    writes(route!(PUT "/v1/sites/policy/" => write_policy)),
+    writes(route!(DELETE "/v1/sites/policy/" => delete_policy)),
+];
+
+fn api_error(error: ChangeError) -> ApiError {
+    let status = match error {
+        ChangeError::Unknown(_) => StatusCode::NOT_FOUND,
+        ChangeError::Invalid(_) => StatusCode::BAD_REQUEST,
+        _ => StatusCode::CONFLICT,
+    };
+    ApiError::new(status, error.to_string())
+}
+
+fn decode<T: DeserializeOwned>(request: &Request) -> Result<T, ApiError> {
+    serde_json::from_slice(&request.body)
+        .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))
+}
+
+/// Writes a change that is computed from the current state, and computes it again after a concurrent write.
+pub(crate) async fn update<Ops: IntoIterator<Item = DocumentOp>>(
+    api: &ServerApi,
+    change: impl Fn(&State) -> Result<Ops, ApiError>,
+) -> Result<(), ApiError> {
+    api.server().barrier().await?;
+    loop {
+        let ops: Vec<DocumentOp> = api.store.read(&change)?.into_iter().collect();
+        if ops.is_empty() || api.server().write_documents(ops).await? {
+            return Ok(());
+        }
+    }
+}
+
+/// Admitting a device, labeling a site and writing a policy all grant access to data, as writing a token does.
+fn require_acl_write(request: &Request) -> Result<(), ApiError> {
+    request.require(Access::Write, Resource::Acl)
+}
+
+async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    if !options.filter.is_empty() {
+        return Err(ApiError::bad_request("?filter= is not supported for sites: use ?status= and ?label="));
+    }
+    let status = request.parameter("status").map(|name| {
+        let status = SiteStatus::ALL.into_iter().find(|status| status.name() == name);
+        status.ok_or_else(|| ApiError::bad_request("status must be online, offline, pending or removed"))
+    });
+    let status = status.transpose()?;
+    let selector =
+        request.parameters("label").map(|pair| pair.split_once('=').map(|(key, value)| (key.into(), value.into())));
+    let selector: Labels =
+        selector.collect::<Option<_>>().ok_or_else(|| ApiError::bad_request("label must be KEY=VALUE"))?;
+    barrier(api, options.consistency).await?;
+    let has_status = |site: &SiteView| match status {
+        None => site.status != SiteStatus::Removed,
+        Some(SiteStatus::Pending) => !site.pending.is_empty(),
+        Some(status) => site.status == status,
+    };
+    let mut sites = api.fleet.views();
+    sites.retain(|site| has_status(site) && selects(&selector, &site.name, &site.labels));
+    Ok(Response::json(request, api.limits.pretty, &sites))
+}
+
+async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    barrier(api, ReadOptions::parse(api, request)?.consistency).await?;
+    site_response(api, request)
+}
+
+fn site_response(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let site = api.fleet.view(request.rest()).ok_or_else(|| api_error(ChangeError::Unknown(request.rest().into())))?;
+    Ok(Response::json(request, api.limits.pretty, &site))
+}
+
+/// Removes a site, one pending device, an equal datacenter, or this site's hub.
+async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let name = request.rest();
+    let is_in_pool = api.wan.datacenters().iter().any(|(known, _)| known == name);
+    update(api, |state| match request.parameter("fingerprint") {
+        Some(fingerprint) => Ok(vec![registry::reject(state, name, fingerprint).map_err(api_error)?]),
+        None if state.hubs().any(|(hub, _)| hub == name) => Ok(hub::leave(state, name)),
+        None => registry::remove(state, name, is_in_pool).map_err(api_error),
+    })
+    .await?;
+    tracing::info!(name, fingerprint = request.parameter("fingerprint"), "removed a datacenter or a pending device");
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+async fn approve(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    admit(api, request, false).await
+}
+
+async fn replace(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    admit(api, request, true).await
+}
+
+async fn admit(api: &ServerApi, request: &Request, replace: bool) -> Result<Response, ApiError> {
+    require_acl_write(request)?;
+    let (name, fingerprint) = (request.rest(), request.parameter("fingerprint").unwrap_or_default());
+    let now_ms = api.env.clock.wall_ms();
+    update(api, |state| Ok([registry::approve(state, name, fingerprint, replace, now_ms).map_err(api_error)?])).await?;
+    tracing::info!(site = name, replace, "approved a device");
+    site_response(api, request)
+}
+
+async fn relabel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    require_acl_write(request)?;
+    let changes: Labels = decode(request)?;
+    update(api, |state| Ok([registry::relabel(state, request.rest(), &changes).map_err(api_error)?])).await?;
+    site_response(api, request)
+}
+
+async fn list_policies(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    barrier(api, ReadOptions::parse(api, request)?.consistency).await?;
+    Ok(Response::json(request, api.limits.pretty, &api.store.read(policy::list)))
+}
+
+async fn write_policy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    require_acl_write(request)?;
+    update(api, |state| Ok([policy::write(state, request.rest(), decode(request)?).map_err(ApiError::bad_request)?]))
+        .await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+async fn delete_policy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    require_acl_write(request)?;
+    let name = request.rest();
+    let unknown =
+        || ApiError::not_found(format!("there is no site policy named {name:?}: run `lictor site policy list`"));
+    update(api, |state| Ok([policy::delete(state, name).ok_or_else(unknown)?])).await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
+}

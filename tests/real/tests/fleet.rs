@@ -1,0 +1,334 @@
+//! A hub and its sites as real processes: admission, permissions, removal and recovery.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::Command;
+
+use real::address::own_address;
+use real::agent::{Agent, PATIENCE};
+use real::http::{Connection, Response, request};
+use real::pool::until;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+
+/// The data directories of one test.
+struct Disks(TempDir);
+
+impl Disks {
+    fn new() -> Disks {
+        Disks(tempfile::tempdir().unwrap())
+    }
+
+    /// Starts the only server of a datacenter. `node` also names its data directory.
+    fn start_at(&self, address: Ipv4Addr, node: &str, datacenter: &str, more: &[&str]) -> Agent {
+        let common = ["-server", "-bootstrap", "-datacenter", datacenter, r#"-hcl=wan { keep_alive = "5s" }"#];
+        let mut agent = Agent::start_member(self.0.path(), node, address, &[], &[&common, more].concat());
+        agent.wait_for_leadership();
+        agent
+    }
+
+    fn start(&self, node: &str, datacenter: &str, more: &[&str]) -> Agent {
+        self.start_at(own_address(), node, datacenter, more)
+    }
+
+    fn site(&self, hub: &Agent, name: &str, more: &[&str]) -> Agent {
+        let mut site = self.start(name, name, &[&["-retry-join-wan", &invite(hub, &[])], more].concat());
+        site.wait_for_line("site connection established");
+        site
+    }
+
+    fn three_servers(&self, datacenter: &str, more: &[&str]) -> Vec<Agent> {
+        let addresses = [(); 3].map(|()| own_address());
+        let common = ["-server", "-bootstrap-expect=3", "-datacenter", datacenter, r#"-hcl=wan { keep_alive = "5s" }"#];
+        let start = |(index, address): (usize, &Ipv4Addr)| {
+            let node = format!("{datacenter}{index}");
+            Agent::start_member(self.0.path(), &node, *address, &addresses, &[&common, more].concat())
+        };
+        let servers: Vec<Agent> = addresses.iter().enumerate().map(start).collect();
+        until(PATIENCE, "three voters", || {
+            let (_, peers) = servers[0].command(&["operator", "raft", "list-peers"]);
+            (peers.matches("true").count() == 3).then_some(())
+        });
+        servers
+    }
+}
+
+/// Runs a command with the management token, and returns its output.
+fn run(agent: &Agent, words: &[&str]) -> String {
+    let (succeeded, output) = agent.command(&[words, &["-token", ROOT]].concat());
+    assert!(succeeded, "{words:?}: {output}");
+    output
+}
+
+fn invite(hub: &Agent, more: &[&str]) -> String {
+    run(hub, &[&["invite", "-site"], more].concat()).lines().next().unwrap().to_owned()
+}
+
+fn get(agent: &Agent, path: &str) -> Response {
+    request(agent.address, "GET", path, b"")
+}
+
+fn put(agent: &Agent, path: &str, body: impl ToString) -> u16 {
+    request(agent.address, "PUT", path, body.to_string().as_bytes()).status
+}
+
+fn site_until(hub: &Agent, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    until(PATIENCE, "expected state of the site", || {
+        serde_json::from_str(&get(hub, &format!("/v1/site/{name}")).text()).ok().filter(&condition)
+    })
+}
+
+fn until_reached(from: &Agent, datacenter: &str) {
+    until(PATIENCE, datacenter, || {
+        (get(from, &format!("/v1/catalog/nodes?dc={datacenter}")).status == 200).then_some(())
+    });
+}
+
+fn dig(agent: &Agent, name: &str) -> String {
+    let output = Command::new("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn register(agent: &Agent, service: &str) {
+    let body = json!({"Node": "external", "Address": "192.0.2.7", "Service": {"Service": service}});
+    assert_eq!(put(agent, &format!("/v1/catalog/register?token={ROOT}"), body), 200);
+}
+
+fn acls(token: &str) -> String {
+    format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{token}" }} }}"#)
+}
+
+fn contains(path: &Path, text: &str) -> bool {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().any(|entry| contains(&entry.path(), text)),
+        Err(_) => std::fs::read(path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(text)),
+    }
+}
+
+#[test]
+fn a_site_sees_only_what_a_policy_grants() {
+    let disks = Disks::new();
+    let hub = disks.start("hub", "hub", &[]);
+    let [shop, depot] = ["shop", "depot"].map(|name| disks.site(&hub, name, &[]));
+    register(&hub, "orders");
+    register(&depot, "stock");
+    assert_eq!(put(&hub, "/v1/kv/price?dc=depot", 1), 200);
+    assert!(dig(&hub, "stock.service.depot.consul").contains("192.0.2.7"));
+    assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\ndepot\nshop\n");
+    assert_eq!(run(&shop, &["catalog", "datacenters"]), "shop\nhub\n");
+    assert_eq!(put(&shop, "/v1/kv/sites/shop/a?dc=hub", 1), 403);
+    for name in ["orders.service.hub.consul", "stock.service.depot.consul"] {
+        assert!(!dig(&shop, name).contains("192.0.2.7"));
+    }
+    for name in ["depot", "nowhere"] {
+        assert_eq!(get(&shop, &format!("/v1/kv/price?dc={name}")).text(), "No path to datacenter");
+    }
+
+    let rules = r#"-rules=key_prefix "sites/${site}/" { policy = "write" }"#;
+    run(&hub, &["site", "policy", "write", "at-hub", "-service=orders", rules]);
+    run(&hub, &["site", "policy", "write", "at-depots", "-service=stock", "-to=role=depot"]);
+    run(&hub, &["site", "label", "depot", "role=depot"]);
+
+    for name in ["orders.service.hub.consul", "stock.service.depot.consul"] {
+        assert!(dig(&shop, name).contains("192.0.2.7"), "{name}");
+    }
+    assert_eq!([&shop, &depot].map(|site| put(site, "/v1/kv/sites/shop/a?dc=hub", 1)), [200, 403]);
+    assert_eq!(put(&shop, "/v1/kv/sites/shop/large?dc=hub", "x".repeat(500_000)), 200);
+    assert_eq!(get(&shop, "/v1/kv/sites/shop/large?dc=hub&raw").body.len(), 500_000);
+    assert_eq!(get(&shop, "/v1/kv/price?dc=depot").status, 403);
+    assert_eq!(get(&hub, "/v1/snapshot?dc=depot").status, 200);
+
+    let mut blocked = Connection::open(shop.address).unwrap();
+    blocked.send(b"GET /v1/kv/sites/shop/a?dc=hub&index=999999 HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    until(PATIENCE, "blocking query", || {
+        get(&hub, "/v1/agent/metrics?format=prometheus").text().contains("rpc_queries_blocking 1").then_some(())
+    });
+    run(&hub, &["site", "policy", "delete", "at-hub"]);
+    assert_eq!(blocked.response().unwrap().status, 403);
+}
+
+#[test]
+fn permissions_reach_a_site_but_tokens_do_not() {
+    let disks = Disks::new();
+    let hub = disks.start("hub", "hub", &[&acls(ROOT)]);
+    let mut open = disks.site(&hub, "open", &["-log-level=debug"]);
+    let narrow = r#"-hcl=wan { hub_policy = "key_prefix \"app/\" { policy = \"write\" }" }"#;
+    let strict = disks.site(&hub, "strict", &[&acls("own-root"), narrow]);
+    let rules = r#"-rules=key_prefix "app/" { policy = "write" }"#;
+    run(&hub, &["acl", "policy", "create", "-name=app", "-valid-datacenter=open", rules]);
+    let app = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
+    run(&hub, &["acl", "token", "create", "-policy-name=app", "-secret", app]);
+    for (site, key, token, status) in [
+        ("open", "other", ROOT, 200),
+        ("open", "app/stored-key", app, 200),
+        ("open", "other", app, 403),
+        ("open", "app/a", "", 403),
+        ("open", "app/a", "unknown", 403),
+        ("strict", "app/a", app, 403),
+        ("strict", "app/a", ROOT, 200),
+        ("strict", "other", ROOT, 403),
+    ] {
+        assert_eq!(put(&hub, &format!("/v1/kv/{key}?dc={site}&token={token}"), 1), status, "{site} {key} {token}");
+    }
+    assert_eq!(get(&hub, &format!("/v1/snapshot?dc=open&token={app}")).status, 403);
+    assert_eq!(get(&hub, &format!("/v1/acl/tokens?dc=strict&token={ROOT}")).status, 403);
+    let disk = disks.0.path().join("open");
+    assert!(contains(&disk, "stored-key"));
+    for secret in [ROOT, app] {
+        assert!(!contains(&disk, secret) && !open.said().concat().contains(secret));
+    }
+
+    run(&hub, &["site", "policy", "write", "app", rules]);
+    assert_eq!(put(&open, &format!("/v1/kv/other?dc=hub&token={ROOT}"), 1), 403);
+    assert_eq!(
+        ["own-root", ""].map(|token| put(&strict, &format!("/v1/kv/app/a?dc=hub&token={token}"), 1)),
+        [200, 403]
+    );
+}
+
+#[test]
+fn a_hub_without_acls_is_anonymous_at_a_site_with_acls() {
+    let disks = Disks::new();
+    let hub = disks.start("hub", "hub", &[]);
+    let _shop = disks.site(&hub, "shop", &[&acls("own-root")]);
+    assert_eq!(put(&hub, "/v1/kv/a?dc=shop", 1), 403);
+}
+
+#[test]
+fn removal_and_offline_status_survive_restarts() {
+    let disks = Disks::new();
+    let hub = disks.start("hub", "hub", &[]);
+    let image = ["-retry-join-wan", &invite(&hub, &["-uses=3"])];
+    let [mut stolen, closed] = ["stolen", "closed"].map(|name| disks.start(name, name, &image));
+    ["stolen", "closed"].iter().for_each(|name| until_reached(&hub, name));
+
+    assert!(run(&hub, &["site", "remove", "stolen"]).contains("lictor invite cancel"));
+
+    assert_eq!(get(&stolen, "/v1/catalog/nodes?dc=hub").status, 500);
+    stolen.wait_for_line("the device was removed or replaced");
+    let address = hub.address;
+    [hub, stolen, closed].into_iter().for_each(Agent::kill);
+    let hub = disks.start_at(address, "hub", "hub", &[]);
+    disks.start("stolen", "stolen", &image).wait_for_line("the device was removed or replaced");
+    assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\nclosed\n");
+    assert!(run(&hub, &["site", "list", "-status=offline"]).contains("closed"));
+    assert!(get(&hub, "/v1/agent/metrics?format=prometheus").text().contains(r#"site_up{site="closed"} 0"#));
+    assert!(dig(&hub, "till.service.closed.consul").contains("SERVFAIL"));
+
+    assert!(run(&hub, &["invite", "list"]).contains("2/3"));
+    run(&hub, &["invite", "cancel", image[1]]);
+    disks.start("late", "late", &image).wait_for_line("unknown or was canceled");
+    let _closed = disks.start("closed", "closed", &[]);
+    until_reached(&hub, "closed");
+}
+
+#[test]
+fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
+    let disks = Disks::new();
+    let hub = disks.start("hub", "hub", &[]);
+    let image = ["-retry-join-wan", &invite(&hub, &["-approve", "-label=ring=2"])];
+    let mut old = disks.start("old", "shop", &image);
+    let logged = old.wait_for_line("waiting for approval");
+    let pending = site_until(&hub, "shop", |site| site["Status"] == "pending");
+    assert!(logged.contains(pending["Pending"][0]["Fingerprint"].as_str().unwrap()));
+    assert_eq!(get(&old, "/v1/catalog/nodes?dc=hub").status, 500);
+    run(&hub, &["site", "approve", "shop"]);
+    until_reached(&hub, "shop");
+
+    let copy = Disks::new();
+    assert!(
+        Command::new("cp").arg("-r").arg(disks.0.path().join("old")).arg(copy.0.path()).status().unwrap().success()
+    );
+    let mut clone = copy.start("old", "shop", &image);
+    clone.wait_for_line("a data directory was probably copied");
+    assert!(run(&hub, &["site", "list"]).contains("duplicate at"));
+
+    let mut new = disks.start("new", "shop", &image);
+    new.wait_for_line("waiting for approval");
+    assert!(hub.command(&["site", "approve", "shop"]).1.contains("lictor site replace shop"));
+    run(&hub, &["site", "replace", "shop"]);
+    let site = site_until(&hub, "shop", |site| site["Status"] == "online" && site["Device"]["Node"] == "new");
+    assert_eq!(site["Labels"], json!({"ring": "2"}));
+    old.wait_for_line("the device was removed or replaced");
+}
+
+#[test]
+fn sites_return_to_a_hub_that_was_restored_on_a_new_machine() {
+    let disks = Disks::new();
+    let hub = disks.start("hub", "hub", &[]);
+    let [_early, moved] = ["early", "moved"].map(|name| disks.site(&hub, name, &[]));
+    let backup = get(&hub, "/v1/snapshot").body;
+    let _late = disks.site(&hub, "late", &[]);
+    let address = hub.address;
+    hub.signal(Signal::TERM);
+    hub.wait();
+
+    let hub = disks.start_at(address, "replacement", "hub", &[]);
+    assert_eq!(request(address, "PUT", "/v1/snapshot", &backup).status, 200);
+
+    until_reached(&hub, "early");
+    site_until(&hub, "late", |site| site["Status"] == "pending");
+    run(&hub, &["site", "approve", "late"]);
+    until_reached(&hub, "late");
+
+    [hub, moved].into_iter().for_each(Agent::kill);
+    let hub = disks.start("replacement", "hub", &[]);
+    let _moved = disks.start("moved", "moved", &["-retry-join-wan", &hub.address.to_string()]);
+    until_reached(&hub, "moved");
+}
+
+#[test]
+fn every_server_uses_the_one_connection_and_survives_the_loss_of_either_end() {
+    let disks = Disks::new();
+    let mut hubs = disks.three_servers("hub", &[]);
+    let mut shops = disks.three_servers("shop", &["-retry-join-wan", &invite(&hubs[0], &[])]);
+    let all_connected = |hubs: &[Agent], shops: &[Agent]| {
+        hubs.iter().for_each(|hub| until_reached(hub, "shop"));
+        shops.iter().for_each(|shop| until_reached(shop, "hub"));
+        site_until(&hubs[0], "shop", |site| site["Status"] == "online")
+    };
+    let index = |node: &Value| node.as_str().unwrap().trim_start_matches(char::is_alphabetic).parse().unwrap();
+    let site = all_connected(&hubs, &shops);
+    shops.remove(index(&site["Device"]["Node"])).kill();
+    let site = all_connected(&hubs, &shops);
+    hubs.remove(index(&site["HubServer"])).kill();
+    until(PATIENCE * 3, "failover", || (get(&hubs[0], "/v1/catalog/nodes?dc=shop").status == 200).then_some(()));
+    all_connected(&hubs, &shops);
+}
+
+#[test]
+fn a_converted_datacenter_loses_its_access_and_can_leave() {
+    let disks = Disks::new();
+    let hub = disks.start("hub", "hub", &[]);
+    let invitation = run(&hub, &["invite", "-wan"]);
+    let joining = ["-retry-join-wan", invitation.lines().next().unwrap()];
+    let mut shop = disks.start("shop", "shop", &joining);
+    until_reached(&hub, "shop");
+    assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 200);
+
+    run(&hub, &["site", "convert", "shop"]);
+
+    shop.wait_for_line("site connection established");
+    assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 403);
+    shop.kill();
+    let shop = disks.start("shop", "shop", &joining);
+    until_reached(&hub, "shop");
+    assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 403);
+    run(&shop, &["site", "remove", "hub"]);
+    site_until(&hub, "shop", |site| site["Status"] == "offline");
+}
+
+#[test]
+fn a_site_replicates_from_one_hub_and_relays_nothing_to_another() {
+    let disks = Disks::new();
+    let [first, second] = ["first", "second"].map(|name| disks.start(name, name, &[]));
+    run(&first, &["site", "policy", "write", "config", r#"-rules=key_prefix "config/" { policy = "list" }"#]);
+    let shop = disks.site(&first, "shop", &[r#"-hcl=replicate { datacenter = "first" source = "config/" }"#]);
+    assert!(shop.command(&["join", "-wan", &invite(&second, &[])]).0);
+    put(&first, "/v1/kv/config/a", "value");
+    until(PATIENCE, "replication", || (get(&second, "/v1/kv/config/a?dc=shop&raw").text() == "value").then_some(()));
+    assert_eq!(get(&second, "/v1/kv/config/a?dc=first").text(), "No path to datacenter");
+}
