@@ -10,8 +10,8 @@ use std::time::Duration;
 use crate::relay::Relay;
 
 /// What the command line may say; printed when it says something else.
-pub const USAGE: &str =
-    "usage: bench [--rounds N] [--seconds N] [--soak-seconds N] [--followers N] [--only lictor|consul] [PART...]
+pub const USAGE: &str = "usage: bench [--rounds N] [--seconds N] [--soak-seconds N] [--followers N] [--sites N]
+             [--only lictor|consul] [PART...]
   LICTOR=path   the agent built from this tree (default: beside this binary)
   CONSUL=path   the real Consul 1.8.7 (default: where tests/real/get-consul puts it)
   ETCD=path     etcd 3.5 (default: where `tests/real/get-consul --etcd` puts it)
@@ -49,6 +49,8 @@ pub struct Options {
     pub soak: Duration,
     /// How many connections follow a prefix.
     pub followers: usize,
+    /// How many sites connect to the hub.
+    pub sites: usize,
     /// Only this agent, without limits.
     pub only: Option<Kind>,
     /// The names of the parts to run; all but the soak when empty.
@@ -72,6 +74,7 @@ impl Options {
                 "--seconds" => options.length = Duration::from_secs(whole(&value()?)?),
                 "--soak-seconds" => options.soak = Duration::from_secs(whole(&value()?)?),
                 "--followers" => options.followers = whole(&value()?)? as usize,
+                "--sites" => options.sites = whole(&value()?)? as usize,
                 "--only" => options.only = Some(kind(&value()?)?),
                 flag if flag.starts_with('-') => return Err(format!("unknown flag {flag}")),
                 name => options.parts.push(name.to_owned()),
@@ -96,6 +99,7 @@ impl Options {
             warm_up: Duration::from_secs(1),
             soak: Duration::from_secs(600),
             followers: 10_000,
+            sites: 5_000,
             only: None,
             parts: Vec::new(),
             relay: Arc::new(Relay::of(1)),

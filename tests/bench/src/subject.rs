@@ -190,7 +190,19 @@ impl Subject {
     /// # Errors
     /// It does not stop, or cannot be started.
     pub fn restart(&mut self, options: &Options) -> io::Result<()> {
-        kill_process(Pid::from_child(&self.process), Signal::TERM)?;
+        self.restart_after(Signal::TERM, options)
+    }
+
+    /// Kills it, and starts it again on the same data without waiting.
+    ///
+    /// # Errors
+    /// As [`Subject::restart`].
+    pub fn crash_and_restart(&mut self, options: &Options) -> io::Result<()> {
+        self.restart_after(Signal::KILL, options)
+    }
+
+    fn restart_after(&mut self, signal: Signal, options: &Options) -> io::Result<()> {
+        kill_process(Pid::from_child(&self.process), signal)?;
         self.process.wait()?;
         self.caller = Caller::new(self.address)?;
         let mut command = command(&[], options, self.kind, self.mode, &self.role, self.address, self.folder.path())?;

@@ -2,8 +2,8 @@
 
 use crate::options::Kind;
 use crate::parts::{
-    backup, catalog, cluster, dns, failover, idle, key, mesh, plugin, pool, register, restart, sites, snapshot, soak,
-    start, streams, template, tls, token, watch,
+    backup, catalog, cluster, dns, failover, fleet, idle, key, mesh, plugin, pool, register, restart, sites, snapshot,
+    soak, start, streams, template, tls, token, watch,
 };
 use crate::report::{
     ANONYMOUS, CPU, DISK, EACH, ERRORS, GROWTH, Metric, P50, P99, RATE, RESIDENT, Report, SHARE, TIME, TOTAL_WRITTEN,
@@ -102,6 +102,14 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (sites::FAR, P50, Bound::AtMost(204_000.0)),
     (sites::FAR, P99, Bound::AtMost(500_000.0)),
     (sites::FAR, P99, Bound::Share(1.0)),
+    (fleet::IDLE, RESIDENT, Bound::AtMost(400.0)),
+    (fleet::IDLE, SHARE, Bound::AtMost(5.0)),
+    (fleet::IDLE, fleet::DROPPED, Bound::AtMost(0.0)),
+    (fleet::RESTART, TIME, Bound::AtMost(120_000.0)),
+    (fleet::RESTART, fleet::FAILED, Bound::AtMost(0.0)),
+    (fleet::RESTART, fleet::PEAK, Bound::AtMost(400.0)),
+    (fleet::LOSS, TIME, Bound::AtMost(120_000.0)),
+    (fleet::LOSS, fleet::DROPPED, Bound::AtMost(0.0)),
     (soak::SOAK, ERRORS, Bound::AtMost(0.0)),
     (soak::SOAK, WORST, Bound::AtMost(1000.0)),
     (soak::SOAK, GROWTH, Bound::AtMost(10.0)),

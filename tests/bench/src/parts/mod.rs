@@ -5,6 +5,7 @@ pub mod catalog;
 pub mod cluster;
 pub mod dns;
 pub mod failover;
+pub mod fleet;
 pub mod idle;
 pub mod key;
 pub mod mesh;
@@ -100,6 +101,7 @@ pub const PARTS: &[Part] = &[
         long: true,
         ..part("sites", "another data centre is asked through bad weather; as root", BOTH, sites::read)
     },
+    Part { long: true, ..part("fleet", "a hub with 5,000 sites, or --sites N", &[Kind::Lictor], fleet::fleet) },
     Part { long: true, ..part("backup", "the memory to save and restore 1 GB", &[Kind::Lictor], backup::backup) },
     Part { long: true, ..part("soak", "full load from 256 connections", &[Kind::Lictor], soak::soak) },
 ];

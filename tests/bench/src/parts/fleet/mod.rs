@@ -1,0 +1,140 @@
+//! A hub with thousands of site connections: idle, after a crash, and after losing one of three servers.
+
+mod sites;
+
+use std::io;
+use std::process::Command;
+use std::time::Duration;
+
+use agent_core::ca::invitation::Invitation;
+use agent_uplink::Transport;
+use tokio::time::Instant;
+
+use self::sites::{Connection, Sites};
+use crate::cluster::Cluster;
+use crate::options::{Kind, Options};
+use crate::process::peak_resident;
+use crate::report::{COUNT, EACH, Figure, Metric, RESIDENT, SHARE, TIME, WORST, mib};
+use crate::subject::{Mode, Subject, Target};
+
+/// One server with all sites connected.
+pub const IDLE: &str = "hub with idle sites";
+/// From the kill until the last site is back.
+pub const RESTART: &str = "kill -9 and restart of the hub, until all sites are back";
+/// From the kill until the last site of that server has moved.
+pub const LOSS: &str = "kill -9 of the leader of 3 hub servers, until its sites have moved";
+
+/// The most resident memory since the process started.
+pub const PEAK: Metric = Metric { name: "peak resident memory", unit: "MiB" };
+/// Local requests that failed while sites were reconnecting.
+pub const FAILED: Metric = Metric { name: "failed local requests", unit: "requests" };
+/// Sites that lost their connection to a running server.
+pub const DROPPED: Metric = Metric { name: "dropped by a running server", unit: "sites" };
+const MOVED: Metric = Metric { name: "moved", unit: "sites" };
+const OVER_TCP: Metric = Metric { name: "fell back to TCP", unit: "sites" };
+
+/// Together a minute, after which a site redials without backoff. The idle period is two keepalive intervals.
+const SETTLE: Duration = Duration::from_secs(10);
+const IDLE_PERIOD: Duration = Duration::from_secs(50);
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Measures a hub of one server, and then a hub of three.
+pub fn fleet(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    Ok([one_server(options, kind)?, three_servers(options, kind)?].concat())
+}
+
+fn one_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let mut hub = Subject::ready(options, kind, Mode::Quick)?;
+    let empty = hub.usage()?;
+    let sites = enroll(options, &hub)?;
+    let enrolled = Instant::now();
+    hub.pause(SETTLE);
+    let before = hub.usage()?;
+    hub.pause(IDLE_PERIOD);
+    let after = hub.usage()?;
+    let idle = [
+        (COUNT, count(&sites, |_| true) as f64),
+        (DROPPED, (options.sites - count(&sites, |connection| connection.since <= enrolled)) as f64),
+        (OVER_TCP, count(&sites, |connection| connection.transport == Transport::Tcp) as f64),
+        (RESIDENT, mib(after.resident)),
+        (EACH, after.anonymous.saturating_sub(empty.anonymous) as f64 / 1024.0 / options.sites as f64),
+        (SHARE, 100.0 * (after.cpu - before.cpu).div_duration_f64(IDLE_PERIOD)),
+    ];
+    Ok([figures(IDLE, &idle), restart(options, &mut hub, &sites)?].concat())
+}
+
+fn restart(options: &Options, hub: &mut Subject, sites: &Sites) -> io::Result<Vec<Figure>> {
+    let killed = Instant::now();
+    hub.crash_and_restart(options)?;
+    hub.wait_for_leadership()?;
+    let (mut failed, mut worst) = (0, Duration::ZERO);
+    while !are_connected(options, sites, killed, |connection| connection.since > killed)? {
+        let sent = Instant::now();
+        failed += u32::from(hub.caller.put("/v1/kv/local", b"x").is_err());
+        failed += u32::from(hub.caller.get("/v1/kv/local").is_err());
+        worst = worst.max(sent.elapsed());
+        hub.pause(POLL_INTERVAL);
+    }
+    let values = [
+        (TIME, killed.elapsed().as_secs_f64() * 1e3),
+        (FAILED, failed.into()),
+        (WORST, worst.as_secs_f64() * 1e3),
+        (OVER_TCP, count(sites, |connection| connection.transport == Transport::Tcp) as f64),
+        (PEAK, mib(peak_resident(hub.id())?)),
+    ];
+    Ok(figures(RESTART, &values))
+}
+
+fn three_servers(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let mut cluster = Cluster::ready(options, kind, Mode::Quick, 0)?;
+    let sites = enroll(options, &cluster.servers[0])?;
+    cluster.servers[0].pause(SETTLE);
+    let leader = cluster.leader()?;
+    let victim = cluster.servers.remove(leader);
+    let (address, killed) = (victim.address, Instant::now());
+    let moved = count(&sites, |connection| connection.server == address);
+    victim.kill()?;
+    while !are_connected(options, &sites, killed, |connection| connection.server != address)? {
+        cluster.servers[0].pause(POLL_INTERVAL);
+    }
+    let dropped = count(&sites, |connection| connection.since > killed).saturating_sub(moved);
+    Ok(figures(LOSS, &[(TIME, killed.elapsed().as_secs_f64() * 1e3), (MOVED, moved as f64), (DROPPED, dropped as f64)]))
+}
+
+/// Connects all sites with one invitation.
+fn enroll(options: &Options, hub: &Subject) -> io::Result<Sites> {
+    let flags = [format!("-http-addr={}", hub.api()), format!("-uses={}", options.sites)];
+    let output = Command::new(&options.lictor).args(["invite", "-site", "-names=shop-*"]).args(flags).output()?;
+    let invitation = String::from_utf8_lossy(&output.stdout).split_whitespace().find_map(Invitation::for_site);
+    let failure = || io::Error::other(format!("invite -site failed: {}", String::from_utf8_lossy(&output.stderr)));
+    let (sites, started) = (Sites::start(options.sites, &invitation.ok_or_else(failure)?)?, Instant::now());
+    while !are_connected(options, &sites, started, |_| true)? {
+        hub.pause(POLL_INTERVAL);
+    }
+    Ok(sites)
+}
+
+/// Whether every site has a matching connection. Fails once [`CONNECT_TIMEOUT`] has passed since `started`.
+fn are_connected(
+    options: &Options,
+    sites: &Sites,
+    started: Instant,
+    matches: impl Fn(&Connection) -> bool,
+) -> io::Result<bool> {
+    let missing = options.sites - count(sites, matches);
+    if missing > 0 && started.elapsed() > CONNECT_TIMEOUT {
+        let cause = &sites.status().last_error;
+        return Err(io::Error::other(format!("{missing} sites did not connect within {CONNECT_TIMEOUT:?}: {cause}")));
+    }
+    Ok(missing == 0)
+}
+
+fn count(sites: &Sites, matches: impl Fn(&Connection) -> bool) -> usize {
+    sites.status().connections.values().filter(|connection| matches(connection)).count()
+}
+
+fn figures(line: &'static str, values: &[(Metric, f64)]) -> Vec<Figure> {
+    values.iter().map(|&(metric, value)| Figure { line, metric, value }).collect()
+}
