@@ -23,6 +23,9 @@ const DEFAULT_PORT: u16 = 8302;
 const UDP_SILENCE: Duration = Duration::from_secs(3);
 const TCP_SILENCE: Duration = Duration::from_secs(4);
 
+/// The same for the second try over UDP, after TCP has shown that the hub is up.
+const UDP_RETRY_SILENCE: Duration = Duration::from_secs(1);
+
 /// The time for one transport, including DNS lookups and handshakes.
 const TRANSPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -91,7 +94,8 @@ impl Dialer {
             causes: vec![format!("{address:?} is not a valid hub address: use HOST or HOST:PORT")],
         })?;
         let keep_alive = options.keep_alive.clamp(*KEEP_ALIVE_RANGE.start(), *KEEP_ALIVE_RANGE.end());
-        let mut attempt = HubAttempt { dialer: self, hub, keep_alive, resolved: None, causes: Vec::new() };
+        let mut attempt =
+            HubAttempt { dialer: self, hub, keep_alive, resolved: None, silent: Vec::new(), causes: Vec::new() };
         let mut order = [(Transport::Quic, "QUIC"), (Transport::Tcp, "TCP")];
         order.sort_by_key(|(transport, _)| *transport != options.prefer);
         for (transport, name) in order {
@@ -118,6 +122,8 @@ struct HubAttempt<'a> {
     hub: HostPort,
     keep_alive: Duration,
     resolved: Option<Vec<SocketAddr>>,
+    /// The addresses that did not respond over UDP.
+    silent: Vec<SocketAddr>,
     causes: Vec<String>,
 }
 
@@ -141,7 +147,7 @@ impl HubAttempt<'_> {
 
     async fn over_udp(&mut self) -> Option<Uplink> {
         for to in self.addresses().await {
-            match self.quic_handshake(to).await {
+            match self.quic_handshake(to, UDP_SILENCE).await {
                 Ok(uplink) => return Some(uplink),
                 Err(cause) => self.causes.push(format!("QUIC to {to}: {cause}")),
             }
@@ -149,16 +155,19 @@ impl HubAttempt<'_> {
         None
     }
 
-    async fn quic_handshake(&self, to: SocketAddr) -> Result<Uplink, String> {
+    async fn quic_handshake(&mut self, to: SocketAddr, silence: Duration) -> Result<Uplink, String> {
         let (Dialer { endpoint, config }, responded) = (self.dialer, ResponseFlag::default());
         let client = config.site_over_udp(self.keep_alive, responded.clone());
         let connecting = endpoint.connect_with(client, to, &self.hub.host.to_str());
         let mut connecting = connecting.map_err(|error| error.to_string())?;
-        let result = match timeout(UDP_SILENCE, &mut connecting).await {
+        let result = match timeout(silence, &mut connecting).await {
             Ok(result) => result,
             // UDP works, but the hub is busy or the path is slow. TCP would only add load.
             Err(_) if responded.is_set() => connecting.await,
-            Err(_) => return Err("no response".to_owned()),
+            Err(_) => {
+                self.silent.push(to);
+                return Err("no response".to_owned());
+            }
         };
         let unknown_protocol = TransportErrorCode::crypto(AlertDescription::NoApplicationProtocol.into());
         match result {
@@ -175,13 +184,24 @@ impl HubAttempt<'_> {
             return self.through_proxy(proxy).await;
         }
         for to in self.addresses().await {
-            let result = async { self.tunnel_handshake(self.connect(to).await?, to).await }.await;
-            match result {
+            match self.without_proxy(to).await {
                 Ok(uplink) => return Some(uplink),
                 Err(cause) => self.causes.push(format!("TCP to {to}: {cause}")),
             }
         }
         None
+    }
+
+    async fn without_proxy(&mut self, to: SocketAddr) -> Result<Uplink, String> {
+        if self.silent.contains(&to) {
+            // The packet may have been lost, or the hub may have started since. Without a second try, an outage would
+            // leave many sites on TCP. The probe is closed at once, so that it holds none of the hub's handshake slots.
+            drop(self.connect(to).await?);
+            if let Ok(uplink) = self.quic_handshake(to, UDP_RETRY_SILENCE).await {
+                return Ok(uplink);
+            }
+        }
+        self.tunnel_handshake(self.connect(to).await?, to).await
     }
 
     async fn through_proxy(&mut self, proxy: &Proxy) -> Option<Uplink> {

@@ -47,7 +47,11 @@ fn preferring(prefer: Transport) -> HubDialOptions {
 }
 
 async fn accept(hub: &Quic) -> Uplink {
-    hub.next().await.unwrap().accept().await.unwrap()
+    loop {
+        if let Ok(uplink) = hub.next().await.unwrap().accept().await {
+            return uplink;
+        }
+    }
 }
 
 /// The site's end and the hub's end of a new connection.
@@ -176,8 +180,33 @@ async fn a_site_falls_back_to_tcp_after_few_packets() {
     echo(&site, &hub, 1).await;
     silent.set_nonblocking(true).unwrap();
     let packets = std::iter::from_fn(|| silent.recv(&mut [0; 1500]).ok()).count();
-    // Two, and two retransmissions if the machine stalls at the deadline.
-    assert!((1..=4).contains(&packets), "{packets}");
+    // Two for each of the two tries, and retransmissions if the machine stalls at a deadline.
+    assert!((2..=8).contains(&packets), "{packets}");
+}
+
+#[tokio::test]
+async fn udp_is_tried_again_once_the_hub_accepts_tcp() {
+    let (udp, tcp) = loop {
+        let udp = UdpSocket::bind(ANY_PORT).await.unwrap();
+        if let Ok(tcp) = TcpListener::bind(udp.local_addr().unwrap()).await {
+            break (udp, tcp);
+        }
+    };
+    let (dialer, address) = (endpoint(&[]).dialer(), tcp.local_addr().unwrap().to_string());
+    let connection_id = async || {
+        let mut packet = [0; 1500];
+        udp.recv(&mut packet).await.unwrap();
+        packet[6..14].to_vec()
+    };
+    let (options, second_try) = (HubDialOptions::default(), async {
+        let first = connection_id().await;
+        while connection_id().await == first {}
+    });
+    tokio::select! {
+        biased;
+        () = second_try => {}
+        _ = dialer.dial_hub(&address, &options) => panic!("UDP was tried only once"),
+    }
 }
 
 #[tokio::test]
