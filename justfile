@@ -101,6 +101,12 @@ federations COUNT="300" FIRST="0":
     program="$(cargo test --workspace --test federation --no-run --config profile.dev.opt-level=1 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
         seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_federation --nocapture
 
+# Simulate a hub and its sites: COUNT seeds starting at FIRST, on all cores.
+fleets COUNT="300" FIRST="0":
+    cargo test --workspace --test federation --no-run --quiet --config profile.dev.opt-level=1
+    program="$(cargo test --workspace --test federation --no-run --config profile.dev.opt-level=1 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
+        seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_fleet --nocapture
+
 # Simulate gossip among MEMBERS agents and print the timings. 5,000 members need several minutes and 8 GB of memory.
 gossip MEMBERS="1000":
     GOSSIP_MEMBERS={{MEMBERS}} cargo test --release -p sim --test gossip -- --nocapture --test-threads 1

@@ -57,6 +57,12 @@ impl SimDisks {
         SimDisks { random, inner: Arc::new(Mutex::new(inner)) }
     }
 
+    /// Replaces the contents with the flushed writes of another disk.
+    pub fn copy_from(&self, original: &SimDisks) {
+        let durable = original.inner().durable.clone();
+        self.inner().durable = durable;
+    }
+
     /// Changes how long flushes take from now on.
     pub fn set_speed(&self, speed: Speed) {
         self.inner().speed = speed;

@@ -1,8 +1,9 @@
 //! Deterministic simulation: whole agents in one process, on virtual time, with faults derived from a seed.
 //!
 //! The simulations are [`world`] (one agent), [`cluster`] (Raft servers), [`agents`] (one datacenter), [`week`] (host
-//! failures at a small site), [`federation`] (several datacenters) and [`gossip`] (large gossip pools). They share the
-//! simulated [`disk`], the HTTP [`client`], the [`invariants`] and the [`trace`]. See `README.md` for how to run them.
+//! failures at a small site), [`federation`] (several datacenters), [`fleet`] (a hub and its sites) and [`gossip`]
+//! (large gossip pools). They share the simulated [`disk`], the HTTP [`client`], the [`invariants`] and the [`trace`].
+//! See `README.md` for how to run them.
 
 pub mod agents;
 pub mod client;
@@ -10,6 +11,7 @@ pub mod clients;
 pub mod cluster;
 pub mod disk;
 pub mod federation;
+pub mod fleet;
 pub mod gossip;
 pub mod invariants;
 pub mod log;

@@ -1,4 +1,8 @@
 //! Three federated datacenters and a peer: seeded faults, fixed scenarios and planted bugs.
+//!
+//! The fleet simulation shares this binary, because linking whole agents is slow.
+
+mod fleet;
 
 use std::time::Duration;
 

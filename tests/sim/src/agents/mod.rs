@@ -14,6 +14,7 @@ pub mod end;
 pub mod hosts;
 pub mod life;
 pub mod moves;
+mod nat;
 pub mod net;
 pub mod observe;
 mod quic;

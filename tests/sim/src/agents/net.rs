@@ -14,6 +14,7 @@ use std::task::Waker;
 use tokio::sync::{mpsc, oneshot};
 
 use super::clock::Clock;
+use super::nat::Nats;
 use super::streams::{Connection, SimStream};
 use crate::outside::SimRandom;
 use crate::trace::Trace;
@@ -134,6 +135,7 @@ pub(super) struct Inner {
     pub(super) forbids_reconnects: bool,
     /// Ways that are cut, as (from, to).
     cut: BTreeSet<(IpAddr, IpAddr)>,
+    pub(super) nats: Nats,
     /// Who is up, in which life.
     pub(super) up: BTreeMap<IpAddr, u64>,
     /// What hosts are called.
@@ -173,6 +175,7 @@ impl Net {
             patience_us: PATIENCE_US,
             forbids_reconnects: false,
             cut: BTreeSet::new(),
+            nats: Nats::default(),
             up: BTreeMap::new(),
             names: BTreeMap::new(),
             events: BTreeMap::new(),
@@ -298,10 +301,11 @@ impl Net {
     }
 
     fn deliver_letter(&self, from: SocketAddr, to: SocketAddr, bytes: Vec<u8>) {
-        let inner = self.inner();
-        if inner.is_cut(from.ip(), to.ip()) {
+        let mut inner = self.inner();
+        if inner.is_cut(from.ip(), inner.nats.host_at(to.ip())) {
             return;
         }
+        let Some((from, to)) = inner.nats.translate(from, to, bytes.len(), self.clock.us()) else { return };
         let letter = inner.sockets.get(&to).cloned().map(|socket| (socket, (bytes, from)));
         drop(inner);
         Effects { letter, ..Effects::default() }.perform();
@@ -325,7 +329,7 @@ impl Net {
         let now = self.clock.us();
         let mut inner = self.inner();
         let (from, to) = (dial.from.ip(), dial.to.ip());
-        let lives = inner.life(from).zip(inner.life(to));
+        let lives = inner.life(from).zip(inner.life(to)).filter(|_| !inner.nats.separates(to, from));
         let Some((of_caller, of_called)) = lives.filter(|_| !inner.is_cut(from, to) && !inner.is_cut(to, from)) else {
             if now - dial.since < DIAL_US_MAX {
                 inner.at(now + RETRY_US, Event::Dial(dial));
@@ -370,7 +374,7 @@ impl Net {
             let is_up = inner.life(receiver.host);
             // Whoever has another address now sends nothing from the old one.
             let has_moved = !sender.is_gone && inner.life(sender.host) != Some(sender.life);
-            if inner.is_cut(sender.host, receiver.host) || has_moved || is_up.is_none() {
+            if inner.is_cut(sender.host, receiver.host) || has_moved || open.is_unmapped || is_up.is_none() {
                 let open = inner.connections.get_mut(&connection).expect("it was there");
                 if open.is_stuck(to, now) {
                     end(&mut inner, connection)

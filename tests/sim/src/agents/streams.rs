@@ -33,6 +33,8 @@ pub(super) struct Connection {
     pub ends: [End; 2],
     ways: [Way; 2],
     is_broken: bool,
+    /// Whether a NAT has forgotten the connection, and drops its packets.
+    pub is_unmapped: bool,
     /// How long a way may be stuck, in microseconds.
     breaks_after: u64,
 }
@@ -55,7 +57,7 @@ struct Way {
 impl Connection {
     pub fn new(hosts: [(IpAddr, u64); 2], breaks_after: u64) -> Self {
         let ends = hosts.map(|(host, life)| End { host, life, is_gone: false });
-        Connection { ends, ways: Default::default(), is_broken: false, breaks_after }
+        Connection { ends, ways: Default::default(), is_broken: false, is_unmapped: false, breaks_after }
     }
 
     /// Whether a way has been stuck for too long.
@@ -105,6 +107,7 @@ impl SimStream {
         let mut inner = self.net.inner();
         let to = 1 - self.side;
         let Some(open) = inner.connections.get_mut(&self.connection) else { return };
+        let (hosts, length) = (open.ends.each_ref().map(|end| end.host), piece.len());
         let way = &mut open.ways[to];
         way.last_due = due.max(way.last_due);
         let due = way.last_due;
@@ -114,6 +117,7 @@ impl SimStream {
         if way.coming.len() == 1 {
             Net::expect_piece(&mut inner, self.connection, to, due);
         }
+        inner.nats.count_segment(hosts, length);
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::plan::Node;
+use super::host::Address;
 use crate::agents::clients::ask;
 use crate::agents::hosts::Ground;
 use crate::agents::scene::CLIENTS;
@@ -17,26 +17,26 @@ use crate::client::{Client, Response};
 use crate::trace::Trace;
 
 /// The management token of the hub and of the peer.
-pub(super) const ROOT_TOKEN: &str = "00000000-0000-4000-8000-100000000001";
+pub(crate) const ROOT_TOKEN: &str = "00000000-0000-4000-8000-100000000001";
 /// The management token of replacement servers in a secondary datacenter, which cannot reach the hub before the restore.
-pub(super) const RESCUE_TOKEN: &str = "00000000-0000-4000-8000-100000000002";
-pub(super) const AGENT_TOKEN: &str = "00000000-0000-4000-8000-100000000003";
-pub(super) const REPLICATION_TOKEN: &str = "00000000-0000-4000-8000-100000000004";
+pub(crate) const RESCUE_TOKEN: &str = "00000000-0000-4000-8000-100000000002";
+pub(crate) const AGENT_TOKEN: &str = "00000000-0000-4000-8000-100000000003";
+pub(crate) const REPLICATION_TOKEN: &str = "00000000-0000-4000-8000-100000000004";
 
 /// How long the federation may take to recover after a fault has ended.
-pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_secs(2);
 
 /// A UUID for a number of up to 48 bits.
-pub(super) fn uuid(number: u64) -> String {
+pub(crate) fn uuid(number: u64) -> String {
     format!("00000000-0000-4000-8000-{number:012x}")
 }
 
 /// Sends requests with one token. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Api {
+pub(crate) struct Api {
     network: Arc<HostNetwork>,
     /// Separate from the run's trace, because bodies contain keys that do not depend on the seed.
     trace: Trace,
@@ -54,7 +54,7 @@ impl Api {
     }
 
     /// Sends a request such as `GET kv/a`. Fails if there is no response.
-    pub async fn send(&self, node: Node, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+    pub async fn send(&self, node: impl Address, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let (method, path) = request.split_once(' ').expect("a method and a path");
         let client = Client::new("user", SocketAddr::new(node.ip(), 8500), self.network.clone(), &self.trace);
         let response =
@@ -63,7 +63,7 @@ impl Api {
     }
 
     /// As [`Api::send`], but also fails unless the status is 200.
-    pub async fn ok(&self, node: Node, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+    pub async fn ok(&self, node: impl Address, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let response = self.send(node, request, body).await?;
         match response.status {
             200 => Ok(response),
@@ -72,7 +72,7 @@ impl Api {
     }
 
     /// Reads a JSON array. `pointer` locates it in the response.
-    pub async fn list(&self, node: Node, path: &str, pointer: &str) -> Result<Vec<Value>, String> {
+    pub async fn list(&self, node: impl Address, path: &str, pointer: &str) -> Result<Vec<Value>, String> {
         let body = self.ok(node, &format!("GET {path}"), "").await?.json();
         let list = body.pointer(pointer).and_then(Value::as_array).cloned();
         list.ok_or_else(|| format!("{}: GET {path}: unexpected response {body}", node.name()))
@@ -80,7 +80,7 @@ impl Api {
 }
 
 /// Retries until the deadline, and then returns the last error under the name of the check.
-pub(super) async fn retry<T, F>(name: &str, deadline: Instant, attempt: impl Fn() -> F) -> Result<T, String>
+pub(crate) async fn retry<T, F>(name: &str, deadline: Instant, attempt: impl Fn() -> F) -> Result<T, String>
 where
     F: Future<Output = Result<T, String>>,
 {

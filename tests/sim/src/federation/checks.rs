@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::api::{Api, RECOVERY_TIMEOUT, retry, uuid};
+use super::host::Address;
 use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
 use super::plan::{Node, Plan};
 use super::workload::{READERS, Workload};
@@ -159,11 +160,16 @@ impl Checks {
     }
 }
 
-fn text(value: &Value) -> String {
+pub(crate) fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn equal<T: PartialEq + Debug>(node: Node, what: &str, found: &T, expected: &T) -> Result<(), String> {
+pub(crate) fn equal<T: PartialEq + Debug>(
+    node: impl Address,
+    what: &str,
+    found: &T,
+    expected: &T,
+) -> Result<(), String> {
     if found == expected {
         Ok(())
     } else {

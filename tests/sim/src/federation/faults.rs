@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::Federation;
 use super::api::{RESCUE_TOKEN, ROOT_TOKEN};
-use super::host::Host;
+use super::driver::Driver;
+use super::host::{Address, Host};
 use super::plan::{Datacenter, Fault, Node, Scope};
 use crate::agents::net::Weather;
 

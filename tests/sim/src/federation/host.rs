@@ -1,7 +1,9 @@
 //! One host: its configuration file, data directory, Raft disk, wall clock and agent.
 
-use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use agent_daemon::agent::Settings;
 use agent_daemon::config::{self, LoadedConfig};
@@ -18,8 +20,14 @@ use crate::agents::sockets::HostNetwork;
 use crate::disk::SimDisks;
 use crate::outside::SimRandom;
 
-pub(super) struct Host {
-    pub node: Node,
+/// Identifies a host in a simulation's topology.
+pub(crate) trait Address: Copy + Send + Sync + 'static {
+    fn name(self) -> String;
+    fn ip(self) -> IpAddr;
+}
+
+pub(crate) struct Host<N = Node> {
+    pub node: N,
     pub name: String,
     pub wall: WallClock,
     pub life: Option<Life>,
@@ -30,15 +38,24 @@ pub(super) struct Host {
     directory: TempDir,
     disks: SimDisks,
     random: SimRandom,
-    bug: Option<Bug>,
+    /// See [`Bug::StaleCertificate`].
+    has_stale_certificate: bool,
 }
 
 impl Host {
-    /// A new machine that is switched off.
+    /// A new machine of the federation.
     pub fn new(node: Node, plan: &Plan, seed: u64, ground: &Ground) -> Host {
+        let has_stale_certificate = plan.bug == Some(Bug::StaleCertificate) && !node.is_server;
+        Host { has_stale_certificate, ..Host::with_config(node, configuration(node, plan), seed, ground) }
+    }
+}
+
+impl<N: Address> Host<N> {
+    /// A new machine that is switched off.
+    pub fn with_config(node: N, mut config: Value, seed: u64, ground: &Ground) -> Self {
         // A RAM disk makes fsync free.
         let directory = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).expect("a temporary directory");
-        let (mut config, random) = (configuration(node, plan), SimRandom::new(seed));
+        let random = SimRandom::new(seed);
         config["data_dir"] = json!(directory.path());
         Host {
             node,
@@ -50,8 +67,16 @@ impl Host {
             directory,
             disks: SimDisks::new(random.clone()),
             random,
-            bug: plan.bug,
+            has_stale_certificate: false,
         }
+    }
+
+    /// Copies the data directory and the node name of another host.
+    pub fn copy_disk(&mut self, original: &Self) {
+        copy_directory(original.directory.path(), self.directory.path()).expect("a writable directory");
+        self.disks.copy_from(&original.disks);
+        self.id.clone_from(&original.id);
+        self.config["node_name"] = original.config["node_name"].clone();
     }
 
     pub fn boot(&mut self, ground: &Ground) {
@@ -82,15 +107,21 @@ impl Host {
         let LoadedConfig { config, definitions, .. } =
             config::validate(&[path("config.json")], None).expect("a valid configuration");
         let mut settings = Settings::of(&config, self.id.clone(), definitions, self.random.u64());
-        if self.bug == Some(Bug::StaleCertificate)
-            && !self.node.is_server
-            && fs::copy(path("tls/agent.pem"), path("stale.pem")).is_ok()
-        {
+        if self.has_stale_certificate && fs::copy(path("tls/agent.pem"), path("stale.pem")).is_ok() {
             let stale = path("stale.pem").display().to_string();
             (settings.agent_tls.cert_file, settings.agent_tls.key_file) = (stale.clone(), stale);
         }
         settings
     }
+}
+
+fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    fs::read_dir(from)?.try_for_each(|entry| {
+        let name = entry?.file_name();
+        let (from, to) = (from.join(&name), to.join(&name));
+        if from.is_dir() { copy_directory(&from, &to) } else { fs::copy(from, to).map(drop) }
+    })
 }
 
 /// Everything except the data directory, invitations and the management token.

@@ -3,10 +3,11 @@
 //! A run installs the federation (`setup.rs`). It then injects each fault of its [`Plan`] (`faults.rs`) under a write
 //! load (`workload.rs`), and verifies that the federation recovers (`checks.rs`). It stops at the first failure.
 
-mod api;
-mod checks;
+pub(crate) mod api;
+pub(crate) mod checks;
+pub(crate) mod driver;
 mod faults;
-mod host;
+pub(crate) mod host;
 mod plan;
 mod setup;
 mod workload;
@@ -14,30 +15,20 @@ mod workload;
 use std::time::Duration;
 
 use agent_runtime::env::Random;
-use bytes::Bytes;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
-use self::api::{Api, RECOVERY_TIMEOUT, retry};
+use self::api::Api;
 use self::checks::Checks;
+use self::driver::{Driver, STEP_MS};
 use self::host::Host;
 pub use self::plan::{Bug, DAY, Datacenter, Fault, Node, Plan, Scope};
 use self::workload::Workload;
-use crate::agents::clock::Clock;
 use crate::agents::hosts::Ground;
-use crate::agents::net::Net;
-use crate::agents::scene::CLIENTS;
-use crate::client::Response;
-use crate::log;
 use crate::outside::SimRandom;
-use crate::trace::Trace;
 use crate::world::Report;
 
-/// The length of a step while a packet is due, and so the minimum one-way latency.
-const STEP_MS: u64 = 10;
-
-/// The length of a step otherwise.
+/// The length of a step while no packet is due.
 const IDLE_STEP_MS: u64 = 50;
 
 struct Federation {
@@ -62,19 +53,11 @@ pub fn run(seed: u64, plan: Plan) -> Report {
 
 impl Federation {
     fn new(seed: u64, plan: Plan) -> Federation {
-        agent_raft::runtime::seed(seed);
-        let (clock, random) = (Clock::default(), SimRandom::new(seed));
-        let trace = Trace::of_world(&clock);
-        let net = Net::new(&clock, &SimRandom::new(random.u64()), &trace);
-        net.boot(CLIENTS);
-        // Linux retransmits for about 15 minutes before it closes a connection.
-        net.set_patience(900_000_000, 1_000_000_000);
+        let (ground, random, users) = driver::environment(seed);
         if plan.bug == Some(Bug::NoReconnect) {
-            net.forbid_reconnects();
+            ground.net.forbid_reconnects();
         }
-        let ground = Ground { clock, net, trace };
         let hosts = plan.nodes.iter().map(|node| Host::new(*node, &plan, random.u64(), &ground)).collect();
-        let users = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
         let api = Api::new(&ground);
         let workload = Workload::new(api.clone(), &plan.nodes, SimRandom::new(random.u64()));
         Federation { plan, ground, random, hosts, users, api, workload, writer: None }
@@ -114,53 +97,6 @@ impl Federation {
         }
     }
 
-    /// Advances time. Fails if an agent has stopped or could not start.
-    fn step(&mut self) -> Result<(), String> {
-        let Ground { clock, net, .. } = &self.ground;
-        let is_idle = net.next_due().is_none_or(|due| due > clock.us() + IDLE_STEP_MS * 1_000);
-        let step_ms = if is_idle { IDLE_STEP_MS } else { STEP_MS };
-        clock.advance(step_ms);
-        net.deliver();
-        for Host { name, life, .. } in &mut self.hosts {
-            let Some(life) = life else { continue };
-            log::speaks(name, clock.us());
-            life.run_for_ms(step_ms);
-            if let Some(cause) = life.failure() {
-                return Err(format!("agent: {name} {cause}"));
-            }
-        }
-        self.users.block_on(async { tokio::time::sleep(Duration::from_millis(step_ms)).await });
-        Ok(())
-    }
-
-    fn run_for(&mut self, time: Duration) -> Result<(), String> {
-        let end_us = self.ground.clock.after(time);
-        while self.ground.clock.us() < end_us {
-            self.step()?;
-        }
-        Ok(())
-    }
-
-    /// Advances time until a user's task has finished.
-    fn complete<T: Send + 'static>(
-        &mut self,
-        task: impl Future<Output = Result<T, String>> + Send + 'static,
-    ) -> Result<T, String> {
-        let task = self.users.spawn(task);
-        while !task.is_finished() {
-            self.step()?;
-        }
-        self.users.block_on(task).expect("users do not panic")
-    }
-
-    /// Repeats an operator's request until it succeeds.
-    fn request(&mut self, node: Node, token: &str, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
-        let (api, request, body): (_, _, Bytes) = (self.api.with_token(token), request.to_owned(), body.into());
-        self.complete(async move {
-            retry("operator", Instant::now() + RECOVERY_TIMEOUT, || api.ok(node, &request, body.clone())).await
-        })
-    }
-
     fn host(&mut self, node: Node) -> &mut Host {
         self.hosts.iter_mut().find(|host| host.node == node).expect("every node has a host")
     }
@@ -171,5 +107,21 @@ impl Federation {
 
     fn servers(&self, datacenter: Datacenter) -> Vec<Node> {
         self.nodes(Scope::Datacenter(datacenter)).into_iter().filter(|node| node.is_server).collect()
+    }
+}
+
+impl Driver for Federation {
+    fn ground(&self) -> &Ground {
+        &self.ground
+    }
+
+    fn users(&self) -> &Runtime {
+        &self.users
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        let Ground { clock, net, .. } = &self.ground;
+        let is_idle = net.next_due().is_none_or(|due| due > clock.us() + IDLE_STEP_MS * 1_000);
+        driver::advance(&self.ground, &mut self.hosts, &self.users, if is_idle { IDLE_STEP_MS } else { STEP_MS })
     }
 }

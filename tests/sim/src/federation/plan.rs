@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::host::Address;
 use crate::outside::SimRandom;
 
 /// Faults in a seeded run.
@@ -48,12 +49,12 @@ pub struct Node {
     pub number: u8,
 }
 
-impl Node {
-    pub(super) fn name(self) -> String {
+impl Address for Node {
+    fn name(self) -> String {
         format!("{}-{}{}", self.datacenter.name(), if self.is_server { 's' } else { 'c' }, self.number)
     }
 
-    pub(super) fn ip(self) -> IpAddr {
+    fn ip(self) -> IpAddr {
         IpAddr::from([10, self.datacenter as u8 + 1, 0, self.number + 1])
     }
 }

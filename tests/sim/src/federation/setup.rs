@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::Federation;
 use super::api::{AGENT_TOKEN, REPLICATION_TOKEN, ROOT_TOKEN};
+use super::driver::Driver;
 use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
 use super::plan::{Node, Scope};
 

@@ -1,0 +1,103 @@
+//! NATs with metered uplinks. A host's NAT handles its traffic with other /24 networks, except that of the users.
+//!
+//! A NAT admits only responses. It translates the addresses of datagrams, but not those of TCP connections.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use super::net::Net;
+use super::scene::CLIENTS;
+
+/// A UDP mapping expires this long after the last outbound datagram, in microseconds.
+const MAPPING_US: u64 = 30_000_000;
+
+/// Header sizes, including IPv4's.
+const UDP_HEADER_BYTES: usize = 28;
+const TCP_HEADER_BYTES: usize = 52;
+
+const FIRST_PUBLIC_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
+
+struct Nat {
+    public: IpAddr,
+    blocks_udp: bool,
+    /// When each mapping expires, by local port and remote address.
+    mappings: BTreeMap<(u16, SocketAddr), u64>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+pub(super) struct Nats {
+    by_host: BTreeMap<IpAddr, Nat>,
+    addresses_used: u32,
+}
+
+fn is_remote(host: IpAddr, other: IpAddr) -> bool {
+    other != CLIENTS && !matches!((host, other), (IpAddr::V4(a), IpAddr::V4(b)) if a.octets()[..3] == b.octets()[..3])
+}
+
+impl Nats {
+    /// Whether `host` is behind a NAT, as seen from `other`.
+    pub fn separates(&self, host: IpAddr, other: IpAddr) -> bool {
+        self.by_host.contains_key(&host) && is_remote(host, other)
+    }
+
+    /// The host behind a public address. Any other address stands for itself.
+    pub fn host_at(&self, address: IpAddr) -> IpAddr {
+        self.by_host.iter().find(|(_, nat)| nat.public == address).map_or(address, |(host, _)| *host)
+    }
+
+    fn between(&mut self, host: IpAddr, other: IpAddr) -> Option<&mut Nat> {
+        self.by_host.get_mut(&host).filter(|_| is_remote(host, other))
+    }
+
+    /// The source and destination with which a datagram arrives, unless a NAT drops it.
+    pub fn translate(
+        &mut self,
+        mut from: SocketAddr,
+        to: SocketAddr,
+        length: usize,
+        now_us: u64,
+    ) -> Option<(SocketAddr, SocketAddr)> {
+        if let Some(nat) = self.between(from.ip(), to.ip()) {
+            nat.bytes += length + UDP_HEADER_BYTES;
+            if nat.blocks_udp {
+                return None;
+            }
+            nat.mappings.insert((from.port(), to), now_us + MAPPING_US);
+            from.set_ip(nat.public);
+        }
+        let host = self.host_at(to.ip());
+        if let Some(nat) = self.between(host, from.ip()) {
+            nat.bytes += length + UDP_HEADER_BYTES;
+            if nat.blocks_udp || nat.public != to.ip() || *nat.mappings.get(&(to.port(), from))? < now_us {
+                return None;
+            }
+        }
+        Some((from, SocketAddr::new(host, to.port())))
+    }
+
+    /// Counts a TCP segment in either direction, and its acknowledgment.
+    pub fn count_segment(&mut self, [client, server]: [IpAddr; 2], length: usize) {
+        if let Some(nat) = self.between(client, server) {
+            nat.bytes += length + 2 * TCP_HEADER_BYTES;
+        }
+    }
+}
+
+impl Net {
+    /// Puts a host behind a new NAT with a new public address. Its open TCP connections go silent.
+    pub fn replace_nat(&self, host: IpAddr, blocks_udp: bool) {
+        let mut inner = self.inner();
+        inner.nats.addresses_used += 1;
+        let public = Ipv4Addr::from_bits(FIRST_PUBLIC_ADDRESS.to_bits() + inner.nats.addresses_used).into();
+        inner.nats.by_host.insert(host, Nat { public, blocks_udp, mappings: BTreeMap::new(), bytes: 0 });
+        for connection in inner.connections.values_mut() {
+            connection.is_unmapped |= connection.ends[0].host == host && is_remote(host, connection.ends[1].host);
+        }
+    }
+
+    /// The bytes that have reached a host's current NAT from either side, including IP headers.
+    pub fn uplink_bytes(&self, host: IpAddr) -> usize {
+        self.inner().nats.by_host.get(&host).map_or(0, |nat| nat.bytes)
+    }
+}

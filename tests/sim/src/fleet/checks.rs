@@ -1,0 +1,96 @@
+//! What must be true after an episode. The checks use only the HTTP API.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::model::{DEPOT, Device, Node, site_name};
+use super::{Episode, Fault};
+use crate::federation::api::{Api, ROOT_TOKEN, retry};
+use crate::federation::checks::{equal, text};
+
+/// The idle timeout of 80 seconds, restarted once by a keepalive, and then a retry that may fall back to TCP.
+pub(super) const RECONNECT_TIME: Duration = Duration::from_secs(120);
+
+/// The time in which all sites must be back. After a day without a connection, a site retries every 5 minutes.
+pub(super) fn recovery_time(episode: Episode) -> Duration {
+    if matches!(episode.fault, Some(Fault::DownForAWeek(_))) { Duration::from_secs(330) } else { RECONNECT_TIME }
+}
+
+pub(super) struct Checks {
+    pub api: Api,
+    pub hub: Vec<Node>,
+    /// The admitted devices.
+    pub devices: Vec<Device>,
+}
+
+impl Checks {
+    /// Waits for each check in turn, with one deadline for all. An error starts with the name of the check.
+    pub async fn run(self, limit: Duration) -> Result<(), String> {
+        let deadline = Instant::now() + limit;
+        // This direction is first, because a request from a site would reopen its NAT.
+        for device in &self.devices {
+            retry("reachability", deadline, || self.hub_reaches(device)).await?;
+        }
+        for device in &self.devices {
+            retry("reachability", deadline, || self.reaches_hub(device)).await?;
+            retry("raft", deadline, || self.voters(&device.servers, device.token)).await?;
+            let keys = retry("policy", deadline, || self.keys(device.servers[0], device.token)).await?;
+            if let Some(key) = device.acknowledged.difference(&keys).next() {
+                return Err(format!("durability: device {} has lost {key}", device.id));
+            }
+        }
+        retry("raft", deadline, || self.voters(&self.hub, ROOT_TOKEN)).await?;
+        retry("policy", deadline, || self.keys(self.hub[0], ROOT_TOKEN)).await?;
+        retry("listing", deadline, || self.listing()).await
+    }
+
+    /// Every hub server reaches this device under its site's name.
+    pub async fn hub_reaches(&self, device: &Device) -> Result<(), String> {
+        let request = format!("GET kv/device?raw&consistent&dc={}", site_name(device.site));
+        for node in self.hub.iter().copied() {
+            equal(node, &request, &self.api.ok(node, &request, "").await?.json(), &device.id.into())?;
+        }
+        Ok(())
+    }
+
+    /// Every server of a device can use each site policy that applies to it.
+    async fn reaches_hub(&self, device: &Device) -> Result<(), String> {
+        let api = self.api.with_token(device.token);
+        for node in device.servers.iter().copied() {
+            api.ok(node, &format!("PUT kv/sites/{}/open?dc=hub", site_name(device.site)), "").await?;
+            if device.site == DEPOT {
+                api.ok(node, "GET kv/orders?consistent&dc=hub", "").await?;
+            } else if self.devices.iter().any(|other| other.site == DEPOT) {
+                api.ok(node, &format!("GET kv/device?consistent&dc={}", site_name(DEPOT)), "").await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Every server is a voter, so that the next fault may hit any of them.
+    async fn voters(&self, servers: &[Node], token: &str) -> Result<(), String> {
+        let members = self.api.with_token(token).list(servers[0], "operator/raft/configuration", "/Servers").await?;
+        equal(servers[0], "voters", &members.iter().filter(|member| member["Voter"] == true).count(), &servers.len())
+    }
+
+    /// All keys of a datacenter. Fails if a forbidden write has taken effect, even without an acknowledgment.
+    async fn keys(&self, node: Node, token: &str) -> Result<BTreeSet<String>, String> {
+        let keys: BTreeSet<_> = self.api.with_token(token).list(node, "kv/?keys", "").await?.iter().map(text).collect();
+        equal(node, "forbidden write", &keys.iter().find(|key| key.ends_with("forbidden")), &None)?;
+        Ok(keys)
+    }
+
+    /// Every hub server lists exactly the admitted sites, as online and without pending devices.
+    async fn listing(&self) -> Result<(), String> {
+        let expected: BTreeSet<_> = self.devices.iter().map(|device| site_name(device.site) + " online []").collect();
+        for node in self.hub.iter().copied() {
+            let sites = self.api.list(node, "sites", "").await?;
+            let found =
+                sites.iter().map(|site| ["Name", "Status", "Pending"].map(|field| text(&site[field])).join(" "));
+            equal(node, "sites", &found.collect(), &expected)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,144 @@
+//! Injects faults. A fault ends on a timer, so that the operator can work in the meantime.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use agent_runtime::env::Clock;
+
+use super::model::{Node, site_name};
+use super::{Fault, Fleet, Outage, SiteClock};
+use crate::agents::clock::WallClock;
+use crate::agents::net::Weather;
+use crate::federation::DAY;
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+
+/// A hub lists a silent site as offline after 80 seconds. The hub's first request restarts that timer once.
+const OUTAGE_ONSET: Duration = Duration::from_secs(110);
+
+/// The simulated part of each day of a long outage. It covers an election and a connection attempt.
+const DAILY_SAMPLE: Duration = Duration::from_secs(12);
+
+#[derive(Default)]
+pub(super) struct ActiveFault {
+    end_us: Option<u64>,
+    /// The servers whose uplink is down.
+    offline: Vec<Node>,
+    /// The hub server that cannot reach the other hub servers.
+    pub isolated: Option<Node>,
+    /// A server that is being installed. The end of a fault does not connect it.
+    pub unplugged: Option<Node>,
+}
+
+impl SiteClock {
+    pub(super) fn apply(self, wall: &WallClock) {
+        wall.set(0);
+        wall.set(match self {
+            SiteClock::Correct => 0,
+            SiteClock::In1970 => -wall.wall_ms().cast_signed(),
+            SiteClock::Ahead(days) => days * DAY * 1_000,
+        });
+    }
+}
+
+impl Fleet {
+    /// Starts a fault. For an outage of a week, this returns shortly before the end.
+    pub(super) fn inject(&mut self, fault: Fault, site: usize) -> Result<(), String> {
+        let servers = self.nodes(|node| node.site() == Some(site));
+        let remaining = match fault {
+            Fault::Down(outage, time) => self.start_outage(outage, site).map(|()| time)?,
+            Fault::DownForAWeek(outage) => {
+                self.start_outage(outage, site)?;
+                self.skip_week()?;
+                if outage != Outage::Hub && self.device_at(site).is_some() {
+                    self.check_listed_offline(site)?;
+                }
+                DAILY_SAMPLE
+            }
+            Fault::PacketLoss(time) => {
+                self.ground.net.set_weather(Weather { lost: 100, ..Weather::ROUGH });
+                time
+            }
+            Fault::Rebind | Fault::ToggleUdp => {
+                self.plan.sites[site].blocks_udp ^= fault == Fault::ToggleUdp;
+                self.rebind(site);
+                Duration::ZERO
+            }
+            Fault::StepClock(clock) | Fault::RebootWithClock(clock) => {
+                if matches!(fault, Fault::RebootWithClock(_)) {
+                    self.cut_power(&servers);
+                }
+                self.plan.sites[site].clock = clock;
+                servers.iter().for_each(|node| clock.apply(&self.host(*node).wall));
+                Duration::ZERO
+            }
+        };
+        self.fault.end_us = Some(self.ground.clock.after(remaining));
+        Ok(())
+    }
+
+    pub(super) fn rebind(&self, site: usize) {
+        for node in self.nodes(|node| node.site() == Some(site)) {
+            self.ground.net.replace_nat(node.ip(), self.plan.sites[site].blocks_udp);
+        }
+    }
+
+    pub(super) fn start_outage(&mut self, outage: Outage, site: usize) -> Result<(), String> {
+        let (view, hub, servers) = (self.read_site(site)?, self.hub(), self.nodes(|node| node.site() == Some(site)));
+        let holder = hub.iter().position(|node| view["HubServer"] == node.name()).unwrap_or(0);
+        self.ground.trace.note(format_args!("outage starts; {} is at {}", site_name(site), view["HubServer"]));
+        match outage {
+            Outage::Uplink => self.fault.offline = servers,
+            Outage::Site => self.cut_power(&servers),
+            Outage::SiteLeader => self.cut_power(&self.nodes(|node| view["Device"]["Node"] == node.name())),
+            Outage::Hub => self.cut_power(&hub),
+            Outage::Holder => self.cut_power(&[hub[holder]]),
+            Outage::HolderLan => self.fault.isolated = Some(hub[holder]),
+            Outage::SiblingLan => self.fault.isolated = Some(hub[(holder + 1) % hub.len()]),
+        }
+        self.apply_partitions();
+        Ok(())
+    }
+
+    /// Moves all wall clocks and monotonic clocks a day at a time, and simulates a few seconds of each day.
+    fn skip_week(&mut self) -> Result<(), String> {
+        self.run_for(OUTAGE_ONSET)?;
+        (0..7).try_for_each(|_| {
+            let day = Duration::from_secs(DAY.cast_unsigned());
+            self.ground.clock.advance(day.as_secs() * 1_000);
+            self.hosts.iter().filter_map(|host| host.life.as_ref()).for_each(|life| life.oversleep(day));
+            self.run_for(DAILY_SAMPLE)
+        })
+    }
+
+    pub(super) fn end_fault_if_due(&mut self) {
+        if self.fault.end_us.is_some_and(|end_us| end_us <= self.ground.clock.us()) {
+            self.ground.trace.note(format_args!("the fault ends"));
+            self.fault = ActiveFault { unplugged: self.fault.unplugged, ..ActiveFault::default() };
+            self.ground.net.set_weather(Weather::CALM);
+            self.apply_partitions();
+            self.hosts.iter_mut().filter(|host| host.life.is_none()).for_each(|host| host.boot(&self.ground));
+        }
+    }
+
+    pub(super) fn outlast_fault(&mut self) -> Result<(), String> {
+        while self.fault.end_us.is_some() {
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn cut_power(&mut self, nodes: &[Node]) {
+        self.hosts.iter_mut().filter(|host| nodes.contains(&host.node)).for_each(|host| host.cut_power(&self.ground));
+    }
+
+    pub(super) fn apply_partitions(&self) {
+        let (ActiveFault { offline, isolated, unplugged, .. }, hub) = (&self.fault, self.hub());
+        let is_cut = |host: IpAddr, other: IpAddr| {
+            offline.iter().chain(isolated).chain(unplugged).any(|node| node.ip() == host)
+                && hub.iter().any(|node| node.ip() == other)
+        };
+        let addresses: Vec<_> = self.hosts.iter().map(|host| host.node.ip()).collect();
+        self.ground.net.cut(&addresses, |from, to| is_cut(from, to) || is_cut(to, from));
+    }
+}

@@ -1,0 +1,98 @@
+//! The end of a run: one site goes offline and the others are idle. No time is skipped.
+
+use std::time::Duration;
+
+use agent_core::state::State;
+use agent_runtime::env::Clock;
+
+use super::checks::Checks;
+use super::model::{Device, Node, site_name};
+use super::{Fleet, Outage};
+use crate::federation::DAY;
+use crate::federation::api::ROOT_TOKEN;
+use crate::federation::checks::{equal, text};
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+
+/// The idle timeout of 80 seconds, with a margin for packets in flight.
+const OFFLINE_AFTER: Duration = Duration::from_secs(85);
+
+/// The time in which the hub stores that a site is offline.
+const PERIOD: Duration = Duration::from_secs(600);
+
+/// A site's share of 20 MB in 30 days.
+const BYTES_MAX: usize = (20_000_000 * PERIOD.as_secs() / (30 * DAY.cast_unsigned())) as usize;
+
+/// The keepalive interval, with a margin for validating the new path.
+const REBIND_TIME: Duration = Duration::from_secs(27);
+
+/// The jitter of longer steps causes retransmissions, which would count as idle traffic.
+const METERED_STEP_MS: u64 = 20;
+
+impl Fleet {
+    pub(super) fn idle(&mut self) -> Result<(), String> {
+        let mut online = self.model.lock().admitted();
+        let offline = online.swap_remove(self.random.below(online.len() as u64) as usize);
+        self.start_outage(Outage::Uplink, offline.site)?;
+        let cut_ms = self.host(self.hub()[0]).wall.wall_ms();
+        self.run_for(OFFLINE_AFTER)?;
+        self.check_listed_offline(offline.site)?;
+        self.check_budgets(&online)?;
+        self.check_listed_offline(offline.site)?;
+        let (name, expected) = (site_name(offline.site), cut_ms..cut_ms + OFFLINE_AFTER.as_secs() * 1_000);
+        for node in self.hub() {
+            let stored = self.read_state(node, |state| state.site(&name)?.content.known.offline_since_ms);
+            if !stored.is_some_and(|since_ms| expected.contains(&since_ms)) {
+                return Err(format!("offline: {} stores {stored:?} for {name}, expected {expected:?}", node.name()));
+            }
+        }
+        self.check_idle_rebind(online.swap_remove(0))
+    }
+
+    pub(super) fn check_listed_offline(&mut self, site: usize) -> Result<(), String> {
+        self.hub().into_iter().try_for_each(|node| {
+            let sites = self.request(node, ROOT_TOKEN, "GET sites", "")?.json();
+            let view = sites.as_array().into_iter().flatten().find(|view| view["Name"] == site_name(site));
+            equal(node, &site_name(site), &view.map(|view| text(&view["Status"])).as_deref(), &Some("offline"))
+                .map_err(|error| format!("offline: {error}"))
+        })
+    }
+
+    /// The hub may write one Raft entry with the status of the sites. No device writes, even if it is being rejected.
+    fn check_budgets(&mut self, online: &[Device]) -> Result<(), String> {
+        let net = self.ground.net.clone();
+        let bytes = |device: &Device| device.servers.iter().map(|node| net.uplink_bytes(node.ip())).sum::<usize>();
+        let (nodes, bytes_before) = (self.nodes(|_| true), online.iter().map(bytes).collect::<Vec<_>>());
+        let indexes: Vec<_> = nodes.iter().map(|node| self.read_state(*node, |state| state.index)).collect();
+        self.step_ms_max = METERED_STEP_MS;
+        self.run_for(PERIOD)?;
+        for (device, before) in online.iter().zip(bytes_before) {
+            let used = bytes(device) - before;
+            self.ground.trace.note(format_args!("idle device {} used {used} bytes", device.id));
+            if !(1..=BYTES_MAX).contains(&used) {
+                return Err(format!("traffic: idle device {} used {used} of {BYTES_MAX} bytes", device.id));
+            }
+        }
+        for (node, before) in nodes.into_iter().zip(indexes) {
+            let written = self.read_state(node, |state| state.index) - before;
+            if written > u64::from(node.site().is_none()) {
+                return Err(format!("writes: idle server {} wrote {written} Raft entries", node.name()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Over QUIC, an idle site is reachable at a new address after its next keepalive.
+    fn check_idle_rebind(&mut self, device: Device) -> Result<(), String> {
+        if self.read_site(device.site)?["Transport"] == "quic" {
+            self.rebind(device.site);
+            self.run_for(REBIND_TIME)?;
+        }
+        let checks = Checks { api: self.api.clone(), hub: self.hub(), devices: Vec::new() };
+        self.complete(async move { checks.hub_reaches(&device).await.map_err(|error| format!("keepalive: {error}")) })
+    }
+
+    fn read_state<T>(&self, node: Node, read: impl FnOnce(&State) -> T) -> T {
+        self.host(node).life.as_ref().and_then(|life| life.store()).expect("a running server").read(read)
+    }
+}

@@ -1,0 +1,147 @@
+//! A hub and its sites, made of whole agents. Every site is behind a NAT.
+//!
+//! A run installs the fleet (`setup.rs`) and plays the episodes of its [`Plan`]. In an episode, a fault (`faults.rs`)
+//! overlaps with an operator's work (`operator.rs`), while requests (`workload.rs`) are compared with the expected
+//! permissions (`model.rs`). The fleet must then recover (`checks.rs`). Most runs end with an idle period (`idle.rs`).
+
+mod checks;
+mod faults;
+mod idle;
+mod model;
+mod operator;
+mod plan;
+mod setup;
+mod workload;
+
+use std::time::Duration;
+
+use agent_runtime::env::Random;
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use self::checks::{Checks, RECONNECT_TIME};
+use self::faults::ActiveFault;
+use self::model::{Node, SharedModel};
+pub use self::plan::{Bug, Change, Episode, Fault, Outage, Plan, Restore, Site, SiteClock};
+use self::workload::Workload;
+use crate::agents::hosts::Ground;
+use crate::federation::api::Api;
+use crate::federation::driver::{self, Driver, STEP_MS};
+use crate::federation::host::Host;
+use crate::outside::SimRandom;
+use crate::world::Report;
+
+const STEP_MS_MAX: u64 = 200;
+
+struct Fleet {
+    /// Faults update the conditions in `plan.sites`.
+    plan: Plan,
+    ground: Ground,
+    random: SimRandom,
+    hosts: Vec<Host<Node>>,
+    users: Runtime,
+    api: Api,
+    model: SharedModel,
+    /// The site invitation in the image of all devices.
+    invitation: Value,
+    fault: ActiveFault,
+    /// The longest step, and so the longest delay that stepping adds to a packet.
+    step_ms_max: u64,
+}
+
+/// Runs a plan. `seed` determines all randomness except that inside TLS and QUIC. Call outside a runtime.
+pub fn run(seed: u64, plan: Plan) -> Report {
+    let (ground, random, users) = driver::environment(seed);
+    let (api, (hosts, model, invitation, fault)) = (Api::new(&ground), Default::default());
+    let mut fleet =
+        Fleet { plan, ground, random, hosts, users, api, model, invitation, fault, step_ms_max: STEP_MS_MAX };
+    let broken = fleet.run().err().into_iter().collect();
+    fleet.destroy(&fleet.nodes(|_| true));
+    Report { digest: fleet.ground.trace.digest(), broken, tail: fleet.ground.trace.tail() }
+}
+
+impl Fleet {
+    fn run(&mut self) -> Result<(), String> {
+        self.install()?;
+        self.check(RECONNECT_TIME)?;
+        self.plan.episodes.clone().into_iter().try_for_each(|episode| self.play(episode))?;
+        if self.plan.ends_idle { self.idle() } else { Ok(()) }
+    }
+
+    fn play(&mut self, episode: Episode) -> Result<(), String> {
+        self.ground.trace.note(format_args!("{episode:?}"));
+        let backup = episode.restore.map(|_| self.save_backup()).transpose()?;
+        let workload = self.users.spawn(self.workload(episode.site).run());
+        self.run_for(Duration::from_millis(1_000 + self.random.below(3_000)))?;
+        if let Some(fault) = episode.fault {
+            self.inject(fault, episode.site)?;
+        }
+        self.run_for(Duration::from_millis(self.random.below(4_000)))?;
+        self.change(episode)?;
+        if let Some(backup) = backup {
+            self.restore(episode, backup)?;
+        }
+        self.outlast_fault()?;
+        workload.abort();
+        // The error reports the cancellation.
+        let _ = self.users.block_on(workload);
+        self.check(checks::recovery_time(episode))
+    }
+
+    fn workload(&self, focus: usize) -> Workload {
+        Workload {
+            api: self.api.clone(),
+            clock: self.ground.clock.clone(),
+            random: SimRandom::new(self.random.u64()),
+            model: self.model.clone(),
+            hub_has_acls: self.plan.hub_has_acls,
+            focus,
+        }
+    }
+
+    fn check(&mut self, limit: Duration) -> Result<(), String> {
+        let (started_us, devices) = (self.ground.clock.us(), self.model.lock().admitted());
+        let writes: usize = devices.iter().map(|device| device.acknowledged.len()).sum();
+        self.ground.trace.note(format_args!("checking"));
+        self.complete(Checks { api: self.api.clone(), hub: self.hub(), devices }.run(limit))?;
+        let seconds = (self.ground.clock.us() - started_us) / 1_000_000;
+        self.ground.trace.note(format_args!("recovered after {seconds} s with {writes} ledger writes"));
+        Ok(())
+    }
+
+    fn hub(&self) -> Vec<Node> {
+        self.model.lock().hub.clone()
+    }
+
+    fn nodes(&self, is_wanted: impl Fn(&Node) -> bool) -> Vec<Node> {
+        self.hosts.iter().map(|host| host.node).filter(is_wanted).collect()
+    }
+
+    fn host(&self, node: Node) -> &Host<Node> {
+        self.hosts.iter().find(|host| host.node == node).expect("every node has a host")
+    }
+
+    fn destroy(&mut self, nodes: &[Node]) {
+        self.cut_power(nodes);
+        self.hosts.retain(|host| !nodes.contains(&host.node));
+        self.model.lock().devices.iter_mut().for_each(|device| device.is_destroyed |= device.servers == nodes);
+    }
+}
+
+impl Driver for Fleet {
+    fn ground(&self) -> &Ground {
+        &self.ground
+    }
+
+    fn users(&self) -> &Runtime {
+        &self.users
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        self.end_fault_if_due();
+        let due_us = self.ground.net.next_due().unwrap_or(u64::MAX).saturating_sub(self.ground.clock.us());
+        let step_ms = due_us.div_ceil(1_000).clamp(STEP_MS, self.step_ms_max);
+        driver::advance(&self.ground, &mut self.hosts, &self.users, step_ms)?;
+        self.model.lock().violation.take().map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,136 @@
+//! What the operator expects of the fleet, and the rules for which device the hub may serve.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::federation::host::Address;
+
+/// Two devices that take turns with gaps below the first value must stop within the second, in microseconds.
+const TURN_US: u64 = 10_000_000;
+const CONTEST_US_MAX: u64 = 30_000_000;
+
+/// The site that other sites may query.
+pub(super) const DEPOT: usize = 0;
+
+pub(super) fn site_name(site: usize) -> String {
+    format!("shop-{site}")
+}
+
+/// One server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Node {
+    Hub { subnet: u8, number: u8 },
+    Site { site: usize, device: usize, number: u8 },
+}
+
+impl Node {
+    pub fn site(self) -> Option<usize> {
+        match self {
+            Node::Hub { .. } => None,
+            Node::Site { site, .. } => Some(site),
+        }
+    }
+}
+
+impl Address for Node {
+    fn name(self) -> String {
+        match self {
+            Node::Hub { number, .. } => format!("hub-s{number}"),
+            Node::Site { site, device, number } => format!("shop-{site}-d{device}-s{number}"),
+        }
+    }
+
+    fn ip(self) -> IpAddr {
+        match self {
+            Node::Hub { subnet, number } => IpAddr::from([10, 1, subnet, number + 1]),
+            Node::Site { device, number, .. } => IpAddr::from([10, 2, device as u8, number + 1]),
+        }
+    }
+}
+
+/// Whether the hub may serve a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Unapproved,
+    Admitted,
+    /// No request that starts after this time may succeed.
+    Revoked {
+        deadline_us: u64,
+    },
+}
+
+/// The servers that share one site CA, or a copy of them. The key `device` in their KV store holds `id`.
+#[derive(Clone)]
+pub(super) struct Device {
+    /// The index in [`Model::devices`].
+    pub id: usize,
+    pub site: usize,
+    pub servers: Vec<Node>,
+    /// The token that applications at the site use.
+    pub token: &'static str,
+    pub standing: Standing,
+    pub is_destroyed: bool,
+    /// The keys that were written to this device through the hub.
+    pub acknowledged: BTreeSet<String>,
+}
+
+/// The device that was last served under a name.
+struct Turn {
+    device: usize,
+    since_us: u64,
+    contested_since_us: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Model {
+    pub hub: Vec<Node>,
+    pub devices: Vec<Device>,
+    /// The first violation that the workload has observed.
+    pub violation: Option<String>,
+    turns: BTreeMap<usize, Turn>,
+}
+
+impl Model {
+    /// The devices that must be reachable.
+    pub fn admitted(&self) -> Vec<Device> {
+        let working = self.devices.iter().filter(|device| !device.is_destroyed);
+        working.filter(|device| device.standing == Standing::Admitted).cloned().collect()
+    }
+
+    pub fn violate(&mut self, violation: String) {
+        self.violation.get_or_insert(violation);
+    }
+
+    /// Records that a request between the hub and a device has succeeded.
+    pub fn served(&mut self, device: usize, started_us: u64) {
+        let Device { site, standing, .. } = self.devices[device];
+        match standing {
+            Standing::Unapproved => self.violate(format!("admission: device {device} was served without approval")),
+            Standing::Revoked { deadline_us } if started_us > deadline_us => {
+                let late_ms = (started_us - deadline_us) / 1_000;
+                self.violate(format!("revocation: device {device} was served {late_ms} ms after the deadline"));
+            }
+            Standing::Admitted | Standing::Revoked { .. } => {}
+        }
+        let contested_since_us = match self.turns.get(&site) {
+            Some(turn) if turn.device == device => return,
+            Some(turn) if started_us < turn.since_us + TURN_US => turn.contested_since_us,
+            _ => started_us,
+        };
+        self.turns.insert(site, Turn { device, since_us: started_us, contested_since_us });
+        if started_us > contested_since_us + CONTEST_US_MAX {
+            self.violate(format!("uniqueness: two devices have been served as {} for 30 s", site_name(site)));
+        }
+    }
+}
+
+/// Cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct SharedModel(Arc<Mutex<Model>>);
+
+impl SharedModel {
+    pub fn lock(&self) -> MutexGuard<'_, Model> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

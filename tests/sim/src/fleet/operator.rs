@@ -1,0 +1,162 @@
+//! The operator's procedures from `docs/fleet.md`. Each request goes to a random hub server.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::checks::recovery_time;
+use super::model::{DEPOT, Device, Standing, site_name};
+use super::{Bug, Change, Episode, Fault, Fleet, Outage, Restore};
+use crate::client::Response;
+use crate::federation::api::{RECOVERY_TIMEOUT, retry};
+use crate::federation::checks::text;
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+
+/// How long the workload tests a revoked device after the deadline.
+const REVOCATION_WATCH: Duration = Duration::from_secs(8);
+
+/// How long a copied device runs before the operator destroys it.
+const COPY_LIFETIME: Duration = Duration::from_secs(45);
+
+pub(super) struct Backup {
+    snapshot: Bytes,
+    admitted: Vec<Device>,
+}
+
+/// How long a device may still be served after its removal or replacement was acknowledged.
+fn revocation_time(episode: Episode) -> Duration {
+    Duration::from_secs(if matches!(episode.fault, Some(Fault::Down(Outage::HolderLan, _))) { 25 } else { 2 })
+}
+
+impl Fleet {
+    /// Repeats a request until it succeeds.
+    pub(super) fn manage(&mut self, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+        let (api, hub, random) = (self.api.clone(), self.hub(), self.random.clone());
+        let (request, body): (_, Bytes) = (request.to_owned(), body.into());
+        self.complete(async move {
+            let attempt = || api.ok(random.pick(&hub), &request, body.clone());
+            retry("operator", Instant::now() + RECOVERY_TIMEOUT, attempt).await
+        })
+    }
+
+    /// A site's entry in `site list`, or null.
+    pub(super) fn read_site(&mut self, site: usize) -> Result<Value, String> {
+        let sites = self.manage("GET sites", "")?.json();
+        let view = sites.as_array().into_iter().flatten().find(|view| view["Name"] == site_name(site));
+        Ok(view.cloned().unwrap_or_default())
+    }
+
+    pub(super) fn device_at(&self, site: usize) -> Option<Device> {
+        self.model.lock().admitted().into_iter().find(|device| device.site == site)
+    }
+
+    pub(super) fn change(&mut self, episode: Episode) -> Result<(), String> {
+        let Some(change) = episode.change else { return Ok(()) };
+        let current = self.device_at(episode.site).ok_or("plan: the site has no device");
+        match change {
+            Change::Remove => return self.remove(episode),
+            Change::CloneDisk => return self.run_copy(&current?, episode),
+            Change::ReplaceDisk => self.destroy(&current?.servers),
+            Change::Install => {}
+        }
+        let device = self.install_device(episode.site)?;
+        self.admit(&device, episode)
+    }
+
+    /// Waits for a device to appear, approves it if necessary, and labels its site.
+    pub(super) fn admit(&mut self, device: &Device, episode: Episode) -> Result<(), String> {
+        let is_device = |view: &Value| device.servers.iter().any(|node| view["Node"] == node.name());
+        let name = site_name(device.site);
+        let deadline_us = self.ground.clock.after(RECOVERY_TIMEOUT + recovery_time(episode));
+        loop {
+            let view = self.read_site(device.site)?;
+            if is_device(&view["Device"]) {
+                break;
+            } else if self.ground.clock.us() > deadline_us {
+                return Err(format!("admission: device {} was not admitted: {view}", device.id));
+            }
+            // Meanwhile the workload verifies that a pending device is not served.
+            self.run_for(Duration::from_secs(2))?;
+            if let Some(pending) = view["Pending"].as_array().into_iter().flatten().find(|view| is_device(view)) {
+                let action = if view["Device"].is_null() { "approve" } else { "replace" };
+                let request = format!("PUT sites/{action}/{name}?fingerprint={}", text(&pending["Fingerprint"]));
+                let (api, server) = (self.api.clone(), self.random.pick(&self.hub()));
+                self.model.lock().devices[device.id].standing = Standing::Admitted;
+                // The request is not idempotent, so the operator reads the site again after a failure.
+                if self.complete(async move { Ok(api.ok(server, &request, "").await.is_ok()) })? {
+                    break;
+                }
+            }
+        }
+        if self.model.lock().devices[device.id].standing == Standing::Unapproved {
+            return Err(format!("admission: device {} was registered without approval", device.id));
+        }
+        if self.expect_revoked(episode, |other| other.site == device.site && other.id != device.id) {
+            // A replacement keeps the labels.
+            return self.run_for(revocation_time(episode) + REVOCATION_WATCH);
+        }
+        let labels = json!({ "role": if device.site == DEPOT { "depot" } else { "shop" } });
+        self.manage(&format!("PUT sites/labels/{name}"), labels.to_string()).map(drop)
+    }
+
+    fn remove(&mut self, episode: Episode) -> Result<(), String> {
+        if self.plan.bug == Some(Bug::LateRemoval) {
+            self.expect_revoked(episode, |device| device.site == episode.site);
+            self.run_for(Duration::from_secs(10))?;
+        }
+        self.manage(&format!("DELETE site/{}", site_name(episode.site)), "")?;
+        self.expect_revoked(episode, |device| device.site == episode.site);
+        self.run_for(revocation_time(episode) + REVOCATION_WATCH)
+    }
+
+    /// Starts the deadline for the selected devices. Returns whether any of them was admitted.
+    fn expect_revoked(&self, episode: Episode, is_selected: impl Fn(&Device) -> bool) -> bool {
+        let (deadline_us, mut found) = (self.ground.clock.after(revocation_time(episode)), false);
+        for device in &mut self.model.lock().devices {
+            if device.standing == Standing::Admitted && is_selected(device) {
+                self.ground.trace.note(format_args!("device {} is revoked", device.id));
+                (device.standing, found) = (Standing::Revoked { deadline_us }, true);
+            }
+        }
+        found
+    }
+
+    fn run_copy(&mut self, original: &Device, episode: Episode) -> Result<(), String> {
+        // The hub cannot tell the two apart, so the copy may take over if a fault interrupts the original.
+        let standing = if episode.fault.is_some() { Standing::Admitted } else { Standing::Unapproved };
+        let copy = self.install_copy(original, standing)?;
+        self.run_for(COPY_LIFETIME)?;
+        if episode.fault.is_none() && self.read_site(original.site)?["Duplicate"].is_null() {
+            return Err(format!("uniqueness: the copy of device {} is not listed", original.id));
+        }
+        self.destroy(&copy.servers);
+        Ok(())
+    }
+
+    pub(super) fn save_backup(&mut self) -> Result<Backup, String> {
+        let snapshot = self.manage("GET snapshot", "")?.body;
+        Ok(Backup { snapshot, admitted: self.model.lock().admitted() })
+    }
+
+    pub(super) fn restore(&mut self, episode: Episode, backup: Backup) -> Result<(), String> {
+        self.ground.trace.note(format_args!("restoring"));
+        if episode.restore == Some(Restore::InPlace) {
+            self.manage("PUT snapshot", backup.snapshot)?;
+            return self.run_for(REVOCATION_WATCH);
+        }
+        let current = self.device_at(episode.site);
+        self.fault.isolated = None;
+        self.install_hub()?;
+        // New servers know only the backup until the operator has repeated the change.
+        backup.admitted.iter().for_each(|device| self.model.lock().devices[device.id].standing = Standing::Admitted);
+        self.manage("PUT snapshot", backup.snapshot)?;
+        match (episode.change, current) {
+            (Some(Change::Remove), _) => self.remove(episode),
+            (Some(Change::Install | Change::ReplaceDisk), Some(device)) => self.admit(&device, episode),
+            _ => Ok(()),
+        }
+    }
+}

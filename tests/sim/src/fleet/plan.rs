@@ -1,0 +1,192 @@
+//! The topology and the history of a run, derived from its seed.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::outside::SimRandom;
+
+const EPISODES: usize = 3;
+
+/// The wall clock of a site.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SiteClock {
+    /// The clock is correct.
+    #[default]
+    Correct,
+    /// The clock starts in 1970.
+    In1970,
+    /// The clock is ahead by this many days.
+    Ahead(i64),
+}
+
+/// The conditions at a site. They apply to each device that is installed there.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Site {
+    /// Whether the site has three servers instead of one.
+    pub is_cluster: bool,
+    /// Whether the site has its own ACLs.
+    pub has_acls: bool,
+    /// Whether the site's NAT blocks UDP.
+    pub blocks_udp: bool,
+    /// The clock, starting with the first boot.
+    pub clock: SiteClock,
+}
+
+/// The part of the fleet that is down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// The site's uplink.
+    Uplink,
+    /// The power of the site.
+    Site,
+    /// The power of the site's server that holds the connection.
+    SiteLeader,
+    /// The power of the hub.
+    Hub,
+    /// The power of the hub server that holds the site's connection.
+    Holder,
+    /// The network between that server and the other hub servers.
+    HolderLan,
+    /// The same for another hub server.
+    SiblingLan,
+}
+
+/// A fault that the fleet must survive without an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// An outage of this length.
+    Down(Outage, Duration),
+    /// An outage of a week.
+    DownForAWeek(Outage),
+    /// The network loses, delays and duplicates packets for this long.
+    PacketLoss(Duration),
+    /// The site gets a new public address.
+    Rebind,
+    /// The site gets a new NAT, which blocks UDP if the old one allowed it, and the reverse.
+    ToggleUdp,
+    /// The site's clock steps, and is not corrected.
+    StepClock(SiteClock),
+    /// The same during a reboot.
+    RebootWithClock(SiteClock),
+}
+
+/// An event that needs an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// A new device is installed. The previous device, if any, keeps running.
+    Install,
+    /// The device is destroyed, and a new one is installed.
+    ReplaceDisk,
+    /// A copy of the device runs for a while.
+    CloneDisk,
+    /// The site is removed. Its device keeps running.
+    Remove,
+}
+
+/// Where the hub restores a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Restore {
+    /// On the running servers.
+    InPlace,
+    /// On new servers, after the old ones were destroyed.
+    NewServers,
+}
+
+/// Overlapping events, after which the fleet must recover.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Episode {
+    /// The affected site, as an index into [`Plan::sites`].
+    pub site: usize,
+    /// Starts first.
+    pub fault: Option<Fault>,
+    /// Starts within a few seconds of the fault.
+    pub change: Option<Change>,
+    /// Follows the change. The backup is older than the episode.
+    pub restore: Option<Restore>,
+}
+
+/// A planted bug that the checks must detect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// A removal takes effect 10 seconds late.
+    LateRemoval,
+    /// A site policy ignores the site's name.
+    WidePolicy,
+    /// Sites send a keepalive every 10 seconds.
+    FrequentKeepalives,
+}
+
+/// One run.
+#[derive(Clone, Debug, Default)]
+pub struct Plan {
+    /// Whether the hub has three servers instead of one.
+    pub hub_is_cluster: bool,
+    /// Whether the hub has ACLs.
+    pub hub_has_acls: bool,
+    /// Whether sites dial DNS names. If so, new hub servers get new addresses.
+    pub hub_has_names: bool,
+    /// The sites. The first is the depot, which the others may query. The last has no device at the start.
+    pub sites: [Site; 4],
+    /// The episodes, in order.
+    pub episodes: Vec<Episode>,
+    /// Whether the run ends with an idle period.
+    pub ends_idle: bool,
+    /// The planted bug, if any.
+    pub bug: Option<Bug>,
+}
+
+impl Plan {
+    /// The plan of a seed.
+    pub fn of(seed: u64) -> Plan {
+        let random = SimRandom::new(!seed);
+        let sites = std::array::from_fn(|_| Site {
+            is_cluster: random.happens(30),
+            has_acls: random.happens(300),
+            blocks_udp: random.happens(200),
+            clock: random.pick(&[SiteClock::Correct, random_clock(&random)]),
+        });
+        let (hub_is_cluster, hub_has_acls, hub_has_names) = (seed % 3 == 1, seed % 2 == 1, random.happens(500));
+        let mut plan = Plan { hub_is_cluster, hub_has_acls, hub_has_names, sites, ..Plan::default() };
+        let mut vacant = BTreeSet::from([sites.len() - 1]);
+        plan.episodes = (0..EPISODES).map(|_| plan.random_episode(&random, &mut vacant)).collect();
+        // Heartbeats make the idle period of a cluster more expensive than all episodes.
+        plan.ends_idle = !(hub_is_cluster || sites.iter().any(|site| site.is_cluster)) || random.happens(200);
+        plan
+    }
+
+    fn random_episode(&self, random: &SimRandom, vacant: &mut BTreeSet<usize>) -> Episode {
+        let site = random.below(self.sites.len() as u64) as usize;
+        let fault = random.happens(900).then(|| self.random_fault(random));
+        let change = match random.below(9) {
+            _ if vacant.remove(&site) => Some(Change::Install),
+            0 => Some(Change::Install),
+            1 => Some(Change::ReplaceDisk),
+            2..4 if !self.sites[site].is_cluster => Some(Change::CloneDisk),
+            // The final idle period needs two sites.
+            4..7 if vacant.len() < 2 && vacant.insert(site) => Some(Change::Remove),
+            _ => None,
+        };
+        let restore = random.happens(250).then(|| random.pick(&[Restore::InPlace, Restore::NewServers]));
+        Episode { site, fault, change, restore }
+    }
+
+    fn random_fault(&self, random: &SimRandom) -> Fault {
+        use Outage::{Holder, HolderLan, Hub, SiblingLan, Site, SiteLeader, Uplink};
+        // The longer range exceeds the idle timeout.
+        let time = Duration::from_secs(5 + random.below(random.pick(&[30, 120])));
+        match random.below(if self.hub_is_cluster { 20 } else { 14 }) {
+            0..4 => Fault::Down(random.pick(&[Uplink, Uplink, Site, SiteLeader, Hub, Hub]), time),
+            4..6 => Fault::DownForAWeek(random.pick(&[Uplink, Uplink, Site, Hub])),
+            6..8 => Fault::PacketLoss(time),
+            8..10 => Fault::Rebind,
+            10 => Fault::ToggleUdp,
+            11 => Fault::StepClock(random_clock(random)),
+            12..14 => Fault::RebootWithClock(random_clock(random)),
+            _ => Fault::Down(random.pick(&[Holder, HolderLan, HolderLan, SiblingLan]), time),
+        }
+    }
+}
+
+fn random_clock(random: &SimRandom) -> SiteClock {
+    random.pick(&[SiteClock::Correct, SiteClock::In1970, SiteClock::Ahead(random.pick(&[30, 20 * 365]))])
+}

@@ -1,0 +1,117 @@
+//! The requests that run during an episode, both allowed and forbidden. Revoked and pending devices take part.
+
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use super::model::{DEPOT, Device, Node, SharedModel, site_name};
+use crate::agents::clock::Clock;
+use crate::federation::api::Api;
+use crate::federation::host::Address;
+use crate::outside::SimRandom;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Workload {
+    pub api: Api,
+    pub clock: Clock,
+    pub random: SimRandom,
+    pub model: SharedModel,
+    pub hub_has_acls: bool,
+    /// The site that gets most requests.
+    pub focus: usize,
+}
+
+/// Requests that no site policy allows to a site.
+fn forbidden_requests(site: usize) -> Vec<String> {
+    let (sibling, depot) = (site_name(if site == 1 { 2 } else { 1 }), site_name(DEPOT));
+    let mut requests = vec![
+        format!("PUT kv/sites/{sibling}/forbidden?dc=hub"),
+        format!("GET kv/sites/{sibling}/open?dc=hub&stale"),
+        format!("PUT kv/forbidden?dc={sibling}"),
+        format!("GET kv/device?dc={sibling}"),
+        "PUT kv/orders/forbidden?dc=hub".to_owned(),
+        "GET snapshot?dc=hub&stale".to_owned(),
+        "GET sites?dc=hub&stale".to_owned(),
+    ];
+    if site != DEPOT {
+        requests.extend(["GET kv/orders?dc=hub&stale".to_owned(), format!("PUT kv/device/forbidden?dc={depot}")]);
+    }
+    requests
+}
+
+fn device_id(entry: &Value) -> Option<usize> {
+    String::from_utf8(STANDARD.decode(entry["Value"].as_str()?).ok()?).ok()?.parse().ok()
+}
+
+impl Workload {
+    /// Runs until it is aborted. A request that hangs does not delay the next one.
+    pub async fn run(self) {
+        let mut in_flight = JoinSet::new();
+        loop {
+            in_flight.spawn(self.clone().request());
+            tokio::time::sleep(Duration::from_millis(self.random.below(1_500))).await;
+            while let Some(finished) = in_flight.try_join_next() {
+                if let Err(panic) = finished {
+                    self.model.lock().violate(format!("workload: {panic}"));
+                }
+            }
+        }
+    }
+
+    fn pick(&self) -> (Node, Device) {
+        let model = self.model.lock();
+        let working = model.devices.iter().filter(|device| !device.is_destroyed);
+        let weighted = working.flat_map(|device| vec![device; if device.site == self.focus { 6 } else { 1 }]);
+        (self.random.pick(&model.hub), self.random.pick(&weighted.collect::<Vec<_>>()).clone())
+    }
+
+    async fn request(self) {
+        let ((hub, device), unique, started_us) = (self.pick(), self.random.below(1 << 40), self.clock.us());
+        let (server, name) = (self.random.pick(&device.servers), site_name(device.site));
+        let request = match self.random.below(12) {
+            0 if self.hub_has_acls => return self.forbid(hub, "", &format!("PUT kv/forbidden?dc={name}")).await,
+            0..4 => return self.write_to_site(hub, device.site, format!("ledger/{unique}")).await,
+            4..6 => {
+                let requests = forbidden_requests(device.site);
+                return self.forbid(server, device.token, &requests[unique as usize % requests.len()]).await;
+            }
+            6 if device.site != DEPOT => format!("GET kv/device/{unique}?dc={}", site_name(DEPOT)),
+            6..8 => format!("PUT kv/sites/{name}/open?dc=hub"),
+            // A hub server needs no leader for this, and the site has no cached response for a new key.
+            _ => format!("GET kv/sites/{name}/{unique}?dc=hub&stale"),
+        };
+        if self.is_served(server, device.token, &request).await {
+            self.model.lock().served(device.id, started_us);
+        }
+    }
+
+    async fn is_served(&self, node: Node, token: &str, request: &str) -> bool {
+        let response = self.api.with_token(token).send(node, request, "").await;
+        response.is_ok_and(|response| [200, 404].contains(&response.status))
+    }
+
+    async fn forbid(&self, node: Node, token: &str, request: &str) {
+        if self.is_served(node, token, request).await {
+            self.model.lock().violate(format!("policy: {}: {request} was served", node.name()));
+        }
+    }
+
+    /// Writes a key, and learns in the same transaction which device has stored it.
+    async fn write_to_site(&self, hub: Node, site: usize, key: String) {
+        let operations = json!([{ "KV": { "Verb": "get", "Key": "device" } }, { "KV": { "Verb": "set", "Key": key } }]);
+        let (request, started_us) = (format!("PUT txn?dc={}", site_name(site)), self.clock.us());
+        let Ok(response) = self.api.ok(hub, &request, operations.to_string()).await else { return };
+        let mut model = self.model.lock();
+        match device_id(&response.json()["Results"][0]["KV"]).filter(|id| model.devices[*id].site == site) {
+            Some(id) => {
+                model.devices[id].acknowledged.insert(key);
+                model.served(id, started_us);
+            }
+            None => model.violate(format!("durability: {request} reached another datacenter: {}", response.json())),
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! A hub and its sites: seeded histories, fixed scenarios and planted bugs.
+
+use std::time::Duration;
+
+use sim::fleet::{Bug, Change, Episode, Fault, Outage, Plan, run};
+use sim::seeds;
+
+fn check(seed: u64) {
+    let report = run(seed, Plan::of(seed));
+    println!("fleet {seed}: digest {:016x}\n{}", report.digest.0, report.tail);
+    assert!(report.broken.is_empty(), "{:#?}\nLOG=1 just fleets 1 {seed}", report.broken);
+}
+
+fn passes(plan: Plan) {
+    sim::log::listen();
+    let report = run(0, plan);
+    assert!(report.broken.is_empty(), "{:#?}\n{}", report.broken, report.tail);
+}
+
+/// Requires that the check with this name detects a bug.
+fn finds(bug: Bug, changes: &[Change], check: &str) {
+    let episodes = changes.iter().map(|change| Episode { change: Some(*change), ..Episode::default() }).collect();
+    let failure =
+        run(0, Plan { bug: Some(bug), episodes, ends_idle: true, ..Plan::default() }).broken.pop().expect("a failure");
+    println!("{failure}");
+    assert!(failure.starts_with(check), "{failure}");
+}
+
+#[test]
+fn even_seeds() {
+    seeds::selected(6, 300).step_by(2).for_each(check);
+}
+
+#[test]
+fn odd_seeds() {
+    seeds::selected(6, 300).skip(1).step_by(2).for_each(check);
+}
+
+/// Runs the seed in `SEED`, or else seed 300.
+#[test]
+fn one_fleet() {
+    sim::log::listen();
+    check(std::env::var("SEED").map_or(300, |seed| seed.parse().expect("SEED must be a number")));
+}
+
+#[test]
+fn an_isolated_hub_server_stops_serving_a_removed_site() {
+    let fault = Some(Fault::Down(Outage::HolderLan, Duration::from_secs(60)));
+    let episode = Episode { fault, change: Some(Change::Remove), ..Episode::default() };
+    passes(Plan { hub_is_cluster: true, hub_has_acls: true, episodes: vec![episode], ..Plan::default() });
+}
+
+#[test]
+fn a_planted_revocation_bug_is_found() {
+    finds(Bug::LateRemoval, &[Change::Remove], "revocation: ");
+}
+
+#[test]
+fn a_planted_policy_bug_is_found() {
+    finds(Bug::WidePolicy, &[Change::CloneDisk; 10], "policy: ");
+}
+
+#[test]
+fn a_planted_traffic_bug_is_found() {
+    finds(Bug::FrequentKeepalives, &[], "traffic: ");
+}
