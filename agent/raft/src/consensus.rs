@@ -238,6 +238,11 @@ impl Consensus {
         is_known && self.inner.is_led()
     }
 
+    /// The time since this server last heard from a leader or, as the leader, from a quorum. `None` if it never has.
+    pub fn silence(&self) -> Option<Duration> {
+        self.inner.silence()
+    }
+
     /// The leader to report to operators, while [`Consensus::has_leader`].
     pub fn known_leader(&self) -> Option<Server> {
         self.leadership().leader.filter(|_| self.has_leader())

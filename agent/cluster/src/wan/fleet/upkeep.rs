@@ -14,8 +14,11 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The records in one Raft entry. Together they stay below the size limit of a command.
 const BATCH: usize = 16;
 
-/// A server that has no leader at two consecutive checks disconnects its sites.
-const ISOLATION_CHECK: Duration = Duration::from_secs(10);
+/// A server that has not heard from a leader for this long disconnects its sites. The limit bounds how long a removed
+/// site is served, so it does not scale with `raft_multiplier`.
+const ISOLATION_LIMIT: Duration = Duration::from_secs(20);
+
+const ISOLATION_CHECK_MIN: Duration = Duration::from_secs(1);
 
 impl Fleet {
     /// Resolves once this datacenter is a hub.
@@ -58,15 +61,13 @@ impl Fleet {
 
     /// An isolated server learns of no removal, and the other servers cannot reach its sites.
     async fn watch_isolation(&self) {
-        let mut had_leader = true;
         loop {
-            sleep(ISOLATION_CHECK).await;
-            let has_leader = self.deps.consensus.has_leader();
-            if !has_leader && !had_leader {
+            let remaining = ISOLATION_LIMIT.saturating_sub(self.deps.consensus.silence().unwrap_or(Duration::MAX));
+            if remaining.is_zero() {
                 let sites = self.connections.all_local().into_iter().filter(|(name, _)| self.site(name).is_some());
                 sites.for_each(|(_, route)| route.uplink.close("this hub server has no leader"));
             }
-            had_leader = has_leader;
+            sleep(remaining.max(ISOLATION_CHECK_MIN)).await;
         }
     }
 }
