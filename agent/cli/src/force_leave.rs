@@ -12,8 +12,11 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Mark a failed member as left",
     arguments: "[options] name",
     about: "Marks a failed member as left, so that the other members stop trying to reach it.\nA member that is still running returns to the alive state.",
-    examples: &["force-leave web-7", "force-leave -prune web-7"],
-    flags: &[FlagSpec::bool("prune", "Also remove the member from the member list immediately.")],
+    examples: &["force-leave web-7", "force-leave -prune web-7", "force-leave -wan -prune s1.dc2"],
+    flags: &[
+        FlagSpec::bool("prune", "Also remove the member from the member list immediately."),
+        FlagSpec::bool("wan", "Look for the member only in the WAN pool, where names have the form node.datacenter."),
+    ],
     run: Some(force_leave),
     ..BASE
 }];
@@ -24,8 +27,8 @@ fn force_leave(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("A single node name must be specified to force leave.\n\n{}", run.help)));
     };
     let mut call = Call::new("PUT", format!("/v1/agent/force-leave/{}", escape_path(name)));
-    if run.flags.bool("prune") {
-        call = call.with("prune", "1");
+    for flag in ["prune", "wan"].into_iter().filter(|flag| run.flags.bool(flag)) {
+        call = call.with(flag, "1");
     }
     let left = run.client()?.execute(call);
     left.map(|_| ()).map_err(|error| Failure::new(format!("Error force leaving: {error}")))

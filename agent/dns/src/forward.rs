@@ -47,10 +47,13 @@ pub trait ServerResolver: Send + Sync {
 
 /// Resolves DNS questions in remote datacenters.
 pub trait RemoteResolver: Send + Sync {
-    /// The servers of a data centre; `None` for one that was never heard of.
-    fn servers(&self, datacenter: &str) -> Option<Arc<dyn ServerResolver>>;
+    /// Whether a datacenter of this name may exist.
+    fn knows(&self, datacenter: &str) -> bool;
 
-    /// What others have for a prepared query that found nothing here.
+    /// The servers of a datacenter. They answer with the packet `nxdomain` if it turns out not to exist.
+    fn servers(&self, datacenter: String, nxdomain: Bytes) -> Arc<dyn ServerResolver>;
+
+    /// Runs a prepared query that found no local instances in its failover datacenters.
     fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>>;
 }
 

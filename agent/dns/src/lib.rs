@@ -57,7 +57,7 @@ use stream::StreamHandler;
 
 pub use encrypted::{EncryptedAddresses, EncryptedDns};
 pub use forward::{RemoteResolver, ServerResolver};
-pub use remote::{ServersDns, WanDns, cache_key};
+pub use remote::{ServersDns, WanDns, remote_query};
 pub use responder::{DnsResponder, RemoteLookup};
 
 /// How often a port that is free for TCP may turn out to be taken for UDP, when the system chooses it.

@@ -208,8 +208,9 @@ async fn run_step(
             }
         }
         Next::Remote { datacenter } => {
-            if let Some(servers) = responder.site(&datacenter) {
-                // The data centre is known: that nobody there answers does not mean that there is no such name.
+            if let Some(remote) = responder.remote() {
+                let servers = remote.servers(datacenter, reply.clone().into());
+                // Resolvers would cache NXDOMAIN for a datacenter that is only unreachable.
                 fail(request, reply);
                 Forwarder::new(servers).finish(recursors, &config, request, transport, false, reply).await;
             }

@@ -1,13 +1,18 @@
 //! Forwards DNS queries: from a client agent to its servers, and from a server to other datacenters.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_cluster::acl::{AccessControl, TokenUse};
 use agent_cluster::client::Servers;
-use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion};
-use agent_cluster::wan::{RemoteQueryResult, Wan};
+use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
+use agent_cluster::wan::{RemoteDnsQuery, RemoteError, RemoteQueryResult, Wan};
+use agent_core::plugin::digest::Digest;
 use agent_core::query::Query;
 use agent_runtime::env::BoxFuture;
+use bytes::Bytes;
+use hickory_proto::op::Message;
+use hickory_proto::serialize::binary::BinEncodable;
 
 use super::packet::{HEADER_BYTES, decode};
 use super::{RemoteResolver, ServerResolver};
@@ -26,10 +31,12 @@ impl ServerResolver for ServersDns {
 pub struct WanDns(pub Arc<Wan>, pub Arc<AccessControl>);
 
 impl RemoteResolver for WanDns {
-    fn servers(&self, datacenter: &str) -> Option<Arc<dyn ServerResolver>> {
-        let site =
-            || SiteDns { wan: Arc::clone(&self.0), access: Arc::clone(&self.1), datacenter: datacenter.to_owned() };
-        self.0.knows(datacenter).then(|| Arc::new(site()) as Arc<dyn ServerResolver>)
+    fn knows(&self, datacenter: &str) -> bool {
+        self.0.knows(datacenter)
+    }
+
+    fn servers(&self, datacenter: String, nxdomain: Bytes) -> Arc<dyn ServerResolver> {
+        Arc::new(DatacenterDns { wan: Arc::clone(&self.0), access: Arc::clone(&self.1), datacenter, nxdomain })
     }
 
     fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>> {
@@ -38,35 +45,52 @@ impl RemoteResolver for WanDns {
     }
 }
 
-struct SiteDns {
+struct DatacenterDns {
     wan: Arc<Wan>,
     access: Arc<AccessControl>,
     datacenter: String,
+    nxdomain: Bytes,
 }
 
-impl ServerResolver for SiteDns {
+impl ServerResolver for DatacenterDns {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
-        let (wan, datacenter) = (Arc::clone(&self.wan), self.datacenter.clone());
-        let access = Arc::clone(&self.access);
+        let query = remote_query(self.datacenter.clone(), question, self.access.token(TokenUse::Dns), &self.access);
+        let (wan, nxdomain) = (Arc::clone(&self.wan), self.nxdomain.clone());
         Box::pin(async move {
-            wan.dns_or_stale(
-                &datacenter,
-                &question,
-                &cache_key(&question),
-                &access.token(TokenUse::Dns),
-                &access.settings,
-            )
-            .await
+            match wan.cached_dns(query).await {
+                Err(RemoteError::NoPath) => Some(DnsAnswer { head: DnsReply::Whole, packet: nxdomain }),
+                result => result.ok(),
+            }
         })
     }
 }
 
+/// Prepares a question for [`Wan::cached_dns`].
+pub fn remote_query(
+    datacenter: String,
+    question: DnsQuestion,
+    token: String,
+    access: &AccessControl,
+) -> RemoteDnsQuery {
+    let cache_key = access.settings.serves_cached().then(|| cache_key(&question));
+    RemoteDnsQuery { datacenter, question, token, cache_key, fingerprint, stale_after: None }
+}
+
+/// Summarizes an answer without its ID, the order of its records, and the SOA record, which contains the time.
+fn fingerprint(packet: &[u8]) -> Digest {
+    let Ok(message) = Message::from_vec(packet) else { return Digest::of(packet) };
+    let records = message.answers.iter().chain(&message.additionals);
+    let records: BTreeSet<_> = records.filter_map(|record| record.to_bytes().ok()).collect();
+    let flags = packet.get(2..4);
+    Digest::of_chunks(flags.into_iter().chain(records.iter().map(Vec::as_slice)))
+}
+
 /// The cache key of a question. It omits the policy, because an answer under an older policy is better than none.
-pub fn cache_key(question: &DnsQuestion) -> Vec<u8> {
+fn cache_key(question: &DnsQuestion) -> Vec<u8> {
     let DnsQuestion { head, packet } = question;
     let mut key = vec![u8::from(head.tcp)];
     match decode(packet) {
-        // Of the options that follow, only the size of an answer counts. `dig` sends a cookie that is always another one.
+        // Only the payload size of the EDNS options matters. `dig` sends a new cookie each time.
         Ok(request) => {
             key.extend_from_slice(packet.get(2..4).unwrap_or_default());
             key.extend_from_slice(packet.get(HEADER_BYTES..request.question_end).unwrap_or_default());
@@ -79,4 +103,24 @@ pub fn cache_key(question: &DnsQuestion) -> Vec<u8> {
         key.extend_from_slice(reply);
     }
     key
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_proto::rr::rdata::A;
+    use hickory_proto::rr::{Name, RData, Record};
+
+    use super::*;
+
+    #[test]
+    fn a_fingerprint_ignores_the_id_and_the_order_of_records() {
+        let of = |id: u8, hosts: [u8; 2]| {
+            let mut message = Message::from_vec(&[0, id, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap();
+            message.answers =
+                hosts.map(|host| Record::from_rdata(Name::root(), 0, RData::A(A::new(10, 0, 0, host)))).into();
+            fingerprint(&message.to_vec().unwrap())
+        };
+        assert_eq!(of(1, [1, 2]), of(2, [2, 1]));
+        assert_ne!(of(1, [1, 2]), of(1, [1, 3]));
+    }
 }

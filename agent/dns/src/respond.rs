@@ -21,7 +21,7 @@ use arc_swap::ArcSwap;
 
 use super::Source;
 use super::cache::Cache;
-use super::forward::{Forwarder, RemoteResolver, ServerResolver};
+use super::forward::{Forwarder, RemoteResolver};
 use super::packet::{self, Encoding, PacketError, Request};
 use super::trace;
 
@@ -266,7 +266,7 @@ enum Catalog {
 /// Responds for the running agent.
 pub(super) struct Responder {
     catalog: Catalog,
-    sites: Option<Arc<dyn RemoteResolver>>,
+    remote: Option<Arc<dyn RemoteResolver>>,
     config: Arc<ArcSwap<DnsConfig>>,
     datacenter: String,
     env: Env,
@@ -284,11 +284,11 @@ impl Responder {
         metrics: Arc<Metrics>,
         access: Arc<AccessControl>,
     ) -> Self {
-        let (catalog, sites) = match source {
-            Source::Here(store, sites) => (Catalog::Here(store), sites),
+        let (catalog, remote) = match source {
+            Source::Here(store, remote) => (Catalog::Here(store), remote),
             Source::Servers(servers) => (Catalog::AtServers(Box::new(Forwarder::new(servers))), None),
         };
-        Responder { catalog, sites, config, datacenter, env, metrics, access, nothing_resolved: BTreeMap::new() }
+        Responder { catalog, remote, config, datacenter, env, metrics, access, nothing_resolved: BTreeMap::new() }
     }
 
     /// The policy of the moment.
@@ -365,22 +365,22 @@ impl Responder {
             self.time(responded.asked, started);
         }
         match responded.next {
-            Next::Remote { datacenter } if self.site(&datacenter).is_none() => Next::Send,
-            Next::Failover(_) if self.sites.is_none() => Next::Send,
+            Next::Remote { datacenter } if !self.remote().is_some_and(|remote| remote.knows(&datacenter)) => Next::Send,
+            Next::Failover(_) if self.remote.is_none() => Next::Send,
             next => next,
         }
     }
 
-    /// The servers of another data centre, if it is known.
-    pub(super) fn site(&self, datacenter: &str) -> Option<Arc<dyn ServerResolver>> {
-        self.sites.as_ref()?.servers(datacenter)
+    /// The resolver for other datacenters, which only servers have.
+    pub(super) fn remote(&self) -> Option<&dyn RemoteResolver> {
+        self.remote.as_deref()
     }
 
     /// Responds with what other data centres have for a prepared query, if they have anything.
     pub(super) async fn fail_over(&self, query: Box<Query>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) {
-        let (Catalog::Here(store), Some(sites)) = (&self.catalog, &self.sites) else { return };
+        let (Catalog::Here(store), Some(remote)) = (&self.catalog, &self.remote) else { return };
         let token = self.access.token(TokenUse::Dns);
-        let Some(found) = sites.execute(Query::clone(&query), token.to_string()).await else { return };
+        let Some(found) = remote.execute(Query::clone(&query), token.to_string()).await else { return };
         let seed = self.env.random.u64();
         self.with_view(&store.snapshot(), None, seed, &self.nothing_resolved, |view, config| {
             respond_found(view, !config.recursors.is_empty(), bytes, transport, (&query, found), out);

@@ -5,16 +5,18 @@
 use std::sync::Arc;
 
 use crate::ca;
+use agent_cluster::client::DNS_STALE_AFTER;
 use agent_cluster::load_shedding::rate::Budget;
 use agent_cluster::peering;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
 use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::{CatalogHead, DnsHead, HttpHead, RpcHandlers};
+use agent_cluster::wan::{RemoteDnsQuery, RemoteError};
 use agent_core::ca::identity::{Principal, RpcOperation, may};
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
 use agent_core::wan::target::RemoteTarget;
-use agent_dns::{DnsResponder, RemoteLookup, cache_key};
+use agent_dns::{DnsResponder, RemoteLookup, remote_query};
 use agent_http::message::{Request, Response};
 use agent_local::sync::RaftCatalog;
 use agent_raft::{Consensus, Rpc, RpcRejection};
@@ -98,17 +100,6 @@ impl RpcHandlers for AgentRequests {
         Box::pin(async move { ca::answer::answer(&api, &request).await })
     }
 
-    fn site(
-        &self,
-        datacenter: String,
-        invitation: u64,
-        secret: [u8; 16],
-        authority: Vec<u8>,
-    ) -> BoxFuture<'static, Result<(), String>> {
-        let api = Arc::clone(&self.api);
-        Box::pin(async move { ca::site::admit(&api, &datacenter, invitation, secret, &authority).await })
-    }
-
     fn dns_remote(
         &self,
         token: &str,
@@ -130,11 +121,11 @@ impl RpcHandlers for AgentRequests {
                 };
                 match elsewhere {
                     RemoteLookup::Datacenter(datacenter) => {
-                        let answer = api
-                            .wan
-                            .dns_or_stale(&datacenter, &question, &cache_key(&question), &token, &api.access.settings)
-                            .await;
-                        answer.ok_or_else(|| format!("datacenter {datacenter} did not respond"))
+                        let query = remote_query(datacenter, question.clone(), token.clone(), &api.access);
+                        match api.wan.cached_dns(RemoteDnsQuery { stale_after: Some(DNS_STALE_AFTER), ..query }).await {
+                            Err(RemoteError::NoPath) => dns.answer(&token, &question.head, &question.packet, false),
+                            result => result.map_err(|error| error.to_string()),
+                        }
                     }
                     RemoteLookup::Query(query) => match api.wan.found_for(&query, &token).await {
                         Some(found) => dns.answer_found(&question.head, &question.packet, &query, found),
@@ -213,7 +204,7 @@ fn remote_target(
     head: &DnsHead,
     packet: &[u8],
 ) -> Option<RemoteLookup> {
-    let elsewhere = api.wan.is_open().then(|| dns.elsewhere(token, head, packet))?;
+    let elsewhere = api.wan.may_have_remotes().then(|| dns.elsewhere(token, head, packet))?;
     elsewhere
         .filter(|elsewhere| !matches!(elsewhere, RemoteLookup::Datacenter(datacenter) if !api.wan.knows(datacenter)))
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::Rejection;
-use agent_cluster::acl::{Lookup, TokenPermissions, UnknownToken};
+use agent_cluster::acl::{Lookup, TokenPermissions, UnknownToken, is_delegated};
 use agent_cluster::client::{ForwardError, RetryPolicy, Servers};
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::TunnelTarget;
@@ -38,18 +38,18 @@ impl ClientApi {
             Method::GET => ReadOptions::parse(self, request).ok(),
             _ => None,
         };
-        let is_cached = may_be_kept(request) && self.access.settings.serves_cached();
+        let is_cached = is_cacheable(request) && self.access.settings.serves_cached();
         let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
-        let patience = patience(servers, request, options.as_ref(), question.as_deref());
+        let retry_policy = retry_policy(servers, request, options.as_ref(), question.as_deref());
         let head = Head::Http(HttpHead::of(request, &self.identity.node_name));
-        let is_elsewhere = elsewhere(self, request).is_some();
-        let answered = servers.ask(patience, |to| {
+        let is_remote = elsewhere(self, request).is_some();
+        let answered = servers.ask(retry_policy, |to| {
             let (head, body) = (&head, request.body.clone());
             async move {
                 let response = servers.pool.forward_http(to, head, body).await?;
-                // What another data centre complains of is no fault of the server that asked it.
-                match server_failure(&response).filter(|_| !is_elsewhere) {
-                    Some(Rejection::ServerStopped) if patience.repeatable => {
+                // An error from another datacenter is not a failure of the forwarding server.
+                match server_failure(&response).filter(|_| !is_remote) {
+                    Some(Rejection::ServerStopped) if retry_policy.repeatable => {
                         Err(CallError::Lost("raft has stopped".to_owned()))
                     }
                     Some(_) => {
@@ -63,13 +63,13 @@ impl ClientApi {
         match (answered.await, question) {
             (Ok(response), question) => {
                 // A server that is behind after a power cut refuses even stale reads.
-                if may_be_old(options.as_ref())
+                if accepts_stale(options.as_ref())
                     && server_failure(&response) == Some(Rejection::NoLeader)
                     && let Some((seen, age_ms)) = question.as_ref().and_then(|question| servers.seen.recall(question))
                 {
                     return Ok(seen.response(age_ms));
                 }
-                if rejects_token(request, &response) && !is_elsewhere {
+                if rejects_token(request, &response) && !is_remote {
                     self.evict(request.authorizer.token());
                 }
                 if let Some(question) = question {
@@ -77,7 +77,7 @@ impl ClientApi {
                 }
                 Ok(response)
             }
-            (Err(failure), Some(question)) if may_be_old(options.as_ref()) => servers
+            (Err(failure), Some(question)) if accepts_stale(options.as_ref()) => servers
                 .seen
                 .recall(&question)
                 .map(|(seen, age_ms)| seen.response(age_ms))
@@ -88,29 +88,29 @@ impl ClientApi {
 }
 
 impl ClientApi {
-    /// Has a server open a connection to a proxy that is not in this data centre.
+    /// Opens a connection through a server to a proxy outside this datacenter.
     ///
     /// # Errors
-    /// None could.
+    /// No server could open it.
     pub async fn proxy(&self, to: RemoteTarget<'_>, proxy: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, String> {
         let place = &match to {
             RemoteTarget::Datacenter(name) => TunnelTarget::Datacenter(name.to_owned()),
             RemoteTarget::Peer(name) => TunnelTarget::Peer(name.to_owned()),
         };
-        let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
+        let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
         let open = |server| async move {
             match self.servers.pool.tunnel(server, place, proxy).await {
                 Err(error @ CallError::NotSent(_)) => Err(error),
-                // That a proxy can't be reached says nothing of the server.
+                // An unreachable proxy is not a failure of the server.
                 other => Ok(other.map_err(|error| error.to_string())),
             }
         };
-        self.servers.ask(patience, open).await.map_err(|failure| failure.to_string())?
+        self.servers.ask(retry_policy, open).await.map_err(|failure| failure.to_string())?
     }
 }
 
-/// How long a server may take to say what a token may do that was seen before.
-const RIGHTS_TIME: Duration = Duration::from_secs(2);
+/// The time limit for refreshing cached permissions.
+const PERMISSIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ClientApi {
     /// The permissions of a token, from a server or from the cache.
@@ -127,11 +127,12 @@ impl ClientApi {
         let head = Head::Http(HttpHead { method: "GET", uri, token: secret, agent, peer: None });
         let now = Instant::now();
         let (until, limit) = match &last {
-            Some(_) => (now, RIGHTS_TIME),
+            Some(_) => (now, PERMISSIONS_TIMEOUT),
             None => (now + self.servers.hold_time, self.servers.hold_time),
         };
-        let patience = RetryPolicy { until, repeatable: true, limit: Some(limit) };
-        let answered = self.servers.ask(patience, |to| self.servers.pool.forward_http(to, &head, Bytes::new())).await;
+        let retry_policy = RetryPolicy { until, repeatable: true, limit: Some(limit) };
+        let answered =
+            self.servers.ask(retry_policy, |to| self.servers.pool.forward_http(to, &head, Bytes::new())).await;
         let lookup = match answered {
             Ok(response) if response.status == StatusCode::OK => {
                 match postcard::from_bytes::<Option<ResolvedToken>>(response.whole()) {
@@ -177,43 +178,53 @@ impl ServerApi {
     /// response.
     ///
     /// # Errors
-    /// It is not known, or can't be reached; 500 in Consul's words.
+    /// 500 with Consul's message if the datacenter is unknown or unreachable.
     pub async fn forward_to_datacenter(&self, datacenter: &str, request: &Request) -> Result<Response, ApiError> {
-        self.forward_to_remote(RemoteTarget::Datacenter(datacenter), request).await
+        let token = request.authorizer.token();
+        // The request is authorized remotely, so the down policy applies to its cached response.
+        let uses_cache = self.access.settings.serves_cached() && !is_delegated(token);
+        let result = match self.cacheable_read(request).filter(|_| uses_cache) {
+            Some((query, allows_stale)) => self.wan.cached_http(datacenter, request, &query, allows_stale).await,
+            None => self.wan.http(RemoteTarget::Datacenter(datacenter), request, false).await,
+        };
+        let response = result.map_err(|error| ApiError::internal(error.to_string()))?;
+        if rejects_token(request, &response) {
+            self.wan.evict_token(datacenter, token);
+        }
+        Ok(response)
     }
 
-    /// Forwards a request to another datacenter or a peer.
+    /// Forwards a request to another datacenter or a peer. A request for a peer must already be authorized.
     ///
     /// # Errors
     /// As [`ServerApi::forward_to_datacenter`].
     pub async fn forward_to_remote(&self, to: RemoteTarget<'_>, request: &Request) -> Result<Response, ApiError> {
-        let options = match request.method {
-            Method::GET => ReadOptions::parse(self, request).ok(),
-            _ => None,
-        };
-        // A request for a peer was authorized here; one for another datacenter is authorized there.
-        let is_cached = may_be_kept(request)
-            && (!matches!(to, RemoteTarget::Datacenter(_)) || self.access.settings.serves_cached());
-        let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
-        let may_be_old = may_be_old(options.as_ref());
-        let has_older =
-            may_be_old && question.as_ref().is_some_and(|question| self.wan.seen.recall(question).is_some());
-        match (self.wan.http(to, request, has_older).await, question) {
-            (Ok(response), question) => {
-                if rejects_token(request, &response) {
-                    self.wan.seen.evict_ending_with(&token_suffix(request.authorizer.token()));
-                }
-                if let Some(question) = question {
-                    self.wan.seen.remember(&question, &response);
+        if let RemoteTarget::Datacenter(datacenter) = to {
+            return self.forward_to_datacenter(datacenter, request).await;
+        }
+        let (cache, read) = (&self.wan.peer_cache, self.cacheable_read(request));
+        let stale =
+            || read.as_ref().filter(|(_, allows_stale)| *allows_stale).and_then(|(query, _)| cache.recall(query));
+        let has_stale = stale().is_some();
+        match self.wan.http(to, request, has_stale).await {
+            Ok(response) => {
+                if let Some((query, _)) = &read {
+                    cache.remember(query, &response);
                 }
                 Ok(response)
             }
-            (Err(failure @ RemoteError::NoResponse(_)), Some(question)) if may_be_old => {
-                let seen = self.wan.seen.recall(&question);
-                seen.map(|(seen, age_ms)| seen.response(age_ms)).ok_or_else(|| ApiError::internal(failure.to_string()))
-            }
-            (Err(failure), _) => Err(ApiError::internal(failure.to_string())),
+            Err(error) => match stale().filter(|_| error != RemoteError::NoPath) {
+                Some((cached, age_ms)) => Ok(cached.response(age_ms)),
+                None => Err(ApiError::internal(error.to_string())),
+            },
         }
+    }
+
+    /// The cache key of a read, and whether the read accepts a stale response.
+    fn cacheable_read(&self, request: &Request) -> Option<(String, bool)> {
+        let options =
+            (request.method == Method::GET && is_cacheable(request)).then(|| ReadOptions::parse(self, request))?;
+        Some((question_of(request), options.ok()?.consistency == Consistency::Stale))
     }
 
     /// Forwards a request to the leader. Returns `None` if this server is the leader or there is none.
@@ -233,12 +244,12 @@ fn refused(failure: &ForwardError) -> ApiError {
     ApiError::internal(failure.to_string())
 }
 
-/// Whether the answer is worth keeping: what changed since an index is never asked for again.
-fn may_be_kept(request: &Request) -> bool {
+/// The changes since an index are not cached, because that request is never repeated.
+fn is_cacheable(request: &Request) -> bool {
     !request.has("since")
 }
 
-fn may_be_old(options: Option<&ReadOptions>) -> bool {
+fn accepts_stale(options: Option<&ReadOptions>) -> bool {
     options.is_some_and(|options| options.consistency == Consistency::Stale)
 }
 
@@ -251,16 +262,16 @@ fn rejection(response: &Response) -> Option<Rejection> {
     (!response.status.is_success()).then(|| Rejection::classify(response.status.as_u16(), response.whole()))
 }
 
-/// How long servers may take and are tried. A query that may be answered with what is kept does not wait for servers to
-/// come back, unless it waits for something newer anyway.
-fn patience(
+/// The timeouts of a request. A query that accepts a cached response does not wait for the servers to return,
+/// unless it blocks for newer data.
+fn retry_policy(
     servers: &Servers,
     request: &Request,
     options: Option<&ReadOptions>,
     question: Option<&str>,
 ) -> RetryPolicy {
     let (now, hold_time) = (Instant::now(), servers.hold_time);
-    let kept = question.filter(|_| may_be_old(options)).and_then(|question| servers.seen.recall(question));
+    let kept = question.filter(|_| accepts_stale(options)).and_then(|question| servers.seen.recall(question));
     let waits = options.filter(|options| options.index > 0);
     let until = match (kept, waits) {
         (Some((seen, _)), Some(options)) if seen.index() == Some(options.index) => now + options.wait,
@@ -268,7 +279,7 @@ fn patience(
         (None, _) => now + hold_time,
     };
     let repeatable = matches!(request.method, Method::GET | Method::HEAD);
-    // A server holds a question itself while it has no leader.
+    // A server holds a request while it has no leader.
     let limit = (repeatable && waits.is_none()).then(|| hold_time + hold_time / 2);
     RetryPolicy { until, repeatable, limit }
 }
@@ -286,7 +297,7 @@ mod tests {
 
     const HOLD: Duration = Duration::from_secs(7);
 
-    fn nobody() -> Arc<Servers> {
+    fn no_servers() -> Arc<Servers> {
         let env = Env::real();
         let identity = PeerIdentity {
             datacenter: "dc1".into(),
@@ -316,7 +327,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stale_query_is_answered_with_what_was_seen_and_its_age() {
-        let servers = nobody();
+        let servers = no_servers();
         let question = question_of(&request("/v1/kv/a"));
         servers.seen.remember(&question, &answer(5));
         tokio::time::advance(Duration::from_millis(2_500)).await;
@@ -334,7 +345,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_cached_response_is_not_served_after_its_token_expires() {
-        let servers = nobody();
+        let servers = no_servers();
         for (expires_ms, is_served) in [(1, false), (u64::MAX, true)] {
             let mut response = answer(5);
             response.header(&names::TOKEN_EXPIRES, expires_ms.into());
@@ -345,12 +356,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stale_query_waits_for_servers_only_for_news() {
-        let servers = nobody();
+        let servers = no_servers();
         let request = request("/v1/kv/a?stale");
         let question = question_of(&request);
         let held = |options: &ReadOptions| {
-            let patience = patience(&servers, &request, Some(options), Some(&question));
-            patience.until - Instant::now()
+            let retry_policy = retry_policy(&servers, &request, Some(options), Some(&question));
+            retry_policy.until - Instant::now()
         };
         // Nothing was seen yet, so there is nothing to answer with.
         assert_eq!(held(&options(Consistency::Stale, 0)), HOLD);

@@ -56,7 +56,7 @@ pub use connector::{Session, TlsConnector, handshake};
 pub use defect::Defect;
 pub use explain::HandshakeError;
 pub use files::OwnCertificate;
-pub use pinned::connect_with_pinned_ca;
+pub use pinned::{PinnedError, connect_with_pinned_ca};
 pub use port::{PortTls, PortTlsSettings};
 pub use protocols::Protocols;
 pub use roots::TrustedRoots;

@@ -1,6 +1,7 @@
 //! Connects to a server whose CA is known only by its digest, as in an invitation.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_core::health::spec::TlsOptions;
 use agent_core::plugin::digest::Digest;
@@ -8,41 +9,68 @@ use agent_runtime::env::{Clock, Stream};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, Error};
+use rustls::{CertificateError, ClientConfig, Error};
 
+use super::certificate::Certificate;
 use super::clock::TlsClock;
 use super::connector::handshake;
 use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
 use super::trusted_server::TrustedServer;
 
-/// Shakes hands with a server that has to prove to be `server_name`, by an authority whose certificate it sends along.
+/// Why [`connect_with_pinned_ca`] failed.
+#[derive(Debug)]
+pub struct PinnedError {
+    /// The cause.
+    pub message: String,
+    /// Whether the server's certificate is not valid yet, as happens before the local clock is set.
+    pub is_clock_behind: bool,
+}
+
+impl From<String> for PinnedError {
+    fn from(message: String) -> Self {
+        PinnedError { message, is_clock_behind: false }
+    }
+}
+
+/// Performs the TLS handshake with `server_name`, whose chain must include the CA with this digest.
 ///
 /// # Errors
-/// It does not; or it speaks no TLS.
+/// The handshake or the verification failed.
 pub async fn connect_with_pinned_ca(
     stream: Box<dyn Stream>,
     authority: Digest,
     server_name: &str,
     clock: Arc<dyn Clock>,
-) -> Result<Box<dyn Stream>, String> {
+) -> Result<Box<dyn Stream>, PinnedError> {
     let provider = Arc::new(ring::default_provider());
-    let verifier = PinnedServer { authority, algorithms: provider.signature_verification_algorithms };
+    let verifier = Arc::new(PinnedServer {
+        authority,
+        algorithms: provider.signature_verification_algorithms,
+        is_clock_behind: AtomicBool::new(false),
+    });
     let mut config = ClientConfig::builder_with_provider(provider)
         // Every server supports TLS 1.3, which satisfies any `tls_min_version` and `tls_cipher_suites`.
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| error.to_string())?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_custom_certificate_verifier(verifier.clone())
         .with_no_client_auth();
     config.time_provider = Arc::new(TlsClock(clock));
-    Ok(Box::new(handshake(Arc::new(config), stream, server_name, &TlsOptions::default()).await?))
+    match handshake(Arc::new(config), stream, server_name, &TlsOptions::default()).await {
+        Ok(stream) => Ok(Box::new(stream)),
+        Err(error) => Err(PinnedError {
+            message: error.into(),
+            is_clock_behind: verifier.is_clock_behind.load(Ordering::Relaxed),
+        }),
+    }
 }
 
 #[derive(Debug)]
 struct PinnedServer {
     authority: Digest,
     algorithms: WebPkiSupportedAlgorithms,
+    is_clock_behind: AtomicBool,
 }
 
 impl ServerCertVerifier for PinnedServer {
@@ -58,6 +86,8 @@ impl ServerCertVerifier for PinnedServer {
         let authority = authority.ok_or_else(|| {
             Error::General("the server's certificate is not signed by the CA in the invitation".to_owned())
         })?;
+        let dates = Certificate::read(sent).map(|certificate| certificate.check_dates(now));
+        self.is_clock_behind.store(dates == Some(Err(CertificateError::NotValidYet)), Ordering::Relaxed);
         let mut roots = TrustedRoots::none();
         roots.add(authority)?;
         let trusted = TrustedServer { roots: Arc::new(roots), verifies_name: true, algorithms: self.algorithms };

@@ -135,6 +135,15 @@ impl Uplink {
         }
     }
 
+    /// Sends a packet at this interval, for a connection that needs one more often than its keepalive.
+    pub async fn heartbeat(&self, interval: Duration) -> Infallible {
+        loop {
+            tokio::time::sleep(interval).await;
+            // The task that serves the connection notices when it closes.
+            let _ = self.shared.connection.send_datagram(Bytes::from_static(&[0]));
+        }
+    }
+
     /// The round-trip time, in microseconds.
     pub fn rtt_us(&self) -> u32 {
         u32::try_from(self.shared.connection.rtt().as_micros()).unwrap_or(u32::MAX)

@@ -51,4 +51,5 @@ mod supervised;
 mod template;
 mod template_reloads;
 mod tidy;
+mod wan_repairs;
 mod watch;

@@ -1,6 +1,7 @@
 //! Creates the built-in agent CA on first use.
 
 use agent_core::ca::enrollment::{AgentCa, found};
+use agent_core::ca::renewal::CLOCK_SET_FROM_MS;
 use agent_core::state::State;
 use agent_tls::issue::{self, Validity};
 
@@ -34,8 +35,9 @@ pub async fn agent_ca(server: Server<'_>) -> Result<AgentCa, CreationError> {
         return Ok(ca);
     }
     let now_ms = server.env.clock.wall_ms();
-    let validity =
-        Validity { from_ms: now_ms.saturating_sub(BACKDATE_MS), until_ms: now_ms.saturating_add(LIFETIME_MS) };
+    // A CA from a first boot in 1970 must still be valid once the clock is set.
+    let until_ms = now_ms.max(CLOCK_SET_FROM_MS).saturating_add(LIFETIME_MS);
+    let validity = Validity { from_ms: now_ms.saturating_sub(BACKDATE_MS), until_ms };
     let name = format!("lictor {} {:016x}", server.datacenter, server.env.random.u64());
     let issued = issue::authority(&name, &[], validity).map_err(CreationError::Certificate)?;
     // If several servers try at once, the first write wins.

@@ -9,27 +9,39 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::plugin::digest::Digest;
 use agent_runtime::env::Env;
 use agent_tls::issue::NewKey;
-use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, connect_with_pinned_ca};
+use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, PinnedError, connect_with_pinned_ca};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential};
 use crate::rpc::{CallError, enroll};
 
-/// How long a server may take to answer at all.
+/// The time limit for connecting to one server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who asks for a certificate.
+/// The delay between attempts while the local clock is behind.
+const CLOCK_RETRY: Duration = Duration::from_secs(3);
+
+/// What to do if a server's certificate is not valid yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnEarlyClock {
+    /// Retry until the local clock is set.
+    Wait,
+    /// Return the error.
+    Fail,
+}
+
+/// The agent that requests a certificate.
 #[derive(Clone, Debug)]
 pub struct Enrollee {
     /// The name of its node.
     pub node: String,
     /// Whether it is a server.
     pub server: bool,
-    /// What the certificate of a server has to name, such as `server.dc1.consul`.
+    /// The name in a server's certificate, such as `server.dc1.consul`.
     pub server_name: String,
 }
 
@@ -43,11 +55,16 @@ pub struct Credentials {
     pub gossip_keys: Vec<String>,
 }
 
-/// Asks the servers that an invitation names, one after the other.
+/// Redeems an invitation at one of the servers that it lists.
 ///
 /// # Errors
-/// What each of them said.
-pub async fn accept(env: &Env, applicant: &Enrollee, invitation: &Invitation) -> Result<Credentials, String> {
+/// A rejection, or each server's error.
+pub async fn accept(
+    env: &Env,
+    applicant: &Enrollee,
+    invitation: &Invitation,
+    on_early_clock: OnEarlyClock,
+) -> Result<Credentials, String> {
     let key = NewKey::generate()?;
     let request = EnrollRequest {
         node: applicant.node.clone(),
@@ -58,13 +75,29 @@ pub async fn accept(env: &Env, applicant: &Enrollee, invitation: &Invitation) ->
     };
     let servers = invitation.servers.iter().map(|server| SocketAddr::new(server.address, server.server_port));
     let servers: Vec<SocketAddr> = servers.collect();
-    ask_each(env, applicant, servers, Trust::Authority(invitation.authority), &key, &request).await
+    let mut has_warned = false;
+    loop {
+        match request_from_any(env, applicant, servers.clone(), Trust::PinnedCa(invitation.authority), &key, &request)
+            .await
+        {
+            Err(PinnedError { message, is_clock_behind: true }) if on_early_clock == OnEarlyClock::Wait => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(
+                        error = message,
+                        "waiting for the system clock to be set before using the invitation"
+                    );
+                }
+                sleep(CLOCK_RETRY).await;
+            }
+            result => return result.map_err(|error| error.message),
+        }
+    }
 }
 
-/// Asks these servers for a certificate without an invitation (`auto_encrypt`).
+/// Requests a certificate without an invitation (`auto_encrypt`).
 ///
 /// # Errors
-/// What each of them said.
+/// A rejection, or each server's error.
 pub async fn ask(
     env: &Env,
     applicant: &Enrollee,
@@ -83,22 +116,24 @@ pub async fn ask(
         token,
         https,
     };
-    ask_each(env, applicant, servers, Trust::Configured(tls), &key, &request).await
+    request_from_any(env, applicant, servers, Trust::Configured(tls), &key, &request)
+        .await
+        .map_err(|error| error.message)
 }
 
-/// Why a server is believed.
+/// How a server is verified.
 #[derive(Clone, Copy)]
 enum Trust<'a> {
-    /// This authority proves it.
-    Authority(Digest),
-    /// As the configuration says.
+    /// With the CA that has this digest.
+    PinnedCa(Digest),
+    /// With the TLS settings.
     Configured(&'a AgentTls),
 }
 
-/// Asks these servers for a certificate in place of one that ends.
+/// Renews a certificate.
 ///
 /// # Errors
-/// What each of them said.
+/// A rejection, or each server's error.
 pub async fn renew(
     env: &Env,
     applicant: &Enrollee,
@@ -118,52 +153,57 @@ pub async fn renew(
         ..EnrollRequest::default()
     };
     let authority = digest(&held.authority)?;
-    ask_each(env, applicant, servers, Trust::Authority(authority), &key, &request).await
+    request_from_any(env, applicant, servers, Trust::PinnedCa(authority), &key, &request)
+        .await
+        .map_err(|error| error.message)
 }
 
-async fn ask_each(
+async fn request_from_any(
     env: &Env,
     applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
     trust: Trust<'_>,
     key: &NewKey,
     request: &EnrollRequest,
-) -> Result<Credentials, String> {
+) -> Result<Credentials, PinnedError> {
     let request = serde_json::to_vec(request).map_err(|error| error.to_string())?;
-    let mut reasons = Vec::new();
+    let (mut reasons, mut is_clock_behind) = (Vec::new(), false);
     for server in servers {
         let connecting = async {
             let authority = match trust {
-                Trust::Configured(tls) => return tls.connect_anonymously(&*env.network, server).await,
-                Trust::Authority(authority) => authority,
+                Trust::Configured(tls) => return Ok(tls.connect_anonymously(&*env.network, server).await?),
+                Trust::PinnedCa(authority) => authority,
             };
             let stream = env.network.connect(server).await.map_err(|error| error.to_string())?;
             connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone()).await
         };
         let stream = timeout(CONNECT_TIMEOUT, connecting)
             .await
-            .unwrap_or_else(|_| Err("the connection attempt timed out".to_owned()));
+            .unwrap_or_else(|_| Err("the connection attempt timed out".to_owned().into()));
         let answer = match stream {
             Ok(stream) => enroll(stream, request.clone().into()).await,
-            Err(why) => Err(CallError::NotSent(why)),
+            Err(error) => {
+                is_clock_behind |= error.is_clock_behind;
+                Err(CallError::NotSent(error.message))
+            }
         };
         match answer {
-            Ok(answer) => return issued(&answer, trust, key),
-            // The others would say the same.
-            Err(CallError::Refused(why)) => return Err(why),
+            Ok(answer) => return Ok(issued(&answer, trust, key)?),
+            // The other servers would reject the request too.
+            Err(CallError::Refused(why)) => return Err(why.into()),
             Err(CallError::NotSent(why) | CallError::Lost(why)) => reasons.push(format!("{server}: {why}")),
         }
     }
     match reasons.is_empty() {
-        true => Err("no known servers".to_owned()),
-        false => Err(format!("no server answered: {}", reasons.join("; "))),
+        true => Err("no known servers".to_owned().into()),
+        false => Err(PinnedError { message: format!("no server answered: {}", reasons.join("; ")), is_clock_behind }),
     }
 }
 
 fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, String> {
     let answer: EnrollResponse =
         serde_json::from_slice(answer).map_err(|error| format!("could not decode the server's response: {error}"))?;
-    if let Trust::Authority(authority) = trust
+    if let Trust::PinnedCa(authority) = trust
         && digest(&answer.authority)? != authority
     {
         return Err("the server returned a certificate from an unexpected CA".to_owned());
@@ -175,8 +215,20 @@ fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, 
     Ok(Credentials { agent: issued, https, gossip_keys: answer.gossip_keys })
 }
 
+/// The datacenter that an agent's certificate was issued for, from its name `ROLE.DATACENTER.DOMAIN`.
+pub fn datacenter_of(issued: &IssuedCertificate) -> Option<String> {
+    let leaf = CertificateDer::from_pem_slice(issued.chain.as_bytes()).ok()?;
+    agent_tls::mesh::claimed_names(&[leaf]).iter().find_map(|name| {
+        let rest = name.strip_prefix("client.").or_else(|| name.strip_prefix("server."))?;
+        Some(rest.split_once('.')?.0.to_owned())
+    })
+}
+
 /// The digest of a certificate in PEM.
-fn digest(authority: &str) -> Result<Digest, String> {
+///
+/// # Errors
+/// The text contains no certificate.
+pub fn digest(authority: &str) -> Result<Digest, String> {
     let read = CertificateDer::from_pem_slice(authority.as_bytes());
     read.map(|authority| Digest::of(&authority)).map_err(|error| format!("could not parse the CA certificate: {error}"))
 }

@@ -5,7 +5,7 @@
 //! renewal.rs  a client that renews ────────────┴─ rpc::enrol ──▶ answer.rs on any server
 //! server.rs   a server issues its own certificate, because the CA is in its state
 //! kept.rs     certificate files
-//! site.rs     admits other datacenters, which have their own CAs
+//! creation.rs creates the CA on first use
 //! ```
 //!
 //! The rules are in [`agent_core::ca::enrollment`]. Requests and responses are JSON, so that fields can be added.

@@ -12,7 +12,7 @@ use agent_runtime::env::Env;
 use agent_tls::{AgentTls, IssuedCertificate, PortTls, validity_of};
 
 use super::RenewalTimer;
-use super::joining::{Credentials, Enrollee, accept, ask, renew};
+use super::joining::{Credentials, Enrollee, OnEarlyClock, accept, ask, renew};
 use super::kept::CertificateFile;
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
@@ -106,7 +106,7 @@ async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Creden
         }
     }
     if let Some(invitation) = &deps.invitation
-        && let Ok(issued) = accept(env, applicant, invitation).await
+        && let Ok(issued) = accept(env, applicant, invitation, OnEarlyClock::Fail).await
     {
         return Ok(issued);
     }

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{AGE, HeaderMap, HeaderValue};
 
-use crate::rpc::frame::DnsAnswer;
+use crate::rpc::forward::header_map;
+use crate::rpc::frame::{DnsAnswer, DnsReply};
 
 /// A cached HTTP response.
 #[derive(Clone, Debug)]
@@ -24,7 +25,7 @@ pub struct CachedResponse {
 /// The latest response to each query, bounded in bytes.
 pub struct SharedStaleCache<T> {
     env: Env,
-    kept: Mutex<StaleCache<T>>,
+    entries: Mutex<StaleCache<T>>,
 }
 
 /// Cached HTTP responses.
@@ -36,17 +37,17 @@ pub type StaleDnsAnswers = SharedStaleCache<DnsAnswer>;
 impl<T: Clone> SharedStaleCache<T> {
     /// Creates an empty cache.
     pub fn new(env: Env, bytes_max: usize) -> SharedStaleCache<T> {
-        SharedStaleCache { env, kept: Mutex::new(StaleCache::new(bytes_max)) }
+        SharedStaleCache { env, entries: Mutex::new(StaleCache::new(bytes_max)) }
     }
 
-    /// Every change of it is complete in itself, so a panic elsewhere leaves it usable.
-    fn kept(&self) -> MutexGuard<'_, StaleCache<T>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Each update is complete in itself, so a panic elsewhere leaves the cache usable.
+    fn entries(&self) -> MutexGuard<'_, StaleCache<T>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Evicts all entries.
     pub fn clear(&self) {
-        self.kept().clear();
+        self.entries().clear();
     }
 }
 
@@ -54,31 +55,27 @@ impl StaleResponses {
     /// Caches a response, if it is cacheable.
     pub fn remember(&self, question: &str, response: &Response) {
         if response.status == StatusCode::FORBIDDEN {
-            return self.kept().forget(question.as_bytes());
+            return self.entries().forget(question.as_bytes());
         }
-        let Content::Whole(body) = &response.body else { return };
-        if response.status.is_server_error() || !response.headers.contains_key(&names::INDEX) {
-            return;
-        }
-        let seen = CachedResponse { status: response.status, headers: response.headers.clone(), body: body.clone() };
-        let size = body.len() + response.headers.len() * 64;
-        self.kept().keep(self.env.now(), question.as_bytes(), seen, size);
+        let Some(cached) = CachedResponse::of(response) else { return };
+        let headers = cached.headers.iter().map(|(name, value)| (name.as_str().len() + value.len()).max(64));
+        let size = cached.body.len() + headers.sum::<usize>();
+        self.entries().keep(self.env.now(), question.as_bytes(), cached, size);
     }
 
     /// Evicts the responses whose question ends with `suffix`.
     pub fn evict_ending_with(&self, suffix: &str) {
-        self.kept().evict_by_suffix(suffix.as_bytes());
+        self.entries().evict_by_suffix(suffix.as_bytes());
     }
 
     /// The cached response to a query, and its age in milliseconds.
     pub fn recall(&self, question: &str) -> Option<(CachedResponse, u64)> {
-        let (seen, since) = self.kept().find(question.as_bytes())?;
-        let expires_ms = seen.headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
-        if expires_ms.is_some_and(|expires_ms| self.env.clock.wall_ms() >= expires_ms) {
+        let (cached, since) = self.entries().find(question.as_bytes())?;
+        if cached.has_expired(self.env.clock.wall_ms()) {
             return None;
         }
         let age = self.env.now().saturating_since(since);
-        Some((seen, u64::try_from(age.as_millis()).unwrap_or(u64::MAX)))
+        Some((cached, u64::try_from(age.as_millis()).unwrap_or(u64::MAX)))
     }
 }
 
@@ -93,20 +90,49 @@ impl StaleDnsAnswers {
         let key = [&token.len().to_be_bytes()[..], token.as_bytes(), cache_key].concat();
         match answered {
             Ok(answer) => {
-                let size = answer.packet.len() + size_of::<DnsAnswer>();
-                self.kept().keep(self.env.now(), &key, answer.clone(), size);
+                let names = if let DnsReply::Resolve { names, .. } = &answer.head { &names[..] } else { &[] };
+                let names_size: usize = names.iter().map(|name| name.len() + size_of::<String>()).sum();
+                let size = answer.packet.len() + names_size + size_of::<DnsAnswer>();
+                self.entries().keep(self.env.now(), &key, answer.clone(), size);
                 Some(answer)
             }
             Err(error) => {
                 tracing::debug!(%error, "no server responded to a DNS query; using cached answers");
-                self.kept().find(&key).map(|(answer, _)| answer)
+                self.entries().find(&key).map(|(answer, _)| answer)
             }
         }
     }
 }
 
 impl CachedResponse {
-    /// The index that its headers name.
+    /// Copies a response, if it is cacheable.
+    pub(crate) fn of(response: &Response) -> Option<CachedResponse> {
+        let Response { status, headers, body: Content::Whole(body) } = response else { return None };
+        let is_cacheable = !status.is_server_error() && headers.contains_key(&names::INDEX);
+        is_cacheable.then(|| CachedResponse { status: *status, headers: headers.clone(), body: body.clone() })
+    }
+
+    /// The stored form: the status and the headers in postcard, then the body.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let headers: Vec<_> = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+        let head =
+            postcard::to_allocvec(&(self.status.as_u16(), headers)).expect("strings and bytes can be serialized");
+        [&head[..], &self.body].concat()
+    }
+
+    pub(crate) fn decode(bytes: &Bytes) -> Option<CachedResponse> {
+        let ((status, headers), body) = postcard::take_from_bytes::<(u16, Vec<_>)>(bytes).ok()?;
+        let status = StatusCode::from_u16(status).ok()?;
+        Some(CachedResponse { status, headers: header_map(&headers, bytes), body: bytes.slice_ref(body) })
+    }
+
+    /// Whether the token of its request has expired.
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        let expires_ms = self.headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
+        expires_ms.is_some_and(|expires_ms| now_ms >= expires_ms)
+    }
+
+    /// Its `X-Consul-Index`.
     pub fn index(&self) -> Option<u64> {
         self.headers.get(&names::INDEX)?.to_str().ok()?.parse().ok()
     }

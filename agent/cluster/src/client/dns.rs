@@ -11,6 +11,9 @@ use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 /// How long one server may take: it answers from memory, so another one is worth asking soon.
 const LIMIT: Duration = Duration::from_secs(1);
 
+/// When a server stops waiting for a remote datacenter, so that its cached answer reaches the client agent in time.
+pub const DNS_STALE_AFTER: Duration = LIMIT.saturating_sub(Duration::from_millis(250));
+
 impl Servers {
     /// Forwards a query to a server, or returns the answer cached under `cache_key` if none responds.
     pub async fn dns(&self, question: &DnsQuestion, cache_key: &[u8]) -> Option<DnsAnswer> {

@@ -40,6 +40,7 @@ use count::Count;
 
 pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses};
 pub use catalog::ServersCatalog;
+pub use dns::DNS_STALE_AFTER;
 
 /// The first pause after no server answered; doubles up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_millis(50);

@@ -86,17 +86,6 @@ pub trait RpcHandlers: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("this server does not issue certificates".to_owned())))
     }
 
-    /// Lets a data centre in that comes with an invitation: from then on this authority proves its servers.
-    fn site(
-        &self,
-        _datacenter: String,
-        _invitation: u64,
-        _secret: [u8; 16],
-        _authority: Vec<u8>,
-    ) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(std::future::ready(Err("this server does not accept WAN invitations".to_owned())))
-    }
-
     /// Has another data centre answer a DNS question that is about it; `None` for all other questions.
     fn dns_remote(
         &self,

@@ -17,15 +17,19 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::admission::store_inviter_ca;
 use super::fleet::Fleet;
-use super::greeting::{ConnectError, DIAL_TIMEOUT, InboundPeer, greet, link, welcome};
-use super::links::Links;
+use super::handshake::{self, ConnectError, DIAL_TIMEOUT, InboundPeer, OutboundPeer};
+use super::links::{Direction, Links};
 use super::serving::serve;
 use super::{Deps, Wan};
 use crate::gossip::{JoinError, roster};
 
-/// How often all is exchanged with one of those that there is a link with: what was lost on the way is made up for.
-const EXCHANGE_EVERY: Duration = Duration::from_secs(60);
+/// How often the pool state is compared with one neighbor, to make up for lost messages.
+const SYNC_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often the dialing side sends a packet. That reveals a restarted server, and reopens a NAT with a new address.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The limit on connections to equal datacenters and peers. The registry limits the connections of sites.
 const LINKS_MAX: usize = 2_048;
@@ -34,52 +38,52 @@ const LINKS_MAX: usize = 2_048;
 const HANDSHAKES_MAX: usize = 512;
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 
-/// An operator wants a link to a server of another data centre, and to know whether there is one.
+/// A `join -wan` request.
 pub(super) struct Join {
     pub address: String,
     pub reply: oneshot::Sender<Result<(), JoinError>>,
 }
 
 /// A request to join whose addresses have not all been tried.
-struct Joining {
+struct PendingJoin {
     addresses: BTreeSet<String>,
     reasons: Vec<String>,
     reply: oneshot::Sender<Result<(), JoinError>>,
 }
 
-/// The address of an attempt, and what it came to.
-type Dialled = (String, Result<(Server, Uplink), ConnectError>);
+/// The address and the result of an attempt.
+type DialResult = (String, Result<(OutboundPeer, Uplink), ConnectError>);
 
 /// The state of the loop.
 struct Connector {
     links: Arc<Links>,
     quic: Quic,
     tls: Arc<WanTls>,
-    dialling: DialSchedule,
-    joining: Vec<Joining>,
-    dials: JoinSet<Dialled>,
-    /// Those who have come and say who they are.
-    greeted: JoinSet<Option<(InboundPeer, Uplink)>>,
+    schedule: DialSchedule,
+    joining: Vec<PendingJoin>,
+    dials: JoinSet<DialResult>,
+    /// The inbound handshakes in progress.
+    inbound: JoinSet<Option<(InboundPeer, Uplink)>>,
     /// The same by address.
     handshakes: AddressCounts,
-    /// Links that are open, and what else runs until it ends.
+    /// The open connections and the background tasks.
     tasks: JoinSet<()>,
     handshake_rate: HandshakeLimit,
     /// The connections of sites.
     sites: JoinSet<()>,
 }
 
-/// Opens the port, and keeps links until it is dropped.
+/// Opens the port and maintains the connections until it is dropped.
 pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Join>) -> Result<(), String> {
     let mut certificates = deps.tls.changes();
     let mut connector = Connector::start(wan, deps).await?;
     let mut changed = connector.links.changed.subscribe();
-    let mut exchange_at = Instant::now() + EXCHANGE_EVERY;
+    let mut sync_at = Instant::now() + SYNC_INTERVAL;
     let (fleet, mut listens_on_tcp) = (Arc::clone(&connector.links.deps.fleet), false);
     loop {
         while connector.tasks.try_join_next().is_some() {}
-        let heard = connector.links.deps.gossip.roster().version;
-        let next = connector.dial_due().map_or(exchange_at, |due| due.min(exchange_at));
+        let roster_version = connector.links.deps.gossip.roster().version;
+        let next = connector.dial_due().map_or(sync_at, |due| due.min(sync_at));
         tokio::select! {
             biased;
             () = fleet.until_hub(), if !listens_on_tcp => {
@@ -87,20 +91,20 @@ pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Jo
                 connector.listen_on_tcp(wan.settings.bind).await;
             }
             Some(_) = connector.sites.join_next() => {}
-            Some(Ok(dialled)) = connector.dials.join_next() => connector.settle(dialled),
-            Some(come) = connector.greeted.join_next() => if let Ok(Some((come, uplink))) = come {
-                connector.take_in(come, uplink);
+            Some(Ok(result)) = connector.dials.join_next() => connector.finish_dial(result),
+            Some(peer) = connector.inbound.join_next() => if let Ok(Some((peer, uplink))) = peer {
+                connector.serve_inbound(peer, uplink);
             },
-            Some(newcomer) = connector.quic.next() => connector.receive(newcomer),
+            Some(incoming) = connector.quic.next() => connector.receive(incoming),
             Some(join) = joins.recv() => connector.join(join),
-            // An error is impossible: links have the other end.
+            // This cannot fail, because `links` owns the sender.
             _ = changed.changed() => {}
             // Siblings are members of the LAN.
-            _ = connector.links.deps.gossip.roster_changed(heard) => {}
+            _ = connector.links.deps.gossip.roster_changed(roster_version) => {}
             () = certificates.next() => connector.renew().await,
-            () = sleep_until(next) => if Instant::now() >= exchange_at {
-                exchange_at = Instant::now() + EXCHANGE_EVERY;
-                connector.exchange();
+            () = sleep_until(next) => if Instant::now() >= sync_at {
+                sync_at = Instant::now() + SYNC_INTERVAL;
+                connector.sync();
             },
         }
     }
@@ -123,31 +127,32 @@ impl Connector {
         let quic = Quic::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| format!("could not listen for WAN connections on {}: {error}", settings.bind))?;
         tracing::info!(address = %settings.bind, "Started WAN server");
-        let links = Links::new(wan.env.clone(), wan.identity.clone(), wan.me(), deps);
-        let mut dialling = DialSchedule::new(settings.retry_interval);
+        let links = Links::new(wan, deps);
+        let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
         for text in settings.join.iter().filter(|text| Invitation::for_site(text).is_none()) {
-            dialling.add(text, Origin::Configured)?;
+            schedule.add(text, Origin::Configured)?;
         }
         links.peers.dial_with(quic.dialer(), Arc::clone(&tls));
         links.deps.fleet.dial_with(quic.dialer(), Arc::clone(&tls));
-        // Nobody else sets it.
+        // Only this function sets it.
         let _ = wan.links.set(Arc::clone(&links));
         wan.opened.send_replace(Some(settings.bind.port()));
         let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(&links).keep_time());
+        tasks.spawn(Arc::clone(&links).run_timers());
+        tasks.spawn(Arc::clone(wan).enforce_exclusions(Arc::clone(&links)));
         tasks.spawn(Fleet::run(Arc::clone(&links)));
         if settings.peering_enabled {
             tasks.spawn(super::peers::keep(Arc::clone(&links)));
         }
-        let (dials, greeted) = (JoinSet::new(), JoinSet::new());
+        let (dials, inbound) = (JoinSet::new(), JoinSet::new());
         Ok(Connector {
             links,
             quic,
             tls,
-            dialling,
+            schedule,
             joining: Vec::new(),
             dials,
-            greeted,
+            inbound,
             handshakes: AddressCounts::default(),
             tasks,
             handshake_rate: HandshakeLimit::default(),
@@ -165,34 +170,33 @@ impl Connector {
         }
     }
 
-    /// Dials those that are due. Returns when the next one is.
+    /// Dials the targets that are due. Returns when the next one is due.
     fn dial_due(&mut self) -> Option<Instant> {
-        self.dialling.follow(&siblings(&self.links), &others(&self.links));
-        let linked = self.links.linked();
-        for target in self.dialling.due(self.links.env.now(), &linked) {
+        self.schedule.set_members(&siblings(&self.links), &remote_servers(&self.links));
+        let is_excluded = |datacenter: &str| self.links.exclusion(datacenter).is_some();
+        for target in self.schedule.due(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
             self.dials.spawn(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target));
         }
-        self.links.failures.store(Arc::new(self.dialling.failures()));
-        self.dialling.deadline(&linked).map(|at| self.links.env.deadline(at))
+        self.links.failures.store(Arc::new(self.schedule.failures()));
+        self.schedule.deadline().map(|at| self.links.env.deadline(at))
     }
 
-    /// Notes what became of an attempt.
-    fn settle(&mut self, (address, dialled): Dialled) {
-        let outcome = match &dialled {
-            Ok((server, _)) => Outcome::Connected(Arc::clone(&server.name)),
-            Err(ConnectError::OwnAddress | ConnectError::Hub) => Outcome::OwnAddress,
-            Err(ConnectError::Failed(why)) => Outcome::Failed(why.clone()),
+    /// Handles the result of an outbound attempt.
+    fn finish_dial(&mut self, (address, result): DialResult) {
+        let outcome = match &result {
+            Ok((peer, _)) => Outcome::Connected(Arc::clone(&peer.server.name)),
+            Err(error) => error.outcome(),
         };
-        let is_news = self.dialling.ended(self.links.env.now(), &address, outcome);
+        let is_new_error = self.schedule.ended(self.links.env.now(), &address, outcome);
         for mut joining in std::mem::take(&mut self.joining) {
             let was_tried = joining.addresses.remove(&address);
-            match &dialled {
+            match &result {
                 Ok(_) if was_tried => {
-                    // Whoever asked may be gone; the link stays.
+                    // The caller may have disconnected.
                     let _ = joining.reply.send(Ok(()));
                     continue;
                 }
-                Err(why) if was_tried => joining.reasons.push(format!("Failed to join {address}: {why}")),
+                Err(cause) if was_tried => joining.reasons.push(format!("Failed to join {address}: {cause}")),
                 Ok(_) | Err(_) => {}
             }
             match joining.addresses.is_empty() {
@@ -200,79 +204,101 @@ impl Connector {
                 false => self.joining.push(joining),
             }
         }
-        match dialled {
-            Ok((server, uplink)) => self.hold(&server, uplink, true),
-            Err(why) if is_news => tracing::warn!(address, "could not open a WAN connection: {why}"),
+        match result {
+            Ok((OutboundPeer { server, new_ca }, uplink)) => {
+                if let Some(ca) = new_ca {
+                    self.tasks.spawn(store_inviter_ca(
+                        Arc::clone(&self.links),
+                        uplink.clone(),
+                        Arc::clone(&server.datacenter),
+                        ca,
+                    ));
+                }
+                self.hold(&server, uplink, Direction::Outbound);
+            }
+            Err(cause) if is_new_error => tracing::warn!(address, "could not open a WAN connection: {cause}"),
             Err(_) => {}
         }
     }
 
-    /// Serves a link that somebody else has opened.
-    fn take_in(&mut self, come: InboundPeer, uplink: Uplink) {
-        match come {
+    /// Serves an inbound connection.
+    fn serve_inbound(&mut self, peer: InboundPeer, uplink: Uplink) {
+        match peer {
             InboundPeer::Site(site) => _ = self.sites.spawn(site.hold(Arc::clone(&self.links), uplink)),
             _ if self.tasks.len() >= LINKS_MAX => uplink.close("this server has too many WAN connections"),
-            InboundPeer::Server(server) => self.hold(&server, uplink, false),
+            InboundPeer::Server(server, cluster) => self.hold(&server, uplink, Direction::Inbound(cluster)),
             InboundPeer::Peer(name, id) => {
                 let links = Arc::clone(&self.links);
                 self.tasks.spawn(async move {
                     let server = uplink.address().to_string();
-                    let why = super::peers::hold(&links, (&name, &id), &server, uplink, false).await;
-                    super::peers::lost(&links, &name, why);
+                    let cause = super::peers::hold(&links, (&name, &id), &server, uplink, false).await;
+                    super::peers::lost(&links, &name, cause);
                 });
             }
         }
     }
 
-    /// Serves a link until it ends.
-    fn hold(&mut self, server: &Server, uplink: Uplink, is_ours: bool) {
-        self.links.add(server, uplink.clone(), is_ours);
+    /// Serves a pool connection until it closes.
+    fn hold(&mut self, server: &Server, uplink: Uplink, direction: Direction) {
+        self.links.add(server, uplink.clone(), direction);
+        if server.is_legacy() {
+            self.tasks.spawn(Arc::clone(&self.links).poll_legacy(Arc::clone(&server.name), uplink.clone()));
+        }
         if *server.datacenter == self.links.identity.datacenter {
             self.tasks.spawn(Arc::clone(&self.links.deps.fleet).follow_sibling(uplink.clone()));
         }
         let (links, name) = (Arc::clone(&self.links), Arc::clone(&server.name));
         self.tasks.spawn(async move {
             let serving = serve(Arc::clone(&links), uplink.clone(), None);
-            let why = match is_ours {
-                // Whoever is dialled can be reached: it is our own address that may change unseen.
-                true => tokio::select! {
+            let cause = match direction {
+                // Only the dialing side can be behind NAT.
+                Direction::Outbound => tokio::select! {
                     biased;
-                    why = serving => why,
+                    cause = serving => cause,
                     never = uplink.keep_nat_open() => match never {},
+                    never = uplink.heartbeat(HEARTBEAT_INTERVAL) => match never {},
                 },
-                false => serving.await,
+                Direction::Inbound(_) => serving.await,
             };
-            links.clean(&name, &why);
+            links.remove_closed(&name, &cause);
         });
     }
 
-    /// Has somebody who has come say who it is.
-    fn receive(&mut self, newcomer: IncomingConnection) {
-        let has_capacity = self.greeted.len() < HANDSHAKES_MAX
-            && self.handshake_rate.admit(self.links.env.now(), newcomer.address().ip());
-        match self.handshakes.admit(newcomer.address().ip(), HANDSHAKES_PER_ADDRESS_MAX).filter(|_| has_capacity) {
+    /// Starts an inbound handshake if the limits allow it.
+    fn receive(&mut self, incoming: IncomingConnection) {
+        let has_capacity = self.inbound.len() < HANDSHAKES_MAX
+            && self.handshake_rate.admit(self.links.env.now(), incoming.address().ip());
+        match self.handshakes.admit(incoming.address().ip(), HANDSHAKES_PER_ADDRESS_MAX).filter(|_| has_capacity) {
             Some(slot) => {
-                _ = self.greeted.spawn(receive(Arc::clone(&self.links), Arc::clone(&self.tls), newcomer, slot))
+                _ = self.inbound.spawn(receive(Arc::clone(&self.links), Arc::clone(&self.tls), incoming, slot))
             }
-            None => newcomer.postpone(),
+            None => incoming.postpone(),
         }
     }
 
     fn join(&mut self, Join { address, reply }: Join) {
-        match self.dialling.add(&address, Origin::Operator) {
-            Ok(addresses) => {
-                self.joining.push(Joining { addresses: addresses.into_iter().collect(), reasons: Vec::new(), reply });
+        match self.schedule.add(&address, Origin::Operator) {
+            Ok(addresses) if addresses.iter().any(|address| self.schedule.is_connected(address)) => {
+                _ = reply.send(Ok(()))
             }
-            // Whoever asked may be gone.
+            Ok(addresses) => {
+                self.joining.push(PendingJoin {
+                    addresses: addresses.into_iter().collect(),
+                    reasons: Vec::new(),
+                    reply,
+                });
+            }
+            // The caller may have disconnected.
             Err(reason) => _ = reply.send(Err(JoinError { reasons: vec![reason] })),
         }
     }
 
-    /// Shows the certificates that are in use now.
+    /// Uses the current certificate for new connections.
     async fn renew(&mut self) {
         let renewed = match self.links.deps.tls.for_wan().await {
             Ok(Some(tls)) => self.quic.renew(&tls).map(|()| {
                 self.tls = Arc::new(tls);
+                self.schedule.retry_now();
                 self.links.deps.fleet.dial_with(self.quic.dialer(), Arc::clone(&self.tls));
                 self.links.peers.dial_with(self.quic.dialer(), Arc::clone(&self.tls));
             }),
@@ -284,12 +310,12 @@ impl Connector {
         }
     }
 
-    /// Exchanges with one of those that there is a link with what both know.
-    fn exchange(&mut self) {
-        let linked: Vec<_> = self.links.linked().into_iter().collect();
-        if !linked.is_empty() {
-            let place = (self.links.env.random.u64() % linked.len() as u64) as usize;
-            self.tasks.spawn(Arc::clone(&self.links).exchange(Arc::clone(&linked[place])));
+    /// Syncs the pool state with a random neighbor.
+    fn sync(&mut self) {
+        let servers: Vec<_> = self.links.neighbors().into_iter().collect();
+        if !servers.is_empty() {
+            let position = (self.links.env.random.u64() % servers.len() as u64) as usize;
+            self.tasks.spawn(Arc::clone(&self.links).sync(Arc::clone(&servers[position])));
         }
     }
 }
@@ -297,43 +323,43 @@ impl Connector {
 async fn receive(
     links: Arc<Links>,
     tls: Arc<WanTls>,
-    newcomer: IncomingConnection,
+    incoming: IncomingConnection,
     _slot: Slot,
 ) -> Option<(InboundPeer, Uplink)> {
-    let uplink = match timeout(DIAL_TIMEOUT, newcomer.accept()).await {
+    let uplink = match timeout(DIAL_TIMEOUT, incoming.accept()).await {
         Ok(Ok(uplink)) => uplink,
         Ok(Err(_)) | Err(_) => return None,
     };
-    match welcome(&links, &uplink, &tls).await {
-        Ok(come) => Some((come, uplink)),
-        Err(why) => {
-            if let ConnectError::Failed(why) = &why {
-                tracing::warn!(address = %uplink.address(), "rejected a WAN connection: {why}");
+    match handshake::accept(&links, &uplink, &tls).await {
+        Ok(peer) => Some((peer, uplink)),
+        Err(cause) => {
+            if !matches!(cause, ConnectError::OwnAddress) {
+                tracing::warn!(address = %uplink.address(), "rejected a WAN connection: {cause}");
             }
-            uplink.close(&why.to_string());
+            uplink.close(&cause.to_string());
             None
         }
     }
 }
 
-async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: Target) -> Dialled {
+async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: Target) -> DialResult {
     if links.deps.fleet.is_hub_target(&target.address, target.invitation.as_ref()) {
         return (target.address, Err(ConnectError::Hub));
     }
-    let greeted = async |uplink: Uplink| greet(&links, &uplink, &tls, target.invitation.as_ref()).await;
-    let linked = link(&links, &dialer, &target.address, greeted).await;
-    (target.address, linked)
+    let initiate = async |uplink: Uplink| handshake::initiate(&links, &uplink, &tls, target.invitation.as_ref()).await;
+    let result = handshake::connect(&links, &dialer, &target.address, initiate).await;
+    (target.address, result)
 }
 
-/// Where the siblings are that this server has to link with: of two, the one with the smaller name dials.
+/// The addresses of the local servers to dial. Of two servers, the one with the smaller name dials.
 fn siblings(links: &Links) -> BTreeSet<String> {
-    let linked = roster::federated_servers(&links.deps.gossip.roster(), &links.identity.datacenter);
-    let later = linked.into_iter().filter(|(name, _)| *name > links.identity.node);
+    let servers = roster::federated_servers(&links.deps.gossip.roster(), &links.identity.datacenter);
+    let later = servers.into_iter().filter(|(name, _)| *name > links.identity.node);
     later.map(|(_, address)| address.to_string()).collect()
 }
 
-/// The servers of other data centres that are there, by address.
-fn others(links: &Links) -> BTreeMap<String, Server> {
+/// The live servers of other datacenters, by address.
+fn remote_servers(links: &Links) -> BTreeMap<String, Server> {
     let members = links
         .members()
         .into_iter()

@@ -24,6 +24,9 @@ use crate::acl::is_delegated;
 /// How long one data centre may take before the next is asked.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The most instances that are used from one remote response.
+const INSTANCES_MAX: usize = 4_096;
+
 /// What other data centres have for a query.
 #[derive(Debug, Default)]
 pub struct FailoverResult {
@@ -93,10 +96,10 @@ impl Wan {
         };
         let response = match timeout(TIMEOUT, asked).await {
             Ok(Ok(response)) => {
-                self.seen.remember(&question, &response);
+                self.peer_cache.remember(&question, &response);
                 Some(response)
             }
-            Ok(Err(_)) | Err(_) => self.seen.recall(&question).map(|(seen, age_ms)| seen.response(age_ms)),
+            Ok(Err(_)) | Err(_) => self.peer_cache.recall(&question).map(|(seen, age_ms)| seen.response(age_ms)),
         };
         let Some(response) = response else { return Vec::new() };
         let worst = if wanted.only_passing { Status::Passing } else { Status::Warning };
@@ -119,7 +122,12 @@ async fn listed(response: Response) -> Result<Vec<Value>, ApiError> {
     let status = response.status;
     let body = response.body.collect().await.unwrap_or_else(|never| match never {}).to_bytes();
     match status {
-        StatusCode::OK => serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string())),
+        StatusCode::OK => {
+            let mut instances: Vec<Value> =
+                serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
+            instances.truncate(INSTANCES_MAX);
+            Ok(instances)
+        }
         status => Err(ApiError::new(status, String::from_utf8_lossy(&body).into_owned())),
     }
 }

@@ -1,16 +1,20 @@
 //! WAN federation over QUIC. Servers are addressed by name, and only one side needs to accept inbound connections.
 //!
 //! ```text
-//! connector.rs  dials and accepts connections
-//! greeting.rs   the handshake
-//! trust.rs      which CA is trusted for which datacenter
-//! links.rs      open connections and the WAN gossip pool
-//! exchange.rs   the wire format
-//! remote.rs     requests to a datacenter or a peer
-//! failover.rs   prepared query failover
-//! serving.rs    serves or relays incoming requests
-//! fleet/        connections between a hub and its sites
-//! peers.rs      connections to cluster peers
+//! connector.rs    dials and accepts connections
+//! handshake.rs    the handshake
+//! admission.rs    redeems invitations, and stores the CAs that they introduce
+//! trust.rs        which CA is trusted for which datacenter
+//! links.rs        open connections and the WAN gossip pool
+//! views.rs        connections in the API and the metrics
+//! datacenters.rs  known, removed and converted datacenters
+//! exchange.rs     the wire format
+//! remote.rs       requests to a datacenter or a peer
+//! cache/          the last responses of other datacenters, also on disk
+//! failover.rs     prepared query failover
+//! serving.rs      serves or relays incoming requests
+//! fleet/          connections between a hub and its sites
+//! peers.rs        connections to cluster peers
 //! ```
 //!
 //! A request lists its whole route of at most four hops, so it cannot loop. Each gossip message has its own stream, so
@@ -21,17 +25,21 @@
 //! The rules are in [`agent_core::wan`]. The port stays closed, and almost no memory is used, until federation or
 //! peering is configured.
 
+mod admission;
+mod cache;
 mod connector;
+mod datacenters;
 pub mod exchange;
 mod failover;
 mod fleet;
-mod greeting;
+mod handshake;
 mod links;
 mod names;
 mod peers;
 mod remote;
 mod serving;
 mod trust;
+mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,51 +52,56 @@ use agent_compat::cidr::Cidr;
 use agent_core::ca::invitation::Invitation;
 use agent_core::store::Store;
 use agent_core::wan::Server;
+use agent_core::wan::cache::RemoteCache;
 use agent_core::wan::pool::Status;
 use agent_runtime::env::Env;
 use agent_tls::AgentTls;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::client::{StaleDnsAnswers, StaleResponses};
+use crate::client::StaleResponses;
 use crate::gossip::{GossipHandle, JoinError};
 use crate::rpc::RpcHandlers;
 
+pub use cache::RemoteDnsQuery;
+use cache::SharedRemoteCache;
 use connector::Join;
 pub use fleet::{Fleet, FleetDeps, FleetSettings, SiblingRequest};
 use links::Links;
-pub use links::{FailureView, LinkView};
 pub use names::RemoteQueryResult;
 pub use peers::PEER_PARAMETERS;
 pub use remote::RemoteError;
+pub use views::{FailureView, LinkView};
 
-/// What is kept of other data centres' answers, in bytes.
-const SEEN_BYTES_MAX: usize = 1 << 20;
+/// The memory for cached responses of cluster peers, in bytes.
+const PEER_CACHE_BYTES_MAX: usize = 1 << 20;
 
-/// Addresses that wait to be joined by hand.
+/// The limit on pending `join -wan` requests.
 const JOINS_MAX: usize = 16;
 
-/// Why a server can't be linked with others.
+/// The error of a server without a WAN port.
 pub const PORT_DISABLED: &str = "ports.serf_wan is disabled on this server";
 
-/// The port between data centres, unless another one is configured.
+/// The default WAN port.
 pub const PORT: u16 = 8302;
 
-/// What of the configuration is about other data centres.
+/// The settings of WAN federation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WanSettings {
-    /// Where to listen; port zero switches it all off.
+    /// The address to listen on. Port zero disables federation.
     pub bind: SocketAddr,
-    /// Where others may reach this server.
+    /// The advertised address.
     pub advertise: SocketAddr,
-    /// Servers of other data centres: addresses, or the lines of invitations.
+    /// `retry_join_wan`: addresses or invitations.
     pub join: Vec<String>,
-    /// The longest pause between two attempts to reach one of them.
+    /// The other datacenters that the configuration names: the primary, and the sources of `replicate` blocks.
+    pub sources: Vec<String>,
+    /// The longest delay after an unanswered connection attempt.
     pub retry_interval: Duration,
-    /// Whether others are let in although there are none to join.
+    /// Whether to listen even if `join` is empty.
     pub is_open: bool,
-    /// Where this server keeps what outlives it; `None` keeps nothing.
+    /// The data directory, if there is one.
     pub data_dir: Option<PathBuf>,
-    /// Whether DNS gives the addresses of others that are tagged `wan`.
+    /// Whether DNS returns the remote addresses that are tagged `wan`.
     pub wan_addresses: bool,
     /// Whether this server connects to cluster peers (`peering.enabled`).
     pub peering_enabled: bool,
@@ -105,6 +118,7 @@ impl Default for WanSettings {
             bind: nowhere,
             advertise: nowhere,
             join: Vec::new(),
+            sources: Vec::new(),
             retry_interval: Duration::from_secs(30),
             is_open: false,
             data_dir: None,
@@ -116,46 +130,48 @@ impl Default for WanSettings {
     }
 }
 
-/// Who this server is to others.
+/// This server's identity.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// The node name.
     pub node: String,
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
-    /// What names in certificates end in.
+    /// The domain of the names in certificates.
     pub domain: String,
     /// The node id.
     pub id: String,
-    /// What else its members say of themselves.
+    /// The gossip tags.
     pub tags: BTreeMap<String, String>,
 }
 
 impl Identity {
-    /// What the certificates of this data centre's servers are for.
+    /// The name in this datacenter's server certificates.
     pub fn server_name(&self) -> String {
         format!("server.{}.{}", self.datacenter, self.domain.trim_matches('.')).to_lowercase()
     }
 }
 
-/// The authorities of other data centres by name, as DER in base 64.
+/// The CAs of other datacenters by name, as DER in base64.
 pub type DatacenterCas = Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>;
 
-/// This server's side of all links.
+/// The WAN connections of one server.
 pub struct Wan {
     env: Env,
     settings: WanSettings,
     identity: Identity,
-    /// Set once another data centre is wanted.
+    /// Set when the port is open.
     links: OnceLock<Arc<Links>>,
     /// Set before the server accepts requests.
     fleet: OnceLock<Arc<Fleet>>,
     is_wanted: watch::Sender<bool>,
     /// The port, once it is open.
     opened: watch::Sender<Option<u16>>,
-    /// What other data centres answered last.
-    pub seen: StaleResponses,
-    dns_cache: StaleDnsAnswers,
+    /// The last responses of cluster peers.
+    pub peer_cache: StaleResponses,
+    cache: Arc<SharedRemoteCache>,
+    /// The replicated state, which is set right after `fleet`.
+    store: OnceLock<Arc<Store>>,
     joins: mpsc::Sender<Join>,
     to_join: Mutex<Option<mpsc::Receiver<Join>>>,
 }
@@ -166,11 +182,11 @@ impl fmt::Debug for Wan {
     }
 }
 
-/// What links need of the rest of the agent.
+/// The parts of the agent that WAN connections use.
 pub struct Deps {
     /// The certificates between agents.
     pub tls: Arc<AgentTls>,
-    /// The authorities of sites that were let in.
+    /// The CAs of admitted datacenters.
     pub sites: DatacenterCas,
     /// The replicated state, which knows the peers.
     pub store: Arc<Store>,
@@ -178,20 +194,20 @@ pub struct Deps {
     pub gossip: GossipHandle,
     /// The site connections.
     pub fleet: Arc<Fleet>,
-    /// Answers what others ask.
+    /// Serves remote requests.
     pub serve: Arc<dyn RpcHandlers>,
     /// The cluster, once there is one.
     pub cluster: Arc<dyn Fn() -> Option<u128> + Send + Sync>,
 }
 
 impl Wan {
-    /// Links of which there are none yet.
+    /// Creates it with the port closed.
     pub fn new(env: Env, settings: WanSettings, identity: Identity) -> Arc<Wan> {
         let (joins, to_join) = mpsc::channel(JOINS_MAX);
         let is_wanted = watch::Sender::new(settings.is_open || !settings.join.is_empty());
         let (to_join, opened) = (Mutex::new(Some(to_join)), watch::Sender::default());
-        let seen = StaleResponses::new(env.clone(), SEEN_BYTES_MAX);
-        let dns_cache = StaleDnsAnswers::new(env.clone(), SEEN_BYTES_MAX / 4);
+        let peer_cache = StaleResponses::new(env.clone(), PEER_CACHE_BYTES_MAX);
+        let cache = SharedRemoteCache::new(env.clone());
         Arc::new(Wan {
             env,
             settings,
@@ -200,8 +216,9 @@ impl Wan {
             fleet: OnceLock::new(),
             is_wanted,
             opened,
-            seen,
-            dns_cache,
+            peer_cache,
+            cache,
+            store: OnceLock::new(),
             joins,
             to_join,
         })
@@ -209,7 +226,10 @@ impl Wan {
 
     /// Creates this server's part in a fleet, which needs the running Raft node.
     pub fn attach_fleet(&self, deps: FleetDeps) -> Arc<Fleet> {
-        Arc::clone(self.fleet.get_or_init(|| Arc::new(Fleet::new(self, deps))))
+        let store = Arc::clone(&deps.store);
+        let fleet = self.fleet.get_or_init(|| Arc::new(Fleet::new(self, deps)));
+        self.store.get_or_init(|| store);
+        Arc::clone(fleet)
     }
 
     /// The hubs, and then the equal datacenters by distance. Sites are not trusted, so they receive failover traffic
@@ -220,7 +240,7 @@ impl Wan {
         names
     }
 
-    /// Links for tests of other parts: none are ever opened.
+    /// Creates it with the port disabled, for tests.
     pub fn alone(env: Env) -> Arc<Wan> {
         let identity = Identity {
             node: String::new(),
@@ -232,15 +252,15 @@ impl Wan {
         Wan::new(env, WanSettings::default(), identity)
     }
 
-    /// What the certificates of this data centre's servers are for.
+    /// The name in this datacenter's server certificates.
     pub fn server_name(&self) -> String {
         self.identity.server_name()
     }
 
-    /// Forgets what other data centres have answered.
+    /// Evicts all cached responses.
     pub fn forget(&self) {
-        self.seen.clear();
-        self.dns_cache.clear();
+        self.peer_cache.clear();
+        self.cache.update(RemoteCache::clear);
     }
 
     /// This server as others see it.
@@ -257,40 +277,35 @@ impl Wan {
         }
     }
 
-    /// Whether other data centres are answered.
-    pub fn is_open(&self) -> bool {
-        self.links.get().is_some()
-    }
-
-    /// The port on which other data centres are answered.
+    /// The configured WAN port.
     pub fn port(&self) -> u16 {
         self.settings.bind.port()
     }
 
-    /// The port on which other data centres are answered, once they are.
+    /// The WAN port, once it is open.
     pub fn opened(&self) -> watch::Receiver<Option<u16>> {
         self.opened.subscribe()
     }
 
-    /// Has links opened: another data centre may come.
+    /// Requests that the port be opened.
     pub fn want(&self) {
         if self.port() > 0 {
             self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
         }
     }
 
-    /// Resolves when links are wanted.
+    /// Resolves when the port is needed.
     pub async fn wanted(&self) {
-        // An error means that nobody can want them any more.
+        // An error means that the server is shutting down.
         if self.port() == 0 || self.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Links with a server of another data centre. Returns when there is a link.
+    /// Connects to a server of another datacenter.
     ///
     /// # Errors
-    /// It does not answer, or does not let us in; or this server has no port for that.
+    /// The server does not respond or rejects this one, or the WAN port is disabled.
     pub async fn join(&self, address: &str) -> Result<(), JoinError> {
         let refused = |why: &str| JoinError { reasons: vec![why.to_owned()] };
         if self.port() == 0 {
@@ -306,7 +321,7 @@ impl Wan {
         joined.await.unwrap_or_else(|_| Err(refused("the agent is shutting down")))
     }
 
-    /// Keeps links for as long as it is polled.
+    /// Maintains the connections for as long as it is polled.
     ///
     /// # Errors
     /// The port can't be opened; the text says why.
@@ -317,7 +332,7 @@ impl Wan {
         connector::run(&self, deps, joins).await
     }
 
-    /// The servers of all data centres that are known, this one first.
+    /// The members of the WAN pool, this server first.
     pub fn members(&self) -> Vec<(Server, Status)> {
         self.links.get().map_or_else(|| vec![(self.me(), Status::Alive)], |links| links.members())
     }
@@ -329,35 +344,26 @@ impl Wan {
         servers.filter(|server| *server.datacenter == *datacenter).map(|server| server.id).chain(cluster).collect()
     }
 
-    /// The other data centres, the nearest first, each with its round trip in microseconds if a way leads there.
-    pub fn datacenters(&self) -> Vec<(String, Option<u64>)> {
-        self.links.get().map(|links| links.datacenters()).unwrap_or_default()
-    }
-
-    /// The servers of other data centres that can be reached, each with the round trip to it.
+    /// The reachable servers of other datacenters, each with its round-trip time.
     pub fn distances(&self) -> Vec<(Server, Duration)> {
-        self.links.get().map(|links| links.distances()).unwrap_or_default()
+        let members = self.links.get().map(|links| links.remote_members()).unwrap_or_default();
+        members.into_iter().filter_map(|(server, rtt)| Some((server, rtt?))).collect()
     }
 
-    /// The links as operators see them.
+    /// The open connections.
     pub fn links(&self) -> Vec<LinkView> {
         self.links.get().map(|links| links.views()).unwrap_or_default()
     }
 
-    /// Where no link could be opened the last time.
+    /// The addresses whose last connection attempt failed.
     pub fn failures(&self) -> Vec<FailureView> {
         self.links.get().map(|links| [links.deps.fleet.failures(), links.failure_views()].concat()).unwrap_or_default()
     }
 
-    /// Tells the others that this server goes on purpose.
+    /// Announces that this server leaves gracefully.
     pub async fn leave(&self) {
         if let Some(links) = self.links.get() {
             links.leave().await;
         }
-    }
-
-    /// Marks a server as gone for good. Returns whether it is known.
-    pub fn force_leave(&self, name: &str) -> bool {
-        self.links.get().is_some_and(|links| links.force_leave(name))
     }
 }

@@ -1,14 +1,12 @@
-//! DNS queries for other datacenters.
+//! Prepared query failover and peer lookups for DNS.
 
 use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
 
 use super::Wan;
 use super::failover::instance;
-use crate::acl::AccessSettings;
-use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 
-/// What another data centre has for a prepared query.
+/// The result of a prepared query in another datacenter.
 #[derive(Clone, Debug)]
 pub struct RemoteQueryResult {
     /// Its name.
@@ -20,7 +18,7 @@ pub struct RemoteQueryResult {
 }
 
 impl Wan {
-    /// What another data centre has for a prepared query that found nothing here, or a peer for a question about that.
+    /// Runs a prepared query in its failover datacenters or at its peer. `None` if they have no instances.
     pub async fn found_for(&self, query: &Query, token: &str) -> Option<RemoteQueryResult> {
         if !query.service.failover.peer.is_empty() {
             let (instances, datacenter) = (self.at_peer(query).await, self.identity.datacenter.clone());
@@ -31,18 +29,5 @@ impl Wan {
         let instances: Vec<HealthInstance> = found.instances.iter().map(instance).collect();
         let datacenter = found.datacenter.filter(|_| !instances.is_empty())?;
         Some(RemoteQueryResult { datacenter, instances, wan_addresses: self.settings.wan_addresses })
-    }
-
-    /// The answer of another data centre, or its last one while none of its servers can be reached.
-    pub async fn dns_or_stale(
-        &self,
-        datacenter: &str,
-        question: &DnsQuestion,
-        cache_key: &[u8],
-        token: &str,
-        acl: &AccessSettings,
-    ) -> Option<DnsAnswer> {
-        let answered = self.dns(datacenter, question, token).await;
-        if acl.serves_cached() { self.dns_cache.or_cached(cache_key, token, answered) } else { answered.ok() }
     }
 }

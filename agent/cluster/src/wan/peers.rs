@@ -24,7 +24,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::exchange::{Envelope, WanRequest, read_up_to, refusal, taken, write};
-use super::greeting::link;
+use super::handshake;
 use super::links::{Links, Name, Path};
 use super::serving::serve;
 use super::trust::prove;
@@ -279,7 +279,7 @@ async fn greet(
         let introduced = timeout(GREETING_TIMEOUT, introduce(links, &uplink, tls, target, secret)).await;
         introduced.unwrap_or_else(|_| Err("the peering handshake timed out".to_owned()))
     };
-    link(links, dialer, &target.address, introduced).await
+    handshake::connect(links, dialer, &target.address, introduced).await
 }
 
 async fn introduce(

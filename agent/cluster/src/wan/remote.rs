@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -24,39 +25,43 @@ use super::links::{Links, Name, Path};
 use crate::acl::is_delegated;
 use crate::client::ForwardError;
 use crate::rpc::forward::header_map;
-use crate::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress, ReplyHead};
+use crate::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply, ProxyAddress, ReplyHead};
 use crate::rpc::{CallError, HttpHead};
 
-/// Servers that are asked at most, one after the other.
+/// The number of servers that a request tries.
 const SERVERS_MAX: usize = 4;
 
-/// How long a data centre may take to answer what needs no waiting.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for a read that does not block.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same where an older answer is at hand.
-const OLDER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same limit if there is a cached response.
+const CACHED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long it may take for a DNS question: whoever asks gives up after some seconds.
+/// The time limit for a DNS query. Resolvers give up after a few seconds.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What an answer may take beyond the round trip before it is asked for again.
+/// How long after the round-trip time a read is sent again.
 const LATE_MIN: Duration = Duration::from_millis(20);
 
-/// How long a data centre may be without a way to it before that is said.
-const MOMENT: Duration = Duration::from_secs(1);
+/// How long a request waits for a route.
+const ROUTE_GRACE: Duration = Duration::from_secs(1);
 
-/// How often it is looked meanwhile.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How often it checks for one.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A body up to this size is passed on whole, in bytes.
+/// A larger response body is streamed, in bytes.
 const WHOLE_BYTES_MAX: usize = 256 << 10;
 
-/// Why a data centre has not answered.
+/// The answer to a query whose token was rejected. An agent returns SERVFAIL for the empty packet. Unlike an error, it
+/// does not make a client agent fall back to its cache.
+pub(super) const DNS_DENIED: DnsAnswer = DnsAnswer { head: DnsReply::Whole, packet: Bytes::new() };
+
+/// Why a remote request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemoteError {
-    /// It is not known.
+    /// The name is unknown.
     NoPath,
-    /// None of its servers did.
+    /// No server responded.
     NoResponse(ForwardError),
 }
 
@@ -72,11 +77,8 @@ impl fmt::Display for RemoteError {
 
 impl std::error::Error for RemoteError {}
 
-fn is_known(to: RemoteTarget<'_>, links: &Links) -> bool {
-    match to {
-        RemoteTarget::Datacenter(name) => links.knows(name),
-        RemoteTarget::Peer(name) => links.deps.store.read(|state| state.peer(name).is_some()),
-    }
+fn no_route(to: RemoteTarget<'_>) -> ForwardError {
+    ForwardError::Unreachable(format!("no route to {to}"))
 }
 
 fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(Name, Path)> {
@@ -86,7 +88,7 @@ fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(Name, Path)> {
     }
 }
 
-/// The head of a request for it. A peer is told nothing of whoever asks, tokens least of all.
+/// The head of a request. A peer receives neither the caller's token nor its name.
 fn head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
     match to {
         RemoteTarget::Datacenter(_) => HttpHead::of(request, agent),
@@ -98,7 +100,7 @@ fn head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'r str) -> HttpH
 }
 
 impl Wan {
-    /// Has a server far away answer a request. Where `has_older`, an answer from before will do soon.
+    /// Sends an HTTP request. With `has_cached`, a read times out sooner.
     ///
     /// # Errors
     /// [`RemoteError`].
@@ -106,7 +108,7 @@ impl Wan {
         &self,
         to: RemoteTarget<'_>,
         request: &Request,
-        has_older: bool,
+        has_cached: bool,
     ) -> Result<Response, RemoteError> {
         // A request that came over a site connection goes no further.
         if is_delegated(request.authorizer.token()) {
@@ -114,22 +116,22 @@ impl Wan {
         }
         let reads = matches!(request.method, Method::GET | Method::HEAD);
         let waits = request.parameter("index").is_some_and(|index| !matches!(index, "" | "0"));
-        // A write has no limit: whoever gives it up does not know what became of it.
-        let limit = match has_older {
-            true => OLDER_TIMEOUT,
-            false => ANSWER_TIMEOUT,
+        // A write has no time limit, because its outcome would then be unknown.
+        let limit = match has_cached {
+            true => CACHED_TIMEOUT,
+            false => READ_TIMEOUT,
         };
         let limit = (reads && !waits).then_some(limit);
         if let Some(destination) = self.via_fleet(to) {
             return Box::pin(destination.http(request, limit)).await;
         }
-        let links = self.links.get().ok_or(RemoteError::NoPath)?;
+        let links = self.links_to(to)?;
         let head = head(to, request, &self.identity.node);
         let ask = |path: Path| http_by(path, &head, &request.body, limit.is_some());
-        ask_each(links, to, reads, limit, ask).await
+        try_servers(links, to, reads, limit, ask).await
     }
 
-    /// Has a server of another data centre answer a DNS question.
+    /// Sends a DNS query.
     ///
     /// # Errors
     /// [`RemoteError`].
@@ -138,22 +140,28 @@ impl Wan {
             let failed = |error| RemoteError::NoResponse(ForwardError::of(error, true));
             let request = self.dns_request(question, token).map_err(failed)?;
             let response = timeout(DNS_TIMEOUT, Box::pin(destination.http(&request, None))).await;
-            return dns_answer(&response.map_err(|elapsed| failed(lost(elapsed)))??).map_err(failed);
+            let answer = dns_answer(&response.map_err(|elapsed| failed(lost(elapsed)))??).map_err(failed)?;
+            let is_hub = destination.fleet.hubs().iter().any(|hub| hub == datacenter);
+            return if is_hub { Ok(answer) } else { without_recursion(answer).map_err(failed) };
         }
-        let links = self.links.get().ok_or(RemoteError::NoPath)?;
+        let to = RemoteTarget::Datacenter(datacenter);
+        // DNS also counts a configured datacenter that has never been reached.
+        let links = self
+            .links_to(to)
+            .map_err(|error| if self.knows(datacenter) { RemoteError::NoResponse(no_route(to)) } else { error })?;
         let ask = |path: Path| self.dns_by(path, question, token);
-        ask_each(links, RemoteTarget::Datacenter(datacenter), true, Some(DNS_TIMEOUT), ask).await
+        try_servers(links, to, true, Some(DNS_TIMEOUT), ask).await
     }
 
-    /// Has a server far away open a connection to a proxy there.
+    /// Opens a tunnel to a remote mesh proxy.
     ///
     /// # Errors
     /// [`RemoteError`].
-    pub async fn proxy(&self, far: RemoteTarget<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
-        if let Some(destination) = self.via_fleet(far) {
+    pub async fn proxy(&self, target: RemoteTarget<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
+        if let Some(destination) = self.via_fleet(target) {
             return destination.tunnel(to).await;
         }
-        let links = self.links.get().ok_or(RemoteError::NoPath)?;
+        let links = self.links_to(target)?;
         let ask = |path: Path| async move {
             let (answer, stream) = begin(&path, WanRequest::Proxy(to.clone()), &[]).await?;
             match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
@@ -162,7 +170,7 @@ impl Wan {
                 _ => Err(CallError::Lost("unexpected response to a proxy connection request".to_owned())),
             }
         };
-        ask_each(links, far, true, Some(ANSWER_TIMEOUT), ask).await
+        try_servers(links, target, true, Some(READ_TIMEOUT), ask).await
     }
 
     /// Sends a DNS query with a token. It travels as an HTTP request, which 0.6 relays, or answers with 404: then the
@@ -192,7 +200,7 @@ impl Wan {
             return Ok(answer);
         }
         let asks = WanRequest::Dns { head: question.head.clone(), wan_addresses: self.settings.wan_addresses };
-        let (answer, _) = again_if_late(&path, || begin(&path, asks.clone(), &question.packet)).await?;
+        let (answer, _) = hedged(&path, || begin(&path, asks.clone(), &question.packet)).await?;
         match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)? {
             (ReplyHead::Dns(head), packet) => Ok(DnsAnswer { head, packet }),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
@@ -200,13 +208,16 @@ impl Wan {
         }
     }
 
-    /// Whether a datacenter of this name may exist. On a site, only the hub can tell.
-    pub fn knows(&self, datacenter: &str) -> bool {
-        self.is_in_pool(datacenter) || self.via_fleet(RemoteTarget::Datacenter(datacenter)).is_some()
-    }
-
-    fn is_in_pool(&self, datacenter: &str) -> bool {
-        self.links.get().is_some_and(|links| links.knows(datacenter))
+    /// The connections to use for an equal datacenter or a peer.
+    fn links_to(&self, to: RemoteTarget<'_>) -> Result<&Arc<Links>, RemoteError> {
+        let links = self.links.get();
+        let is_known = match to {
+            RemoteTarget::Datacenter(name) => self.is_in_pool(name),
+            RemoteTarget::Peer(name) => {
+                links.is_some_and(|links| links.deps.store.read(|state| state.peer(name).is_some()))
+            }
+        };
+        if is_known { links.ok_or_else(|| RemoteError::NoResponse(no_route(to))) } else { Err(RemoteError::NoPath) }
     }
 
     /// The site connections to use for a target; `None` if it is not reached through any.
@@ -217,7 +228,18 @@ impl Wan {
     }
 }
 
+/// Keeps a site from using this datacenter's recursors.
+fn without_recursion(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
+    match answer.head {
+        DnsReply::Whole | DnsReply::Resolve { .. } => Ok(DnsAnswer { head: DnsReply::Whole, ..answer }),
+        DnsReply::Recurse => Err(CallError::Refused("a site may not request recursion".to_owned())),
+    }
+}
+
 fn dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
+    if response.status == StatusCode::FORBIDDEN {
+        return Ok(DNS_DENIED);
+    }
     if response.status != StatusCode::OK {
         return Err(CallError::Refused(format!("the DNS query failed with status {}", response.status)));
     }
@@ -231,9 +253,9 @@ fn dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     }
 }
 
-/// Asks the nearest servers until one answers, all within `limit`: each may take half of what is left of it. What may have been acted
-/// upon is asked again only if it `reads`.
-async fn ask_each<T, F>(
+/// Tries the nearest servers until one responds. Each gets half of the time that remains of `limit`. A request
+/// that may have been applied is retried only if it `reads`.
+async fn try_servers<T, F>(
     links: &Links,
     to: RemoteTarget<'_>,
     reads: bool,
@@ -243,10 +265,7 @@ async fn ask_each<T, F>(
 where
     F: Future<Output = Result<T, CallError>>,
 {
-    if !is_known(to, links) {
-        return Err(RemoteError::NoPath);
-    }
-    let mut failure = ForwardError::Unreachable(format!("no route to {to}"));
+    let mut failure = no_route(to);
     let until = limit.map(|limit| Instant::now() + limit);
     for (server, path) in paths(links, to).await.into_iter().take(SERVERS_MAX) {
         tracing::debug!(%server, "forwarding to {to}");
@@ -271,16 +290,16 @@ where
     Err(RemoteError::NoResponse(failure))
 }
 
-/// Asks by a path, and waits for the beginning of the answer. The rest follows on the stream.
+/// Sends a request and reads the head of its response. The body follows on the stream.
 async fn begin(path: &Path, asks: WanRequest<'_>, payload: &[u8]) -> Result<(Bytes, Box<dyn Stream>), CallError> {
     let mut stream = path.open(asks, payload).await.map_err(CallError::NotSent)?;
     let answer = read(&mut stream).await.map_err(lost)?;
     Ok((answer, stream))
 }
 
-/// Asks something that changes nothing. On a link that loses packets it is asked once more if no answer has begun when a round trip
-/// is over: the chance that it is lost again is small.
-async fn again_if_late<T, F>(path: &Path, ask: impl Fn() -> F) -> Result<T, CallError>
+/// Sends a read. On a lossy connection, sends it again if the response has not started after one round trip,
+/// because both are unlikely to be lost.
+async fn hedged<T, F>(path: &Path, ask: impl Fn() -> F) -> Result<T, CallError>
 where
     F: Future<Output = Result<T, CallError>>,
 {
@@ -300,15 +319,15 @@ where
     }
 }
 
-/// The paths there, after a moment if there are none: links come back by themselves.
+/// The paths to a target. Waits briefly if there are none, because connections are reopened.
 async fn paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(Name, Path)> {
-    let until = Instant::now() + MOMENT;
+    let until = Instant::now() + ROUTE_GRACE;
     loop {
         let paths = open_paths(to, links);
         if !paths.is_empty() || Instant::now() >= until {
             return paths;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -319,7 +338,7 @@ fn lost(error: impl fmt::Display) -> CallError {
 async fn http_by(path: Path, head: &HttpHead<'_>, body: &Bytes, is_answered_soon: bool) -> Result<Response, CallError> {
     let ask = || begin(&path, WanRequest::Http(head.clone()), body);
     let (answer, stream) = match is_answered_soon {
-        true => again_if_late(&path, ask).await?,
+        true => hedged(&path, ask).await?,
         false => ask().await?,
     };
     match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
@@ -335,7 +354,7 @@ async fn http_by(path: Path, head: &HttpHead<'_>, body: &Bytes, is_answered_soon
     }
 }
 
-/// The rest of a stream: whole, or as it comes if it is long.
+/// Reads the rest of a stream as a body, which is streamed if it is long.
 pub(super) async fn body_of(mut stream: Box<dyn Stream>) -> io::Result<Content> {
     let mut whole = Vec::new();
     (&mut stream).take(WHOLE_BYTES_MAX as u64).read_to_end(&mut whole).await?;
@@ -344,17 +363,30 @@ pub(super) async fn body_of(mut stream: Box<dyn Stream>) -> io::Result<Content> 
     }
     let (sender, receiver) = mpsc::channel(8);
     tokio::spawn(async move {
-        let mut piece = Bytes::from(whole);
-        while sender.send(piece).await.is_ok() {
+        let mut chunk = Bytes::from(whole);
+        while sender.send(chunk).await.is_ok() {
             let mut next = vec![0; 16 << 10];
             match stream.read(&mut next).await {
                 Ok(length @ 1..) => next.truncate(length),
                 Ok(0) | Err(_) => break,
             }
-            piece = next.into();
+            chunk = next.into();
         }
         // It may have ended already.
         let _ = stream.shutdown().await;
     });
     Ok(Content::Stream(receiver.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_site_cannot_request_recursion() {
+        let answer = |head| DnsAnswer { head, packet: Bytes::from_static(b"packet") };
+        let resolve = DnsReply::Resolve { names: vec!["internal.example".to_owned()], seed: 0 };
+        assert_eq!(without_recursion(answer(resolve)).ok(), Some(answer(DnsReply::Whole)));
+        assert!(without_recursion(answer(DnsReply::Recurse)).is_err());
+    }
 }

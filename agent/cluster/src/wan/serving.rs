@@ -139,7 +139,7 @@ async fn begin(
     }
     if let Some((next, rest)) = through.split_first() {
         log_relay(next, &asks, &payload);
-        let passed = match links.link(next).filter(|_| rest.len() < THROUGH_MAX) {
+        let passed = match links.link(next).filter(|_| rest.len() < THROUGH_MAX && links.may_relay(&through)) {
             Some(uplink) => uplink.open().await,
             None => Err(format!("no WAN connection from {} to {next}", links.me().name)),
         };
@@ -158,8 +158,7 @@ async fn begin(
         WanRequest::Sibling(request) => links.deps.fleet.serve_sibling(request, stream).await.map_err(words)?,
         WanRequest::Pool => links.step(Input::Message(payload.to_vec())),
         WanRequest::Exchange => {
-            links.learn(&payload)?;
-            write(&mut stream, &ReplyHead::Done, &links.known()).await.map_err(words)?;
+            write(&mut stream, &ReplyHead::Done, &links.respond_to_sync(&payload)?).await.map_err(words)?;
         }
         WanRequest::Dns { head, wan_addresses } => {
             let answer = match links.deps.serve.dns_from_remote(head, payload, wan_addresses).await {

@@ -3,6 +3,7 @@
 //!
 //! Defines the records for CAs, invitations and revocations. Generates no keys and signs nothing.
 
+mod datacenters;
 mod names;
 
 use std::collections::BTreeMap;
@@ -11,6 +12,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use datacenters::{
+    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, trust_datacenter, trust_inviter,
+};
 pub use names::{AlternativeNames, check_node_name};
 
 use crate::peering::PEER_PREFIX;
@@ -36,14 +40,6 @@ pub struct AgentCa {
     pub certificate: String,
     /// Whoever has it can make certificates. It is where the servers' state is.
     pub private_key: String,
-}
-
-/// Another data centre that was let in.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Site {
-    /// What proves its servers: a certificate as DER in base 64.
-    authority: String,
 }
 
 /// What the servers know of an invitation.
@@ -202,7 +198,7 @@ impl State {
     pub fn datacenter_cas(&self) -> BTreeMap<String, String> {
         let of_wan_server = |document: &Arc<Document>| {
             let datacenter = document.id.strip_prefix(SITE_PREFIX)?.to_owned();
-            let site: Content<Site> = Content::parse(&document.text).ok()?;
+            let site: Content<DatacenterCa> = Content::parse(&document.text).ok()?;
             Some((datacenter, site.known.authority))
         };
         self.document_list(Collection::Authority).value.iter().filter_map(of_wan_server).collect()
@@ -240,13 +236,6 @@ fn text<T: Serialize>(content: &Content<T>) -> Arc<str> {
 pub fn found(authority: AgentCa) -> DocumentOp {
     let document = Document::new(Collection::Authority, AUTHORITY_ID, text(&Content::new(authority)));
     DocumentOp::Put { document: Box::new(document), cas: Some(0) }
-}
-
-/// Trusts this authority in the name of another data centre alone.
-pub fn trust_datacenter(datacenter: &str, authority: String) -> DocumentOp {
-    let id = format!("{SITE_PREFIX}{datacenter}");
-    let document = Document::new(Collection::Authority, &id, text(&Content::new(Site { authority })));
-    DocumentOp::Put { document: Box::new(document), cas: None }
 }
 
 /// Deletes the CA of another datacenter.

@@ -10,6 +10,9 @@ use crate::state::tables::UnixMs;
 /// Certificates are valid from this long before they are issued, to allow for clock skew.
 pub const BACKDATING_MS: u64 = 60 * 60 * 1000;
 
+/// A wall clock that shows an earlier time than this (2026-01-01) has not been set.
+pub const CLOCK_SET_FROM_MS: UnixMs = 1_767_225_600_000;
+
 /// The validity of a certificate from the built-in CA.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ValidityPeriod {

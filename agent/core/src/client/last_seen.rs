@@ -63,7 +63,17 @@ impl<V: Clone> StaleCache<V> {
         Some((kept.value.clone(), kept.since))
     }
 
-    /// How many bytes are kept.
+    /// Whether a key has an entry.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.answers.contains_key(key)
+    }
+
+    /// The keys, values and insertion times, least recently used first.
+    pub fn entries(&self) -> impl Iterator<Item = (&[u8], &V, Instant)> {
+        self.by_use.values().filter_map(|key| self.answers.get(key).map(|entry| (&**key, &entry.value, entry.since)))
+    }
+
+    /// The size of all entries.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

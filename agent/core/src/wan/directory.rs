@@ -5,157 +5,152 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Links that a way has at most: from a server to one of its siblings, on to a hub, to one of the hub's siblings, to the destination.
+/// The maximum hops of a route: to another local server, to a hub, to another server of the hub, to the destination.
 pub const LINKS_MAX: usize = 4;
 
-/// What each link on a way counts beside its round trip, in microseconds: of two ways that are as quick, the one through fewer servers.
-const LINK_COST_US: u64 = 1_000;
+/// Added to each hop's round-trip time, in microseconds, so that the shorter of two equally fast routes wins.
+const HOP_COST_US: u64 = 1_000;
 
-/// Links that one server may tell of.
-const LINKS_TOLD_MAX: usize = 4_096;
-
-/// Servers that are known at most.
+/// The maximum number of servers, in the directory and in one notice.
 const SERVERS_MAX: usize = 4_096;
 
-/// What a server says of its links. The newest notice counts.
+/// A server's list of its connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
     /// The server's name.
     pub of: Arc<str>,
-    /// Greater than in all its notices before.
+    /// The notice with the greatest version applies.
     pub version: u64,
-    /// The servers it is linked with, and the round trip to each in microseconds.
+    /// The connected servers, each with its round-trip time in microseconds.
     pub links: BTreeMap<Arc<str>, u32>,
 }
 
-/// A way to a server.
+/// A route to a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WanRoute {
-    /// The servers on it, the destination last.
+    /// The servers on the route, with the destination last.
     pub through: Vec<Arc<str>>,
-    /// The round trips of its links together, in microseconds.
+    /// The total round-trip time, in microseconds.
     pub rtt_us: u64,
 }
 
-/// The place of a server among all that were ever named.
-type Place = u32;
+/// A position in [`Directory::servers`].
+type Slot = u32;
 
 #[derive(Clone, Debug)]
-struct Known {
+struct Vertex {
     name: Arc<str>,
-    /// Zero: it has only been named by others.
+    /// Zero if the server appears only in the notices of others.
     version: u64,
-    links: BTreeMap<Place, u32>,
+    links: BTreeMap<Slot, u32>,
 }
 
-/// All notices.
+/// The latest notice of every server.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
-    places: BTreeMap<Arc<str>, Place>,
-    servers: Vec<Known>,
-    /// How often something has changed.
-    changes: u64,
+    slots: BTreeMap<Arc<str>, Slot>,
+    servers: Vec<Vertex>,
 }
 
-/// The best ways from one server to all others. They hold for the directory that they were found in.
+/// The best routes from one server, by slot. They are valid until the directory changes.
 #[derive(Clone, Debug, Default)]
-pub struct WanRoutes(Vec<Option<Found>>);
+pub struct WanRoutes(Vec<Option<SlotRoute>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Found {
+struct SlotRoute {
     rtt_us: u64,
-    /// How many of `through` count.
-    links: usize,
-    through: [Place; LINKS_MAX],
+    /// The used length of `through`.
+    hops: usize,
+    through: [Slot; LINKS_MAX],
 }
 
 impl Directory {
-    /// Takes a notice, unless a newer one is known. Returns whether it is news.
+    /// Stores a notice unless a newer one is known. Returns whether the directory changed.
     pub fn learn(&mut self, notice: Notice) -> bool {
         let Notice { of, version, links } = notice;
-        let Some(place) = self.place(&of).filter(|_| links.len() <= LINKS_TOLD_MAX) else { return false };
-        if version <= self.servers[place as usize].version {
+        let Some(slot) = self.slot(&of).filter(|_| links.len() <= SERVERS_MAX) else { return false };
+        let known = &self.servers[slot as usize];
+        // Version 0.6 empties the notice of a failed server without changing its version.
+        if (version, !links.is_empty()) <= (known.version, !known.links.is_empty()) {
             return false;
         }
-        let links = links.iter().filter_map(|(name, rtt_us)| Some((self.place(name)?, *rtt_us))).collect();
-        let known = &mut self.servers[place as usize];
+        let links = links.iter().filter_map(|(name, rtt_us)| Some((self.slot(name)?, *rtt_us))).collect();
+        let known = &mut self.servers[slot as usize];
         (known.version, known.links) = (version, links);
-        self.changes += 1;
         true
     }
 
-    /// The place of a server, a new one if it was never named; `None` when there are too many.
-    fn place(&mut self, name: &Arc<str>) -> Option<Place> {
-        if let Some(place) = self.places.get(name) {
-            return Some(*place);
+    /// Finds or assigns a server's slot; `None` if the directory is full.
+    fn slot(&mut self, name: &Arc<str>) -> Option<Slot> {
+        if let Some(slot) = self.slots.get(name) {
+            return Some(*slot);
         }
-        let place = Place::try_from(self.servers.len()).ok().filter(|_| self.servers.len() < SERVERS_MAX)?;
-        self.places.insert(Arc::clone(name), place);
-        self.servers.push(Known { name: Arc::clone(name), version: 0, links: BTreeMap::new() });
-        Some(place)
+        let slot = Slot::try_from(self.servers.len()).ok().filter(|_| self.servers.len() < SERVERS_MAX)?;
+        self.slots.insert(Arc::clone(name), slot);
+        self.servers.push(Vertex { name: Arc::clone(name), version: 0, links: BTreeMap::new() });
+        Some(slot)
     }
 
-    /// Forgets the links of a server that has gone. What it says after it has come back is newer.
-    pub fn forget(&mut self, name: &str) {
-        if let Some(place) = self.places.get(name) {
-            self.servers[*place as usize].links.clear();
-            self.changes += 1;
-        }
+    fn name(&self, slot: Slot) -> Arc<str> {
+        Arc::clone(&self.servers[slot as usize].name)
     }
 
-    /// How often something has changed: ways stay the same while this does.
-    pub fn changes(&self) -> u64 {
-        self.changes
-    }
-
-    /// All that is known.
+    /// All notices.
     pub fn notices(&self) -> impl Iterator<Item = Notice> {
-        let told = self.servers.iter().filter(|server| server.version > 0);
-        told.map(|Known { name, version, links }| {
-            let links = links.iter().map(|(place, rtt_us)| (Arc::clone(&self.servers[*place as usize].name), *rtt_us));
+        self.servers.iter().filter(|server| server.version > 0).map(|Vertex { name, version, links }| {
+            let links = links.iter().map(|(slot, rtt_us)| (self.name(*slot), *rtt_us));
             Notice { of: Arc::clone(name), version: *version, links: links.collect() }
         })
     }
 
-    /// The best way from `me` to every server that can be reached, without the links in `broken`.
-    ///
-    /// A link counts when both of its ends tell of it; of our own we know best.
-    pub fn ways(&self, me: &str, broken: &BTreeSet<(Arc<str>, Arc<str>)>) -> WanRoutes {
-        let mut ways: Vec<Option<Found>> = vec![None; self.servers.len()];
-        let Some(me) = self.places.get(me) else { return WanRoutes(ways) };
-        let broken: BTreeSet<(Place, Place)> =
-            broken.iter().filter_map(|(one, other)| Some((*self.places.get(one)?, *self.places.get(other)?))).collect();
-        ways[*me as usize] = Some(Found { rtt_us: 0, links: 0, through: [0; LINKS_MAX] });
-        let mut reached = vec![*me];
-        for links in 0..LINKS_MAX {
-            // Those of this round, so that none is longer than the round.
-            let before: Vec<(Place, Found)> =
-                reached.iter().filter_map(|from| Some((*from, ways[*from as usize]?))).collect();
-            reached.clear();
-            for (from, way) in before {
-                for (&to, &rtt_us) in &self.servers[from as usize].links {
-                    let rtt_us = way.rtt_us + u64::from(rtt_us) + LINK_COST_US;
-                    let is_worse = ways[to as usize].is_some_and(|known| known.rtt_us <= rtt_us);
-                    let is_there = || from == *me || self.servers[to as usize].links.contains_key(&from);
-                    if is_worse || broken.contains(&(from, to)) || !is_there() {
-                        continue;
+    /// The connections of `from` that `me` can use: its own, and those of a relay that both ends report.
+    fn usable_links(&self, me: Slot, from: Slot, relays: &BTreeSet<&str>) -> impl Iterator<Item = (Slot, u32)> {
+        let server = &self.servers[from as usize];
+        let is_relay = relays.contains(&*server.name);
+        let links = server.links.iter().map(|(to, rtt_us)| (*to, *rtt_us));
+        links.filter(move |(to, _)| from == me || (is_relay && self.servers[*to as usize].links.contains_key(&from)))
+    }
+
+    /// The servers that `me` is connected to through any number of `relays`.
+    pub fn reachable(&self, me: &str, relays: &BTreeSet<&str>) -> BTreeSet<Arc<str>> {
+        let Some(&me) = self.slots.get(me) else { return BTreeSet::new() };
+        let (mut reached, mut pending) = (BTreeSet::from([me]), vec![me]);
+        while let Some(from) = pending.pop() {
+            pending.extend(self.usable_links(me, from, relays).map(|(to, _)| to).filter(|to| reached.insert(*to)));
+        }
+        reached.into_iter().map(|slot| self.name(slot)).collect()
+    }
+
+    /// The best route from `me` through `relays` to every server within [`LINKS_MAX`] hops.
+    pub fn routes(&self, me: &str, relays: &BTreeSet<&str>) -> WanRoutes {
+        let mut routes: Vec<Option<SlotRoute>> = vec![None; self.servers.len()];
+        let Some(&me) = self.slots.get(me) else { return WanRoutes(routes) };
+        routes[me as usize] = Some(SlotRoute { rtt_us: 0, hops: 0, through: [0; LINKS_MAX] });
+        let mut reached = vec![me];
+        for hops in 0..LINKS_MAX {
+            // Copied, so that each round adds exactly one hop.
+            let frontier: Vec<_> = reached.drain(..).filter_map(|from| Some((from, routes[from as usize]?))).collect();
+            for (from, route) in frontier {
+                for (to, rtt_us) in self.usable_links(me, from, relays) {
+                    let rtt_us = route.rtt_us + u64::from(rtt_us) + HOP_COST_US;
+                    if routes[to as usize].is_none_or(|known| rtt_us < known.rtt_us) {
+                        let mut through = route.through;
+                        through[hops] = to;
+                        routes[to as usize] = Some(SlotRoute { rtt_us, hops: hops + 1, through });
+                        reached.push(to);
                     }
-                    let mut through = way.through;
-                    through[links] = to;
-                    ways[to as usize] = Some(Found { rtt_us, links: links + 1, through });
-                    reached.push(to);
                 }
             }
         }
-        ways[*me as usize] = None;
-        WanRoutes(ways)
+        routes[me as usize] = None;
+        WanRoutes(routes)
     }
 
-    /// One of the ways.
-    pub fn way(&self, ways: &WanRoutes, to: &str) -> Option<WanRoute> {
-        let found = ways.0.get(*self.places.get(to)? as usize)?.as_ref()?;
-        let through = found.through[..found.links].iter().map(|place| Arc::clone(&self.servers[*place as usize].name));
-        Some(WanRoute { through: through.collect(), rtt_us: found.rtt_us })
+    /// Looks up the route to one server.
+    pub fn route(&self, routes: &WanRoutes, to: &str) -> Option<WanRoute> {
+        let route = routes.0.get(*self.slots.get(to)? as usize)?.as_ref()?;
+        let through = route.through[..route.hops].iter().map(|slot| self.name(*slot));
+        Some(WanRoute { through: through.collect(), rtt_us: route.rtt_us })
     }
 }
 
@@ -168,7 +163,7 @@ mod tests {
         Notice { of: of.into(), version, links }
     }
 
-    /// A spoke with two servers, of which one has a link to the hub; the hub has a link to another spoke.
+    /// Datacenter `a` is the hub. Only one server of `b` is connected to it.
     fn directory() -> Directory {
         let mut directory = Directory::default();
         for notice in [
@@ -183,22 +178,23 @@ mod tests {
         directory
     }
 
-    fn way(directory: &Directory, from: &str, to: &str, broken: &[(&str, &str)]) -> Option<String> {
-        let broken = broken.iter().map(|(one, other)| (Arc::from(*one), Arc::from(*other))).collect();
-        directory.way(&directory.ways(from, &broken), to).map(|way| way.through.join(" "))
+    /// The route from `b1` to `c1`.
+    fn route(directory: &Directory, relays: &str) -> Option<String> {
+        let relays = relays.split(' ').collect();
+        let route = directory.route(&directory.routes("b1", &relays), "c1");
+        assert_eq!(route.is_some(), directory.reachable("b1", &relays).contains("c1"));
+        route.map(|route| route.through.join(" "))
     }
 
     #[test]
-    fn ways_lead_through_siblings_and_hubs_and_the_quickest_wins() {
+    fn the_fastest_route_through_live_relays_wins() {
         let mut directory = directory();
-        assert_eq!(way(&directory, "b1", "c1", &[]).as_deref(), Some("b2 a1 a2 c1"));
-        assert_eq!(way(&directory, "b1", "c1", &[("a1", "a2")]).as_deref(), Some("b2 a1 c1"));
-        assert_eq!(way(&directory, "b1", "c1", &[("b2", "a1")]), None);
-        // One end says that the link is gone.
+        assert_eq!(route(&directory, "b2 a1 a2").as_deref(), Some("b2 a1 a2 c1"));
+        assert_eq!(route(&directory, "b2 a1").as_deref(), Some("b2 a1 c1"));
+        assert_eq!(route(&directory, "b2 a2"), None);
+        // Only one end reports that the connection is closed.
         assert!(directory.learn(notice("c1", 2, &[("a2", 50)])));
-        assert!(!directory.learn(notice("c1", 1, &[("a1", 200), ("a2", 50)])), "that is older");
-        assert_eq!(way(&directory, "b1", "c1", &[("a1", "a2")]), None);
-        directory.forget("a2");
-        assert_eq!(way(&directory, "b1", "c1", &[]), None);
+        assert!(!directory.learn(notice("c1", 1, &[("a1", 200), ("a2", 50)])), "the notice is older");
+        assert_eq!(route(&directory, "b2 a1"), None);
     }
 }

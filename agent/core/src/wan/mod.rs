@@ -1,21 +1,33 @@
-//! WAN federation rules: membership, connections and routes between the servers of all datacenters.
+//! WAN federation rules: membership, connections and routes between the servers of equal datacenters.
 //!
 //! ```text
+//! member.rs     a server's identity, and the order of updates about it
 //! pool.rs       membership and failure detection, using foca
-//! dialling.rs   which connections this server opens, and when it retries
-//! directory.rs  routes through other servers, from connection lists that are broadcast by gossip
+//! flood.rs      which updates to send to which neighbor
+//! message.rs    the gossip and state sync formats
+//! directory.rs  routes through other servers, from their connection lists
+//! dialing.rs    which connections this server opens
+//! backoff.rs    when it retries
+//! cache.rs      responses of remote datacenters, and when they are written to disk
 //! ```
 //!
-//! A datacenter behind NAT is probed through a server that it is connected to. A server is therefore marked as failed
+//! A datacenter behind NAT is reached through a server that it is connected to. A server is therefore marked as failed
 //! only if no route reaches it.
 
-pub mod dialling;
+mod backoff;
+pub mod cache;
+pub mod dialing;
 pub mod directory;
+mod flood;
+mod member;
+mod message;
 pub mod pool;
 #[cfg(test)]
 mod simulated_tests;
 pub mod target;
 
-pub use dialling::{DialSchedule, Origin, Outcome, Target};
+pub use dialing::{DialSchedule, Origin, Outcome, Target};
 pub use directory::{Directory, Notice, WanRoute};
-pub use pool::{Exchange, Input, Output, Pool, Server};
+pub use member::Server;
+pub use message::Exchange;
+pub use pool::{Input, Output, Pool};

@@ -1,140 +1,119 @@
-//! One server's view of the WAN gossip pool: a state machine around foca.
+//! One server's view of the WAN pool: a state machine around foca. The caller routes its messages by server name.
 //!
-//! Adds what foca 2.0 leaves to its caller: timers, gossip while updates are pending, a new incarnation after a
-//! restart, and broadcasts of connection lists. Messages are addressed to server names, and the caller routes them.
+//! Connections have keepalives, so a server that no chain of connections reaches is marked as failed. foca's probes
+//! are a slow end-to-end check, which keeps an idle pool cheap. Updates travel only between neighbors (`flood.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use foca::{
-    BroadcastHandler, Codec, Config, Foca, Header, Identity, Invalidates, Member, Message, Notification, PostcardCodec,
-    Runtime, State, Timer,
+    Config, Foca, Header, Incarnation, Member, Message, NoCustomBroadcast, Notification, PostcardCodec, Runtime, State,
+    Timer,
 };
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serde::{Deserialize, Serialize};
 
 use super::directory::{Directory, Notice, WanRoute, WanRoutes};
+use super::flood::Flood;
+use super::member::Revision;
+use super::message::{MESSAGE_BYTES_MAX, decode_gossip, encode_gossip, to_bytes};
+use super::{Exchange, Server};
 use crate::Instant;
 
-/// How long a server is remembered that has failed or left.
-const REMEMBERED: Duration = Duration::from_secs(72 * 3600);
+/// How long a failed or left server stays listed.
+const REAP_AFTER: Duration = Duration::from_secs(72 * 3600);
 
-/// How often news are passed on while there are any.
-const SPREAD_EVERY: Duration = Duration::from_millis(200);
+/// The time between two probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The largest message, in bytes. Each has a stream of its own, so that it need not fit a datagram.
-const MESSAGE_BYTES_MAX: usize = 64 << 10;
+/// How long a server may be unreachable before it is marked as failed. Reconnecting to a restarted hub takes less.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A server of any data centre. Whatever changes about it is a new life of it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Server {
-    /// Its node name and its data centre: `n1.dc1`.
-    pub name: Arc<str>,
-    /// Greater than all its lives before.
-    pub life: u64,
-    /// Its data centre.
-    pub datacenter: Arc<str>,
-    /// Its node id.
-    pub id: Arc<str>,
-    /// Where others may reach it.
-    pub address: SocketAddr,
-    /// Whether it goes on purpose.
-    pub leaves: bool,
-    /// What else there is to say.
-    pub tags: Arc<BTreeMap<String, String>>,
-}
+/// The minimum time between two batches of updates, for each neighbor and at most.
+const BATCH_INTERVAL_PER_NEIGHBOR: Duration = Duration::from_millis(25);
+const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-impl Identity for Server {
-    type Addr = Arc<str>;
+/// Whether a datacenter is excluded from the pool, because it was removed or uses a site connection.
+pub type IsExcluded<'a> = &'a dyn Fn(&str) -> bool;
 
-    fn addr(&self) -> Arc<str> {
-        Arc::clone(&self.name)
-    }
-
-    fn renew(&self) -> Option<Server> {
-        Some(Server { life: self.life + 1, ..self.clone() })
-    }
-
-    fn win_addr_conflict(&self, other: &Server) -> bool {
-        self.life > other.life
-    }
-}
-
-/// What a server tells another one when they are linked, and every minute: all that it knows.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Exchange {
-    /// The members, itself among them.
-    pub members: Vec<Member<Server>>,
-    /// The links.
-    pub notices: Vec<Notice>,
-}
-
-/// What happens to the pool.
+/// An event for the pool.
 #[derive(Debug)]
 pub enum Input {
     /// Time has passed.
     Tick,
-    /// A message of another member.
+    /// A gossip message from another member.
     Message(Vec<u8>),
-    /// What another member knows.
+    /// Another member's whole view.
     Exchange(Exchange),
-    /// Our own links are these now.
+    /// This server's connections, each with its round-trip time in microseconds.
     Links(BTreeMap<Arc<str>, u32>),
-    /// We go, and are not to be missed. What comes after this is not heard: others would say that we are down, and we would object.
+    /// This server leaves gracefully. Later inputs are ignored, so that it does not refute its own departure.
     Leave,
-    /// This member has gone for good.
-    ForceLeave(Arc<str>),
+    /// Marks a member as left. A live member refutes this.
+    ForceLeave {
+        /// The server's name.
+        name: Arc<str>,
+        /// Whether to remove it from member lists too.
+        prune: bool,
+    },
+    /// Sends an empty message to a neighbor. Version 0.6 tells a server that it was marked as failed only in response
+    /// to a message.
+    Poll(Arc<str>),
+    /// The set of excluded datacenters may have changed.
+    ExclusionsChanged,
 }
 
-/// What the pool wants, or has found out.
+/// An action for the caller, or a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Bring this message to this server, if a way leads there.
+    /// Send a message over a direct connection, or else over the best route.
     Send {
-        /// The server.
+        /// The recipient.
         to: Server,
         /// The message.
         bytes: Vec<u8>,
     },
-    /// A server is there.
+    /// A server has joined.
     Up(Server),
-    /// It has begun a new life.
-    Changed(Server),
-    /// It has failed or left.
+    /// A server has failed or left.
     Gone(Server),
-    /// This server has a new incarnation. The caller announces its connections again and syncs state over them.
+    /// The last server of this datacenter was pruned.
+    Pruned(Arc<str>),
+    /// This server has a new generation. The caller syncs state with its neighbors.
     Rejoined,
 }
 
-/// A member as others are shown it.
+/// A member's status in member lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// It answers, or is being asked.
+    /// Reachable, or only suspected.
     Alive,
-    /// It went on purpose.
+    /// Left gracefully, or was forced to leave.
     Left,
-    /// It does not answer.
+    /// Unreachable.
     Failed,
 }
 
 /// The pool.
 pub struct Pool {
-    foca: Foca<Server, PostcardCodec, StdRng, Links>,
-    links: Links,
-    timers: BTreeMap<(Instant, u64), Timer<Server>>,
-    /// Tells timers of the same moment apart.
-    turn: u64,
-    /// When news are passed on next.
-    spread_at: Option<Instant>,
-    version: u64,
+    foca: Foca<Server, PostcardCodec, StdRng, NoCustomBroadcast>,
+    /// This server's incarnation, which foca reveals only in its messages.
+    incarnation: Incarnation,
+    timers: BTreeMap<Instant, Vec<Timer<Server>>>,
+    directory: Directory,
+    /// This server's connection list.
+    notice: Notice,
+    /// Computed on demand.
+    routes: Option<WanRoutes>,
+    /// When each unreachable member is marked as failed, by name and generation.
+    unreachable: BTreeMap<(Arc<str>, u64), Instant>,
+    flood: Flood,
+    /// The earliest time for the next batch.
+    batch_at: Instant,
+    has_updates: bool,
     has_left: bool,
-    /// The ways from here, and which state of the directory they follow from.
-    ways: (u64, WanRoutes),
 }
 
 impl std::fmt::Debug for Pool {
@@ -143,56 +122,26 @@ impl std::fmt::Debug for Pool {
     }
 }
 
-/// The directory, shared with foca, which hands it what others broadcast.
-#[derive(Clone, Debug, Default)]
-struct Links(Arc<Mutex<Directory>>);
-
-impl Links {
-    fn directory(&self) -> MutexGuard<'_, Directory> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Whose links a broadcast is about. What is passed on is the newest there is, so that it takes the place of all others.
-struct LinksOf(Arc<str>);
-
-impl Invalidates for LinksOf {
-    fn invalidates(&self, other: &Self) -> bool {
-        self.0 == other.0
-    }
-}
-
-impl BroadcastHandler<Server> for Links {
-    type Key = LinksOf;
-    type Error = Infallible;
-
-    fn receive_item(&mut self, data: &[u8], _: Option<&Server>) -> Result<Option<LinksOf>, Infallible> {
-        // What makes no sense comes from a later version: it is not ours to pass on.
-        let Ok(notice) = postcard::from_bytes::<Notice>(data) else { return Ok(None) };
-        let of = Arc::clone(&notice.of);
-        Ok(self.directory().learn(notice).then_some(LinksOf(of)))
-    }
-}
-
-/// What foca does while it is stepped.
+/// Collects the effects of one step.
 #[derive(Default)]
-struct Outside {
+struct Effects {
     outputs: Vec<Output>,
+    /// foca's messages, before they are filtered.
+    messages: Vec<Vec<u8>>,
     timers: Vec<(Duration, Timer<Server>)>,
 }
 
-impl Runtime<Server> for &mut Outside {
-    fn notify(&mut self, what: Notification<'_, Server>) {
-        self.outputs.extend(match what {
-            Notification::MemberUp(server) => Some(Output::Up(server.clone())),
-            Notification::MemberDown(server) => Some(Output::Gone(server.clone())),
-            Notification::Rename(_, server) => Some(Output::Changed(server.clone())),
-            other => matches!(other, Notification::Rejoin(_)).then_some(Output::Rejoined),
-        });
+impl Runtime<Server> for &mut Effects {
+    fn notify(&mut self, notification: Notification<'_, Server>) {
+        if let Notification::MemberUp(server) = notification {
+            self.outputs.push(Output::Up(server.clone()));
+        } else if let Notification::MemberDown(server) = notification {
+            self.outputs.push(Output::Gone(server.clone()));
+        }
     }
 
-    fn send_to(&mut self, to: Server, data: &[u8]) {
-        self.outputs.push(Output::Send { to, bytes: data.to_vec() });
+    fn send_to(&mut self, _: Server, data: &[u8]) {
+        self.messages.push(data.to_vec());
     }
 
     fn submit_after(&mut self, event: Timer<Server>, after: Duration) {
@@ -200,54 +149,56 @@ impl Runtime<Server> for &mut Outside {
     }
 }
 
-/// foca repeats news so often that all hear them where nothing is lost; now and then a message is.
-const REPETITIONS: u8 = 16;
-
-fn config(members: usize) -> Config {
-    let members = u32::try_from(members).ok().and_then(NonZeroU32::new).unwrap_or(NonZeroU32::MIN);
+fn config() -> Config {
     Config {
-        max_packet_size: NonZeroUsize::new(MESSAGE_BYTES_MAX).expect("it is not zero"),
-        max_transmissions: NonZeroU8::new(REPETITIONS).expect("it is not zero"),
-        remove_down_after: Some(REMEMBERED),
-        // It would wake the process twice a second for nothing.
+        probe_period: PROBE_INTERVAL,
+        max_packet_size: NonZeroUsize::new(MESSAGE_BYTES_MAX).expect("the limit is not zero"),
+        remove_down_after: Some(REAP_AFTER),
+        // Flooding and the state sync replace these.
+        max_transmissions: NonZeroU8::MIN,
         periodic_gossip: None,
-        ..Config::new_wan(members)
+        periodic_announce: None,
+        periodic_announce_to_down_members: None,
+        ..Config::new_wan(NonZeroU32::MIN)
     }
 }
 
 impl Pool {
-    /// A pool that knows nobody yet. `seed` chooses whom it asks.
+    /// Creates a pool without other members. `seed` decides the order of probes.
     pub fn new(me: Server, seed: u64) -> Pool {
-        let links = Links::default();
-        let foca =
-            Foca::with_custom_broadcast(me, config(1), StdRng::seed_from_u64(seed), PostcardCodec, links.clone());
         Pool {
-            foca,
-            links,
+            notice: Notice { of: Arc::clone(&me.name), version: 0, links: BTreeMap::new() },
+            foca: Foca::new(me, config(), StdRng::seed_from_u64(seed), PostcardCodec),
+            incarnation: 0,
             timers: BTreeMap::new(),
-            turn: 0,
-            spread_at: None,
-            version: 0,
+            directory: Directory::default(),
+            routes: None,
+            unreachable: BTreeMap::new(),
+            flood: Flood::default(),
+            batch_at: Instant::START,
+            has_updates: false,
             has_left: false,
-            ways: Default::default(),
         }
     }
 
-    /// We ourselves.
+    /// This server.
     pub fn me(&self) -> &Server {
         self.foca.identity()
     }
 
-    /// When something happens by itself.
+    /// When the next [`Input::Tick`] is due.
     pub fn deadline(&self) -> Option<Instant> {
-        let timer = self.timers.first_key_value().map(|((at, _), _)| *at);
-        timer.into_iter().chain(self.spread_at).min()
+        let timer = self.timers.keys().next().copied();
+        timer.into_iter().chain(self.batch_deadline()).min().filter(|_| !self.has_left)
     }
 
-    /// All others.
+    fn batch_deadline(&self) -> Option<Instant> {
+        if self.has_updates { Some(self.batch_at) } else { self.unreachable.values().min().copied() }
+    }
+
+    /// The other members, except pruned ones.
     pub fn members(&self) -> impl Iterator<Item = (&Server, Status)> {
-        // foca also lists this server's previous incarnation.
-        self.foca.iter_membership_state().filter(|member| member.id().name != self.me().name).map(|member| {
+        self.foca.iter_membership_state().filter(|member| !member.id().is_pruned()).map(|member| {
             let status = match (member.state(), member.id().leaves) {
                 (State::Alive | State::Suspect, _) => Status::Alive,
                 (State::Down, true) => Status::Left,
@@ -257,105 +208,238 @@ impl Pool {
         })
     }
 
-    /// What we know, for another member.
+    /// This server's whole view.
     pub fn exchange(&self) -> Exchange {
-        let members = self.foca.iter_membership_state().cloned().chain([Member::alive(self.me().clone())]).collect();
-        Exchange { members, notices: self.links.directory().notices().collect() }
-    }
-
-    /// The best way to a server.
-    pub fn way(&mut self, to: &str) -> Option<WanRoute> {
-        let directory = self.links.directory();
-        if self.ways.0 != directory.changes() {
-            self.ways = (directory.changes(), directory.ways(&self.foca.identity().name, &BTreeSet::new()));
-        }
-        directory.way(&self.ways.1, to)
-    }
-
-    /// Takes an input, and does what is due at `now`. An error is about a message that makes no sense.
-    pub fn step(&mut self, now: Instant, input: Input) -> (Vec<Output>, Result<(), String>) {
-        let mut out = Outside::default();
-        let mut result = self.hear(input, &mut out);
-        while let Some(due) = self.timers.first_entry().filter(|due| due.key().0 <= now) {
-            result = result.and(self.foca.handle_timer(due.remove(), &mut out));
-        }
-        if self.spread_at.is_some_and(|at| at <= now) {
-            result = result.and(self.foca.gossip(&mut out));
-            self.spread_at = None;
-        }
-        for (after, timer) in out.timers {
-            self.turn += 1;
-            self.timers.insert((now + after, self.turn), timer);
-        }
-        let has_news = self.foca.updates_backlog() > 0 || self.foca.custom_broadcast_backlog() > 0;
-        if !has_news || self.foca.num_members() == 0 {
-            self.spread_at = None;
-        } else if self.spread_at.is_none() {
-            self.spread_at = Some(now + SPREAD_EVERY);
-        }
-        for output in &out.outputs {
-            if let Output::Gone(server) = output {
-                self.links.directory().forget(&server.name);
-            }
-        }
-        // foca 2.0 says "you are down" also to those who have refuted that in time: only who is down may hear it.
-        let is_undead = |bytes: &[u8]| {
-            PostcardCodec.decode_header(bytes).is_ok_and(|header: Header<Server>| header.message == Message::TurnUndead)
+        let me = match self.has_left {
+            true => self.me().tombstone(false),
+            false => Member::new(self.me().clone(), self.incarnation, State::Alive),
         };
-        let is_active = |server: &Server| self.foca.iter_members().any(|member| member.id() == server);
-        out.outputs.retain(|output| !matches!(output, Output::Send { to, bytes } if is_undead(bytes) && is_active(to)));
-        (out.outputs, result.map_err(|error| error.to_string()))
+        let members = self.foca.iter_membership_state().cloned().chain([me]).collect();
+        Exchange { members, notices: self.directory.notices().collect() }
     }
 
-    fn hear(&mut self, input: Input, out: &mut Outside) -> Result<(), foca::Error> {
-        let gone = |server: &Server| Server { life: server.life + 1, leaves: true, ..server.clone() };
-        self.foca.set_config(config(self.foca.num_members() + 1))?;
-        match input {
-            Input::Tick => Ok(()),
-            _ if self.has_left => Ok(()),
-            Input::Message(bytes) => self.foca.handle_data(&bytes, out),
-            Input::Exchange(Exchange { members, notices }) => {
-                self.begin_after_our_last_life(&members, out)?;
-                for notice in notices.into_iter().filter(|notice| notice.of != self.me().name) {
-                    self.links.directory().learn(notice);
-                }
-                self.foca.apply_many(members.into_iter(), true, out)
-            }
-            Input::Links(links) => self.tell_links(links),
-            Input::Leave => {
-                self.has_left = true;
-                let last = gone(self.foca.identity());
-                self.foca.change_identity(last, &mut *out)?;
-                self.foca.leave_cluster(out)
-            }
-            Input::ForceLeave(name) => {
-                let left = self.foca.iter_membership_state().find(|member| member.id().name == name);
-                let left = left.map(|member| Member::down(gone(member.id())));
-                self.foca.apply_many(left.into_iter(), true, out)
+    /// The best route to a server. Only live members relay.
+    pub fn route(&mut self, to: &str) -> Option<WanRoute> {
+        let routes = self.routes.take().unwrap_or_else(|| self.directory.routes(&self.me().name, &self.live_names()));
+        self.directory.route(self.routes.insert(routes), to)
+    }
+
+    fn live_names(&self) -> BTreeSet<&str> {
+        self.foca.iter_members().map(|member| &*member.id().name).collect()
+    }
+
+    /// Handles an input and everything that is due at `now`. An error describes an invalid message.
+    pub fn step(
+        &mut self,
+        now: Instant,
+        input: Input,
+        is_excluded: IsExcluded<'_>,
+    ) -> (Vec<Output>, Result<(), String>) {
+        if self.has_left {
+            return (Vec::new(), Ok(()));
+        }
+        let (mut effects, life) = (Effects::default(), self.me().life);
+        self.has_updates |= !matches!(input, Input::Tick);
+        let mut result = self.handle(input, is_excluded, &mut effects);
+        while let Some(due) = self.timers.first_entry().filter(|due| *due.key() <= now) {
+            self.has_updates = true;
+            for timer in due.remove() {
+                result = result.and(self.foca.handle_timer(timer, &mut effects));
             }
         }
+        if self.me().life != life {
+            // Other servers may have ignored the connection lists of the previous generation.
+            self.incarnation = 0;
+            self.announce_links();
+            effects.outputs.push(Output::Rejoined);
+        }
+        self.filter_messages(&mut effects);
+        if self.has_left || self.batch_deadline().is_some_and(|at| at <= now) {
+            result = result.and(self.fail_unreachable(now, &mut effects));
+            self.send_batch(now, is_excluded, &mut effects);
+        }
+        if effects.outputs.iter().any(|output| matches!(output, Output::Up(_) | Output::Gone(_))) {
+            self.routes = None;
+        }
+        for (after, timer) in effects.timers {
+            self.timers.entry(now + after).or_default().push(timer);
+        }
+        (effects.outputs, result.map_err(|error| error.to_string()))
     }
 
-    /// Others may know us from before a restart, and our clock may have gone back since.
-    fn begin_after_our_last_life(&mut self, members: &[Member<Server>], out: &mut Outside) -> Result<(), foca::Error> {
-        let me = self.foca.identity().clone();
-        let before = members.iter().map(Member::id).filter(|member| member.name == me.name && **member != me);
-        match before.map(|member| member.life).max() {
+    fn handle(&mut self, input: Input, is_excluded: IsExcluded<'_>, effects: &mut Effects) -> Result<(), foca::Error> {
+        match input {
+            Input::Tick => {}
+            Input::Message(bytes) => self.receive(&bytes, is_excluded, effects)?,
+            Input::Exchange(view) => {
+                let Some(source) = view.members.last().map(|sender| sender.id().name.clone()) else { return Ok(()) };
+                self.supersede(view.members.iter().map(Member::id), effects)?;
+                self.merge(view, &source, is_excluded, effects)?;
+            }
+            Input::Links(links) => {
+                self.notice.links = links;
+                self.announce_links();
+            }
+            Input::Poll(name) => {
+                if let Some((to, _)) = self.members().find(|(server, _)| server.name == name) {
+                    effects
+                        .outputs
+                        .push(Output::Send { to: to.clone(), bytes: to_bytes(&self.header(to, Message::Gossip)) });
+                }
+            }
+            Input::Leave => self.has_left = true,
+            Input::ForceLeave { name, prune } => {
+                let named = self.members().filter(|(server, _)| server.name == name);
+                self.apply(named.map(|(server, _)| server.tombstone(prune)).collect(), effects)?;
+            }
+            Input::ExclusionsChanged => {
+                let excluded = self.members().filter(|(server, _)| is_excluded(&server.datacenter));
+                self.apply(excluded.map(|(server, _)| server.tombstone(true)).collect(), effects)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Merges the updates in a gossip message, and passes a probe or its response on to foca.
+    fn receive(&mut self, bytes: &[u8], is_excluded: IsExcluded<'_>, effects: &mut Effects) -> Result<(), foca::Error> {
+        let (header, mut updates) = decode_gossip(bytes).ok_or(foca::Error::MalformedPacket)?;
+        if is_excluded(&header.src.datacenter) {
+            return Ok(());
+        }
+        // Only tombstones, or two live servers with one name would supersede each other without pause.
+        self.supersede(updates.members.iter().map(Member::id).filter(|server| server.leaves), effects)?;
+        updates.members.insert(0, Member::new(header.src.clone(), header.src_incarnation, State::Alive));
+        self.merge(updates, &header.src.name, is_excluded, effects)?;
+        if header.message == Message::Gossip { Ok(()) } else { self.foca.handle_data(&to_bytes(&header), effects) }
+    }
+
+    /// Takes a generation above all other identities with this server's name. The clock may have gone back since then.
+    fn supersede<'a>(
+        &mut self,
+        known: impl Iterator<Item = &'a Server>,
+        effects: &mut Effects,
+    ) -> Result<(), foca::Error> {
+        let me = self.me().clone();
+        match known.filter(|server| server.name == me.name && **server != me).map(|server| server.life).max() {
             Some(life) if life >= me.life => {
-                // Other servers have ignored the connection lists of the lower incarnation.
-                out.outputs.push(Output::Rejoined);
-                self.foca.change_identity(Server { life: life + 1, ..me }, out)
+                self.foca.change_identity(Server { life: life.saturating_add(1), ..me }, effects)
             }
             _ => Ok(()),
         }
     }
 
-    fn tell_links(&mut self, links: BTreeMap<Arc<str>, u32>) -> Result<(), foca::Error> {
-        // A later life's notices are newer, whatever the count of the one before was.
-        self.version = (self.version + 1).max(self.me().life << 20);
-        let notice = Notice { of: Arc::clone(&self.me().name), version: self.version, links };
-        let bytes = postcard::to_allocvec(&notice).expect("it has no type that is refused");
-        // It is not news only if there are more links than anybody would believe.
-        self.foca.add_broadcast(&bytes).map(drop)
+    fn merge(
+        &mut self,
+        updates: Exchange,
+        source: &Arc<str>,
+        is_excluded: IsExcluded<'_>,
+        effects: &mut Effects,
+    ) -> Result<(), foca::Error> {
+        self.flood.receive(&updates, source);
+        for notice in updates.notices {
+            if notice.of != self.notice.of && self.directory.learn(notice) {
+                self.routes = None;
+            }
+        }
+        for update in updates.members {
+            if let Some(accepted) = self.review(update, is_excluded, effects) {
+                self.apply(vec![accepted], effects)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Decides what to apply for another server's update.
+    fn review(
+        &mut self,
+        update: Member<Server>,
+        is_excluded: IsExcluded<'_>,
+        effects: &mut Effects,
+    ) -> Option<Member<Server>> {
+        let (server, is_down) = (update.id(), update.state() == State::Down);
+        if server.name == self.me().name {
+            return (server == self.me()).then_some(update);
+        }
+        let known = self.foca.iter_membership_state().find(|known| known.id().name == server.name);
+        if known.is_some_and(|known| Revision::of(known) >= Revision::of(&update)) {
+            return None;
+        }
+        if !server.is_pruned() && is_excluded(&server.datacenter) {
+            // A live one is connected to another datacenter, and would refute every tombstone.
+            return is_down.then(|| server.tombstone(true));
+        }
+        let is_known = known.is_some_and(|known| known.id() == server);
+        if is_down && is_known && !server.leaves && self.route(&server.name).is_some() {
+            // A server that was cut off reports all others as failed. They refute that and stay available.
+            let bytes = to_bytes(&self.header(server, Message::TurnUndead));
+            effects.outputs.push(Output::Send { to: server.clone(), bytes });
+            return None;
+        }
+        Some(update)
+    }
+
+    fn apply(&mut self, updates: Vec<Member<Server>>, effects: &mut Effects) -> Result<(), foca::Error> {
+        let pruned = updates.iter().map(Member::id).filter(|server| server.is_pruned());
+        let mut datacenters: BTreeSet<_> = pruned.map(|server| Arc::clone(&server.datacenter)).collect();
+        self.foca.apply_many(updates.into_iter(), false, &mut *effects)?;
+        datacenters.retain(|name| self.members().all(|(server, _)| server.datacenter != *name));
+        effects.outputs.extend(datacenters.into_iter().map(Output::Pruned));
+        Ok(())
+    }
+
+    fn announce_links(&mut self) {
+        // The notices of a later generation are newer, however many the previous one had.
+        self.notice.version = self.notice.version.saturating_add(1).max(self.me().life << 20);
+        self.directory.learn(self.notice.clone());
+        self.routes = None;
+    }
+
+    fn header(&self, to: &Server, message: Message<Server>) -> Header<Server> {
+        Header { src: self.me().clone(), src_incarnation: self.incarnation, dst: to.clone(), message }
+    }
+
+    /// Sends foca's messages, except its gossip to random members.
+    fn filter_messages(&mut self, effects: &mut Effects) {
+        for bytes in std::mem::take(&mut effects.messages) {
+            let Ok(header) = postcard::from_bytes::<Header<Server>>(&bytes) else { continue };
+            if header.src == *self.me() {
+                self.incarnation = header.src_incarnation;
+            }
+            // foca 2.0 also reports a failure to members that have refuted the suspicion in time.
+            let is_refuted = header.message == Message::TurnUndead
+                && self.foca.iter_members().any(|member| *member.id() == header.dst);
+            if header.message != Message::Gossip && !is_refuted {
+                effects.outputs.push(Output::Send { to: header.dst, bytes });
+            }
+        }
+    }
+
+    fn fail_unreachable(&mut self, now: Instant, effects: &mut Effects) -> Result<(), foca::Error> {
+        let previous = std::mem::take(&mut self.unreachable);
+        let reachable = self.directory.reachable(&self.me().name, &self.live_names());
+        let mut failed = Vec::new();
+        for server in self.foca.iter_members().map(Member::id).filter(|server| !reachable.contains(&server.name)) {
+            let key = (Arc::clone(&server.name), server.life);
+            match previous.get(&key).copied().unwrap_or(now + UNREACHABLE_TIMEOUT) {
+                deadline if deadline <= now => failed.push(Member::down(server.clone())),
+                deadline => _ = self.unreachable.insert(key, deadline),
+            }
+        }
+        self.apply(failed, effects)
+    }
+
+    fn send_batch(&mut self, now: Instant, is_excluded: IsExcluded<'_>, effects: &mut Effects) {
+        // A neighbor that is marked as down receives updates too, so that it can refute that.
+        let is_neighbor =
+            |server: &&Server| self.notice.links.contains_key(&server.name) && !is_excluded(&server.datacenter);
+        let neighbors = self.foca.iter_membership_state().map(Member::id).filter(is_neighbor).cloned().collect();
+        let batch = self.flood.batch(now, &self.exchange(), neighbors);
+        let count = u32::try_from(batch.len()).unwrap_or(u32::MAX).max(1);
+        self.batch_at = now + (BATCH_INTERVAL_PER_NEIGHBOR * count).min(BATCH_INTERVAL_MAX);
+        self.has_updates = false;
+        for (to, updates) in batch {
+            let messages = encode_gossip(&self.header(&to, Message::Gossip), &updates);
+            effects.outputs.extend(messages.into_iter().map(|bytes| Output::Send { to: to.clone(), bytes }));
+        }
     }
 }

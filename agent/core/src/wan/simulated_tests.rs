@@ -1,6 +1,8 @@
-//! Pools of many data centres in virtual time: servers that only dial out, links that are cut, servers and hubs that restart.
+//! Pools of many datacenters in virtual time, with outbound-only servers, broken connections and restarts.
 //!
-//! A link carries messages both ways as long as both of its ends run. Whoever has a link knows it; all else travels.
+//! A connection works in both directions while both of its ends run. Only those ends observe it directly.
+
+mod membership;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -16,31 +18,31 @@ use crate::wan::pool::Status;
 
 type Name = Arc<str>;
 
-/// The round trip between two data centres, in milliseconds.
-const FAR_MS: u64 = 100;
+/// The round trip between two datacenters, in milliseconds.
+const WAN_RTT_MS: u64 = 100;
 
-/// How long after a change the pool may take until all have heard of it.
+/// How long the pool may take to converge after a change.
 const SETTLED: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 enum Event {
-    /// A message has come as far as the first of these, and goes on to the rest.
+    /// A message arrives at the first of these servers, which forwards it to the rest.
     Arrive { through: Vec<Name>, bytes: Vec<u8> },
     /// A server's deadline may be over.
     Due(Name),
     /// A server notices which of its links are there.
     Notice(Name),
-    /// A write for another data centre is on its way.
+    /// A write for another datacenter is in flight.
     Write(Write),
 }
 
-/// A write that has come as far as the last of `passed`, and goes on to those of `through`.
+/// A write that has reached the last server in `passed`, and continues along `through`.
 #[derive(Debug)]
 struct Write {
     number: usize,
     passed: Vec<Name>,
     through: Vec<Name>,
-    /// The ways that are tried if nobody has acted upon it.
+    /// The routes to try if the write was certainly not applied.
     others: Vec<Vec<Name>>,
 }
 
@@ -51,16 +53,22 @@ struct World {
     /// Links that could be there, the smaller name first.
     cables: BTreeSet<(Name, Name)>,
     cut: BTreeSet<(Name, Name)>,
-    /// The links that each server has noticed, over which both ends have told all they know.
+    /// The connections that each server has observed and synced state over.
     noticed: BTreeMap<Name, BTreeSet<Name>>,
     events: BinaryHeap<Reverse<(Instant, u64)>>,
     contents: BTreeMap<u64, Event>,
     turn: u64,
-    /// Since when each server runs, and since when nothing was cut or stopped.
+    /// The time of the last fault.
     quiet_since: Instant,
     /// How often each write was carried out.
     written: Vec<u32>,
     wrong: Vec<String>,
+    /// The bytes of gossip between datacenters.
+    wan_bytes: usize,
+    /// Each observer, and the server that it marked as failed or left.
+    departures: Vec<(Name, Name)>,
+    /// The datacenter that the hub excludes.
+    excluded: &'static str,
 }
 
 fn name(site: usize, server: usize) -> Name {
@@ -108,6 +116,9 @@ impl World {
             quiet_since: Instant::START,
             written: Vec::new(),
             wrong: Vec::new(),
+            wan_bytes: 0,
+            departures: Vec::new(),
+            excluded: "",
         };
         let names = (0..sites).flat_map(|site| (0..servers).map(move |server| name(site, server)));
         names.for_each(|name| world.start(&name));
@@ -139,7 +150,7 @@ impl World {
         self.cables.contains(&cable) && !self.cut.contains(&cable) && runs(one) && runs(other)
     }
 
-    fn neighbours(&self, name: &Name) -> Vec<Name> {
+    fn neighbors(&self, name: &Name) -> Vec<Name> {
         let other_end = |(one, other): &(Name, Name)| match (one == name, other == name) {
             (true, _) => Some(other.clone()),
             (_, true) => Some(one.clone()),
@@ -150,10 +161,10 @@ impl World {
 
     /// The ends of all links, by server.
     fn links(&self) -> BTreeMap<Name, Vec<Name>> {
-        self.pools.keys().map(|name| (name.clone(), self.neighbours(name))).collect()
+        self.pools.keys().map(|name| (name.clone(), self.neighbors(name))).collect()
     }
 
-    /// Whoever has a link to this one, and it itself, sees within half a minute what is there now.
+    /// The server and its neighbors observe their current connections within 2 seconds.
     fn links_changed(&mut self, name: &Name) {
         self.quiet_since = self.now;
         let ends = self.cables.iter().filter(|(one, other)| one == name || other == name);
@@ -166,7 +177,8 @@ impl World {
 
     fn step(&mut self, name: &Name, input: Input) {
         let Some(pool) = self.pools.get_mut(name) else { return };
-        let (outputs, result) = pool.step(self.now, input);
+        let is_excluded = |datacenter: &str| name.ends_with(".dc0") && datacenter == self.excluded;
+        let (outputs, result) = pool.step(self.now, input, &is_excluded);
         if let Some(at) = pool.deadline() {
             self.at(at.saturating_since(self.now), Event::Due(Arc::clone(name)));
         }
@@ -174,18 +186,19 @@ impl World {
         drop(result);
         for output in outputs {
             match output {
+                Output::Send { to, bytes } if self.has_link(name, &to.name) => self.send(name, vec![to.name], bytes),
                 Output::Send { to, bytes } => {
                     let pool = self.pools.get_mut(name).expect("it was just stepped");
-                    if let Some(way) = pool.way(&to.name) {
-                        self.send(name, way.through, bytes);
+                    if let Some(route) = pool.route(&to.name) {
+                        self.send(name, route.through, bytes);
                     }
                 }
-                Output::Gone(server) => self.judge(name, &server),
+                Output::Gone(server) => self.check_failure(name, &server),
                 Output::Rejoined => {
                     self.noticed.remove(name);
                     self.at(Duration::ZERO, Event::Notice(Arc::clone(name)));
                 }
-                Output::Up(_) | Output::Changed(_) => {}
+                Output::Up(_) | Output::Pruned(_) => {}
             }
         }
     }
@@ -193,13 +206,14 @@ impl World {
     fn send(&mut self, from: &Name, through: Vec<Name>, bytes: Vec<u8>) {
         let Some(next) = through.first() else { return };
         if self.has_link(from, next) {
-            let is_far = from.split('.').nth(1) != next.split('.').nth(1);
-            let ms = if is_far { FAR_MS / 2 } else { 1 } + self.random.next_u64() % 5;
+            let is_remote = from.split('.').nth(1) != next.split('.').nth(1);
+            self.wan_bytes += if is_remote { bytes.len() } else { 0 };
+            let ms = if is_remote { WAN_RTT_MS / 2 } else { 1 } + self.random.next_u64() % 5;
             self.at(Duration::from_millis(ms), Event::Arrive { through, bytes });
         }
     }
 
-    /// Some server writes to a data centre, by the ways that it knows.
+    /// Some server writes to a datacenter, by the routes that it knows.
     fn write_somewhere(&mut self) {
         let names: Vec<Name> = self.pools.keys().cloned().collect();
         if names.is_empty() {
@@ -211,37 +225,38 @@ impl World {
         let there = |server: &Server| *server.datacenter == *to && server.name != from;
         let servers: Vec<Name> =
             pool.members().filter(|(server, _)| there(server)).map(|(server, _)| server.name.clone()).collect();
-        let others = servers.iter().filter_map(|server| pool.way(server)).map(|way| way.through).collect();
+        let others = servers.iter().filter_map(|server| pool.route(server)).map(|route| route.through).collect();
         let number = self.written.len();
         self.written.push(0);
-        self.go_on(Write { number, passed: vec![from], through: Vec::new(), others }, false);
+        self.retry(Write { number, passed: vec![from], through: Vec::new(), others }, false);
     }
 
-    /// Tries the next way, where that may be.
-    fn go_on(&mut self, write: Write, may_be_done: bool) {
+    /// Tries the next route, if that is safe.
+    fn retry(&mut self, write: Write, may_be_done: bool) {
         let Write { number, mut passed, mut others, .. } = write;
         passed.truncate(1);
         if is_retryable_request(may_be_done, false) && !others.is_empty() {
             let through = others.remove(0);
-            self.pass_on(Write { number, passed, through, others });
+            self.forward(Write { number, passed, through, others });
         }
     }
 
-    /// Sends a write over the next link of its way. Without that link whoever asked is told so, if the way back still holds.
-    fn pass_on(&mut self, mut write: Write) {
+    /// Forwards a write by one hop. If that fails, the error returns over the same route.
+    fn forward(&mut self, mut write: Write) {
         let here = write.passed.last().expect("somebody has it").clone();
         let next = write.through.remove(0);
         if self.has_link(&here, &next) {
             write.passed.push(next);
-            let ms = 1 + self.random.next_u64() % FAR_MS;
+            let ms = 1 + self.random.next_u64() % WAN_RTT_MS;
             return self.at(Duration::from_millis(ms), Event::Write(write));
         }
         let holds = write.passed.windows(2).all(|ends| self.has_link(&ends[0], &ends[1]));
-        self.go_on(write, !holds);
+        self.retry(write, !holds);
     }
 
-    /// Nobody who runs and can be reached may be given up, once things have been quiet for a while.
-    fn judge(&mut self, by: &Name, gone: &Server) {
+    /// A reachable server must not be marked as failed once the pool has converged.
+    fn check_failure(&mut self, by: &Name, gone: &Server) {
+        self.departures.push((by.clone(), gone.name.clone()));
         let runs = self.pools.get(&gone.name).is_some_and(|pool| pool.me().life == gone.life);
         if runs
             && self.now.saturating_since(self.quiet_since) > SETTLED
@@ -276,20 +291,20 @@ impl World {
                 Event::Write(write) => {
                     let here = write.passed.last().expect("somebody has it");
                     match self.pools.contains_key(here) {
-                        // Whoever asked sees a link end.
-                        false => self.go_on(write, true),
+                        // The caller sees its connection close.
+                        false => self.retry(write, true),
                         true if write.through.is_empty() => self.written[write.number] += 1,
-                        true => self.pass_on(write),
+                        true => self.forward(write),
                     }
                 }
                 Event::Notice(name) => {
-                    let neighbours = self.neighbours(&name);
+                    let neighbors = self.neighbors(&name);
                     let rtt_us =
                         |other: &Name| if other.split('.').nth(1) == name.split('.').nth(1) { 1_000 } else { 100_000 };
-                    let links = neighbours.iter().map(|other| (other.clone(), rtt_us(other))).collect();
-                    let before = self.noticed.insert(name.clone(), neighbours.iter().cloned().collect());
+                    let links = neighbors.iter().map(|other| (other.clone(), rtt_us(other))).collect();
+                    let before = self.noticed.insert(name.clone(), neighbors.iter().cloned().collect());
                     for other in
-                        neighbours.iter().filter(|other| !before.as_ref().is_some_and(|had| had.contains(*other)))
+                        neighbors.iter().filter(|other| !before.as_ref().is_some_and(|had| had.contains(*other)))
                     {
                         let (known, told) = (self.pools[other].exchange(), self.pools.get(&name).map(Pool::exchange));
                         self.step(&name, Input::Exchange(known));
@@ -302,7 +317,7 @@ impl World {
         self.now = end;
     }
 
-    /// What is wrong in what each server knows of all others.
+    /// The reachable servers that some server does not list as alive.
     fn disagreements(&self) -> Vec<String> {
         let (mut wrong, links) = (Vec::new(), self.links());
         for (name, pool) in &self.pools {
@@ -319,7 +334,7 @@ impl World {
     }
 }
 
-/// The servers to which a way leads, and the one that it leads from.
+/// The servers that `from` has a route to, and itself.
 fn reached(links: &BTreeMap<Name, Vec<Name>>, from: &Name) -> BTreeSet<Name> {
     let mut reached = BTreeSet::from([from.clone()]);
     for _ in 0..directory::LINKS_MAX {
@@ -393,14 +408,14 @@ fn trouble(seed: u64) -> Vec<String> {
 }
 
 #[test]
-fn nobody_is_given_up_who_can_be_reached_and_all_find_each_other_again() {
+fn reachable_servers_stay_alive_and_the_pool_converges() {
     for seed in 0..from_environment("SEEDS", 20) as u64 {
         assert_eq!(trouble(seed), Vec::<String>::new(), "seed {seed}");
     }
 }
 
 #[test]
-fn who_leaves_stays_away_whatever_others_say() {
+fn a_server_that_leaves_does_not_refute_its_departure() {
     let mut world = World::new(1, 2, 2);
     world.run(Duration::from_secs(20));
     let (gone, other) = (name(1, 0), name(0, 0));
@@ -417,8 +432,8 @@ fn a_server_that_restarts_with_an_earlier_clock_rejoins_and_is_listed_once() {
     let me = server(&name(0, 0), Instant::START);
     let previous = Pool::new(Server { life: 1_000, ..me.clone() }, 0);
     let mut pool = Pool::new(me, 0);
-    let (outputs, _) = pool.step(Instant::START, Input::Exchange(previous.exchange()));
+    let (outputs, _) = pool.step(Instant::START, Input::Exchange(previous.exchange()), &|_| false);
     assert!(outputs.contains(&Output::Rejoined));
-    assert_eq!(pool.exchange().members.iter().map(|member| member.id().life).collect::<Vec<_>>(), [1_000, 1_001]);
+    assert_eq!(pool.exchange().members.iter().map(|member| member.id().life).collect::<Vec<_>>(), [1_001]);
     assert_eq!(pool.members().count(), 0);
 }

@@ -1,13 +1,17 @@
 //! Loads the agent's certificates at startup and on reload.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_cluster::ca::joining;
+use agent_cluster::ca::joining::{self, OnEarlyClock};
 use agent_cluster::ca::kept::CertificateFile;
 use agent_cluster::gossip;
+use agent_core::ca::invitation::Invitation;
+use agent_raft::recover::Survivor;
 use agent_runtime::env::Env;
 use agent_tls::{AgentTls, AgentTlsSettings, PortTls, PortTlsSettings};
 
+use super::disks::Disks;
 use super::{Agent, AgentError, Settings};
 
 impl Settings {
@@ -15,7 +19,7 @@ impl Settings {
     ///
     /// # Errors
     /// The data directory is unusable, or no server accepted the invitation.
-    pub async fn enroll(&mut self, env: &Env) -> Result<(), String> {
+    pub async fn enroll(&mut self, env: &Env, disks: &dyn Disks) -> Result<(), String> {
         let Some(data_dir) = &self.data_dir else {
             let error = "joining with an invitation requires -data-dir: the invitation is single-use, so the \
                 certificate must be stored";
@@ -23,14 +27,53 @@ impl Settings {
         };
         let file = CertificateFile::below(data_dir);
         self.issued = file.load()?;
+        // Certificate files and `auto_encrypt` do not depend on the stored certificate.
+        let is_needed = self.agent_tls.cert_file.is_empty() && !self.agent_tls.asks_for_certificate;
+        if let Some(joined) = self.issued.as_ref().filter(|_| is_needed).and_then(joining::datacenter_of)
+            && !joined.eq_ignore_ascii_case(&self.identity.datacenter)
+        {
+            return Err(format!(
+                "this agent joined datacenter {joined}, but is configured for {}: set datacenter = {joined:?}, or use \
+                 an empty data directory",
+                self.identity.datacenter
+            ));
+        }
         let (None, Some(invitation)) = (&self.issued, &self.invitation) else { return Ok(()) };
-        let accepted = joining::accept(env, &self.applicant(), invitation).await;
+        if self.identity.server && self.has_own_cluster(disks, invitation).await? {
+            return Err(format!(
+                "could not join with the invitation: this server has its own cluster, and clusters cannot be merged. \
+                 Start it with an empty data directory instead of {}, and without -bootstrap or -bootstrap-expect=1. \
+                 To connect two datacenters, use `lictor invite -wan`",
+                data_dir.display()
+            ));
+        }
+        let accepted = joining::accept(env, &self.applicant(), invitation, OnEarlyClock::Wait).await;
         let credentials = accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
         gossip::save_keyring(data_dir, &credentials.gossip_keys)?;
         file.store(&credentials.agent)?;
         tracing::info!(datacenter = invitation.datacenter, "obtained an agent certificate");
         self.issued = Some(credentials.agent);
         Ok(())
+    }
+
+    /// Whether this server belongs to a cluster other than the inviter's, or would start one.
+    async fn has_own_cluster(&self, disks: &dyn Disks, invitation: &Invitation) -> Result<bool, String> {
+        // A new server has no log to open.
+        if !self.data_dir.as_ref().is_some_and(|data_dir| data_dir.join("raft").exists()) {
+            return Ok(self.elects_itself);
+        }
+        let disk = disks.open(self.data_dir.as_deref()).await.map_err(|error| AgentError::Disk(error).to_string())?;
+        let examined = Survivor::examine(Arc::clone(&disk), &self.identity.node_id).await;
+        disk.close().await;
+        // Raft reports an unreadable log when it starts.
+        let Ok(Survivor { state, others, .. }) = examined else { return Ok(self.elects_itself) };
+        // A member of the inviter's cluster may have been offline since before its CA was created.
+        let is_listed = |address: SocketAddr| {
+            invitation.servers.iter().any(|server| SocketAddr::new(server.address, server.server_port) == address)
+        };
+        let Some(current) = state.authority() else { return Ok(!others.iter().any(|other| is_listed(other.address))) };
+        let mut cas = state.former_cas().into_iter().chain([current]);
+        Ok(!cas.any(|ca| joining::digest(&ca.certificate) == Ok(invitation.authority)))
     }
 }
 

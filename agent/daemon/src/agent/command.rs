@@ -132,9 +132,15 @@ async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &L
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
-    let signals = Signals::listen().map_err(|error| format!("could not install signal handlers: {error}"))?;
+    let mut signals = Signals::listen().map_err(|error| format!("could not install signal handlers: {error}"))?;
     let mut settings = Settings::of(&config, node_id, definitions, env.random.u64());
-    settings.enroll(&env).await?;
+    // Enrollment may wait for the clock to be set.
+    tokio::select! {
+        biased;
+        enrolled = settings.enroll(&env, &*disks) => enrolled?,
+        _ = signals.interrupt.recv() => return Ok(End::Stopped),
+        _ = signals.terminate.recv() => return Ok(End::Stopped),
+    }
     settings.adjustable.summary = config.summary(&ignored, &[]);
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
     let plugins = Plugins::new(settings::plugin_host(&config), config.plugins.declared.clone());

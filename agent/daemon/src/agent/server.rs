@@ -83,6 +83,7 @@ impl Prepared {
             tags: settings.gossip.identity.tags(),
         };
         let wan = Wan::new(env.clone(), settings.wan.clone(), wan_identity);
+        wan.load_cache().await;
         let access = Arc::clone(access);
         Ok(Prepared { store, levels, listener, identity, pool, book, cluster, wan, access })
     }
@@ -238,6 +239,7 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
         wan: Arc::clone(&api.wan),
     };
     running.spawn_until_stopped(Arc::clone(&api.replication).run(copying));
+    running.tasks.spawn(Arc::clone(&api.wan).persist_cache(running.until_stopped()));
     running.spawn_until_stopped(agent_endpoints::ca::site::prepare(Arc::clone(api), Arc::clone(tls)));
 }
 

@@ -316,7 +316,9 @@ fn who(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdentity {
 /// Where other datacenters are, and where this server is to them.
 fn wan_of(config: &Config) -> WanSettings {
     let port = config.network.ports.serf_wan.filter(|_| config.server.enabled).unwrap_or(0);
+    let sources = config.wan.replicate.iter().map(|rule| &rule.datacenter).chain([&config.access.primary]);
     WanSettings {
+        sources: sources.filter(|name| !name.is_empty()).cloned().collect(),
         bind: SocketAddr::new(config.wan.bind.unwrap_or(config.network.bind), port),
         advertise: SocketAddr::new(config.wan.advertise.unwrap_or(config.network.advertise), port),
         join: config.wan.join.clone(),

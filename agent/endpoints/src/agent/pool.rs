@@ -15,7 +15,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/force-leave/" => force_leave).needs(Access::Write, Resource::Operator),
 ];
 
-/// The members of the LAN, or the servers of all data centres, which clients don't know.
+/// The LAN members, or the WAN members, which only servers know.
 async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if !matches!(request.parameter("segment"), None | Some("" | "_all")) {
@@ -39,16 +39,23 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let is_invitation = request.rest().trim_start().starts_with(agent_core::ca::invitation::PREFIX);
     if is_wan(request) {
         let Api::Server(server) = api else {
             return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));
         };
-        if request.rest().trim_start().starts_with(agent_core::ca::invitation::PREFIX) {
+        if is_invitation {
             // Accepting an invitation trusts the CA of another datacenter, just as creating one does.
             request.require(Access::Write, Resource::Acl)?;
         }
         server.wan.join(request.rest()).await.map_err(|error| ApiError::internal(error.to_string()))?;
         return Ok(Response::empty(StatusCode::OK));
+    }
+    if is_invitation {
+        return Err(ApiError::bad_request(
+            "a running agent cannot join another cluster with an invitation: start a new agent with -retry-join, \
+             or use `lictor join -wan` to connect two datacenters",
+        ));
     }
     let joined = api.gossip.join(&[request.rest().to_owned()]).await;
     joined.map_err(|error| ApiError::internal(error.to_string()))?;
@@ -56,13 +63,15 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let name = request.rest();
-    if let Api::Server(server) = api
-        && server.wan.force_leave(name)
-    {
-        return Ok(Response::empty(StatusCode::OK));
-    }
-    if api.gossip.force_leave(name, request.has("prune")).await? {
+    let (name, prune, is_wan_only) = (request.rest(), request.has("prune"), request.has("wan"));
+    let is_wan_member = match api {
+        Api::Server(server) => server.wan.force_leave(name, prune),
+        Api::Client(_) if is_wan_only => {
+            return Err(ApiError::internal("only servers are in the WAN pool: send this request to a server"));
+        }
+        Api::Client(_) => false,
+    };
+    if is_wan_member || (!is_wan_only && api.gossip.force_leave(name, prune).await?) {
         return Ok(Response::empty(StatusCode::OK));
     }
     Err(ApiError::internal(format!("agent: No node found with name '{name}'")))

@@ -83,7 +83,7 @@ impl Life {
             let env = Env::new(Arc::new(wall), Arc::new(random), Arc::new(network));
             let parts = Parts { disks: Arc::new(disks), prober, plugins: None, log: None };
             let put = |started| *taken.lock().unwrap_or_else(PoisonError::into_inner) = started;
-            if let Err(error) = settings.enroll(&env).await {
+            if let Err(error) = settings.enroll(&env, &*parts.disks).await {
                 return put(Started::Failed(format!("does not start: {error}")));
             }
             let agent = match Agent::start(settings, env.clone(), parts).await {

@@ -181,7 +181,7 @@ impl Fleet {
         if hubs.is_empty() || is_local || !is_name(datacenter) || is_in_pool() { Vec::new() } else { hubs }
     }
 
-    fn server(&self) -> Server<'_> {
+    pub(super) fn server(&self) -> Server<'_> {
         let FleetDeps { store, consensus, levels, metrics, .. } = &self.deps;
         Server { datacenter: &self.identity.datacenter, env: &self.env, store, consensus, levels, metrics }
     }

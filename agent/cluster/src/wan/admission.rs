@@ -1,0 +1,94 @@
+//! Stores the CAs that a `-wan` invitation introduces: the invited datacenter's at the inviter, and the reverse.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter, trust_inviter};
+use agent_core::plugin::digest::Digest;
+use agent_core::wan::pool::Status;
+use agent_uplink::Uplink;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::exchange::{Handshake, WanInvitation};
+use super::links::Links;
+use super::trust::{VerifiedServer, identify_by_digest};
+
+/// The delay before the inviter's CA is written again.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// Authenticates an inbound server. `trusted` is its identity according to the CAs that are already trusted.
+pub(super) async fn admit(
+    links: &Links,
+    uplink: &Uplink,
+    trusted: Result<VerifiedServer, String>,
+    handshake: &Handshake,
+) -> Result<VerifiedServer, String> {
+    let Some(invitation) = &handshake.invitation else { return trusted };
+    let is_trusted = trusted.is_ok();
+    let verified = trusted.or_else(|_| identify_by_digest(&uplink.chain, Digest::of(&invitation.authority), links))?;
+    let is_member = is_trusted && links.exclusion(&verified.datacenter).is_none();
+    let stored = links.deps.store.read(|state| state.invitation(invitation.id)).map(|record| record.content.known);
+    let is_unused =
+        stored.is_some_and(|stored| stored.used_by.is_none() && links.env.clock.wall_ms() <= stored.until_ms);
+    if !is_member {
+        redeem(links, &verified.datacenter, &handshake.server.id, invitation, is_trusted).await?;
+    } else if is_unused {
+        // A member needs no invitation, but an unused one in its configuration would undo its removal.
+        let redeemed = redeem(links, &verified.datacenter, &handshake.server.id, invitation, true).await;
+        redeemed.unwrap_or_else(|error| tracing::debug!(%error, "could not mark a WAN invitation as used"));
+    }
+    Ok(verified)
+}
+
+async fn redeem(
+    links: &Links,
+    name: &str,
+    node_id: &str,
+    invitation: &WanInvitation,
+    is_trusted: bool,
+) -> Result<(), String> {
+    let server = links.deps.fleet.server();
+    if name.eq_ignore_ascii_case(server.datacenter) {
+        return Err(format!("both datacenters are named {name}: rename one of them"));
+    }
+    let mut namesakes = links.members();
+    namesakes.retain(|(member, status)| *status != Status::Left && member.datacenter.eq_ignore_ascii_case(name));
+    let applicant = DatacenterApplicant {
+        name,
+        ca: STANDARD.encode(&invitation.authority),
+        ca_digest: Digest::of(&invitation.authority),
+        invitation: invitation.id,
+        secret: invitation.secret,
+        is_trusted,
+        is_name_in_use: !namesakes.is_empty() && namesakes.iter().all(|(member, _)| *member.id != *node_id),
+    };
+    server.barrier().await.map_err(|error| error.to_string())?;
+    loop {
+        let ops = server.read(|state| admit_datacenter(state, &applicant, links.env.clock.wall_ms()));
+        let ops = ops.map_err(|error| error.to_string())?;
+        if ops.is_empty() {
+            return Ok(());
+        }
+        if server.write_documents(ops).await.map_err(|error| error.to_string())? {
+            tracing::warn!(
+                datacenter = name,
+                "a datacenter joined the WAN federation; unless ACLs are enabled, it can read and write all data here"
+            );
+            return Ok(());
+        }
+    }
+}
+
+/// Stores the CA of the datacenter that invited this one. Retries for as long as the connection to it is open.
+pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacenter: Arc<str>, ca: Digest) {
+    let Some(ca) = uplink.chain.iter().find(|certificate| Digest::of(certificate) == ca) else { return };
+    let (server, ca) = (links.deps.fleet.server(), STANDARD.encode(ca));
+    while let Some(op) = server.read(|state| trust_inviter(state, &datacenter, &ca)).filter(|_| !uplink.has_ended()) {
+        match server.update_documents(vec![op]).await {
+            Ok(()) => return tracing::info!(%datacenter, "stored the CA of the inviting datacenter"),
+            Err(error) => tracing::debug!(%error, "could not store the CA of the inviting datacenter yet"),
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}

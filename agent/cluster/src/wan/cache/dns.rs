@@ -1,0 +1,80 @@
+//! DNS queries to another datacenter, with the cache as the fallback.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::plugin::digest::Digest;
+use agent_core::wan::cache::{CacheKey, CacheValue, Protocol};
+use tokio::time::timeout;
+
+use crate::rpc::frame::{DnsAnswer, DnsQuestion};
+use crate::wan::remote::DNS_DENIED;
+use crate::wan::{RemoteError, Wan};
+
+/// A DNS query for another datacenter.
+pub struct RemoteDnsQuery {
+    /// The datacenter.
+    pub datacenter: String,
+    /// The question.
+    pub question: DnsQuestion,
+    /// The DNS token.
+    pub token: String,
+    /// Identifies the question; `None` if the ACL down policy forbids cached answers.
+    pub cache_key: Option<Vec<u8>>,
+    /// Summarizes an answer packet, without the parts that differ each time.
+    pub fingerprint: fn(&[u8]) -> Digest,
+    /// How long the caller waits for a fresh answer if there is a cached one; `None` waits for the query to fail.
+    pub stale_after: Option<Duration>,
+}
+
+impl Wan {
+    /// The answer of another datacenter, or its last answer while it is unreachable.
+    ///
+    /// # Errors
+    /// [`RemoteError`].
+    pub async fn cached_dns(self: &Arc<Self>, query: RemoteDnsQuery) -> Result<DnsAnswer, RemoteError> {
+        let Some(cache_key) = &query.cache_key else {
+            return self.dns(&query.datacenter, &query.question, &query.token).await;
+        };
+        let key = CacheKey::new(Protocol::Dns, cache_key, &query.token, &query.datacenter);
+        let (datacenter, stale_after) = (query.datacenter.clone(), query.stale_after);
+        let stale = || self.stale_answer(&key).filter(|_| self.knows(&datacenter));
+        let mut refresh = Box::pin(Arc::clone(self).refresh_answer(query, key.clone()));
+        let early = match stale_after {
+            Some(limit) => timeout(limit, &mut refresh).await.ok(),
+            None => Some((&mut refresh).await),
+        };
+        let result = if let Some(result) = early {
+            result
+        } else if let Some(answer) = stale() {
+            // On a slow connection, the cache would otherwise never be updated.
+            if let Ok(permit) = Arc::clone(&self.cache.refreshes).try_acquire_owned() {
+                tokio::spawn(async move { drop((refresh.await, permit)) });
+            }
+            return Ok(answer);
+        } else {
+            refresh.await
+        };
+        result.or_else(|error| stale().filter(|_| error != RemoteError::NoPath).ok_or(error))
+    }
+
+    async fn refresh_answer(self: Arc<Self>, query: RemoteDnsQuery, key: CacheKey) -> Result<DnsAnswer, RemoteError> {
+        let result = self.dns(&query.datacenter, &query.question, &query.token).await;
+        match &result {
+            Ok(answer) if *answer == DNS_DENIED => self.evict_token(&query.datacenter, &query.token),
+            Ok(DnsAnswer { head, packet }) => {
+                let bytes = postcard::to_allocvec(&(head, &packet[..])).expect("strings and bytes can be serialized");
+                let fingerprint = Some(*(query.fingerprint)(packet).as_bytes());
+                self.cache_response(&query.datacenter, &key, CacheValue { bytes, fingerprint });
+            }
+            Err(RemoteError::NoPath) => self.evict_unknown(&query.datacenter),
+            Err(error) => tracing::debug!(%error, datacenter = query.datacenter, "remote DNS query failed"),
+        }
+        result
+    }
+
+    fn stale_answer(&self, key: &CacheKey) -> Option<DnsAnswer> {
+        let (head, packet): (_, Vec<u8>) = postcard::from_bytes(&self.cache.get(key)?.0).ok()?;
+        Some(DnsAnswer { head, packet: packet.into() })
+    }
+}

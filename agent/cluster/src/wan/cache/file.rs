@@ -1,0 +1,45 @@
+//! The cache file, which only its owner can read.
+//!
+//! ```text
+//! format version (1 byte), CRC-32 of the rest (4 bytes), the image in postcard
+//! ```
+
+use std::io;
+use std::path::Path;
+
+use agent_core::wan::cache::CacheImage;
+use agent_runtime::durable_file::{checksum, named, read_bounded, replace_secret};
+use tokio::task::spawn_blocking;
+
+const NAME: &str = "wan/cache";
+const VERSION: u8 = 1;
+
+/// Reads the file. A missing one is an empty cache.
+pub(super) async fn load(data_dir: &Path) -> io::Result<CacheImage> {
+    let path = data_dir.join(NAME);
+    spawn_blocking(move || match read_bounded(&path).and_then(|bytes| decode(&bytes)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(CacheImage::default()),
+        result => result.map_err(|error| named(&path, &error)),
+    })
+    .await?
+}
+
+/// Replaces the file atomically.
+pub(super) async fn store(data_dir: &Path, image: CacheImage) -> io::Result<()> {
+    let path = data_dir.join(NAME);
+    spawn_blocking(move || replace_secret(&path, &encode(&image)?).map_err(|error| named(&path, &error))).await?
+}
+
+fn encode(image: &CacheImage) -> io::Result<Vec<u8>> {
+    let body = postcard::to_allocvec(image).map_err(io::Error::other)?;
+    Ok([&[VERSION][..], &checksum(&body).to_be_bytes(), &body].concat())
+}
+
+fn decode(bytes: &[u8]) -> io::Result<CacheImage> {
+    match bytes.split_first_chunk::<5>() {
+        Some(([VERSION, sum @ ..], body)) if *sum == checksum(body).to_be_bytes() => {
+            postcard::from_bytes(body).map_err(io::Error::other)
+        }
+        _ => Err(io::Error::other("the file is damaged or was written by a newer version")),
+    }
+}

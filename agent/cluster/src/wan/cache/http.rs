@@ -1,0 +1,89 @@
+//! HTTP reads from another datacenter, with the cache as the fallback for `?stale`.
+
+use agent_api::Rejection;
+use agent_core::plugin::digest::Digest;
+use agent_core::wan::cache::{CacheKey, CacheValue, Protocol};
+use agent_core::wan::target::RemoteTarget;
+use agent_http::message::response::names;
+use agent_http::message::{Request, Response};
+use hyper::StatusCode;
+
+use crate::client::CachedResponse;
+use crate::wan::{RemoteError, Wan};
+
+/// The routes whose responses may be written to disk. Others may return tokens or private keys.
+const STORED_ROUTES: [&str; 9] = [
+    "/v1/catalog/",
+    "/v1/config/",
+    "/v1/connect/ca/roots",
+    "/v1/connect/intentions",
+    "/v1/coordinate/",
+    "/v1/discovery-chain/",
+    "/v1/health/",
+    "/v1/kv/",
+    "/v1/session/",
+];
+
+impl Wan {
+    /// Forwards a read and caches its response under `query`. If the read `allows_stale` and the datacenter is
+    /// unreachable, returns the cached response.
+    ///
+    /// # Errors
+    /// [`RemoteError`].
+    pub async fn cached_http(
+        &self,
+        datacenter: &str,
+        request: &Request,
+        query: &str,
+        allows_stale: bool,
+    ) -> Result<Response, RemoteError> {
+        let key = CacheKey::new(Protocol::Http, query.as_bytes(), request.authorizer.token(), datacenter);
+        let stale = || allows_stale.then(|| self.stale_response(&key)).flatten();
+        let has_stale = stale().is_some();
+        let result = self.http(RemoteTarget::Datacenter(datacenter), request, has_stale).await;
+        match &result {
+            Ok(response) if response.status == StatusCode::FORBIDDEN => {
+                self.cache.update(|cache, now| cache.evict(now, &key))
+            }
+            // A server that is behind after a power cut rejects even stale reads.
+            Ok(response) if lacks_leader(response) => return stale().map_or(result, Ok),
+            Ok(response) => {
+                if let Some(cached) = CachedResponse::of(response) {
+                    let value = CacheValue { bytes: cached.encode(), fingerprint: fingerprint(request, response) };
+                    self.cache_response(datacenter, &key, value);
+                }
+            }
+            Err(RemoteError::NoPath) => self.evict_unknown(datacenter),
+            // The datacenter may have been removed while the request was in flight.
+            Err(RemoteError::NoResponse(_)) => return stale().filter(|_| self.knows(datacenter)).map_or(result, Ok),
+        }
+        result
+    }
+
+    /// Evicts the HTTP responses and DNS answers for a token that a datacenter no longer knows.
+    pub fn evict_token(&self, datacenter: &str, token: &str) {
+        self.cache.update(|cache, now| cache.evict_token(now, token, datacenter));
+    }
+
+    fn stale_response(&self, key: &CacheKey) -> Option<Response> {
+        let (bytes, age_ms) = self.cache.get(key)?;
+        let cached = CachedResponse::decode(&bytes.into())?;
+        (!cached.has_expired(self.env.clock.wall_ms())).then(|| cached.response(age_ms))
+    }
+}
+
+fn lacks_leader(response: &Response) -> bool {
+    response.status.is_server_error()
+        && Rejection::classify(response.status.as_u16(), response.whole()) == Rejection::NoLeader
+}
+
+/// The fingerprint of a response that may be written to disk.
+fn fingerprint(request: &Request, response: &Response) -> Option<[u8; 32]> {
+    let (path, token, body) = (&request.path, request.authorizer.token(), response.whole());
+    let is_query_result = path.starts_with("/v1/query/") && path.ends_with("/execute");
+    let is_storable = (is_query_result || STORED_ROUTES.iter().any(|prefix| path.starts_with(prefix)))
+        // After a reboot, the clock may be too wrong to enforce the token's expiry.
+        && !response.headers.contains_key(&names::TOKEN_EXPIRES)
+        && (token.is_empty() || !String::from_utf8_lossy(body).contains(token));
+    is_storable.then(|| *Digest::of_chunks([response.status.as_str().as_bytes(), body]).as_bytes())
+}

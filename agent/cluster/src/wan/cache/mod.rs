@@ -1,0 +1,132 @@
+//! Serves the last responses of unreachable datacenters, also after a restart. The rules are in
+//! [`agent_core::wan::cache`].
+
+mod dns;
+mod file;
+mod http;
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use agent_core::Instant;
+use agent_core::wan::cache::{CacheImage, CacheKey, CacheValue, Now, Relation, RemoteCache};
+use agent_runtime::env::Env;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::sleep_until;
+
+use super::Wan;
+pub use dns::RemoteDnsQuery;
+
+/// The limit on DNS queries that continue after their caller has received a cached answer.
+const REFRESHES_MAX: usize = 64;
+
+/// The cache of one server.
+pub(super) struct SharedRemoteCache {
+    env: Env,
+    cache: Mutex<RemoteCache>,
+    /// Notified when the time of the next write changes.
+    rescheduled: Notify,
+    refreshes: Arc<Semaphore>,
+}
+
+impl SharedRemoteCache {
+    pub fn new(env: Env) -> Arc<SharedRemoteCache> {
+        let cache = Mutex::new(RemoteCache::new(env.now(), CacheImage::default()));
+        Arc::new(SharedRemoteCache {
+            env,
+            cache,
+            rescheduled: Notify::new(),
+            refreshes: Arc::new(Semaphore::new(REFRESHES_MAX)),
+        })
+    }
+
+    /// Each update is complete in itself, so a panic elsewhere leaves the cache usable.
+    fn lock(&self) -> MutexGuard<'_, RemoteCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn now(&self) -> Now {
+        Now { instant: self.env.now(), wall_ms: self.env.clock.wall_ms() }
+    }
+
+    /// Changes the cache, and wakes its writer if necessary.
+    pub fn update<T>(&self, change: impl FnOnce(&mut RemoteCache, Instant) -> T) -> T {
+        let mut cache = self.lock();
+        let deadline = cache.deadline();
+        let result = change(&mut cache, self.env.now());
+        if cache.deadline() != deadline {
+            self.rescheduled.notify_one();
+        }
+        result
+    }
+
+    fn get(&self, key: &CacheKey) -> Option<(Vec<u8>, u64)> {
+        self.lock().get(self.now(), key)
+    }
+
+    pub fn has_datacenters(&self) -> bool {
+        !self.lock().datacenters().is_empty()
+    }
+
+    pub fn relation(&self, datacenter: &str) -> Option<Relation> {
+        self.lock().datacenters().get(datacenter).copied()
+    }
+
+    pub fn datacenters(&self, relation: Relation) -> Vec<String> {
+        self.lock()
+            .datacenters()
+            .iter()
+            .filter(|(_, known)| **known == relation)
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// Evicts an equal datacenter, but not a site of the same name. Returns whether it was known.
+    pub fn remove_pool_datacenter(&self, name: &str) -> bool {
+        self.relation(name) == Some(Relation::Pool) && self.update(|cache, now| cache.remove_datacenter(now, name))
+    }
+}
+
+impl Wan {
+    /// Loads the cache from the data directory. Call it before serving queries.
+    pub async fn load_cache(&self) {
+        let Some(data_dir) = &self.settings.data_dir else { return };
+        match file::load(data_dir).await {
+            Ok(image) => self.cache.update(|cache, now| *cache = RemoteCache::new(now, image)),
+            Err(error) => tracing::warn!(%error, "ignoring the stored responses of remote datacenters"),
+        }
+    }
+
+    /// Writes the cache whenever that is due, and a last time when `stop` resolves.
+    pub async fn persist_cache(self: Arc<Self>, stop: impl Future<Output = ()>) {
+        let Some(data_dir) = &self.settings.data_dir else { return };
+        let (mut stop, mut is_stopping) = (pin!(stop), false);
+        while !is_stopping {
+            let deadline = self.cache.lock().deadline();
+            tokio::select! {
+                biased;
+                () = &mut stop => is_stopping = true,
+                () = self.cache.rescheduled.notified() => continue,
+                () = sleep_until(self.env.deadline(deadline.unwrap_or(Instant::START))), if deadline.is_some() => {}
+            }
+            let Some(image) = self.cache.lock().save(self.cache.now()) else { continue };
+            if let Err(error) = file::store(data_dir, image).await {
+                tracing::warn!(%error, "could not store the responses of remote datacenters");
+                self.cache.update(RemoteCache::save_failed);
+            }
+        }
+    }
+
+    fn cache_response(&self, datacenter: &str, key: &CacheKey, value: CacheValue) {
+        let relation = match self.is_in_pool(datacenter) {
+            true => Relation::Pool,
+            false if self.is_in_fleet(datacenter) => Relation::Fleet,
+            // The datacenter was removed while the request was in flight.
+            false => return,
+        };
+        self.cache.update(|cache, now| {
+            cache.add_datacenter(now, datacenter, relation);
+            cache.insert(now, key, value);
+        });
+    }
+}

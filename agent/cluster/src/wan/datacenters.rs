@@ -1,0 +1,123 @@
+//! Decides which remote datacenters are known, and drops those that were removed or converted to sites.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::ca::invitation::Invitation;
+use agent_core::fleet::Exclusion;
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_core::wan::Input;
+use agent_core::wan::cache::Relation;
+use agent_core::wan::target::RemoteTarget;
+use agent_core::watch::Topic;
+use tokio::time::sleep;
+
+use super::Wan;
+use super::links::Links;
+
+/// The minimum time between two passes over the exclusions, because a busy site registry changes often.
+const ENFORCE_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Wan {
+    /// Whether there may be any remote datacenter or peer. This is cheap enough for every DNS query.
+    pub fn may_have_remotes(&self) -> bool {
+        *self.is_wanted.borrow() || !self.settings.sources.is_empty() || self.cache.has_datacenters()
+    }
+
+    /// Whether a datacenter of this name may exist, so that DNS must not deny it. On a site, only the hub can tell.
+    pub fn knows(&self, datacenter: &str) -> bool {
+        let is_inviter =
+            |text: &String| Invitation::parse(text).is_ok_and(|found| !found.is_site && found.datacenter == datacenter);
+        let is_configured =
+            || self.settings.sources.iter().any(|name| name == datacenter) || self.settings.join.iter().any(is_inviter);
+        // The DNS server starts before the replicated state is attached.
+        self.store.get().is_none()
+            || self.is_in_pool(datacenter)
+            || self.is_in_fleet(datacenter)
+            || (is_configured() && self.exclusion(datacenter).is_none())
+    }
+
+    /// Whether this is an equal datacenter, even if it has been unreachable since this server started.
+    pub(super) fn is_in_pool(&self, datacenter: &str) -> bool {
+        let is_known = self.cache.relation(datacenter) == Some(Relation::Pool)
+            || self.links.get().is_some_and(|links| links.has_members_in(datacenter))
+            || self.read_state(|state| state.datacenter_ca(datacenter)).is_some();
+        is_known && self.exclusion(datacenter).is_none()
+    }
+
+    pub(super) fn is_in_fleet(&self, datacenter: &str) -> bool {
+        self.via_fleet(RemoteTarget::Datacenter(datacenter)).is_some()
+    }
+
+    fn exclusion(&self, datacenter: &str) -> Option<Exclusion> {
+        self.read_state(|state| state.pool_exclusion(datacenter))
+    }
+
+    fn read_state<T>(&self, query: impl FnOnce(&State) -> Option<T>) -> Option<T> {
+        self.store.get()?.read(query)
+    }
+
+    /// The other equal datacenters, nearest first, each with its round-trip time if there is a route.
+    pub fn datacenters(&self) -> Vec<(String, Option<Duration>)> {
+        let stored = self.cache.datacenters(Relation::Pool);
+        let mut nearest: BTreeMap<String, Option<Duration>> = stored.into_iter().map(|name| (name, None)).collect();
+        for (server, rtt) in self.links.get().map(|links| links.remote_members()).unwrap_or_default() {
+            let best = nearest.entry(server.datacenter.to_string()).or_default();
+            *best = [*best, rtt].into_iter().flatten().min();
+        }
+        let mut listed: Vec<_> = nearest.into_iter().filter(|(name, _)| self.exclusion(name).is_none()).collect();
+        listed.sort_by_key(|(_, rtt)| rtt.unwrap_or(Duration::MAX));
+        listed
+    }
+
+    /// Marks a server as left, and with `prune` removes it from all lists. Returns whether it is known.
+    pub fn force_leave(&self, name: &str, prune: bool) -> bool {
+        match (self.links.get(), name.rsplit_once('.')) {
+            (Some(links), Some((_, datacenter))) if links.has_members_in(datacenter) => links.force_leave(name, prune),
+            // After a restart, only the datacenter's name may be left.
+            (_, Some((_, datacenter))) => prune && self.cache.remove_pool_datacenter(datacenter),
+            (_, None) => false,
+        }
+    }
+
+    /// Evicts a datacenter that turned out not to exist, unless this server's state is too old to tell.
+    pub(super) fn evict_unknown(&self, datacenter: &str) {
+        if self.store.get().is_some_and(|store| store.is_ready()) {
+            self.cache.update(|cache, now| cache.remove_datacenter(now, datacenter));
+        }
+    }
+
+    /// Applies the exclusions to the connections, the pool and the cache whenever the site registry changes.
+    pub(super) async fn enforce_exclusions(self: Arc<Self>, links: Arc<Links>) {
+        loop {
+            let changed = links.deps.store.watch(&[Topic::documents(Collection::Site)]);
+            self.drop_excluded(&links);
+            sleep(ENFORCE_INTERVAL).await;
+            changed.await;
+        }
+    }
+
+    fn drop_excluded(&self, links: &Arc<Links>) {
+        let equal = self.cache.datacenters(Relation::Pool);
+        links.close_excluded();
+        links.step(Input::ExclusionsChanged);
+        // A converted datacenter also loses the members that it reached through its hub.
+        let is_converted = equal.iter().any(|name| links.exclusion(name) == Some(Exclusion::Hub));
+        if is_converted {
+            for (server, _) in links.remote_members().into_iter().filter(|(_, rtt)| rtt.is_none()) {
+                links.force_leave(&server.name, true);
+            }
+        }
+        for name in
+            equal.iter().filter(|name| links.exclusion(name).is_some() || (is_converted && !links.has_members_in(name)))
+        {
+            self.cache.remove_pool_datacenter(name);
+        }
+        for name in self.cache.datacenters(Relation::Fleet).iter().filter(|name| !self.is_in_fleet(name)) {
+            self.evict_unknown(name);
+        }
+        links.notify();
+    }
+}

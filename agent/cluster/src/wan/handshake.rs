@@ -1,0 +1,287 @@
+//! The handshake on the first stream of a WAN connection. Each side verifies the other's identity against its
+//! certificate.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::ca::enrollment::AdmissionError;
+use agent_core::ca::invitation::Invitation;
+use agent_core::fleet::Exclusion;
+use agent_core::plugin::digest::Digest;
+use agent_core::wan::pool::Status;
+use agent_core::wan::{Outcome, Server};
+use agent_tls::WanTls;
+use agent_uplink::{Dialer, Uplink};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
+
+use super::PORT;
+use super::admission::admit;
+use super::exchange::{Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal, taken, write};
+use super::links::Links;
+use super::trust::{VerifiedServer, identify, identify_by_digest};
+use crate::gossip::resolve;
+use crate::rpc::frame::ReplyHead;
+
+/// The time limit for the QUIC handshake.
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The largest handshake, in bytes: thousands of servers with their connections.
+const HANDSHAKE_BYTES_MAX: usize = 4 << 20;
+
+/// The largest handshake with a certificate that is not trusted yet: from a newly invited datacenter, or a peer.
+const UNTRUSTED_BYTES_MAX: usize = 256 << 10;
+
+/// The time limit for the handshake, which may include a Raft write.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a WAN connection was not established.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectError {
+    /// The server has dialed itself, as happens when all servers have the same join list.
+    #[error("the address is this server's own")]
+    OwnAddress,
+    /// The address belongs to a hub, which this datacenter reaches through a site connection instead.
+    #[error("the address belongs to this site's hub")]
+    Hub,
+    /// This datacenter has excluded the remote one.
+    #[error("datacenter {0} {1}")]
+    Excluded(String, Exclusion),
+    /// The handshake was rejected.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl ConnectError {
+    /// Decodes a rejection, which the wire format carries as a string.
+    fn from_wire(reason: &str) -> ConnectError {
+        match reason == ConnectError::OwnAddress.to_string() {
+            true => ConnectError::OwnAddress,
+            false => ConnectError::Rejected(reason.to_owned()),
+        }
+    }
+
+    /// Its effect on the dial schedule.
+    pub fn outcome(&self) -> Outcome {
+        match self {
+            ConnectError::OwnAddress | ConnectError::Hub => Outcome::OwnAddress,
+            ConnectError::Excluded(datacenter, _) => Outcome::Excluded(datacenter.clone()),
+            ConnectError::Rejected(cause) => Outcome::Rejected(cause.clone()),
+            ConnectError::Failed(cause) => Outcome::Failed(cause.clone()),
+        }
+    }
+}
+
+impl From<String> for ConnectError {
+    fn from(cause: String) -> Self {
+        ConnectError::Failed(cause)
+    }
+}
+
+/// Resolves `address` and dials each result until `handshake` succeeds.
+///
+/// # Errors
+/// The error of the last attempt.
+pub(super) async fn connect<T, E, F>(
+    links: &Links,
+    dialer: &Dialer,
+    address: &str,
+    handshake: impl Fn(Uplink) -> F,
+) -> Result<(T, Uplink), E>
+where
+    E: From<String> + Display,
+    F: Future<Output = Result<T, E>>,
+{
+    let (resolved, reasons) = resolve(&*links.env.network, &[address.to_owned()], PORT).await;
+    let mut failure = E::from(reasons.into_iter().next().unwrap_or_default());
+    for address in resolved {
+        let dialed = timeout(DIAL_TIMEOUT, dialer.dial(address)).await;
+        match dialed.unwrap_or_else(|_| Err("the connection attempt timed out".to_owned())) {
+            Ok(uplink) => match handshake(uplink.clone()).await {
+                Ok(remote) => return Ok((remote, uplink)),
+                Err(error) => {
+                    uplink.close(&error.to_string());
+                    failure = error;
+                }
+            },
+            Err(error) => failure = error.into(),
+        }
+    }
+    Err(failure)
+}
+
+/// The authenticated end of an outbound connection.
+pub(super) struct OutboundPeer {
+    pub server: Server,
+    /// Its CA, if that is trusted only because of the invitation.
+    pub new_ca: Option<Digest>,
+}
+
+/// Performs the handshake on an outbound connection.
+///
+/// # Errors
+/// The remote server could not be verified, or rejected this one.
+pub(super) async fn initiate(
+    links: &Arc<Links>,
+    uplink: &Uplink,
+    tls: &WanTls,
+    invitation: Option<&Invitation>,
+) -> Result<OutboundPeer, ConnectError> {
+    if links.deps.fleet.is_hub_connection(uplink) {
+        return Err(ConnectError::Hub);
+    }
+    let trusted = identify(&uplink.chain, tls, links);
+    let new_ca = invitation.filter(|_| trusted.is_err()).map(|invitation| invitation.authority);
+    let verified = match invitation {
+        Some(invitation) => verify_inviter(links, uplink, invitation, trusted.is_ok())?,
+        None => trusted?,
+    };
+    check_not_excluded(links, &verified.datacenter)?;
+    let handshake = Handshake {
+        server: links.me(),
+        cluster: (links.deps.cluster)(),
+        invitation: invitation.map(|invitation| WanInvitation {
+            id: invitation.id,
+            secret: invitation.secret,
+            authority: tls.authority.to_vec(),
+        }),
+    };
+    let request = async {
+        let mut stream = uplink.open().await?;
+        let envelope = Envelope { through: Vec::new(), asks: WanRequest::Handshake(Box::new(handshake)) };
+        write(&mut stream, &envelope, &links.view().encode(None)).await.map_err(|error| error.to_string())?;
+        read(&mut stream).await.map_err(|error| error.to_string())
+    };
+    let response = timeout(HANDSHAKE_TIMEOUT, request).await.map_err(|_| timed_out())??;
+    let (server, view) = match taken::<ReplyHead<'_>>(&response)? {
+        (ReplyHead::Done, payload) => taken::<Server>(&payload)?,
+        (ReplyHead::Refused(reason), _) => return Err(ConnectError::from_wire(&reason)),
+        _ => return Err("unexpected response to the WAN handshake".to_owned().into()),
+    };
+    check_identity(links, &verified, &server)?;
+    links.merge(&view)?;
+    Ok(OutboundPeer { server, new_ca })
+}
+
+fn verify_inviter(
+    links: &Links,
+    uplink: &Uplink,
+    invitation: &Invitation,
+    is_trusted: bool,
+) -> Result<VerifiedServer, ConnectError> {
+    let verified = identify_by_digest(&uplink.chain, invitation.authority, links)?;
+    let (inviter, name) = (&invitation.datacenter, &verified.datacenter);
+    if !inviter.eq_ignore_ascii_case(name) {
+        return Err(format!("the invitation is from {inviter}, but the server is in {name}").into());
+    }
+    let stored = links.deps.store.read(|state| state.datacenter_ca(name));
+    if !is_trusted && stored.is_some_and(|record| !record.content.known.inviter) {
+        return Err(ConnectError::Rejected(AdmissionError::NameTaken(name.clone()).to_string()));
+    }
+    Ok(verified)
+}
+
+fn timed_out() -> ConnectError {
+    ConnectError::Failed("timed out waiting for the WAN handshake".to_owned())
+}
+
+/// The authenticated end of an inbound connection.
+pub(super) enum InboundPeer {
+    /// A member of the pool, and its cluster ID.
+    Server(Box<Server>, Option<u128>),
+    /// A server of a cluster peer: the name and the ID of the peering.
+    Peer(String, String),
+    /// A site.
+    Site(Box<super::fleet::AcceptedSite>),
+}
+
+/// Performs the handshake on an inbound connection.
+///
+/// # Errors
+/// Why the remote server was rejected.
+pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
+    if uplink.is_site() {
+        return Ok(InboundPeer::Site(Box::new(super::fleet::handshake(links, uplink, tls).await?)));
+    }
+    // Boxed, so that a site's handshake does not reserve memory for this one.
+    timeout(HANDSHAKE_TIMEOUT, Box::pin(respond(links, uplink, tls))).await.map_err(|_| timed_out())?
+}
+
+async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
+    let mut stream = uplink.next().await?;
+    let trusted = identify(&uplink.chain, tls, links);
+    let bytes_max = if trusted.is_ok() { HANDSHAKE_BYTES_MAX } else { UNTRUSTED_BYTES_MAX };
+    let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
+    let (Envelope { asks, .. }, view) = taken(&message)?;
+    let handshake = match asks {
+        WanRequest::Handshake(handshake) => handshake,
+        WanRequest::Peer(peer) => {
+            let (name, id) = super::peers::welcome(links, uplink, stream, *peer).await?;
+            return Ok(InboundPeer::Peer(name, id));
+        }
+        _ => return Err("the connection did not start with a WAN handshake".to_owned().into()),
+    };
+    let decision = authorize(links, uplink, trusted, &handshake).await.and_then(|()| Ok(links.merge(&view)?));
+    let written = match &decision {
+        Ok(_) => {
+            let payload = postcard::to_allocvec(&(links.me(), links.view())).map_err(|error| error.to_string())?;
+            write(&mut stream, &ReplyHead::Done, &payload).await
+        }
+        Err(error) => write(&mut stream, &refusal(error.to_string()), &[]).await,
+    };
+    written.map_err(|error| error.to_string())?;
+    // Closing the connection would discard a response that has not been delivered.
+    let _ = stream.shutdown().await;
+    let _ = stream.read(&mut [0]).await;
+    decision.map(|_| InboundPeer::Server(Box::new(handshake.server), handshake.cluster))
+}
+
+async fn authorize(
+    links: &Links,
+    uplink: &Uplink,
+    trusted: Result<VerifiedServer, String>,
+    handshake: &Handshake,
+) -> Result<(), ConnectError> {
+    let server = &handshake.server;
+    let is_duplicate = |cluster| match *server.datacenter == links.identity.datacenter {
+        true => (links.deps.cluster)().is_some_and(|own| own != cluster),
+        // With a shared CA, only the cluster ID tells two datacenters of one name apart.
+        false => trusted.is_ok() && links.has_other_cluster(server, cluster),
+    };
+    if handshake.cluster.is_some_and(is_duplicate) {
+        let name = &server.datacenter;
+        return Err(format!("two different clusters use the datacenter name {name}: rename one of them").into());
+    }
+    check_identity(links, &admit(links, uplink, trusted, handshake).await?, server)
+}
+
+fn check_not_excluded(links: &Links, datacenter: &str) -> Result<(), ConnectError> {
+    links
+        .exclusion(datacenter)
+        .map_or(Ok(()), |exclusion| Err(ConnectError::Excluded(datacenter.to_owned(), exclusion)))
+}
+
+/// Checks that a server may join under the identity that it claims.
+fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> Result<(), ConnectError> {
+    if !verified.is(&server.name, &server.datacenter) {
+        return Err(format!("the remote server's certificate is not valid for {}", server.name).into());
+    }
+    check_not_excluded(links, &server.datacenter)?;
+    let me = links.me();
+    if server.id == me.id {
+        return Err(ConnectError::OwnAddress);
+    }
+    let is_namesake = |(known, status): &(Server, Status)| {
+        known.name == server.name && known.id != server.id && *status == Status::Alive
+    };
+    // An unreachable namesake is the server that this one replaces.
+    if server.name == me.name || (links.members().iter().any(is_namesake) && links.path(&server.name).is_some()) {
+        return Err(
+            format!("another server named {} is already in the WAN pool: rename one of them", server.name).into()
+        );
+    }
+    Ok(())
+}

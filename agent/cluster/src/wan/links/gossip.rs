@@ -1,0 +1,167 @@
+//! Drives the WAN pool's state machine: its timers, its messages and the state sync between neighbors.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::wan::cache::Relation;
+use agent_core::wan::{Exchange, Input, Output};
+use agent_uplink::Uplink;
+use tokio::time::{sleep_until, timeout};
+
+use super::{Links, Name, Path};
+use crate::rpc::frame::ReplyHead;
+use crate::wan::exchange::{WanRequest, read, taken};
+
+/// The limit on gossip messages in flight. A batch has one for each neighbor.
+pub(super) const MESSAGES_MAX: u32 = 4_096;
+
+/// The time limit for sending a gossip message.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time limit for a state sync.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The time limit for announcing that this server leaves.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a neighbor that runs 0.6 is polled: its own probe interval.
+const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Links {
+    /// Passes an input to the pool and carries out its actions.
+    pub fn step(self: &Arc<Self>, input: Input) {
+        self.step_with(|| input);
+    }
+
+    pub(super) fn step_with(self: &Arc<Self>, input: impl FnOnce() -> Input) {
+        let mut pool = self.pool();
+        let (outputs, result) = pool.step(self.env.now(), input(), &|datacenter| self.exclusion(datacenter).is_some());
+        self.deadline.send_replace(pool.deadline());
+        drop(pool);
+        if let Err(error) = result {
+            tracing::debug!(%error, "ignored an invalid WAN gossip message");
+        }
+        if outputs.iter().any(|output| matches!(output, Output::Up(_) | Output::Gone(_))) {
+            self.notify();
+        }
+        outputs.into_iter().for_each(|output| self.perform(output));
+    }
+
+    fn perform(self: &Arc<Self>, output: Output) {
+        match output {
+            Output::Send { to, bytes } => self.send(&to.name, bytes),
+            Output::Up(server) => {
+                tracing::info!(server = %server.name, "server joined the WAN pool");
+                if *server.datacenter != self.identity.datacenter {
+                    self.cache.update(|cache, now| cache.add_datacenter(now, &server.datacenter, Relation::Pool));
+                }
+            }
+            Output::Gone(server) if server.leaves => tracing::info!(server = %server.name, "server left the WAN pool"),
+            Output::Gone(server) => {
+                tracing::warn!(server = %server.name, "server in the WAN pool is unreachable; marked as failed");
+            }
+            Output::Pruned(datacenter) => _ = self.cache.remove_pool_datacenter(&datacenter),
+            Output::Rejoined => {
+                for name in self.neighbors() {
+                    tokio::spawn(Arc::clone(self).sync(name));
+                }
+            }
+        }
+    }
+
+    /// Runs the pool's timers.
+    pub async fn run_timers(self: Arc<Self>) {
+        let mut deadline = self.deadline.subscribe();
+        loop {
+            let at = *deadline.borrow_and_update();
+            tokio::select! {
+                biased;
+                // This cannot fail, because `self` owns the sender.
+                _ = deadline.changed() => {}
+                () = sleep_until(self.env.deadline(at.unwrap_or(agent_core::Instant::START))), if at.is_some() => {
+                    self.step(Input::Tick);
+                }
+            }
+        }
+    }
+
+    /// Polls a neighbor that runs 0.6 until its connection closes. See [`Input::Poll`].
+    pub async fn poll_legacy(self: Arc<Self>, name: Name, uplink: Uplink) {
+        while timeout(LEGACY_POLL_INTERVAL, uplink.closed()).await.is_err() {
+            self.step(Input::Poll(Arc::clone(&name)));
+        }
+    }
+
+    fn direct_path(&self, name: &str) -> Option<Path> {
+        self.link(name).map(|uplink| Path { rtt_us: uplink.rtt_us().into(), uplink, behind: Vec::new() })
+    }
+
+    /// Sends a gossip message. The state sync makes up for one that is dropped.
+    fn send(&self, to: &str, bytes: Vec<u8>) {
+        let Some(path) = self.direct_path(to).or_else(|| self.path(to)) else { return };
+        let Ok(permit) = Arc::clone(&self.messages).try_acquire_owned() else { return };
+        tokio::spawn(async move {
+            let _ = timeout(MESSAGE_TIMEOUT, path.open(WanRequest::Pool, &bytes)).await;
+            drop(permit);
+        });
+    }
+
+    /// This server's whole view of the pool.
+    pub fn view(&self) -> Exchange {
+        self.pool().exchange()
+    }
+
+    /// Merges another server's encoded view. Returns the digest that came with it.
+    pub fn merge(self: &Arc<Self>, encoded: &[u8]) -> Result<Option<[u8; 32]>, String> {
+        let (view, digest) = Exchange::decode(encoded).map_err(|error| format!("invalid WAN pool state: {error}"))?;
+        self.step(Input::Exchange(view));
+        Ok(digest)
+    }
+
+    /// Responds to a state sync. The response is empty if the digests match.
+    pub fn respond_to_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, String> {
+        let (remote_digest, view) = (self.merge(request)?, self.view());
+        let response = if remote_digest == Some(view.digest()) { Exchange::default() } else { view };
+        Ok(response.encode(None))
+    }
+
+    /// Compares digests with a neighbor, and exchanges views if they differ. Version 0.6 always sends its view.
+    pub async fn sync(self: Arc<Self>, name: Name) {
+        let syncing = async {
+            if self.request_sync(&name, Exchange::default()).await? {
+                self.request_sync(&name, self.view()).await?;
+            }
+            Ok::<(), String>(())
+        };
+        if let Err(error) = timeout(SYNC_TIMEOUT, syncing).await.unwrap_or_else(|elapsed| Err(elapsed.to_string())) {
+            tracing::debug!(server = %name, %error, "WAN state sync failed");
+        }
+    }
+
+    /// Sends `offer` and merges the response. Returns whether the neighbor's view still differs.
+    async fn request_sync(self: &Arc<Self>, name: &str, offer: Exchange) -> Result<bool, String> {
+        let path = self.direct_path(name).ok_or("the connection is closed")?;
+        let mut stream = path.open(WanRequest::Exchange, &offer.encode(Some(self.view().digest()))).await?;
+        let response = read(&mut stream).await.map_err(|error| error.to_string())?;
+        let (ReplyHead::Done, payload) = taken::<ReplyHead<'_>>(&response)? else {
+            return Err("the server rejected the request".to_owned());
+        };
+        let (view, _) = Exchange::decode(&payload).map_err(|error| error.to_string())?;
+        let remote_digest = (!view.is_empty()).then(|| view.digest());
+        self.step(Input::Exchange(view));
+        Ok(remote_digest.is_some_and(|digest| digest != self.view().digest()))
+    }
+
+    /// Announces that this server leaves, and waits briefly for the messages to be sent.
+    pub async fn leave(self: &Arc<Self>) {
+        self.step(Input::Leave);
+        let _ = timeout(LEAVE_TIMEOUT, self.messages.acquire_many(MESSAGES_MAX)).await;
+    }
+
+    /// Marks a member as left. Returns whether it is known.
+    pub fn force_leave(self: &Arc<Self>, name: &str, prune: bool) -> bool {
+        let is_known = self.pool().members().any(|(server, _)| *server.name == *name);
+        self.step(Input::ForceLeave { name: name.into(), prune });
+        is_known
+    }
+}

@@ -1,0 +1,122 @@
+//! The CAs of equal datacenters, and the rules for admitting one with an invitation.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Record, Refusal, SITE_PREFIX, invite, text};
+use crate::fleet::{Exclusion, registry};
+use crate::plugin::digest::Digest;
+use crate::state::State;
+use crate::state::document::Content;
+use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
+
+/// The CA that is trusted for one datacenter's name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DatacenterCa {
+    /// The certificate, as DER in base64.
+    pub authority: String,
+    /// Whether that datacenter invited this one. Accepting another invitation from it replaces the CA.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub inviter: bool,
+}
+
+/// A datacenter that presents an invitation. It has no `Debug`, because it contains the secret.
+pub struct DatacenterApplicant<'a> {
+    /// The name in its certificate.
+    pub name: &'a str,
+    /// Its CA certificate, as DER in base64.
+    pub ca: String,
+    /// The digest of that certificate.
+    pub ca_digest: Digest,
+    /// The invitation ID.
+    pub invitation: u64,
+    /// The invitation secret.
+    pub secret: [u8; 16],
+    /// Whether a shared or stored CA already verifies it.
+    pub is_trusted: bool,
+    /// Whether the WAN pool has a different datacenter of this name.
+    pub is_name_in_use: bool,
+}
+
+/// Why a datacenter was not admitted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AdmissionError {
+    /// The invitation is not valid.
+    #[error("{0}")]
+    Invitation(Refusal),
+    /// Another datacenter has used the invitation.
+    #[error("the invitation was used by another datacenter: create a new one with `lictor invite -wan`")]
+    Used,
+    /// The name is excluded from the WAN pool.
+    #[error("datacenter {0} {1}")]
+    Excluded(String, Exclusion),
+    /// Another datacenter has the name.
+    #[error(
+        "another datacenter named {0} is already federated: choose another name, or run `lictor site remove {0}` first"
+    )]
+    NameTaken(String),
+}
+
+impl State {
+    /// The stored CA of another datacenter.
+    pub fn datacenter_ca(&self, datacenter: &str) -> Option<Record<DatacenterCa>> {
+        let document = self.document(Collection::Authority, &format!("{SITE_PREFIX}{datacenter}")).value?;
+        Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
+    }
+}
+
+fn put(datacenter: &str, ca: &Content<DatacenterCa>, index: Index) -> DocumentOp {
+    let document = Document::new(Collection::Authority, &format!("{SITE_PREFIX}{datacenter}"), text(ca));
+    DocumentOp::Put { document: Box::new(document), cas: Some(index) }
+}
+
+/// Trusts a CA for one datacenter's name. The write fails if the name already has a CA.
+pub fn trust_datacenter(datacenter: &str, authority: String) -> DocumentOp {
+    put(datacenter, &Content::new(DatacenterCa { authority, inviter: false }), 0)
+}
+
+/// Trusts the CA in an invitation that this datacenter has accepted. `None` if there is nothing to write.
+pub fn trust_inviter(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
+    let known = DatacenterCa { authority: authority.to_owned(), inviter: true };
+    match state.datacenter_ca(datacenter) {
+        _ if state.pool_exclusion(datacenter).is_some() => None,
+        Some(Record { content, .. }) if !content.known.inviter || content.known == known => None,
+        Some(Record { content, index }) => Some(put(datacenter, &Content { known, ..content }, index)),
+        None => Some(put(datacenter, &Content::new(known), 0)),
+    }
+}
+
+/// The writes that admit a datacenter; none if it is already admitted. A rejection leaves the invitation unused.
+///
+/// # Errors
+/// See [`AdmissionError`].
+pub fn admit_datacenter(
+    state: &State,
+    applicant: &DatacenterApplicant<'_>,
+    now_ms: UnixMs,
+) -> Result<Vec<DocumentOp>, AdmissionError> {
+    let DatacenterApplicant { name, invitation, .. } = *applicant;
+    let record = state.invitation(invitation).ok_or(AdmissionError::Invitation(Refusal::Unknown))?;
+    let redeemed = record.content.known.redeem_for_datacenter(&applicant.secret, applicant.ca_digest, now_ms);
+    let redeemed = redeemed.map_err(|refusal| {
+        if refusal == Refusal::Used { AdmissionError::Used } else { AdmissionError::Invitation(refusal) }
+    })?;
+    let exclusion = state.pool_exclusion(name);
+    // Only the first use of an invitation lifts a removal.
+    if let Some(exclusion) = exclusion.filter(|exclusion| *exclusion != Exclusion::Removed || redeemed.is_none()) {
+        return Err(AdmissionError::Excluded(name.to_owned(), exclusion));
+    }
+    let stored = state.datacenter_ca(name).map(|record| record.content.known.authority);
+    let is_trusted = applicant.is_trusted || stored.as_ref() == Some(&applicant.ca);
+    let Some(known) = redeemed else {
+        // A used invitation admits further servers of its datacenter, but not the same CA under another name.
+        return if is_trusted { Ok(Vec::new()) } else { Err(AdmissionError::Used) };
+    };
+    if !is_trusted && (stored.is_some() || (applicant.is_name_in_use && exclusion.is_none())) {
+        return Err(AdmissionError::NameTaken(name.to_owned()));
+    }
+    let mut ops = vec![invite(invitation, &Content { known, ..record.content }, record.index)];
+    ops.extend((!is_trusted).then(|| trust_datacenter(name, applicant.ca.clone())));
+    ops.extend(registry::readmit(state, name));
+    Ok(ops)
+}

@@ -1,0 +1,94 @@
+//! Tests of the write schedule, ages and eviction of the remote cache.
+
+use super::*;
+
+const START_MS: UnixMs = 1_800_000_000_000;
+
+fn at(seconds: u64) -> Now {
+    Now { instant: Instant::from_start(Duration::from_secs(seconds)), wall_ms: START_MS + seconds * 1000 }
+}
+
+fn empty() -> RemoteCache {
+    RemoteCache::new(Instant::START, CacheImage::default())
+}
+
+fn key(query: u64) -> CacheKey {
+    CacheKey::new(Protocol::Http, &query.to_be_bytes(), "token", "dc2")
+}
+
+fn insert(cache: &mut RemoteCache, second: u64, query: u64, content: u64) {
+    let bytes = content.to_be_bytes().to_vec();
+    let fingerprint = Some(*Digest::of(&bytes).as_bytes());
+    cache.insert(at(second).instant, &key(query), CacheValue { bytes, fingerprint });
+}
+
+fn restart(cache: &mut RemoteCache, now: Now) -> RemoteCache {
+    let stored = postcard::to_allocvec(&cache.save(now).unwrap()).unwrap();
+    RemoteCache::new(Instant::START, postcard::from_bytes(&stored).unwrap())
+}
+
+/// Counts the writes in a day with one response each minute.
+fn writes_per_day(cache: &mut RemoteCache, response: impl Fn(u64) -> (u64, u64)) -> usize {
+    let writes = |second: &u64| {
+        let (query, content) = response(*second);
+        insert(cache, *second, query, content);
+        let later = at(second + 30);
+        cache.deadline().is_some_and(|due| due <= later.instant) && cache.save(later).is_some()
+    };
+    (0..86_400).step_by(60).filter(writes).count()
+}
+
+#[test]
+fn writes_follow_changes_and_are_rationed() {
+    assert!(empty().save(at(0)).is_none());
+    assert_eq!(writes_per_day(&mut empty(), |_| (0, 0)), 1);
+    assert_eq!(writes_per_day(&mut empty(), |second| (second, 0)), 10 + 23);
+    let mut flapping = empty();
+    assert_eq!(writes_per_day(&mut flapping, |second| (0, second)), 2 + 23);
+    insert(&mut flapping, 86_400, 1, 0);
+    assert_eq!(flapping.deadline(), Some(at(86_410).instant), "other responses are still written soon");
+}
+
+#[test]
+fn the_age_includes_the_downtime_unless_a_clock_is_wrong() {
+    let age = |saved_ms, wall_ms| {
+        let mut cache = empty();
+        insert(&mut cache, 0, 0, 0);
+        let mut cache = restart(&mut cache, Now { wall_ms: saved_ms, ..at(100) });
+        assert!(cache.save(at(0)).is_none());
+        cache.get(Now { wall_ms, ..at(5) }, &key(0)).unwrap().1 / 1000
+    };
+    let (saved_ms, later_ms) = (at(100).wall_ms, at(1_000).wall_ms);
+    assert_eq!(age(saved_ms, later_ms), 1_000);
+    assert_eq!([age(saved_ms, 5_000), age(100_000, later_ms), age(saved_ms, 2 * START_MS)], [105; 3]);
+}
+
+#[test]
+fn evictions_reach_the_disk() {
+    let evictions: [fn(&mut RemoteCache); 3] = [
+        |cache| cache.evict(Instant::START, &key(0)),
+        |cache| cache.evict_token(Instant::START, "token", "dc2"),
+        |cache| _ = cache.remove_datacenter(Instant::START, "dc2"),
+    ];
+    for evict in evictions {
+        let mut cache = empty();
+        insert(&mut cache, 0, 0, 0);
+        cache.save(at(0));
+        cache.remove_datacenter(Instant::START, "dc3");
+        cache.evict_token(Instant::START, "another token", "dc2");
+        assert_eq!(cache.deadline(), None);
+        evict(&mut cache);
+        assert_eq!(cache.deadline(), Some(at(10).instant));
+        assert!(restart(&mut cache, at(10)).get(at(0), &key(0)).is_none());
+    }
+}
+
+#[test]
+fn a_response_without_a_fingerprint_stays_in_memory() {
+    let mut cache = empty();
+    cache.insert(Instant::START, &key(0), CacheValue { bytes: vec![1], fingerprint: None });
+    assert!(cache.get(at(0), &key(0)).is_some() && cache.deadline().is_none());
+    cache.add_datacenter(Instant::START, "dc2", Relation::Pool);
+    let mut cache = restart(&mut cache, at(10));
+    assert!(cache.get(at(0), &key(0)).is_none() && cache.datacenters().contains_key("dc2"));
+}

@@ -1,0 +1,260 @@
+//! Decides which servers to open WAN connections to.
+//!
+//! The targets are the configured addresses, a second server in each of their datacenters, and the local servers with a
+//! greater name. The caller dials and reports the outcome of each attempt.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Server;
+use super::backoff::{Backoff, DELAY_MIN, jittered};
+use super::pool::IsExcluded;
+use crate::Instant;
+use crate::ca::invitation::{self, Invitation};
+use crate::split_mix::SplitMix64;
+
+/// The number of servers to connect to in one remote datacenter.
+const CONNECTIONS_PER_DATACENTER: usize = 2;
+
+/// A server to dial.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// An IP address or DNS name, with an optional port.
+    pub address: String,
+    /// The invitation to present.
+    pub invitation: Option<Invitation>,
+}
+
+/// The reason for a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// `retry_join_wan`: retried for as long as the agent runs.
+    Configured,
+    /// `join -wan`: retried only if the first attempt succeeds.
+    Operator,
+    /// A member of the LAN or WAN pool: retried for as long as it is alive.
+    Members,
+}
+
+/// The result of an attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// A connection to the server with this name is open.
+    Connected(Arc<str>),
+    /// The address is this server's own, as happens when all servers have the same configuration.
+    OwnAddress,
+    /// The address belongs to this datacenter, which is excluded from the pool.
+    Excluded(String),
+    /// The remote server rejected the handshake.
+    Rejected(String),
+    /// The remote server did not respond, or could not be verified.
+    Failed(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Waiting(Instant),
+    Dialing,
+    Connected,
+    /// The target's datacenter is excluded.
+    Suspended,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    target: Target,
+    origin: Origin,
+    phase: Phase,
+    /// The server that last accepted a connection at this address.
+    server: Option<Arc<str>>,
+    /// The datacenter at this address, if it is known.
+    datacenter: Option<String>,
+    backoff: Backoff,
+    /// When the last connection was lost.
+    lost_at: Option<Instant>,
+    last_error: Option<String>,
+}
+
+/// The connections that this server maintains.
+#[derive(Clone, Debug)]
+pub struct DialSchedule {
+    entries: Vec<Entry>,
+    retry_interval: Duration,
+    random: SplitMix64,
+}
+
+impl DialSchedule {
+    /// Creates an empty schedule. `retry_interval` is the longest delay after an unanswered attempt.
+    pub fn new(retry_interval: Duration, seed: u64) -> DialSchedule {
+        DialSchedule { entries: Vec::new(), retry_interval, random: SplitMix64::new(seed) }
+    }
+
+    /// Adds an address, or the addresses in an invitation, and returns them. They are due immediately.
+    ///
+    /// # Errors
+    /// The invitation is malformed.
+    pub fn add(&mut self, text: &str, origin: Origin) -> Result<Vec<String>, String> {
+        let is_invitation = text.trim_start().starts_with(invitation::PREFIX);
+        let invitation = is_invitation.then(|| Invitation::parse(text)).transpose()?;
+        let addresses = invitation.as_ref().map_or_else(|| vec![text.to_owned()], Invitation::wan_addresses);
+        for address in &addresses {
+            self.insert(Target { address: address.clone(), invitation: invitation.clone() }, origin);
+        }
+        Ok(addresses)
+    }
+
+    fn insert(&mut self, target: Target, origin: Origin) {
+        let phase = Phase::Waiting(Instant::START);
+        // An operator waits for the result, so that attempt is never suspended.
+        let inviter = target.invitation.as_ref().filter(|_| origin != Origin::Operator);
+        let datacenter = inviter.map(|invitation| invitation.datacenter.clone());
+        match self.entries.iter_mut().find(|entry| entry.target.address == target.address) {
+            Some(_) if origin == Origin::Members => {}
+            Some(entry) => {
+                entry.target.invitation = target.invitation.or(entry.target.invitation.take());
+                (entry.datacenter, entry.backoff) = (datacenter, Backoff::default());
+                if matches!(entry.phase, Phase::Waiting(_) | Phase::Suspended) {
+                    entry.phase = phase;
+                }
+                if entry.origin == Origin::Members {
+                    entry.origin = origin;
+                }
+            }
+            None => self.entries.push(Entry {
+                target,
+                origin,
+                phase,
+                server: None,
+                datacenter,
+                backoff: Backoff::default(),
+                lost_at: None,
+                last_error: None,
+            }),
+        }
+    }
+
+    /// Updates the targets from the addresses of the local servers to dial, and the live remote servers by address.
+    pub fn set_members(&mut self, local: &BTreeSet<String>, remote: &BTreeMap<String, Server>) {
+        self.entries.retain(|entry| {
+            let address = &entry.target.address;
+            entry.origin != Origin::Members || local.contains(address) || remote.contains_key(address)
+        });
+        let local = local.iter().map(|address| Target { address: address.clone(), invitation: None });
+        for target in local.chain(self.second_servers(remote)) {
+            self.insert(target, Origin::Members);
+        }
+    }
+
+    /// A second server in each datacenter that this server has dialed, in case the first one fails.
+    fn second_servers(&self, remote: &BTreeMap<String, Server>) -> Vec<Target> {
+        let is_target = |(address, server): &(&String, &Server)| {
+            let matches =
+                |entry: &Entry| entry.target.address == **address || entry.server.as_ref() == Some(&server.name);
+            self.entries.iter().any(matches)
+        };
+        let mut targets: BTreeMap<&str, Target> = BTreeMap::new();
+        for entry in &self.entries {
+            let Some(first) = remote.values().find(|server| Some(&server.name) == entry.server.as_ref()) else {
+                continue;
+            };
+            let candidates = || remote.iter().filter(|(_, server)| server.datacenter == first.datacenter);
+            if candidates().filter(is_target).count() < CONNECTIONS_PER_DATACENTER
+                && let Some((address, _)) = candidates().find(|candidate| !is_target(candidate))
+            {
+                let target = Target { address: address.clone(), invitation: entry.target.invitation.clone() };
+                targets.insert(&first.datacenter, target);
+            }
+        }
+        targets.into_values().collect()
+    }
+
+    /// The last error of each target that is not connected, by address.
+    pub fn failures(&self) -> BTreeMap<String, String> {
+        self.entries
+            .iter()
+            .filter_map(|entry| Some((entry.target.address.clone(), entry.last_error.clone()?)))
+            .collect()
+    }
+
+    /// Whether the server at this address was connected at the last call of [`DialSchedule::due`].
+    pub fn is_connected(&self, address: &str) -> bool {
+        self.entries.iter().any(|entry| entry.target.address == address && entry.phase == Phase::Connected)
+    }
+
+    /// Cancels all delays, because this server has a new certificate.
+    pub fn retry_now(&mut self) {
+        for entry in &mut self.entries {
+            entry.backoff = Backoff::default();
+            if let Phase::Waiting(until) = &mut entry.phase {
+                *until = Instant::START;
+            }
+        }
+    }
+
+    /// The targets to dial now, given the connected servers. Report each result to [`DialSchedule::ended`].
+    pub fn due(&mut self, now: Instant, connected: &BTreeSet<Arc<str>>, is_excluded: IsExcluded<'_>) -> Vec<Target> {
+        let mut due = Vec::new();
+        for entry in self.entries.iter_mut().filter(|entry| entry.phase != Phase::Dialing) {
+            if entry.datacenter.as_deref().is_some_and(is_excluded) {
+                (entry.phase, entry.last_error) = (Phase::Suspended, None);
+            } else if entry.server.as_ref().is_some_and(|server| connected.contains(server)) {
+                // The other side may have opened the connection.
+                (entry.phase, entry.last_error, entry.backoff) = (Phase::Connected, None, Backoff::default());
+            } else if entry.phase == Phase::Connected {
+                entry.lost_at = Some(now);
+                entry.phase = Phase::Waiting(now + jittered(DELAY_MIN / 2, self.random.next_u64()));
+            } else if entry.deadline().is_none_or(|until| until <= now) {
+                entry.phase = Phase::Dialing;
+                due.push(entry.target.clone());
+            }
+        }
+        due
+    }
+
+    /// When the next target is due.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.entries.iter().filter_map(Entry::deadline).min()
+    }
+
+    /// Records the result of an attempt. Returns whether it is a new error, which the caller logs.
+    pub fn ended(&mut self, now: Instant, address: &str, outcome: Outcome) -> bool {
+        let Some(position) = self.entries.iter().position(|entry| entry.target.address == address) else { return true };
+        let entry = &mut self.entries[position];
+        let is_single_attempt = entry.origin == Origin::Operator && entry.server.is_none();
+        let (delay, error) = match outcome {
+            Outcome::Connected(server) => {
+                (entry.phase, entry.server, entry.last_error) = (Phase::Connected, Some(server), None);
+                return false;
+            }
+            Outcome::OwnAddress => {
+                self.entries.remove(position);
+                return false;
+            }
+            _ if is_single_attempt => {
+                self.entries.remove(position);
+                return true;
+            }
+            Outcome::Excluded(datacenter) => {
+                (entry.phase, entry.datacenter) = (Phase::Waiting(now + DELAY_MIN), Some(datacenter));
+                return false;
+            }
+            Outcome::Rejected(error) => (entry.backoff.after_rejection(self.retry_interval), error),
+            Outcome::Failed(error) => {
+                let outage = entry.lost_at.map(|lost_at| now.saturating_since(lost_at));
+                (entry.backoff.after_failure(self.retry_interval, outage), error)
+            }
+        };
+        entry.phase = Phase::Waiting(now + jittered(delay, self.random.next_u64()));
+        entry.last_error.replace(error) != entry.last_error
+    }
+}
+
+impl Entry {
+    fn deadline(&self) -> Option<Instant> {
+        if let Phase::Waiting(until) = self.phase { Some(until) } else { None }
+    }
+}
+
+#[cfg(test)]
+mod tests;

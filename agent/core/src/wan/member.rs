@@ -1,0 +1,89 @@
+//! A server's identity in the WAN pool, and the order of updates about it.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use foca::{Identity, Incarnation, Member, State};
+use serde::{Deserialize, Serialize};
+
+/// Marks a tombstone that is not listed. Version 0.6 lists it as left.
+const PRUNED_TAG: &str = "pruned";
+
+/// A server of any datacenter. Its fields change only together with `life`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Server {
+    /// The node name and the datacenter: `n1.dc1`.
+    pub name: Arc<str>,
+    /// The generation of this identity. It increases with every restart and rejoin.
+    pub life: u64,
+    /// The datacenter.
+    pub datacenter: Arc<str>,
+    /// The node ID.
+    pub id: Arc<str>,
+    /// The advertised WAN address.
+    pub address: SocketAddr,
+    /// Whether the server left gracefully or was forced to leave.
+    pub leaves: bool,
+    /// The gossip tags.
+    pub tags: Arc<BTreeMap<String, String>>,
+}
+
+impl Server {
+    /// The update that marks this server as left. With `prune`, it also removes the server from member lists.
+    pub(super) fn tombstone(&self, prune: bool) -> Member<Server> {
+        let mut left = Server { life: self.life.saturating_add(1), leaves: true, ..self.clone() };
+        if prune {
+            Arc::make_mut(&mut left.tags).insert(PRUNED_TAG.to_owned(), "1".to_owned());
+        }
+        Member::down(left)
+    }
+
+    /// Whether it runs 0.6 or earlier, which have no version tag.
+    pub fn is_legacy(&self) -> bool {
+        !self.tags.contains_key("lictor")
+    }
+
+    pub(super) fn is_pruned(&self) -> bool {
+        self.leaves && self.tags.contains_key(PRUNED_TAG)
+    }
+}
+
+impl Identity for Server {
+    type Addr = Arc<str>;
+
+    fn addr(&self) -> Arc<str> {
+        Arc::clone(&self.name)
+    }
+
+    fn renew(&self) -> Option<Server> {
+        Some(Server { life: self.life.checked_add(1)?, ..self.clone() })
+    }
+
+    fn win_addr_conflict(&self, other: &Server) -> bool {
+        self.life > other.life
+    }
+}
+
+/// Orders the updates about one server. The greatest wins; the fields are in order of precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Revision {
+    life: u64,
+    leaves: bool,
+    is_down: bool,
+    incarnation: Incarnation,
+    is_suspect: bool,
+}
+
+impl Revision {
+    pub fn of(member: &Member<Server>) -> Revision {
+        let is_down = member.state() == State::Down;
+        Revision {
+            life: member.id().life,
+            leaves: member.id().leaves,
+            is_down,
+            incarnation: if is_down { 0 } else { member.incarnation() },
+            is_suspect: member.state() == State::Suspect,
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! The gossip and state sync formats of the WAN pool. Version 0.6 reads and writes both.
+//!
+//! ```text
+//! gossip (foca's format)  header, member count (u16), members, then notices that each follow their length (u16)
+//! state sync              an Exchange, then an optional digest that 0.6 ignores
+//! ```
+
+use std::collections::BTreeMap;
+
+use foca::{Header, Member, Message, State};
+use serde::{Deserialize, Serialize};
+
+use super::{Notice, Server};
+use crate::plugin::digest::Digest;
+
+/// The largest gossip message, in bytes. Each has its own stream, so it need not fit a datagram.
+pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+/// A server's whole view of the pool, or some updates to it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Exchange {
+    /// The members. In a whole view, the sender is last.
+    pub members: Vec<Member<Server>>,
+    /// The connection lists.
+    pub notices: Vec<Notice>,
+}
+
+impl Exchange {
+    /// Whether it contains no updates.
+    pub fn is_empty(&self) -> bool {
+        self.members.is_empty() && self.notices.is_empty()
+    }
+
+    /// Summarizes the live members and their connections. It omits the others, which servers reap at different times.
+    pub fn digest(&self) -> [u8; 32] {
+        let versions: BTreeMap<_, _> = self.notices.iter().map(|notice| (&notice.of, notice.version)).collect();
+        let live = self.members.iter().filter(|member| member.state() != State::Down).map(Member::id);
+        let summary: BTreeMap<_, _> =
+            live.map(|server| (&server.name, (server.life, versions.get(&server.name)))).collect();
+        *Digest::of(&to_bytes(&summary)).as_bytes()
+    }
+
+    /// Encodes a state sync message, with the digest of the sender's whole view.
+    pub fn encode(&self, digest: Option<[u8; 32]>) -> Vec<u8> {
+        let mut bytes = to_bytes(self);
+        bytes.extend(digest.iter().flatten());
+        bytes
+    }
+
+    /// Decodes a state sync message.
+    ///
+    /// # Errors
+    /// The message is malformed.
+    pub fn decode(bytes: &[u8]) -> Result<(Exchange, Option<[u8; 32]>), postcard::Error> {
+        let (exchange, rest) = postcard::take_from_bytes(bytes)?;
+        Ok((exchange, rest.first_chunk().copied()))
+    }
+}
+
+pub(super) fn to_bytes(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_allocvec(value).expect("strings, numbers and collections can be serialized")
+}
+
+/// Decodes a gossip message; `None` if it is malformed. Skips notices in an unknown format.
+pub(super) fn decode_gossip(bytes: &[u8]) -> Option<(Header<Server>, Exchange)> {
+    if bytes.len() > MESSAGE_BYTES_MAX {
+        return None;
+    }
+    let (header, mut rest) = postcard::take_from_bytes::<Header<Server>>(bytes).ok()?;
+    let mut updates = Exchange::default();
+    if !rest.is_empty() && header.message != Message::Broadcast {
+        for _ in 0..take_number(&mut rest)? {
+            let member;
+            (member, rest) = postcard::take_from_bytes(rest).ok()?;
+            updates.members.push(member);
+        }
+    }
+    while !rest.is_empty() {
+        let length = take_number(&mut rest)?;
+        updates.notices.extend(postcard::from_bytes(rest.split_off(..length)?).ok());
+    }
+    Some((header, updates))
+}
+
+fn take_number(bytes: &mut &[u8]) -> Option<usize> {
+    let (number, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(u16::from_be_bytes(*number).into())
+}
+
+/// Encodes updates in as many gossip messages as they need. An update that fits no message is left to the state sync.
+pub(super) fn encode_gossip(header: &Header<Server>, updates: &Exchange) -> Vec<Vec<u8>> {
+    let header = to_bytes(header);
+    let capacity = MESSAGE_BYTES_MAX.saturating_sub(header.len() + size_of::<u16>());
+    let members = updates.members.iter().map(|member| (1_u16, to_bytes(member)));
+    let notices = updates.notices.iter().map(to_bytes).filter_map(|notice| {
+        let length = u16::try_from(notice.len()).ok()?;
+        Some((0, [&length.to_be_bytes()[..], &notice].concat()))
+    });
+    let mut bodies: Vec<(u16, Vec<u8>)> = Vec::new();
+    for (members, item) in members.chain(notices).filter(|(_, item)| item.len() <= capacity) {
+        match bodies.last_mut().filter(|(_, body)| body.len() + item.len() <= capacity) {
+            Some((count, body)) => {
+                *count += members;
+                body.extend(item);
+            }
+            None => bodies.push((members, item)),
+        }
+    }
+    bodies.into_iter().map(|(count, body)| [&header[..], &count.to_be_bytes(), &body].concat()).collect()
+}

@@ -1,0 +1,123 @@
+//! Traffic, failure detection, forced departures and exclusions in a simulated pool.
+
+use foca::{AccumulatingRuntime, Config, Foca, Header, Member, Message, PostcardCodec};
+use rand::SeedableRng;
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A converged pool with one server in each datacenter.
+fn star(datacenters: usize) -> World {
+    let mut world = World::new(1, datacenters, 1);
+    world.run(20 * SECOND);
+    world.wan_bytes = 0;
+    world
+}
+
+fn status(world: &World, observer: usize, of: usize) -> Option<Status> {
+    world.pools[&name(observer, 0)].members().find(|(server, _)| server.name == name(of, 0)).map(|(_, status)| status)
+}
+
+fn set_uplink(world: &mut World, datacenter: usize, is_up: bool) {
+    world.cut = if is_up { BTreeSet::new() } else { [(name(0, 0), name(datacenter, 0))].into() };
+    world.links_changed(&name(datacenter, 0));
+}
+
+#[test]
+fn an_idle_pool_sends_one_probe_per_server_and_minute_and_its_digests_match() {
+    let mut world = star(10);
+    world.run(600 * SECOND);
+    assert!(world.wan_bytes < 10 * 10 * 300, "{}", world.wan_bytes);
+    assert_eq!(world.pools.values().map(|pool| pool.exchange().digest()).collect::<BTreeSet<_>>().len(), 1);
+}
+
+#[test]
+fn a_hub_restart_causes_no_storm_and_no_failures() {
+    let mut world = star(41);
+    world.stop(&name(0, 0));
+    world.run(5 * SECOND);
+    world.start(&name(0, 0));
+    world.run(120 * SECOND);
+    assert!(world.wan_bytes < 40 * 10_000, "{}", world.wan_bytes);
+    assert_eq!((world.disagreements(), world.departures), (vec![], vec![]));
+}
+
+#[test]
+fn a_server_that_was_cut_off_does_not_make_others_fail() {
+    let mut world = star(5);
+    set_uplink(&mut world, 1, false);
+    world.run(20 * SECOND);
+    assert_eq!([status(&world, 0, 1), status(&world, 2, 1), status(&world, 1, 2)], [Some(Status::Failed); 3]);
+    world.departures.clear();
+    set_uplink(&mut world, 1, true);
+    world.run(5 * SECOND);
+    assert_eq!((world.disagreements(), world.departures), (vec![], vec![]));
+}
+
+#[test]
+fn force_leave_reaches_all_servers_and_a_live_server_refutes_it() {
+    for (prune, expected) in [(false, Some(Status::Left)), (true, None)] {
+        let mut world = star(4);
+        world.stop(&name(1, 0));
+        for target in [1, 3] {
+            world.step(&name(2, 0), Input::ForceLeave { name: name(target, 0), prune });
+        }
+        world.run(5 * SECOND);
+        assert_eq!([0, 2, 3].map(|observer| status(&world, observer, 1)), [expected; 3]);
+        assert_eq!(world.disagreements(), Vec::<String>::new());
+    }
+}
+
+#[test]
+fn an_excluded_datacenter_stays_out_until_it_is_readmitted() {
+    let mut world = star(3);
+    let outdated = world.pools[&name(2, 0)].exchange();
+    world.excluded = "dc1";
+    world.step(&name(0, 0), Input::ExclusionsChanged);
+    set_uplink(&mut world, 1, false);
+    world.run(SECOND);
+    assert_eq!([status(&world, 0, 1), status(&world, 2, 1)], [None; 2]);
+
+    world.stop(&name(0, 0));
+    world.start(&name(0, 0));
+    world.step(&name(0, 0), Input::Exchange(outdated));
+    assert_eq!(status(&world, 0, 1), None);
+    world.run(60 * SECOND);
+
+    world.excluded = "";
+    set_uplink(&mut world, 1, true);
+    world.run(5 * SECOND);
+    assert_eq!(world.disagreements(), Vec::<String>::new());
+}
+
+/// Version 0.6 passes gossip messages directly to foca.
+#[test]
+fn foca_reads_a_batch_that_needs_several_messages() {
+    let member = |number| server(&name(number, 0), Instant::START);
+    let header = Header { src: member(0), src_incarnation: 0, dst: member(1), message: Message::Gossip };
+    let updates = Exchange { members: (2..3_000).map(member).map(Member::alive).collect(), notices: Vec::new() };
+    let config = Config { max_packet_size: message::MESSAGE_BYTES_MAX.try_into().unwrap(), ..Config::simple() };
+    let mut foca = Foca::new(member(1), config, rand::rngs::StdRng::seed_from_u64(0), PostcardCodec);
+    let messages = message::encode_gossip(&header, &updates);
+    for bytes in &messages {
+        foca.handle_data(bytes, AccumulatingRuntime::new()).unwrap();
+        assert!(message::decode_gossip(&bytes[..bytes.len() - 1]).is_none());
+    }
+    assert_eq!((messages.len(), foca.num_members()), (2, 2_999));
+}
+
+#[test]
+fn polling_reveals_that_a_legacy_neighbor_has_marked_this_server_as_failed() {
+    let mut world = star(2);
+    let config = Config { notify_down_members: true, ..Config::simple() };
+    let hub = world.pools[&name(0, 0)].me().clone();
+    let mut legacy = Foca::new(hub, config, rand::rngs::StdRng::seed_from_u64(0), PostcardCodec);
+    let (pool, mut runtime) = (world.pools.get_mut(&name(1, 0)).unwrap(), AccumulatingRuntime::new());
+    legacy.apply_many([Member::down(pool.me().clone())].into_iter(), false, &mut runtime).unwrap();
+    let (outputs, _) = pool.step(world.now, Input::Poll(name(0, 0)), &|_| false);
+    let [Output::Send { bytes, .. }] = &outputs[..] else { panic!("{outputs:?}") };
+    legacy.handle_data(bytes, &mut runtime).unwrap();
+    let response = Input::Message(runtime.to_send().unwrap().1.to_vec());
+    assert!(pool.step(world.now, response, &|_| false).0.contains(&Output::Rejoined));
+}

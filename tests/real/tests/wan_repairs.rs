@@ -1,0 +1,362 @@
+//! Equal datacenters through removal, conversion, duplicate names, moves, wrong clocks and restarts without an uplink.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use real::address::own_address;
+use real::agent::{Agent, Binary, PATIENCE};
+use real::http::request;
+use real::pool::until;
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+/// The machine of a datacenter's only server.
+struct Host {
+    datacenter: &'static str,
+    address: Ipv4Addr,
+    directory: TempDir,
+}
+
+impl Host {
+    fn new(datacenter: &'static str) -> Host {
+        Host { datacenter, address: own_address(), directory: tempfile::tempdir().expect("a temporary directory") }
+    }
+
+    fn data_dir(&self) -> String {
+        format!("-data-dir={}", self.directory.path().display())
+    }
+
+    fn spawn(&self, more: &[&str]) -> Agent {
+        let common = ["-datacenter", self.datacenter, &self.data_dir()];
+        Agent::start_at(self.address, Binary::Lictor, &[&common, more].concat())
+    }
+
+    fn start(&self, more: &[&str]) -> Agent {
+        let mut agent = self.spawn(&[&["-server", "-bootstrap", "-node=box"], more].concat());
+        agent.wait_for_leadership();
+        agent
+    }
+
+    fn join(&self, hub: &Agent) -> Agent {
+        let agent = self.start(&["-retry-join-wan", &invite(hub, &["-wan"])]);
+        until_reaches(hub, self.datacenter);
+        until_reaches(&agent, "hub");
+        agent
+    }
+}
+
+fn run(agent: &Agent, words: &[&str]) -> String {
+    let (succeeded, output) = agent.command(words);
+    assert!(succeeded, "{words:?}: {output}");
+    output
+}
+
+fn assert_fails(agent: &Agent, words: &[&str], expected: &str) {
+    let (succeeded, output) = agent.command(words);
+    assert!(!succeeded && output.contains(expected), "{words:?}: {output}");
+}
+
+fn invite(agent: &Agent, flags: &[&str]) -> String {
+    run(agent, &[&["invite"], flags].concat()).lines().next().expect("an invitation").to_owned()
+}
+
+fn get(agent: &Agent, path: &str) -> String {
+    request(agent.address, "GET", &format!("/v1/{path}"), b"").text()
+}
+
+fn until_reaches(agent: &Agent, datacenter: &str) {
+    let path = format!("catalog/nodes?dc={datacenter}");
+    until(PATIENCE, &path, || get(agent, &path).contains("\"box\"").then_some(()));
+}
+
+fn lists(agent: &Agent, datacenter: &str) -> bool {
+    let quoted = format!("\"{datacenter}\"");
+    ["catalog/datacenters", "agent/members?wan=1", "operator/links"]
+        .iter()
+        .any(|path| get(agent, path).contains(&quoted))
+}
+
+fn until_unlisted(agent: &Agent, datacenter: &str) {
+    until(PATIENCE, "removal from all lists", || (!lists(agent, datacenter)).then_some(()));
+}
+
+/// The response code of a DNS query.
+fn dns(agent: &Agent, name: &str) -> String {
+    let output = Command::new("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
+    let output = String::from_utf8(output.expect("dig is installed").stdout).expect("text");
+    output.split("status: ").nth(1).and_then(|rest| rest.split(',').next()).unwrap_or(&output).to_owned()
+}
+
+fn stop(agent: Agent) {
+    agent.signal(Signal::TERM);
+    agent.wait();
+}
+
+#[test]
+fn a_removed_datacenter_stays_out_until_it_is_invited_again() {
+    let hosts = ["hub", "east", "west"].map(Host::new);
+    let hub = hosts[0].start(&[]);
+    let (mut east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    until_reaches(&west, "east");
+    assert_eq!(dns(&hub, "box.node.east.consul"), "NOERROR");
+    let assert_unknown = |agent: &Agent| {
+        until_unlisted(agent, "east");
+        assert_eq!(get(agent, "catalog/nodes?dc=east&stale"), "No path to datacenter");
+        assert_eq!(dns(agent, "box.node.east.consul"), "NXDOMAIN");
+    };
+
+    run(&hub, &["site", "remove", "east"]);
+    assert_unknown(&hub);
+    assert_unknown(&west);
+    east.wait_for_line("could not open a WAN connection: datacenter east was removed");
+    hub.kill();
+    let hub = hosts[0].start(&[]);
+    until_reaches(&hub, "west");
+    assert_unknown(&hub);
+
+    east.kill();
+    let _east = hosts[1].join(&hub);
+    until_reaches(&west, "east");
+}
+
+#[test]
+fn a_taken_name_is_rejected_until_its_holder_is_removed() {
+    let hosts = ["hub", "east", "east"].map(Host::new);
+    let hub = hosts[0].start(&[]);
+    let (_first, second) = (hosts[1].join(&hub), hosts[2].start(&[]));
+    let join = ["join", "-wan", &invite(&hub, &["-wan"])];
+    assert_fails(&second, &join, "lictor site remove east");
+    let is_served_by = |host: &Host| get(&hub, "catalog/nodes?dc=east").contains(&format!("\"{}\"", host.address));
+    assert!(is_served_by(&hosts[1]));
+
+    run(&hub, &["site", "remove", "east"]);
+    until_unlisted(&hub, "east");
+    run(&second, &join);
+    until(PATIENCE, "the second datacenter", || is_served_by(&hosts[2]).then_some(()));
+    // Joining a connected server succeeds too.
+    run(&second, &join);
+}
+
+#[test]
+fn with_a_shared_ca_a_name_is_unique_and_only_a_new_invitation_undoes_its_removal() {
+    let hosts = ["hub", "east", "east"].map(Host::new);
+    let files = tempfile::tempdir().expect("a temporary directory");
+    for words in ["tls ca create", "tls cert create -server -dc=hub", "tls cert create -server -dc=east"] {
+        let created = Command::new(Binary::Lictor.path()).args(words.split(' ')).current_dir(files.path()).output();
+        assert!(created.expect("the binary starts").status.success(), "{words}");
+    }
+    let tls = |name: &str| {
+        let at = files.path().display();
+        let stem = format!("{at}/{name}-server-consul-0");
+        format!(r#"-hcl=ca_file = "{at}/consul-agent-ca.pem" cert_file = "{stem}.pem" key_file = "{stem}-key.pem""#)
+    };
+    let hub = hosts[0].start(&[&tls("hub")]);
+    let mut east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &invite(&hub, &["-wan"])]);
+    until_reaches(&hub, "east");
+    let second = hosts[2].start(&[&tls("east"), "-node=other"]);
+    until(PATIENCE, "the rejection of the second cluster", || {
+        let (succeeded, output) = second.command(&["join", "-wan", &hub.address.to_string()]);
+        assert!(!succeeded, "{output}");
+        output.contains("two different clusters").then_some(())
+    });
+
+    run(&hub, &["site", "remove", "east"]);
+    east.wait_for_line("could not open a WAN connection: datacenter east was removed");
+    east.kill();
+    let _east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &invite(&hub, &["-wan"])]);
+    until_reaches(&hub, "east");
+}
+
+#[test]
+fn a_converted_datacenter_leaves_the_pool_and_keeps_its_name() {
+    let hosts = ["hub", "east", "west", "east"].map(Host::new);
+    let hub = hosts[0].start(&[]);
+    let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    until_reaches(&east, "west");
+    until_reaches(&west, "east");
+    run(&hub, &["site", "convert", "east"]);
+    until_unlisted(&west, "east");
+    until_unlisted(&east, "west");
+    until_reaches(&hub, "east");
+    until_reaches(&hub, "west");
+    assert_eq!(dns(&east, "box.node.nowhere.consul"), "NXDOMAIN");
+    assert_fails(&hosts[3].start(&[]), &["join", "-wan", &invite(&hub, &["-wan"])], "registered as a site");
+
+    // The responses of a site survive a restart too.
+    assert_eq!(dns(&hub, "box.node.east.consul"), "NOERROR");
+    east.kill();
+    stop(hub);
+    let hub = hosts[0].start(&[]);
+    until(PATIENCE, "the cached answer", || (dns(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
+    assert!(get(&hub, "catalog/nodes?dc=east&stale").contains("\"box\""));
+    assert_eq!(dns(&hub, "other.node.east.consul"), "SERVFAIL");
+    run(&hub, &["site", "remove", "east"]);
+    assert_eq!(get(&hub, "catalog/nodes?dc=east&stale"), "No path to datacenter");
+}
+
+#[test]
+fn force_leave_marks_and_prunes_a_server_in_all_datacenters() {
+    let hosts = ["hub", "east", "west"].map(Host::new);
+    let hub = hosts[0].start(&[]);
+    let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    east.kill();
+    assert_fails(&hub, &["force-leave", "-wan", "box"], "No node found");
+    run(&hub, &["force-leave", "-wan", "box.east"]);
+    let has_left = || west.command(&["members", "-wan", "-status=left"]).1.contains("box.east");
+    until(PATIENCE, "the status left", || has_left().then_some(()));
+    run(&hub, &["force-leave", "-wan", "-prune", "box.east"]);
+    until_unlisted(&west, "east");
+    assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\nwest\n");
+}
+
+#[test]
+fn an_invited_datacenter_finds_its_inviter_at_a_new_address() {
+    let [mut hub_host, east_host] = ["hub", "east"].map(Host::new);
+    let hub = hub_host.start(&["-advertise-wan", &own_address().to_string()]);
+    let invitation = invite(&hub, &["-wan", "-address", &hub.address.to_string()]);
+    let mut east = east_host.start(&[]);
+    run(&east, &["join", "-wan", &invitation]);
+    east.wait_for_line("stored the CA of the inviting datacenter");
+    drop((hub, east));
+    hub_host.address = own_address();
+    let hub = hub_host.start(&[]);
+    until_reaches(&east_host.start(&["-retry-join-wan", &hub.address.to_string()]), "hub");
+}
+
+#[test]
+fn cached_responses_survive_a_restart_without_the_uplink() {
+    const TOKEN: &str = "0b1f6a52-7d0e-4a57-9d3c-5c1e8f2a4b66";
+    let hosts = ["hub", "east", "west", "east"].map(Host::new);
+    let hub = hosts[0].start(&[]);
+    let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    until_reaches(&east, "west");
+    let query = format!(r#"{{"Name": "q", "Token": "{TOKEN}", "Service": {{"Service": "web"}}}}"#);
+    request(west.address, "POST", "/v1/query", query.as_bytes());
+    assert!(get(&east, "query?dc=west").contains(TOKEN));
+    assert_eq!(dns(&east, "box.node.west.consul"), "NOERROR");
+    run(&west, &["kv", "put", "price", "twelve"]);
+    let path = format!("kv/price?dc=west&raw&stale&token={TOKEN}");
+    assert_eq!(get(&east, &path), "twelve");
+
+    let file = hosts[1].directory.path().join("wan/cache");
+    let stored = || String::from_utf8_lossy(&fs::read(&file).unwrap_or_default()).into_owned();
+    until(PATIENCE, "the cache file", || stored().contains("twelve").then_some(()));
+    assert!(!stored().contains(TOKEN));
+    assert_eq!(fs::metadata(&file).expect("the file exists").permissions().mode() & 0o777, 0o600);
+    drop((east, hub, west));
+
+    let east = hosts[1].start(&[]);
+    assert_eq!(dns(&east, "other.node.west.consul"), "SERVFAIL");
+    let response = request(east.address, "GET", &format!("/v1/{path}"), b"");
+    assert!(response.text() == "twelve" && response.header("age").is_some(), "{}", response.text());
+    assert!(get(&east, "kv/price?dc=west&raw&stale").starts_with("rpc error"), "the response belongs to its token");
+    assert_eq!(run(&east, &["catalog", "datacenters"]), "east\nhub\nwest\n");
+    let mut client = hosts[3].spawn(&["-node=client", "-retry-join", &east.address.to_string()]);
+    client.wait_for_line("Adding server");
+    for agent in [&east, &client] {
+        assert_eq!(dns(agent, "other.node.west.consul"), "SERVFAIL");
+        for (name, code) in [("box.node.west.consul", "NOERROR"), ("box.node.nowhere.consul", "NXDOMAIN")] {
+            until(PATIENCE, name, || (dns(agent, name) == code).then_some(()));
+        }
+    }
+
+    east.kill();
+    let mut damaged = fs::read(&file).expect("the file exists");
+    let value = damaged.windows(6).position(|bytes| bytes == b"twelve").expect("the value is stored");
+    damaged[value] ^= 1;
+    fs::write(&file, damaged).expect("the file is writable");
+    assert_eq!(get(&hosts[1].start(&[]), &path), "No path to datacenter");
+}
+
+#[test]
+fn a_configured_datacenter_that_was_never_reached_gets_servfail() {
+    let hosts = ["hub", "east"].map(Host::new);
+    let invitation = invite(&hosts[0].start(&[]), &["-wan"]);
+    let config = r#"-hcl=primary_datacenter = "main" replicate { datacenter = "source" source = "app/" }"#;
+    let east = hosts[1].start(&["-retry-join-wan", &invitation, config]);
+    until(PATIENCE, "a usable catalog", || (dns(&east, "web.service.nowhere.consul") == "NXDOMAIN").then_some(()));
+    assert_eq!(
+        ["hub", "main", "source"].map(|name| dns(&east, &format!("web.service.{name}.consul"))),
+        ["SERVFAIL"; 3]
+    );
+}
+
+#[test]
+fn a_first_boot_in_1970_connects_once_the_clock_is_set() {
+    let hosts = ["hub", "east", "hub"].map(Host::new);
+    let hub = hosts[0].start(&[]);
+    let [clock, staged] = ["clock", "staged"].map(|name| hosts[0].directory.path().join(name));
+    fs::write(&clock, "@1970-01-02 00:00:00").expect("the directory is writable");
+    let variables = [
+        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1".to_owned()),
+        ("FAKETIME_TIMESTAMP_FILE", clock.display().to_string()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+        ("FAKETIME_NO_CACHE", "1".to_owned()),
+        ("NO_FAKE_STAT", "1".to_owned()),
+    ];
+    let boot = |host: &Host, words: &[&str]| {
+        Agent::start_with(
+            Binary::Lictor,
+            &variables,
+            &[&["-datacenter", host.datacenter, &host.data_dir()], words].concat(),
+        )
+    };
+    let mut east =
+        boot(&hosts[1], &["-server", "-bootstrap", "-node=box", "-retry-join-wan", &invite(&hub, &["-wan"])]);
+    east.wait_for_line("could not open a WAN connection");
+    let waiting_client = || {
+        let mut client = boot(&hosts[2], &["-node=device", "-retry-join", &invite(&hub, &[])]);
+        client.wait_for_line("waiting for the system clock");
+        client
+    };
+    stop(waiting_client());
+    let _client = waiting_client();
+
+    fs::write(&staged, "+0").and_then(|()| fs::rename(staged, clock)).expect("the directory is writable");
+    until_reaches(&hub, "east");
+    until(PATIENCE, "the client's node", || get(&hub, "catalog/nodes").contains("device").then_some(()));
+}
+
+#[test]
+fn a_server_with_its_own_cluster_rejects_a_lan_invitation() {
+    let hosts = ["dc1"; 3].map(Host::new);
+    let first = hosts[0].start(&[]);
+    let invitation = invite(&first, &["-server"]);
+    assert_fails(&hosts[1].start(&["-node=second"]), &["join", &invitation], "cannot join another cluster");
+    let words = ["-server", "-node=second", "-retry-join", &invitation];
+    for agent in [hosts[1].spawn(&words), hosts[2].spawn(&[&words[..], &["-bootstrap"]].concat())] {
+        let (code, output) = agent.wait();
+        assert!(code == 1 && output.contains("this server has its own cluster"), "{output}");
+    }
+    // The invitation is still unused.
+    hosts[2].spawn(&words).wait_for_line("agent running!");
+}
+
+#[test]
+fn an_invited_agent_does_not_start_in_another_datacenter() {
+    let [server, mut client] = ["east"; 2].map(Host::new);
+    let server = server.start(&[]);
+    client.spawn(&["-node=client", "-retry-join", &invite(&server, &[])]).wait_for_line("agent running!");
+    client.datacenter = "dc1";
+    let (code, output) = client.spawn(&["-node=client"]).wait();
+    assert!(code == 1 && output.contains("this agent joined datacenter east"), "{output}");
+}
+
+#[test]
+fn a_rejected_dns_token_gets_no_cached_answers() {
+    const ROOT: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c01";
+    const DNS: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c02";
+    const ACCESSOR: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c03";
+    let hosts = ["hub", "east"].map(Host::new);
+    let acl = format!(r#"-hcl=acl {{ enabled = true tokens {{ initial_management = "{ROOT}" dns = "{DNS}" }} }}"#);
+    let hub = hosts[0].start(&[&acl]);
+    let token = format!(r#"{{"AccessorID": "{ACCESSOR}", "SecretID": "{DNS}"}}"#);
+    let create = || request(hub.address, "PUT", &format!("/v1/acl/token?token={ROOT}"), token.as_bytes());
+    until(PATIENCE, "the DNS token", || (create().status == 200).then_some(()));
+    let _east = hosts[1].start(&["-retry-join-wan", &invite(&hub, &["-site", "-token", ROOT])]);
+    until(PATIENCE, "an answer", || (dns(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
+    run(&hub, &["acl", "token", "delete", "-token", ROOT, "-id", ACCESSOR]);
+    assert_eq!(dns(&hub, "box.node.east.consul"), "SERVFAIL");
+}
