@@ -75,7 +75,8 @@ pub(super) fn templates(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn plugins(facts: &Facts, findings: &mut Findings<'_>) {
-    let remedy = "Check the plugin's path or published version and its signature. Test it with `lictor plugin run`.";
+    let remedy = "Check the plugin's path or published version, its signature, and the agent token's access to \
+        lictor/plugins/. Test the plugin with `lictor plugin run`.";
     for Plugin { name, is_running, error } in &facts.plugins {
         if !is_running {
             let cause = error.as_deref().unwrap_or("no version has been loaded yet");

@@ -91,8 +91,9 @@ impl StoreSource {
     /// There is none, or it can't be had. Asked again, this waits: for the servers to be reached, or to say something else.
     pub(super) async fn next(&mut self) -> Result<VersionFile, String> {
         loop {
-            let published = self.ask().await?;
-            let version = self.choose(published)?;
+            let wanted = self.ask().await.and_then(|published| self.choose(published));
+            // Reporting the same version again clears the error.
+            let version = wanted.inspect_err(|_| self.told = None)?;
             if self.told == Some(version.digest) {
                 continue;
             }
@@ -103,6 +104,7 @@ impl StoreSource {
                     return Ok(VersionFile { digest: version.digest, component: component.into(), may_be_native });
                 }
                 Err(error) => {
+                    self.told = None;
                     if matches!(error, FetchError::Unavailable(_)) {
                         self.query.retry();
                     }
