@@ -96,7 +96,7 @@ impl Config {
     /// With TCP's headers and acknowledgments a keepalive costs 2.5 times as much, but NATs keep TCP mappings longer.
     /// So the interval is stretched: the default becomes 55 seconds, just below the idle timeout of many proxies.
     pub fn site_over_tcp(&self, keep_alive: Duration) -> ClientConfig {
-        self.site(transport(self.path_mtu, idle_timeout(keep_alive)), keep_alive * 11 / 5)
+        self.site(transport(self.path_mtu, idle_timeout(keep_alive)), tcp_interval(keep_alive))
     }
 
     fn site(&self, mut transport: TransportConfig, interval: Duration) -> ClientConfig {
@@ -118,6 +118,10 @@ impl Config {
         }
         Ok(config)
     }
+}
+
+pub(crate) fn tcp_interval(keep_alive: Duration) -> Duration {
+    keep_alive * 11 / 5
 }
 
 fn idle_timeout(keep_alive: Duration) -> Duration {

@@ -4,6 +4,7 @@
 //! quic.rs        the endpoint, which accepts connections on UDP and TCP
 //! dial.rs        opens connections, and falls back from UDP to TCP
 //! connection.rs  an open connection
+//! silence.rs     detects a dead hub server
 //! config.rs      timeouts, windows and limits
 //! tunnel.rs      QUIC packets inside TLS over TCP
 //! proxy.rs       HTTP CONNECT proxies
@@ -26,6 +27,7 @@ mod dial;
 mod proxy;
 mod quic;
 pub mod reset_key;
+mod silence;
 #[cfg(test)]
 mod tests;
 mod tunnel;

@@ -108,7 +108,7 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (fleet::RESTART, TIME, Bound::AtMost(120_000.0)),
     (fleet::RESTART, fleet::FAILED, Bound::AtMost(0.0)),
     (fleet::RESTART, fleet::PEAK, Bound::AtMost(400.0)),
-    (fleet::LOSS, TIME, Bound::AtMost(120_000.0)),
+    (fleet::LOSS, TIME, Bound::AtMost(60_000.0)),
     (fleet::LOSS, fleet::DROPPED, Bound::AtMost(0.0)),
     (soak::SOAK, ERRORS, Bound::AtMost(0.0)),
     (soak::SOAK, WORST, Bound::AtMost(1000.0)),

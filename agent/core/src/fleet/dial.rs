@@ -8,11 +8,12 @@ use std::time::Duration;
 use crate::Instant;
 
 const MINUTE: Duration = Duration::from_secs(60);
+const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The longest delay while the hub is unreachable, by the duration of the outage.
 const UNREACHABLE: [(Duration, Duration); 3] = [
     (Duration::from_secs(15 * 60), Duration::from_secs(5)),
-    (Duration::from_secs(24 * 3600), MINUTE),
+    (DAY, MINUTE),
     (Duration::MAX, Duration::from_secs(5 * 60)),
 ];
 
@@ -39,18 +40,28 @@ pub struct HubSchedule {
     responsive: Option<usize>,
     /// Whether the current attempt uses `responsive`.
     is_returning: bool,
-    /// Attempts since the last connection that lasted a minute.
+    /// Attempts since the outage began.
     failures: u32,
     /// Rejections since the last connection.
     rejections: u32,
     outage_start: Option<Instant>,
+    /// When the last connection ended, however short it was.
+    last_closed: Option<Instant>,
 }
 
 impl HubSchedule {
     /// `random` selects the first address, which spreads the sites over the hub's servers.
     pub fn new(random: u64) -> HubSchedule {
         let cursor = (random % (1 << 16)) as usize;
-        HubSchedule { cursor, responsive: None, is_returning: false, failures: 0, rejections: 0, outage_start: None }
+        HubSchedule {
+            cursor,
+            responsive: None,
+            is_returning: false,
+            failures: 0,
+            rejections: 0,
+            outage_start: None,
+            last_closed: None,
+        }
     }
 
     /// The address for the next attempt; `None` if the list is empty.
@@ -72,8 +83,13 @@ impl HubSchedule {
         if outcome != Outcome::Unreachable {
             self.responsive = Some(self.position());
         }
+        // Short connections do not normally end an outage, or else a flapping uplink would never back off.
+        let is_first_in_a_day = self.last_closed.is_none_or(|closed| now.saturating_since(closed) >= DAY);
+        if matches!(outcome, Outcome::Closed(_)) {
+            self.last_closed = Some(now);
+        }
         match outcome {
-            Outcome::Closed(lasted) if lasted >= MINUTE => {
+            Outcome::Closed(lasted) if lasted >= MINUTE || is_first_in_a_day => {
                 (self.failures, self.rejections, self.outage_start) = (0, 0, None)
             }
             Outcome::Closed(_) => self.rejections = 0,
@@ -87,6 +103,13 @@ impl HubSchedule {
         self.failures = self.failures.saturating_add(1);
         delay.mul_f64(0.5 + (random % 1_000) as f64 / 2_000.0)
     }
+}
+
+/// An address in the list that has the same host as `address`, but another port.
+pub fn other_port<'a>(address: &str, addresses: &'a [String]) -> Option<&'a String> {
+    let host = address.rsplit_once(':')?.0;
+    let has_host = |other: &str| other.strip_prefix(host).is_some_and(|port| port.is_empty() || port.starts_with(':'));
+    addresses.iter().find(|other| *other != address && has_host(other))
 }
 
 #[cfg(test)]
@@ -105,6 +128,15 @@ mod tests {
     }
 
     #[test]
+    fn another_port_is_found_only_on_the_same_host() {
+        let addresses = ["hub2:8302", "hub:443", "hub"].map(String::from);
+        assert_eq!(
+            ["hub:443", "hub2:8302"].map(|address| other_port(address, &addresses)),
+            [Some(&addresses[2]), None]
+        );
+    }
+
+    #[test]
     fn attempts_become_rare_however_they_fail() {
         for outcome in [Outcome::Unreachable, Outcome::Closed(Duration::ZERO)] {
             assert!((290..310).contains(&attempts_within(1, outcome)));
@@ -119,6 +151,15 @@ mod tests {
         (0..30).for_each(|_| _ = schedule.ended(Instant::START, Outcome::Rejected, 0));
         let delays = [0, 998].map(|random| schedule.ended(Instant::START, Outcome::Closed(MINUTE), random).as_millis());
         assert_eq!(delays, [500, 999]);
+    }
+
+    #[test]
+    fn a_short_connection_ends_a_long_outage() {
+        let (mut schedule, later) = (HubSchedule::new(0), Instant::START + 7 * DAY);
+        schedule.ended(Instant::START, Outcome::Closed(MINUTE), 0);
+        (0..30).for_each(|_| _ = schedule.ended(later, Outcome::Unreachable, 0));
+        let delays = [(); 2].map(|()| schedule.ended(later, Outcome::Closed(Duration::ZERO), 0).as_millis());
+        assert_eq!(delays, [500, 1_000]);
     }
 
     #[test]

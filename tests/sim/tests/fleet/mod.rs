@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sim::fleet::{Bug, Change, Episode, Fault, Outage, Plan, run};
+use sim::fleet::{Bug, Change, Episode, Fault, Outage, Plan, Site, run};
 use sim::seeds;
 
 fn check(seed: u64) {
@@ -48,6 +48,12 @@ fn an_isolated_hub_server_stops_serving_a_removed_site() {
     let fault = Some(Fault::Down(Outage::HolderLan, Duration::from_secs(60)));
     let episode = Episode { fault, change: Some(Change::Remove), ..Episode::default() };
     passes(Plan { hub_is_cluster: true, hub_has_acls: true, episodes: vec![episode], ..Plan::default() });
+}
+
+#[test]
+fn a_tcp_site_notices_a_dead_connection() {
+    let episodes = vec![Episode { fault: Some(Fault::Rebind), ..Episode::default() }];
+    passes(Plan { sites: [Site { blocks_udp: true, ..Site::default() }; 4], episodes, ..Plan::default() });
 }
 
 #[test]

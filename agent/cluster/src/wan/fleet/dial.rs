@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_core::ca::invitation::{Invitation, check_site_of};
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
-use agent_core::fleet::dial::{HubSchedule, Outcome};
+use agent_core::fleet::dial::{HubSchedule, Outcome, other_port};
 use agent_core::fleet::hub::{self, Hub, Stage};
 use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
 use agent_core::plugin::digest::Digest;
@@ -31,6 +31,9 @@ const VERDICT_BYTES_MAX: usize = 32 << 10;
 
 /// After a TCP connection has lasted this long, the next attempt starts with QUIC again.
 const TCP_PREFERENCE: Duration = Duration::from_secs(3600);
+
+/// How long a site that has connected over TCP tries QUIC on another port.
+const OTHER_PORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long `join -wan` waits for the connection.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -130,11 +133,15 @@ impl HubConnection {
         let (keep_alive, proxy) = (fleet.settings.keep_alive, fleet.settings.proxy.clone());
         let options = HubDialOptions { keep_alive, prefer: self.prefer, proxy };
         let mut uplink = dialer.dial_hub(address, &options).await.map_err(failed)?;
-        if uplink.transport() == Transport::Tcp && self.prefer == Transport::Quic {
-            // The hub or the uplink may have returned between the two attempts. QUIC costs the hub less.
-            uplink.close("trying QUIC again");
-            uplink = dialer.dial_hub(address, &options).await.map_err(failed)?;
+        // The hub's `wan.extra_tcp_port` has no QUIC, but another port of the same host may.
+        if (self.prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
+            && let Some(other) = other_port(address, &fleet.hub_addresses(&self.name, hub))
+            && let Ok(Ok(better)) = timeout(OTHER_PORT_TIMEOUT, dialer.dial_hub(other, &options)).await
+            && fleet.authenticate_hub(&self.name, hub, &better).is_ok()
+        {
+            std::mem::replace(&mut uplink, better).close("the site uses another port");
         }
+        self.prefer = uplink.transport();
         let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(failed)?;
         fleet.attempts.send_modify(|attempts| _ = attempts.hub_addresses.insert(address.to_owned()));
         let hello = Hello {
@@ -162,7 +169,9 @@ impl HubConnection {
             Verdict::Unavailable => return Err(failed("the hub has no leader")),
             Verdict::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
         }
-        self.prefer = if connected.elapsed() < TCP_PREFERENCE { uplink.transport() } else { Transport::Quic };
+        if connected.elapsed() >= TCP_PREFERENCE {
+            self.prefer = Transport::Quic;
+        }
         Ok(connected.elapsed())
     }
 
@@ -188,7 +197,14 @@ impl HubConnection {
         let _registration = fleet.connections.add_local(name, uplink, presence);
         fleet.attempts.send_modify(|attempts| _ = attempts.failures.remove(name));
         tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
-        let reason = inbound::serve(&self.links, uplink, Remote::Hub).await;
+        // Waiting for the idle timeout saves a handshake after a short outage. But another hub server may be up, and a
+        // TCP connection does not survive a change of address.
+        let has_alternative = welcome.server_addresses.len() > 1 || uplink.transport() == Transport::Tcp;
+        let reason = tokio::select! {
+            biased;
+            reason = inbound::serve(&self.links, uplink, Remote::Hub) => reason,
+            reason = uplink.close_when_silent(fleet.settings.keep_alive), if has_alternative => reason,
+        };
         self.report(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
         Ok(())
     }

@@ -119,7 +119,10 @@ impl Site {
             let (outcome, error) = match self.handshake(address).await {
                 Ok((uplink, Verdict::Accepted(welcome))) => {
                     (self.hello.invitation, self.hello.ticket) = (None, welcome.ticket);
-                    (Outcome::Closed(self.hold(&uplink).await), uplink.closed().await)
+                    (
+                        Outcome::Closed(self.hold(&uplink, welcome.server_addresses.len() > 1).await),
+                        uplink.closed().await,
+                    )
                 }
                 Ok((_, Verdict::Rejected(reason))) => (Outcome::Rejected, reason.to_string()),
                 Ok((_, verdict)) => (Outcome::Unreachable, format!("{verdict:?}")),
@@ -144,13 +147,20 @@ impl Site {
     }
 
     /// Returns how long the connection lasted.
-    async fn hold(&self, uplink: &Uplink) -> Duration {
+    async fn hold(&self, uplink: &Uplink, has_alternative: bool) -> Duration {
         let since = Instant::now();
         let connection = Connection { server: uplink.address().ip(), since, transport: uplink.transport() };
         lock(&self.status).connections.insert(self.number, connection);
-        while let Ok(mut stream) = uplink.next().await {
-            // The hub sends only pings, whose response is empty. A lost connection ends the loop.
-            let _ = stream.write_all(&framed(&[])).await;
+        let serving = async {
+            while let Ok(mut stream) = uplink.next().await {
+                // The hub sends only pings, whose response is empty. A lost connection ends the loop.
+                let _ = stream.write_all(&framed(&[])).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = serving => {}
+            _ = uplink.close_when_silent(agent_uplink::KEEP_ALIVE_DEFAULT), if has_alternative => {}
         }
         lock(&self.status).connections.remove(&self.number);
         since.elapsed()

@@ -1,0 +1,28 @@
+//! Detects a dead hub server sooner than QUIC does, whose idle timer restarts at the first unanswered keepalive.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::config::tcp_interval;
+use crate::{Transport, Uplink};
+
+/// How long a keepalive may stay unanswered. QUIC retransmits it several times meanwhile.
+const GRACE: Duration = Duration::from_secs(10);
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Uplink {
+    /// Closes a connection that was dialed with `keep_alive` once a keepalive goes unanswered. Returns the reason.
+    pub async fn close_when_silent(&self, keep_alive: Duration) -> String {
+        let interval = if self.transport() == Transport::Tcp { tcp_interval(keep_alive) } else { keep_alive };
+        let (mut received, mut silence) = (self.counts().bytes_received, Duration::ZERO);
+        while silence < interval + GRACE {
+            sleep(CHECK_INTERVAL).await;
+            let before = std::mem::replace(&mut received, self.counts().bytes_received);
+            silence = if received == before { silence + CHECK_INTERVAL } else { Duration::ZERO };
+        }
+        self.close("the hub server did not answer a keepalive");
+        self.closed().await
+    }
+}
