@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use agent_cluster::acl::{TokenUse, is_from_site};
+use agent_cluster::acl::TokenUse;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response, path};
@@ -332,9 +332,7 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
     let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
         return other_method(&request.method, endpoint);
     };
-    if is_from_site(request.authorizer.token())
-        && let Err(error) = site::scope::check(api, request, route)
-    {
+    if let Err(error) = site::scope::check(api, request, route) {
         return error.response();
     }
     if let Err(error) = super::admission::forwarded(api, request, route) {

@@ -66,10 +66,11 @@ function DataCentres() {
   const links = useEvery('/v1/operator/links').data ?? [];
   if (names.length < 2) return null;
   return html`<section aria-label="Datacenters"><h2>Datacenters</h2><ul class="causes">
-    ${names.map(name => {
+    ${names.map((name, index) => {
+      const unconnected = index === 0 ? 'this datacenter' : 'not connected to this server';
       const trips = links.filter(link => link.Datacenter === name).map(link => link.RoundTripMs);
       return html`<li><a class="card" href=${linkTo('services', '', { dc: name })}>
-        <b>${name}</b><span>${trips.length > 0 ? `${Math.min(...trips).toFixed(1)} ms round trip` : 'no direct WAN connection'}</span>
+        <b>${name}</b><span>${trips.length > 0 ? `${Math.min(...trips).toFixed(1)} ms round trip` : unconnected}</span>
       </a></li>`;
     })}
   </ul></section>`;

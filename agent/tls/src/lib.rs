@@ -51,7 +51,7 @@ mod version1;
 pub use accepted::VerifiedNames;
 pub use agents::{AgentTls, AgentTlsSettings, CaCoverage, Changes, IssuedCertificate, RpcLimits};
 pub use begun::PrefixedStream;
-pub use certificate::{Expiry, validity_of};
+pub use certificate::{Expiry, may_sign, validity_of};
 pub use connector::{Session, TlsConnector, handshake};
 pub use defect::Defect;
 pub use explain::HandshakeError;

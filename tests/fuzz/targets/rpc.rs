@@ -4,6 +4,8 @@
 
 use agent_cluster::rpc::frame::{self, FrameError, Head, ReplyHead};
 use agent_cluster::rpc::wire::{self, Kind, Partial};
+use agent_core::acl::{Access, Resource};
+use agent_core::fleet::wire::{Hello, RuleSet, SiteRequest};
 use agent_raft::{Rpc, wire as raft};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
@@ -75,6 +77,17 @@ fn check<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     }
 }
 
+/// What a site sends, up to the permission check.
+fn site(bytes: &[u8]) {
+    if let Some(hello) = check::<Hello>(bytes) {
+        hello.server.is_valid();
+    }
+    if let Some(SiteRequest::Call(mut call)) = check(bytes) {
+        call.caller.limits.push(RuleSet::only(Vec::new()));
+        assert!(!call.caller.resolve(0).rights.allows(Access::Read, Resource::Service(&call.to)));
+    }
+}
+
 fuzz_target!(|bytes: &[u8]| {
     let [kind, bytes @ ..] = bytes else { return };
     match usize::from(*kind) {
@@ -85,6 +98,7 @@ fuzz_target!(|bytes: &[u8]| {
         },
         1 => drop(check::<ReplyHead<'_>>(bytes)),
         2 => connection(bytes),
+        255 => site(bytes),
         kind => {
             if let Err(refused) = raft::inspect(KINDS[kind % KINDS.len()], bytes) {
                 assert!(!refused.to_string().is_empty());

@@ -193,7 +193,8 @@ fn permissions_reach_a_site_but_tokens_do_not() {
 fn a_hub_without_acls_is_anonymous_at_a_site_with_acls() {
     let disks = Disks::new();
     let hub = disks.start("hub", "hub", &[]);
-    let _shop = disks.site(&hub, "shop", &[&acls("own-root")]);
+    let _shop = disks.site(&hub, "shop", &[r#"-hcl=acl { enabled = true default_policy = "deny" }"#]);
+    assert_eq!(put(&hub, "/v1/acl/bootstrap?dc=shop", ""), 403);
     assert_eq!(put(&hub, "/v1/kv/a?dc=shop", 1), 403);
 }
 
@@ -216,6 +217,7 @@ fn removal_and_offline_status_survive_restarts() {
     assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\nclosed\n");
     assert!(run(&hub, &["site", "list", "-status=offline"]).contains("closed"));
     assert!(get(&hub, "/v1/agent/metrics?format=prometheus").text().contains(r#"site_up{site="closed"} 0"#));
+    assert!(hub.command(&["doctor"]).1.contains("These sites are offline: closed"));
     assert!(dig(&hub, "till.service.closed.consul").contains("SERVFAIL"));
 
     assert!(run(&hub, &["invite", "list"]).contains("2/3"));
@@ -331,4 +333,59 @@ fn a_site_replicates_from_one_hub_and_relays_nothing_to_another() {
     put(&first, "/v1/kv/config/a", "value");
     until(PATIENCE, "replication", || (get(&second, "/v1/kv/config/a?dc=shop&raw").text() == "value").then_some(()));
     assert_eq!(get(&second, "/v1/kv/config/a?dc=first").text(), "No path to datacenter");
+}
+
+#[test]
+fn invalid_settings_and_invitations_are_rejected() {
+    let disks = Disks::new();
+    let hub = disks.start("hub", "hub", &[]);
+    for (flag, error) in [
+        ("-names=", "Names must"),
+        ("-label=a=1,b=2", "commas"),
+        ("-uses=0", "Uses must"),
+        ("-address=0.0.0.0", "reachable"),
+        ("-wan", "combined"),
+    ] {
+        assert!(hub.command(&["invite", "-site", flag]).1.contains(error), "{flag}");
+    }
+    let (file, invitation) = (disks.0.path().join("site.hcl"), invite(&hub, &[]));
+    for (setting, error) in [
+        (&*format!("wan {{ next_ca_file = {file:?} }}"), "exactly one CA certificate"),
+        (r#"wan { keep_alive = "1s" }"#, "from 5s to 5m"),
+        (r#"wan { hub_policy = "key {" }"#, "wan.hub_policy"),
+        (r#"primary_datacenter = "hub""#, "cannot use the tokens of its hub"),
+        (r#"datacenter = "hub""#, "both named hub"),
+        ("ports { serf_wan = -1 }", "requires the WAN port"),
+    ] {
+        let common =
+            format!(r#"server = true bind_addr = "127.0.0.1" data_dir = "data" retry_join_wan = ["{invitation}"]"#);
+        std::fs::write(&file, format!("{common} {setting}")).unwrap();
+        let (succeeded, output) = hub.command(&["validate", file.to_str().unwrap()]);
+        assert!(!succeeded && output.contains(error), "{setting}: {output}");
+    }
+}
+
+#[test]
+fn a_site_follows_an_announced_change_of_the_hub_ca() {
+    let disks = Disks::new();
+    let [old, new] = ["old", "new"].map(|name| {
+        let directory = disks.0.path().join(name);
+        std::fs::create_dir(&directory).unwrap();
+        for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server", "-dc=hub"]] {
+            let created = Command::new(real::agent::Binary::Lictor.path()).args(words).current_dir(&directory).output();
+            assert!(created.unwrap().status.success());
+        }
+        directory.display().to_string()
+    });
+    let files = |at: &str| {
+        let server = format!("{at}/hub-server-consul-0");
+        format!(r#"-hcl=ca_file = "{at}/consul-agent-ca.pem" cert_file = "{server}.pem" key_file = "{server}-key.pem""#)
+    };
+    let announce = format!(r#"-hcl=wan {{ next_ca_file = "{new}/consul-agent-ca.pem" }}"#);
+    let hub = disks.start("hub", "hub", &[&files(&old), &announce]);
+    let (mut shop, address) = (disks.site(&hub, "shop", &[]), hub.address);
+    hub.kill();
+    until_reached(&disks.start_at(address, "hub", "hub", &[&files(&new)]), "shop");
+    let _retired = disks.start_at(address, "hub", "hub", &[&files(&old)]);
+    shop.wait_for_line("could not verify the server's certificate");
 }

@@ -309,6 +309,11 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
     assert!(hub.command(&["site", "policy", "write", "db", "-service=db"]).0);
     let open = until(PATIENCE, "a connection to the hub's service", || connect(shop.address));
 
+    let mut stalled = connect(shop.address).unwrap();
+    stalled.set_write_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
+    while stalled.write_all(&[b'a'; 1 << 16]).is_ok() {}
+    assert!(connect(shop.address).is_some(), "a client that does not read blocks no other");
+
     assert!(hub.command(&["site", "policy", "delete", "db"]).0);
     until(PATIENCE, "closed connection", || greet(open.try_clone().unwrap()).is_none().then_some(()));
     until(PATIENCE, "rejected connection", || connect(shop.address).is_none().then_some(()));

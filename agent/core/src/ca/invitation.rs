@@ -52,13 +52,16 @@ impl ServerEndpoint {
 pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
     let is_valid = |address: &&String| {
         let (host, port) = address.split_once(':').unwrap_or((address, "1"));
+        if host == "0.0.0.0" || *address == "::" {
+            return false;
+        }
         let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
         is_name && (1..=253).contains(&host.len()) && port.parse::<std::num::NonZeroU16>().is_ok()
             || address.parse::<std::net::SocketAddrV6>().is_ok()
             || address.parse::<IpAddr>().is_ok()
     };
     match addresses.iter().find(|address| !is_valid(address)) {
-        Some(address) => Err(format!("{address:?} must be a host name or IP address with an optional port")),
+        Some(address) => Err(format!("{address:?} must be a reachable host name or IP address, with an optional port")),
         None if addresses.len() > ADDRESSES_MAX => Err(format!("at most {ADDRESSES_MAX} addresses are allowed")),
         None => Ok(()),
     }

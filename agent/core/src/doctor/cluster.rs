@@ -102,12 +102,31 @@ pub(super) fn gossip(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(federation) = &facts.federation else { return findings.skip(NO_OPERATOR_READ) };
+    let remedy = match federation.is_site {
+        true => {
+            "Check the uplink, and that the hub's WAN port (8302 by default) is open for UDP or TCP. If the hub \
+                 responds, check this site's status with `lictor site list` at the hub."
+        }
+        false => {
+            "Check that the server is running and that its WAN port (8302 by default) is open for UDP. If it rejects \
+                  this datacenter, create a new invitation with `lictor invite -wan`."
+        }
+    };
     for Failure { subject, cause } in &federation.unreachable {
+        findings.add(Warning, format!("There is no WAN connection to {subject}: {cause}"), remedy);
+    }
+    if !federation.offline_sites.is_empty() {
         findings.add(
             Warning,
-            format!("There is no WAN connection to {subject}: {cause}"),
-            "Check that the server is running and that its WAN port (8302 by default) is open for UDP. If it rejects \
-             this datacenter, create a new invitation with `lictor invite -wan`.",
+            format!("These sites are offline: {}.", list(&federation.offline_sites)),
+            "Run `lictor doctor` at each offline site. Remove a retired site with `lictor site remove`.",
+        );
+    }
+    if federation.pending_devices > 0 {
+        findings.add(
+            Warning,
+            format!("Devices waiting for approval as sites: {}.", federation.pending_devices),
+            "Run `lictor site list -status=pending`, then `lictor site approve`, `replace` or `remove`.",
         );
     }
 }
@@ -118,7 +137,7 @@ pub(super) fn replication(facts: &Facts, findings: &mut Findings<'_>) {
         findings.add(
             Warning,
             format!("Replication of {subject} is failing: {cause}"),
-            "Check the WAN connection and the permissions of acl.tokens.replication.",
+            "Check the WAN connection and the permissions of acl.tokens.replication. A site also needs a site policy.",
         );
     }
 }

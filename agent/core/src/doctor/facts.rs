@@ -110,6 +110,12 @@ pub struct Federation {
     pub unreachable: Vec<Failure>,
     /// The replication tasks whose last attempt failed.
     pub replication: Vec<Failure>,
+    /// Whether this datacenter is a site of some hub.
+    pub is_site: bool,
+    /// This hub's sites that are not connected.
+    pub offline_sites: Vec<String>,
+    /// The number of devices that wait for approval at this hub.
+    pub pending_devices: usize,
 }
 
 /// Something that does not work.

@@ -45,7 +45,9 @@ impl SiteInvitation {
         if !(1..=USES_MAX).contains(&self.uses) {
             return Err(format!("Uses must be from 1 to {USES_MAX}"));
         }
-        if self.names.len() > 128 || !self.names.bytes().all(|byte| is_name_byte(byte) || b"*?".contains(&byte)) {
+        if !(1..=128).contains(&self.names.len())
+            || !self.names.bytes().all(|byte| is_name_byte(byte) || b"*?".contains(&byte))
+        {
             return Err("Names must be a pattern such as shop-*, of lowercase letters, digits, -, _, * and ?".into());
         }
         check_labels(&self.labels)

@@ -69,9 +69,9 @@ fn check_selector(labels: &Labels) -> Result<(), String> {
                 "label key {key:?} must have 1 to 63 lowercase letters, digits, dashes or underscores"
             ));
         }
-        if !(1..=LABEL_VALUE_BYTES_MAX).contains(&value.len()) || value.contains(char::is_control) {
+        if !(1..=LABEL_VALUE_BYTES_MAX).contains(&value.len()) || value.contains(|c: char| c.is_control() || c == ',') {
             return Err(format!(
-                "label {key} needs a value of 1 to {LABEL_VALUE_BYTES_MAX} bytes without control characters"
+                "label {key} needs a value of 1 to {LABEL_VALUE_BYTES_MAX} bytes without commas or control characters"
             ));
         }
     }

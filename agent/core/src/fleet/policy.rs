@@ -72,15 +72,18 @@ impl SitePolicy {
 
 fn check_rule(rule: &Rule) -> Result<(), String> {
     let is_supported = match rule.kind {
-        Kind::Key | Kind::Node | Kind::Service => true,
-        // A service rule implies one.
-        Kind::Intention => rule.grant != Grant::Write,
+        Kind::Key => true,
+        // A service rule implies an intention rule.
+        Kind::Node | Kind::Service | Kind::Intention => rule.grant != Grant::Write,
         _ => false,
     };
     if !is_supported {
-        return Err(format!("Rules: sites cannot have {} rules: use key, node and service rules", rule.kind.word()));
+        let (kind, grant) = (rule.kind.word(), rule.grant.word());
+        return Err(format!(
+            "Rules: {kind}:{grant} is not supported: sites can only use keys and read nodes and services"
+        ));
     }
-    if rule.name.replace(PLACEHOLDER, "").contains("${") {
+    if ["${", "$site"].iter().any(|start| rule.name.replace(PLACEHOLDER, "").contains(start)) {
         return Err(format!("Rules: {:?} has an unknown variable: only {PLACEHOLDER} is supported", rule.name));
     }
     match rule.name.rsplit_once(PLACEHOLDER) {

@@ -169,9 +169,10 @@ fn policies_apply_by_label_and_are_narrowed_by_the_caller() {
 #[test]
 fn unsafe_rules_are_rejected() {
     for (rules, error) in [
-        (r#"operator = "read""#, "cannot have operator rules"),
-        (r#"acl = "write""#, "cannot have acl rules"),
-        (r#"service "a" { policy = "read" intentions = "write" }"#, "cannot have intention rules"),
+        (r#"operator = "read""#, "operator:read is not"),
+        (r#"acl = "write""#, "acl:write is not"),
+        (r#"service "a" { policy = "read" intentions = "write" }"#, "intention:write is not"),
+        (r#"service "a" { policy = "write" }"#, "service:write is not"),
         (r#"key_prefix "s/${site}" { policy = "read" }"#, "longer names"),
         (r#"service_prefix "${site}-" { policy = "read" }"#, "longer names"),
         (r#"key "${name}" { policy = "deny" }"#, "unknown variable"),

@@ -23,6 +23,9 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     let primary = reader.document.text("primary_datacenter").unwrap_or_default();
     for line in join.iter().filter(|address| address.trim_start().starts_with(invitation::PREFIX)) {
         let checked = Invitation::parse(line).and_then(|invitation| match invitation.is_site {
+            true if reader.document.int("ports.serf_wan").is_some_and(|port| port <= 0) => {
+                Err("a site invitation requires the WAN port: remove ports.serf_wan".to_owned())
+            }
             true => check_site_of(&invitation.datacenter, datacenter, primary),
             false => Ok(()),
         });
@@ -64,8 +67,12 @@ fn fleet(reader: &mut Reader<'_>) -> FleetSettings {
         .filter(|port| *port > 0)
         .and_then(|port| u16::try_from(port).inspect_err(|_| report("extra_tcp_port", "must be at most 65535")).ok());
     let next_ca = document.text("wan.next_ca_file").filter(|file| !file.is_empty()).and_then(|file| {
-        let certificates = agent_tls::files::certificates(file).inspect_err(|error| report("next_ca_file", error));
-        Some(PinnedCa::new(certificates.ok()?.first()?))
+        let certificates =
+            agent_tls::files::certificates(file).inspect_err(|error| report("next_ca_file", error)).ok()?;
+        if !matches!(&certificates[..], [only] if agent_tls::may_sign(only)) {
+            report("next_ca_file", &format!("{file} must contain exactly one CA certificate in PEM format"));
+        }
+        Some(PinnedCa::new(certificates.first()?))
     });
     FleetSettings { keep_alive, hub_policy, addresses, extra_tcp_port, next_ca, ..FleetSettings::default() }
 }

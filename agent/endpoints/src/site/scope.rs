@@ -1,13 +1,16 @@
 //! The routes that a site may call at its hub or at another site. Site policies then decide what it sees there.
 //!
-//! A route is listed only if it filters by the caller's permissions. New routes are closed to sites.
+//! A route is listed only if it filters by the caller's permissions. New routes are closed to sites. So are catalog
+//! writes, because a site could register any address and open a mesh tunnel to it, and transactions, whose errors reveal
+//! which keys exist.
 
+use agent_cluster::acl::{is_delegated, is_from_site};
 use agent_http::message::authorize::DENIED;
 use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
 
 use crate::ServerApi;
-use crate::routes::{BodyLimit, Route};
+use crate::routes::{BodyLimit, Route, RoutePermission};
 
 const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/catalog/connect/"),
@@ -16,8 +19,6 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/catalog/nodes"),
     ("GET", "/v1/catalog/service/"),
     ("GET", "/v1/catalog/services"),
-    ("PUT", "/v1/catalog/register"),
-    ("PUT", "/v1/catalog/deregister"),
     ("GET", "/v1/connect/ca/roots"),
     ("GET", "/v1/health/checks/"),
     ("GET", "/v1/health/connect/"),
@@ -32,20 +33,30 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/plugin/chunk/"),
     ("GET", "/v1/plugin/name/"),
     ("GET", "/v1/plugins"),
-    ("PUT", "/v1/txn"),
 ];
 
-/// Rejects a site's request unless its route is open to sites. A site is not trusted to have applied any limit.
+/// Rejects a request that came over a site connection unless its route is open to that caller.
 pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result<(), ApiError> {
+    let token = request.authorizer.token();
+    // Bootstrap and login yield tokens without requiring any permission, which would bypass `wan.hub_policy`.
+    if is_delegated(token) && route.right == RoutePermission::Nothing && route.pattern.starts_with("/v1/acl/") {
+        return Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            format!("{DENIED}: send this request to an agent of {}", api.identity.datacenter),
+        ));
+    }
+    if !is_from_site(token) {
+        return Ok(());
+    }
     if !ALLOWED.contains(&(route.method.as_str(), route.pattern)) || request.has("peer") {
         let message =
-            format!("{DENIED}: a site can use only the catalog, health, KV and plugin endpoints of other datacenters");
+            format!("{DENIED}: in other datacenters, a site can only use /v1/kv and read the catalog and plugins");
         return Err(ApiError::new(StatusCode::FORBIDDEN, message));
     }
+    // A site is not trusted to have applied any limit.
     let bytes_max = match route.body {
         BodyLimit::KvValue => api.limits.kv_value_bytes_max,
-        BodyLimit::Txn => api.limits.txn_bytes_max,
-        BodyLimit::Snapshot | BodyLimit::Other => crate::routes::OTHER_BYTES_MAX,
+        BodyLimit::Txn | BodyLimit::Snapshot | BodyLimit::Other => crate::routes::OTHER_BYTES_MAX,
     };
     if request.body.len() > bytes_max {
         let message = format!("the request body exceeds the limit of {bytes_max} bytes in {}", api.identity.datacenter);

@@ -9,10 +9,11 @@ use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
 use agent_uplink::{Transport, Uplink};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use super::lock;
+use super::quota::FORWARDED_TO_MAX;
 use crate::wan::links::Name;
 
 /// The facts about a connection that all local servers know.
@@ -60,6 +61,8 @@ pub(super) struct Route {
     pub is_local: bool,
     pub since: Instant,
     pub presence: Arc<Presence>,
+    /// Limits the requests of other sites on this route.
+    pub forwarding: Arc<Semaphore>,
 }
 
 /// The names whose local connections have changed since another local server was last told.
@@ -225,8 +228,12 @@ impl Registration<'_> {
         routes.retain(|route| route.owner != owner);
         self.names.remove(&name);
         if let Some(presence) = presence.map(Arc::new) {
+            let forwarding = Arc::new(Semaphore::new(FORWARDED_TO_MAX));
             routes.reserve_exact(1);
-            routes.insert(0, Route { owner, uplink: self.uplink.clone(), is_local, since: Instant::now(), presence });
+            routes.insert(
+                0,
+                Route { owner, uplink: self.uplink.clone(), is_local, since: Instant::now(), presence, forwarding },
+            );
             self.names.insert(Arc::clone(&name));
         }
         if is_local {

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
 use agent_core::token_bucket::TokenBucket;
@@ -14,11 +15,11 @@ use agent_uplink::{STREAMS_FIRST, Uplink};
 use bytes::Bytes;
 use hyper::StatusCode;
 use tokio::io::{AsyncReadExt, copy_bidirectional};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::task::JoinSet;
 
 use super::quota::{self, Allowance, transfer};
-use super::reply::{NO_PATH, Reply, ReplyStart, write_response};
+use super::reply::{BODY_BYTES_MAX, NO_PATH, Reply, ReplyStart, write_response};
 use crate::rpc::HttpHead;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress};
 use crate::wan::exchange::{read_exactly, taken, write};
@@ -26,7 +27,10 @@ use crate::wan::links::Links;
 use crate::wan::serving::ended;
 
 /// The concurrent requests of a hub at one site.
-const HUB_STREAMS_MAX: u32 = 1_024;
+const HUB_STREAMS_MAX: u32 = 4_096;
+
+/// Streams beyond the limit, on which the sender receives an error instead of waiting for a timeout.
+const SPARE_STREAMS: u32 = 64;
 
 /// The other end of a connection.
 pub(super) enum Remote {
@@ -50,6 +54,9 @@ struct Connection {
     links: Arc<Links>,
     remote: Remote,
     buffers: Allowance,
+    /// The bytes that have yet to be counted against the request rate.
+    transferred: AtomicUsize,
+    forwarding: Semaphore,
 }
 
 /// Serves a connection until it must end, and returns the reason.
@@ -57,7 +64,15 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -
     let is_site = matches!(remote, Remote::Site(_));
     let (mut allowed, allowed_max) = if is_site { (STREAMS_FIRST, quota::STREAMS_MAX) } else { (64, HUB_STREAMS_MAX) };
     uplink.allow(allowed);
-    let connection = Arc::new(Connection { links: Arc::clone(links), remote, buffers: Allowance::of_site() });
+    // Otherwise one tunnel with a slow reader would block the whole connection.
+    uplink.widen();
+    let connection = Arc::new(Connection {
+        links: Arc::clone(links),
+        remote,
+        buffers: Allowance::of_site(),
+        transferred: AtomicUsize::new(0),
+        forwarding: Semaphore::new(quota::FORWARDED_FROM_MAX),
+    });
     let (mut requests, mut bucket) = (JoinSet::new(), TokenBucket::default());
     loop {
         let stream = tokio::select! {
@@ -74,15 +89,22 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -
         // A site may reset a stream while its write is still running, so the stream limit does not bound the tasks.
         if requests.len() < allowed_max as usize {
             requests.spawn(Arc::clone(&connection).serve_stream(stream));
+        } else if requests.len() < (allowed_max + SPARE_STREAMS) as usize {
+            requests.spawn(reject_excess(stream, allowed_max));
         }
-        if requests.len() * 2 >= allowed as usize && allowed < allowed_max {
-            allowed = (allowed * 4).min(allowed_max);
+        if requests.len() * 2 >= allowed as usize && allowed <= allowed_max {
+            allowed = (allowed * 4).min(allowed_max + SPARE_STREAMS);
             uplink.allow(allowed);
         }
         if is_site {
-            quota::throttle(&mut bucket, &links.env).await;
+            quota::throttle(&mut bucket, connection.transferred.swap(0, Ordering::Relaxed), &links.env).await;
         }
     }
+}
+
+async fn reject_excess(mut stream: Box<dyn Stream>, limit: u32) -> Result<(), ServeError> {
+    let message = format!("the site connection has reached its limit of {limit} open requests and mesh connections");
+    Ok(write_response(&mut stream, ApiError::new(StatusCode::TOO_MANY_REQUESTS, message).response()).await?)
 }
 
 fn error_reply(status: StatusCode, message: impl Into<String>) -> Reply {
@@ -92,7 +114,7 @@ fn error_reply(status: StatusCode, message: impl Into<String>) -> Reply {
 fn too_busy() -> Response {
     ApiError::new(
         StatusCode::TOO_MANY_REQUESTS,
-        "too much data is in flight between the hub and its sites: retry later",
+        "too many requests or bytes are in flight between the hub and its sites: retry later",
     )
     .response()
 }
@@ -100,6 +122,7 @@ fn too_busy() -> Response {
 impl Connection {
     fn reserve(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
         let bytes = if matches!(self.remote, Remote::Site(_)) { bytes } else { 0 };
+        self.transferred.fetch_add(bytes, Ordering::Relaxed);
         Some([self.buffers.reserve(bytes)?, self.links.deps.fleet.buffers.reserve(bytes)?])
     }
 
@@ -123,6 +146,10 @@ impl Connection {
     /// allowed.
     async fn serve_call(&self, call: &Call, body: &Bytes, mut stream: Box<dyn Stream>) -> io::Result<()> {
         let is_read = matches!(&call.operation, Operation::Http { method, .. } if method == "GET");
+        let _slots = match self.forwarding_slots(&call.to) {
+            Ok(slots) => slots,
+            Err(_) => return Box::pin(self.respond(stream, too_busy())).await,
+        };
         let reply = loop {
             let Some(limited) = Box::pin(self.limit(call.clone())).await else { break error_reply(NO_PATH, "") };
             let grant = limited.caller.limits.last().cloned();
@@ -144,6 +171,13 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Reserves capacity at both ends, if a call will be forwarded to another site.
+    fn forwarding_slots(&self, to: &str) -> Result<Option<impl Sized + use<'_>>, TryAcquireError> {
+        let (fleet, Remote::Site(from)) = (&self.links.deps.fleet, &self.remote) else { return Ok(None) };
+        let route = fleet.connections.routes(to).into_iter().next().filter(|_| fleet.grant(from, to).is_some());
+        route.map(|route| Ok((self.forwarding.try_acquire()?, route.forwarding.try_acquire_owned()?))).transpose()
     }
 
     /// Adds this connection's limit to a call. Returns `None` if the connection does not lead to the call's datacenter.
@@ -211,15 +245,15 @@ impl Connection {
         }
     }
 
-    async fn respond(&self, mut stream: Box<dyn Stream>, response: Response) -> io::Result<()> {
-        let reserved = self.reserve(response.whole().len());
-        let response = match reserved {
-            Some(_) => response,
-            None => {
-                drop(response);
-                too_busy()
-            }
-        };
+    async fn respond(&self, mut stream: Box<dyn Stream>, mut response: Response) -> io::Result<()> {
+        let mut reserved = self.reserve(response.whole().len());
+        if response.whole().len() > BODY_BYTES_MAX {
+            response =
+                ApiError::internal("the response exceeds 16 MiB: request a narrower prefix or add a filter").response();
+            reserved.take();
+        } else if reserved.is_none() {
+            response = too_busy();
+        }
         write_response(&mut stream, response).await
     }
 }

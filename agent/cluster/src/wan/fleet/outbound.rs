@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
+use agent_core::acl::record::ANONYMOUS_SECRET;
 use agent_core::fleet::wire::{Call, Caller, Operation, SiteRequest};
+use agent_core::state::tables::Collection;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
@@ -14,7 +16,7 @@ use hyper::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::Route;
-use super::reply::{NO_PATH, Reply};
+use super::reply::{NO_PATH, Reply, START_BYTES_MAX};
 use super::{Fleet, quota};
 use crate::acl::UnknownToken;
 use crate::client::ForwardError;
@@ -36,6 +38,11 @@ fn unreachable(cause: impl ToString) -> RemoteError {
     RemoteError::NoResponse(ForwardError::Unreachable(cause.to_string()))
 }
 
+/// The start of an error response, made safe to log.
+fn excerpt(response: &Response) -> String {
+    response.whole()[..response.whole().len().min(200)].escape_ascii().to_string()
+}
+
 fn is_read(call: &Call) -> bool {
     !matches!(&call.operation, Operation::Http { method, .. } if method != "GET")
 }
@@ -53,6 +60,13 @@ impl Destination<'_> {
         if self.fleet.site(self.datacenter).is_none() && request.body.len() > quota::REQUEST_BYTES_MAX {
             let message = "a site can send at most 1 MiB in one request to another datacenter";
             return Ok(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message).response());
+        }
+        if self.discloses_token(request) {
+            let message = format!(
+                "the path or body contains the secret of a local ACL token, which must not be sent to {}",
+                self.datacenter
+            );
+            return Ok(ApiError::bad_request(message).response());
         }
         let mut query = request.query.clone();
         query.retain(|(name, _)| name != "token");
@@ -79,13 +93,22 @@ impl Destination<'_> {
         }
     }
 
+    /// Prepared queries and the ACL API also take tokens in their bodies and paths.
+    fn discloses_token(&self, request: &Request) -> bool {
+        let state = self.fleet.deps.store.snapshot();
+        let is_secret =
+            |text: &str| text != ANONYMOUS_SECRET && state.document_named(Collection::AclToken, text).value.is_some();
+        ["/v1/acl/", "/v1/query"].iter().any(|prefix| request.path.starts_with(prefix))
+            && (is_secret(request.rest()) || String::from_utf8_lossy(&request.body).split('"').any(is_secret))
+    }
+
     /// Opens a tunnel to a mesh proxy.
     pub async fn tunnel(&self, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
         let (caller, _) = self.caller(&to.token).await.map_err(unreachable)?;
         let operation = Operation::Tunnel { service: to.service.to_string(), host: to.host.to_string(), port: to.port };
         match self.call(caller, operation, &Bytes::new(), Some(TUNNEL_TIMEOUT)).await? {
             Reply::Tunnel(stream) => Ok(stream),
-            Reply::Http(response) => Err(unreachable(format!("{:.200}", response.whole().escape_ascii().to_string()))),
+            Reply::Http(response) => Err(unreachable(excerpt(&response))),
         }
     }
 
@@ -116,7 +139,7 @@ impl Destination<'_> {
                 Ok(Reply::Http(response))
                     if response.status == StatusCode::BAD_GATEWAY && is_relayed && is_read(&call) =>
                 {
-                    failure = unreachable(format!("hub {hop} cannot reach site {}", self.datacenter));
+                    failure = unreachable(format!("{hop} could not forward the request: {}", excerpt(&response)));
                 }
                 Err(error @ RemoteError::NoResponse(ForwardError::Unreachable(_))) => failure = error,
                 result => return result,
@@ -157,11 +180,13 @@ impl Fleet {
                 let mut stream = route.open(hop).await.map_err(|error| CallError::NotSent(error.to_string()))?;
                 // The other end may reject a request without reading all of it.
                 let written = write(&mut stream, &request, body).await;
-                let head = read_up_to(&mut stream, HEAD_BYTES_MAX).await;
+                let head = read_up_to(&mut stream, START_BYTES_MAX).await;
                 Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream))
             };
             let result = match timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start).await {
-                Ok(Ok((head, stream))) => Reply::read(&head, stream, call).await.map_err(lost),
+                Ok(Ok((head, stream))) => {
+                    Reply::read(&head, stream, call, self.site(hop).is_some()).await.map_err(lost)
+                }
                 Ok(Err(error)) => Err(error),
                 Err(elapsed) => Err(lost(elapsed.into())),
             };

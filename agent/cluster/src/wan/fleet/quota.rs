@@ -17,6 +17,14 @@ pub(super) const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 const RATE: Rate = Rate { per_second: 50.0, burst: 250.0 };
 
+/// This many bytes of a request or a response count as another request.
+const BYTES_PER_REQUEST: usize = 32 << 10;
+
+/// The concurrent requests that a hub server forwards from one site, and to one site. The second is far below the
+/// destination's stream limit, so that the hub's own requests always pass.
+pub(super) const FORWARDED_FROM_MAX: usize = 64;
+pub(super) const FORWARDED_TO_MAX: usize = 512;
+
 /// The requests and responses in flight for one site, and for all sites.
 const SITE_BYTES: usize = 4 << 20;
 const SHARED_BYTES: usize = 128 << 20;
@@ -48,10 +56,13 @@ impl Allowance {
     }
 }
 
-/// Waits until a site may make another request. Meanwhile flow control holds the site back.
-pub(super) async fn throttle(bucket: &mut TokenBucket, env: &Env) {
-    while !bucket.try_take(RATE, env.now()) {
-        tokio::time::sleep(Duration::from_secs_f64(1.0 / RATE.per_second)).await;
+/// Waits until a site that has transferred `bytes` may make another request.
+/// Meanwhile flow control holds the site back.
+pub(super) async fn throttle(bucket: &mut TokenBucket, bytes: usize, env: &Env) {
+    for _ in 0..=bytes / BYTES_PER_REQUEST {
+        while !bucket.try_take(RATE, env.now()) {
+            tokio::time::sleep(Duration::from_secs_f64(1.0 / RATE.per_second)).await;
+        }
     }
 }
 

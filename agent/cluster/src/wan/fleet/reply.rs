@@ -20,9 +20,14 @@ use crate::wan::remote::body_of;
 /// The status for a datacenter that does not exist, or that the site may not know about.
 pub(super) const NO_PATH: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 
-/// The largest response, and the largest that a hub forwards from one site to another.
-const BODY_BYTES_MAX: usize = 64 << 20;
-const FORWARDED_BYTES_MAX: usize = 2 << 20;
+/// The largest response.
+pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
+
+/// The largest response of a site that the hub forwards or may parse: everything except its own KV reads.
+const SITE_BYTES_MAX: usize = 2 << 20;
+
+/// The largest [`ReplyStart`].
+pub(super) const START_BYTES_MAX: usize = 4 << 10;
 
 /// The content types that a browser does not execute.
 const CONTENT_TYPES: [&str; 6] = [
@@ -77,7 +82,12 @@ pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Respo
 
 impl Reply {
     /// Reads the rest of the reply to `call` that starts with `message`.
-    pub(super) async fn read(message: &Bytes, mut stream: Box<dyn Stream>, call: &Call) -> io::Result<Reply> {
+    pub(super) async fn read(
+        message: &Bytes,
+        mut stream: Box<dyn Stream>,
+        call: &Call,
+        is_from_site: bool,
+    ) -> io::Result<Reply> {
         let uri = if let Operation::Http { uri, .. } = &call.operation { Some(uri) } else { None };
         let (status, headers, length) = match taken(message).map_err(io::Error::other)?.0 {
             ReplyStart::Http { status: status @ 200..600, headers, length } => (status, headers, length),
@@ -85,7 +95,8 @@ impl Reply {
             _ => return Err(io::Error::other("the response is malformed")),
         };
         let is_forwarded = call.caller.site.is_some();
-        let bytes_max = if is_forwarded { FORWARDED_BYTES_MAX } else { BODY_BYTES_MAX };
+        let is_own_kv = !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/kv/"));
+        let bytes_max = if is_from_site && !is_own_kv { SITE_BYTES_MAX } else { BODY_BYTES_MAX };
         let body = match length {
             Some(length) if length <= bytes_max => {
                 Content::Whole(transfer(length, read_exactly(&mut stream, length)).await?)
@@ -94,11 +105,7 @@ impl Reply {
             _ => return Err(io::Error::other(format!("the response exceeds {} MiB", bytes_max >> 20))),
         };
         let status = StatusCode::from_u16(status).map_err(io::Error::other)?;
-        Ok(Reply::Http(Response {
-            status,
-            headers: safe_headers(&header_map(&headers[..headers.len().min(32)], message)),
-            body,
-        }))
+        Ok(Reply::Http(Response { status, headers: safe_headers(&header_map(&headers, message)), body }))
     }
 }
 

@@ -68,12 +68,18 @@ impl RawSite {
         RawSite { uplink, verdict, _endpoint: endpoint }
     }
 
-    /// Claims unlimited permissions. Returns the status and the body.
-    async fn http(&self, to: &str, method: &str, uri: &str, body: &Value) -> (u16, String) {
+    /// Claims unlimited permissions.
+    async fn send(&self, to: &str, method: &str, uri: &str, body: &Value) -> Box<dyn agent_runtime::env::Stream> {
         let operation = Operation::Http { method: method.to_owned(), uri: uri.to_owned() };
         let call = SiteRequest::Call(Call { to: to.to_owned(), caller: Caller::default(), operation });
         let mut stream = self.uplink.open().await.unwrap();
         write(&mut stream, &call, body.to_string().as_bytes()).await.unwrap();
+        stream
+    }
+
+    /// Returns the status and the body.
+    async fn http(&self, to: &str, method: &str, uri: &str, body: &Value) -> (u16, String) {
+        let mut stream = self.send(to, method, uri, body).await;
         let (_, status, ..): ReplyStart = taken(&read(&mut stream).await.unwrap()).unwrap().0;
         let mut body = Vec::new();
         stream.read_to_end(&mut body).await.unwrap();
@@ -150,8 +156,7 @@ async fn no_route_gives_a_site_the_data_of_its_hub_or_of_another_site() {
 
         for to in ["dc1", "other"] {
             let reached = try_every_route(&site, to).await;
-            let filtering =
-                ["catalog/", "health/", "plugin", "txn", "connect/ca/roots", "internal/dns", "internal/query"];
+            let filtering = ["catalog/", "health/", "plugin", "connect/ca/roots", "internal/dns", "internal/query"];
             assert!(reached.contains("/v1/health/service/"));
             assert!(
                 reached.iter().all(|route| filtering.iter().any(|open| route[4..].starts_with(open))),
@@ -185,6 +190,10 @@ async fn a_site_receives_no_secret_and_cannot_inject_headers() {
         agent_cluster::rpc::frame::ProxyAddress { service: "db".into(), host: "h".into(), port: 1, token: ROOT.into() };
     let tunnel = hub.api().wan.proxy(agent_core::wan::target::RemoteTarget::Datacenter("shop"), &proxy);
     assert!(!tokio::join!(tunnel, site.receive(&[])).1.contains(ROOT));
+
+    let stored = json!({"Token": ROOT, "Service": {"Service": "db"}});
+    assert_eq!(hub.call(ROOT, Method::POST, "/v1/query?dc=shop", stored).await, Err(400));
+    assert_eq!(hub.call(ROOT, Method::GET, &format!("/v1/acl/info/{ROOT}?dc=shop"), Value::Null).await, Err(400));
 
     let nearest = json!({"Name": "near", "Service": {"Service": "db", "Failover": {"NearestN": 3}}});
     hub.call(ROOT, Method::POST, "/v1/query", nearest).await.unwrap();
@@ -225,4 +234,36 @@ async fn a_flooding_site_is_throttled_and_malformed_data_disconnects_only_its_se
         assert!(site.uplink.closed().await.contains("malformed request"));
     }
     assert_eq!(honest.http("dc1", "GET", "/v1/catalog/nodes", &Value::Null).await.0, 200);
+}
+
+#[tokio::test]
+async fn large_responses_are_limited_in_both_directions() {
+    let (hub, invitation) = hub(false).await;
+    let site = RawSite::join(&hub, &invitation, "shop").await;
+    let announce = async {
+        let mut stream = site.uplink.next().await.unwrap();
+        write::<ReplyStart>(&mut stream, &(0, 200, Vec::new(), Some(3 << 20)), &[]).await.unwrap();
+        stream.write_all(&vec![b' '; 3 << 20]).await.is_err()
+    };
+    assert_eq!(
+        tokio::join!(hub.call("", Method::GET, "/v1/catalog/nodes?dc=shop", Value::Null), announce),
+        (Err(500), true)
+    );
+    for index in 0..26 {
+        hub.call("", Method::PUT, &format!("/v1/kv/{index}"), "x".repeat(500_000).into()).await.unwrap();
+    }
+    hub.call("", Method::PUT, "/v1/sites/policy/p", json!({"Rules": r#"key_prefix "" { policy = "read" }"#}))
+        .await
+        .unwrap();
+    assert!(site.http("dc1", "GET", "/v1/kv/?recurse", &Value::Null).await.1.contains("exceeds 16 MiB"));
+}
+
+#[tokio::test]
+async fn a_site_with_too_many_open_requests_is_told_so() {
+    let (hub, invitation) = hub(false).await;
+    let (site, mut open) = (RawSite::join(&hub, &invitation, "shop").await, Vec::new());
+    for _ in 0..256 {
+        open.push(site.send("dc1", "GET", "/v1/catalog/nodes?index=999999", &Value::Null).await);
+    }
+    assert_eq!(site.http("dc1", "GET", "/v1/catalog/nodes", &Value::Null).await.0, 429);
 }

@@ -66,5 +66,11 @@ fn federation(api: &Api) -> Federation {
     let failing = server.replication.progress().into_iter().filter(|task| is_leader && !task.error.is_empty());
     let replication =
         failing.map(|task| Failure { subject: format!("{} from {}", task.kind, task.datacenter), cause: task.error });
-    Federation { unreachable, replication: replication.collect() }
+    Federation {
+        unreachable,
+        replication: replication.collect(),
+        is_site: !server.fleet.hubs().is_empty(),
+        offline_sites: server.fleet.sites().into_iter().filter(|site| !server.fleet.is_connected(site)).collect(),
+        pending_devices: server.fleet.pending_devices(),
+    }
 }
