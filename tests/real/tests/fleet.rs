@@ -19,7 +19,7 @@ struct Disks(TempDir);
 
 impl Disks {
     fn new() -> Disks {
-        Disks(tempfile::tempdir().unwrap())
+        Disks(tempfile::tempdir().expect("a temporary directory"))
     }
 
     /// Starts the only server of a datacenter. `node` also names its data directory.
@@ -64,7 +64,7 @@ fn run(agent: &Agent, words: &[&str]) -> String {
 }
 
 fn invite(hub: &Agent, more: &[&str]) -> String {
-    run(hub, &[&["invite", "-site"], more].concat()).lines().next().unwrap().to_owned()
+    run(hub, &[&["invite", "-site"], more].concat()).lines().next().expect("an invitation").to_owned()
 }
 
 fn get(agent: &Agent, path: &str) -> Response {
@@ -88,8 +88,11 @@ fn until_reached(from: &Agent, datacenter: &str) {
 }
 
 fn dig(agent: &Agent, name: &str) -> String {
-    let output = Command::new("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output().unwrap();
-    String::from_utf8(output.stdout).unwrap()
+    let output = Command::new("dig")
+        .args([&format!("@{}", agent.address), "-p", "8600", name])
+        .output()
+        .expect("dig is installed");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 fn register(agent: &Agent, service: &str) {

@@ -74,7 +74,7 @@ pub struct Hello {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// The connection now carries requests.
-    Accepted(Welcome),
+    Accepted(Box<Welcome>),
     /// An operator must approve the site. The hub closes the connection after the decision.
     Pending,
     /// This server has no leader. Another one may.

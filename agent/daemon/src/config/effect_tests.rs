@@ -57,6 +57,8 @@ pub(crate) fn values(kind: Kind) -> Vec<Value> {
             KEY,
             ID,
             SUITE,
+            r#"operator = "read""#,
+            concat!(env!("CARGO_MANIFEST_DIR"), "/src/config/testdata/ca.pem"),
         ]
         .map(Value::from)
         .to_vec(),

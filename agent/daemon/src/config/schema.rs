@@ -303,7 +303,7 @@ static INDEX: LazyLock<Index> = LazyLock::new(|| {
 
 /// Whether the text at `path` is a duration, which its name tells.
 pub(crate) fn is_duration(path: &str) -> bool {
-    const ENDS: [&str; 12] = [
+    const ENDS: [&str; 13] = [
         "_interval",
         "_timeout",
         "_time",
@@ -315,6 +315,7 @@ pub(crate) fn is_duration(path: &str) -> bool {
         "_max_age",
         ".interval",
         "_interval_wan",
+        "keep_alive",
         "_lifetime",
     ];
     key(path).is_some_and(|key| key.kind == Kind::Text) && ENDS.iter().any(|end| path.ends_with(end))

@@ -64,7 +64,7 @@ pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanT
     let admitted = admitted.map_err(|_| "timed out registering the site")?;
     let verdict = match &admitted {
         Ok(AcceptedSite { presence: None, .. }) => Verdict::Pending,
-        Ok(site) => Verdict::Accepted(welcome(links, tls, site)),
+        Ok(site) => Verdict::Accepted(Box::new(welcome(links, tls, site))),
         Err(AdmitError::Rejected(reason)) => Verdict::Rejected(*reason),
         Err(AdmitError::Unavailable(_)) => Verdict::Unavailable,
     };

@@ -157,7 +157,7 @@ impl HubConnection {
         let verdict = timeout(DECISION_TIMEOUT, exchange(&uplink, &hello)).await;
         let connected = Instant::now();
         match verdict.map_err(|_| failed("the hub did not complete the handshake in time"))?? {
-            Verdict::Accepted(welcome) => self.hold(&uplink, welcome, ca).await?,
+            Verdict::Accepted(welcome) => self.hold(&uplink, *welcome, ca).await?,
             Verdict::Pending => {
                 let fingerprint = PinnedCa::new(&tls.authority).fingerprint();
                 self.report(

@@ -173,7 +173,8 @@ async fn no_route_gives_a_site_the_data_of_its_hub_or_of_another_site() {
 async fn a_site_receives_no_secret_and_cannot_inject_headers() {
     let (hub, invitation) = hub(true).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
-    let query = json!({"Token": ROOT, "Service": {"Service": "db", "Failover": {"Datacenters": ["shop"]}}});
+    let query =
+        json!({"Name": "db", "Token": ROOT, "Service": {"Service": "db", "Failover": {"Datacenters": ["shop"]}}});
     let query = hub.call(ROOT, Method::POST, "/v1/query", query).await.unwrap();
     let id = query["ID"].as_str().unwrap();
     let headers = [("content-type", "text/html"), ("set-cookie", "a=b"), ("location", "/elsewhere")];
@@ -191,7 +192,7 @@ async fn a_site_receives_no_secret_and_cannot_inject_headers() {
     let tunnel = hub.api().wan.proxy(agent_core::wan::target::RemoteTarget::Datacenter("shop"), &proxy);
     assert!(!tokio::join!(tunnel, site.receive(&[])).1.contains(ROOT));
 
-    let stored = json!({"Token": ROOT, "Service": {"Service": "db"}});
+    let stored = json!({"Name": "db", "Token": ROOT, "Service": {"Service": "db"}});
     assert_eq!(hub.call(ROOT, Method::POST, "/v1/query?dc=shop", stored).await, Err(400));
     assert_eq!(hub.call(ROOT, Method::GET, &format!("/v1/acl/info/{ROOT}?dc=shop"), Value::Null).await, Err(400));
 
