@@ -49,7 +49,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("domain", "string", "Domain of the cluster. The default is consul."),
             FlagSpec::bool(
                 "name-constraint",
-                "Restrict the CA to the cluster domain, localhost and any additional constraints.",
+                "Let the CA sign only for the cluster domain, localhost and each -additional-name-constraint.",
             ),
         ],
         run: Some(ca_create),

@@ -57,7 +57,7 @@ const FLAGS: &[FlagSpec] = &[
     .repeated(),
     FlagSpec::value("filter", "pattern", "Pattern that selects files in a -file directory. The default is *."),
     FlagSpec::uint("interval", "Polling interval in seconds. The default is 600."),
-    FlagSpec::bool("keep-stage-file", "Keep the staged file next to the destination."),
+    FlagSpec::bool("keep-stage-file", "Keep the temporary file that is rendered next to the destination file."),
     FlagSpec::value("log-level", "level", "Log level: debug, info, warn or error. The default is info."),
     FlagSpec::value(
         "node",

@@ -77,9 +77,11 @@ fn fetch(run: &Invocation) -> Result<Report, Failure> {
     let cause = match client.wait_for(async { tokio::time::timeout(TIMEOUT, request).await }) {
         Ok(Ok(report)) => return Ok(report),
         Ok(Err(error)) => match error.status() {
-            Some(404) => "the agent must run lictor 0.7 or later".to_owned(),
+            Some(404) => "the agent does not support this command. Upgrade it to lictor 0.7 or later.".to_owned(),
             Some(403) => {
-                format!("{error}\nUse a token with agent:read, or acl.tokens.agent_recovery if no server is reachable.")
+                format!(
+                    "{error}\nUse a token with agent:read. The acl.tokens.agent_recovery token works without servers."
+                )
             }
             _ => error.to_string(),
         },

@@ -49,7 +49,9 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     run.line(&summary(&saved));
     if !report.rejected.is_empty() {
         let count = report.rejected.len();
-        return Err(Failure::new(format!("Imported all but {count} rejected record(s). Recreate those by hand.")));
+        return Err(Failure::new(format!(
+            "The import finished, but {count} record(s) were rejected. Recreate them manually."
+        )));
     }
     run.line(if is_dry { "\nNothing was written." } else { "\nImported." });
     Ok(())
@@ -58,7 +60,9 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
 fn load(file: impl std::io::Read) -> Result<ConsulState, String> {
     let archive = archive::scan(file, |state, size| {
         if size > STATE_BYTES_MAX {
-            return Err(format!("the snapshot's server state has {size} bytes; the import limit is {STATE_BYTES_MAX}"));
+            return Err(format!(
+                "the snapshot is too large to import ({size} bytes of state; the limit is {STATE_BYTES_MAX})"
+            ));
         }
         let mut bytes = Vec::new();
         state.read_to_end(&mut bytes).map(|_| bytes).map_err(|error| error.to_string())

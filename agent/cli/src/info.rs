@@ -9,7 +9,7 @@ use super::command::{BASE, Command, Failure, Invocation, text};
 pub const COMMANDS: &[Command] = &[Command {
     name: "info",
     synopsis: "Show an agent's statistics",
-    about: "Shows the statistics of an agent: build, consensus, runtime.",
+    about: "Shows an agent's build details and its Raft and runtime statistics.",
     run: Some(info),
     ..BASE
 }];

@@ -32,18 +32,27 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("ttl", "duration", "How long the invitation is valid. The default is 1h."),
             FlagSpec::bool(
                 "site",
-                "Invite a site, which has no access to this hub by default. Requires acl = \"write\".",
+                "Invite a site to connect to this hub. By default, the site cannot access the hub. \
+                 Requires acl = \"write\".",
             ),
             FlagSpec::value(
                 "address",
                 "host[:port]",
-                "With -site or -wan: a public address of this datacenter. May be repeated.",
+                "With -site or -wan: a public address at which the invited servers reach this datacenter. \
+                 May be repeated.",
             )
             .repeated(),
             FlagSpec::uint("uses", "With -site: the number of sites that may use the invitation. The default is 1."),
-            FlagSpec::value("names", "pattern", "With -site: the allowed site names, such as shop-*."),
+            FlagSpec::value(
+                "names",
+                "pattern",
+                "With -site: a pattern that the names of new sites must match, such as shop-*.",
+            ),
             FlagSpec::pair("label", "With -site: a label for the new sites. May be repeated.").repeated(),
-            FlagSpec::bool("approve", "With -site: each site waits for `lictor site approve`."),
+            FlagSpec::bool(
+                "approve",
+                "With -site: require approval with `lictor site approve` before each site can join.",
+            ),
         ],
         run: Some(invite),
         ..BASE
@@ -61,7 +70,7 @@ pub const COMMANDS: &[Command] = &[
         name: "invite cancel",
         synopsis: "Cancel an invitation",
         arguments: "[options] id",
-        about: "Cancels an invitation, given as its ID or as the whole line. Agents and sites that have\n\
+        about: "Cancels an invitation, given its ID or its full text. Agents and sites that have\n\
             already joined with the invitation are not affected.",
         examples: &["invite cancel 3f2a9c0b5d1e7a44"],
         run: Some(cancel),
@@ -103,8 +112,8 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
         .is_ok_and(|invitation| invitation.addresses.is_empty() && invitation.servers.iter().all(is_local))
     {
         run.eprint_line(
-            "The servers listen only on loopback, so only agents on this host can use the invitation. Start \
-            the servers with -bind.",
+            "The servers listen only on loopback, so only agents on this host can use the invitation. \
+             Restart the servers with -bind set to a LAN address.",
         );
     }
     Ok(())
@@ -156,7 +165,7 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     let datacenters = request::<Vec<String>>(run, "listing datacenters", Call::get("/v1/catalog/datacenters"));
     if datacenters.is_ok_and(|all| all.iter().skip(1).any(|remote| remote == datacenter)) {
         run.eprint_line(&format!(
-            "Datacenter {datacenter} is not affected. To disconnect it, run `lictor site remove {datacenter}`."
+            "Datacenter {datacenter} is still federated. To disconnect it, run `lictor site remove {datacenter}`."
         ));
     }
     Ok(())

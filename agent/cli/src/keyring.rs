@@ -10,10 +10,14 @@ use super::command::{BASE, Command, Failure, Invocation, list, text};
 pub const COMMANDS: &[Command] = &[Command {
     name: "keyring",
     synopsis: "Manage the gossip encryption keys",
-    about: "Lists or changes the gossip encryption keys of all members.\nTo rotate: install a new key, use it, remove the old one.\nExits with 1 unless every member confirmed.",
+    about: "Lists or changes the gossip encryption keys of all members.\nTo rotate: install a new key, use it, remove the old one.\nExits with 1 if any member does not confirm the operation.",
     examples: &["keyring -list", "keyring -install=$(lictor keygen)"],
     flags: &[
-        FlagSpec::value("install", "string", "Install this key on all members, which accept it from then on."),
+        FlagSpec::value(
+            "install",
+            "string",
+            "Install this key on all members, so that they can decrypt gossip with it.",
+        ),
         FlagSpec::bool("list", "List the keys and how many members have each."),
         FlagSpec::bool("list-primary", "List the primary keys, which members use for encryption."),
         FlagSpec::bool("local-only", "Query only the LAN pool. Requires -list or -list-primary."),

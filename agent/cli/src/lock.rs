@@ -24,13 +24,16 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Run a command while holding a lock",
     arguments: "[options] prefix child...",
     about: "Acquires a lock at a key prefix, runs a command, and releases the lock. If the lock is\n\
-        lost, the command and all its child processes are terminated, and killed after 5 seconds.\n\
+        lost, the command and all its child processes get SIGTERM, then SIGKILL after 5 seconds.\n\
         With -n above 1, the lock is a semaphore with that many holders.",
     examples: &["lock jobs/backup ./backup.sh", "lock -n=3 -timeout=10s jobs/import ./import.sh"],
     http: Http::Servers,
     flags: &[
         FlagSpec::bool("child-exit-code", "Exit with 2 if the command fails. The default is false."),
-        FlagSpec::int("monitor-retry", "Number of retries, a second apart, when the lock cannot be read. (default 3)"),
+        FlagSpec::int(
+            "monitor-retry",
+            "Number of times to retry when the lock cannot be read. Retries are 1 second apart. (default 3)",
+        ),
         FlagSpec::int("n", "Number of processes that may hold the lock at a time. (default 1)"),
         FlagSpec::value("name", "string", "Name of the session. The default is derived from the command."),
         FlagSpec::bool("pass-stdin", "Pass standard input to the command."),

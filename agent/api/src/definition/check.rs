@@ -187,7 +187,7 @@ impl RawCheck {
 
     /// Why nobody here can run the check, although Consul can.
     fn not_supported(&self) -> Option<&'static str> {
-        let reason = "OSService checks are not supported; run the command with Args instead";
+        let reason = "OSService checks are not supported; use a script check (Args) instead";
         (!self.os_service.is_empty()).then_some(reason)
     }
 

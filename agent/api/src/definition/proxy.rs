@@ -158,7 +158,7 @@ impl Upstream {
         if !fields.string("LocalBindSocketPath")?.is_empty() {
             return unsupported(
                 "LocalBindSocketPath",
-                "use local_bind_port instead; note that every local user can connect to that port",
+                "use local_bind_port instead. Any user on this host can connect to that port.",
             );
         }
         Ok(Upstream {

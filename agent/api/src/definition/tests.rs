@@ -164,7 +164,7 @@ fn checks_are_refused_in_consuls_words() {
 #[test]
 fn what_needs_a_missing_part_is_refused_with_the_way_out() {
     let service = check_refusal(json!({"Name": "x", "OSService": "c", "Interval": "10s"}));
-    assert_eq!(service, "Invalid check: OSService checks are not supported; run the command with Args instead");
+    assert_eq!(service, "Invalid check: OSService checks are not supported; use a script check (Args) instead");
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn a_check_of_a_file_that_nobody_can_run_is_critical_and_says_why() {
     let spec = decode_service(&service, &Defaults::file()).expect("valid");
     let check = &spec.checks[0];
     assert_eq!((&check.kind, check.initial_status), (&CheckKind::Fixed, Some(Status::Critical)));
-    assert_eq!(check.notes, "OSService checks are not supported; run the command with Args instead");
+    assert_eq!(check.notes, "OSService checks are not supported; use a script check (Args) instead");
     assert_eq!((check.id.as_str(), check.deregister_critical_service_after_ms), ("service:web", 0));
     let said = warnings_of(&[service], &[], Source::File);
     assert!(said.len() == 1 && said[0].contains("os_service has no effect"), "{said:?}");
@@ -223,8 +223,8 @@ fn a_number_without_a_unit_is_read_as_people_mean_it_and_said() {
     assert_eq!(
         warnings_of(&[], std::slice::from_ref(&check), Source::File),
         [
-            r#""a": interval = 10 has no unit and is read as 10s: write "10s""#,
-            r#""a": timeout = 2500 has no unit and is read as 2.5s: write "2.5s""#,
+            r#""a": interval = 10 has no unit and is read as 10s. Write "10s" instead."#,
+            r#""a": timeout = 2500 has no unit and is read as 2.5s. Write "2.5s" instead."#,
         ]
     );
     let service =
@@ -232,7 +232,7 @@ fn a_number_without_a_unit_is_read_as_people_mean_it_and_said() {
     let spec = decode_service(&service, &Defaults::http()).expect("valid");
     assert_eq!(spec.checks[0].kind, CheckKind::Ttl { ttl_ms: 500 });
     let said = warnings_of(&[service], &[], Source::Http);
-    assert_eq!(said, [r#""web-1": TTL = 0.5 has no unit and is read as 500ms: write "500ms""#]);
+    assert_eq!(said, [r#""web-1": TTL = 0.5 has no unit and is read as 500ms. Write "500ms" instead."#]);
 }
 
 #[test]

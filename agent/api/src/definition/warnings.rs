@@ -19,7 +19,7 @@ fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
     });
     let wrong: Vec<String> = wrong.collect();
     (!wrong.is_empty()).then(|| {
-        format!("invalid sidecar_service; the service is registered without a sidecar proxy: {}", wrong.join("; "))
+        format!("these services have an invalid sidecar_service and run without a sidecar proxy: {}", wrong.join("; "))
     })
 }
 
@@ -39,12 +39,12 @@ fn of_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
         let value = fields.get(name).filter(|value| lacks_unit(value))?;
         let read = agent_compat::duration::format(nanoseconds(value).ok()?);
         let key = fields.written(name);
-        Some(format!("{owner}: {key} = {value} has no unit and is read as {read}: write \"{read}\""))
+        Some(format!("{owner}: {key} = {value} has no unit and is read as {read}. Write \"{read}\" instead."))
     });
     let is_set = |name: &&str| fields.get(name).is_some_and(|value| value != "");
     let critical = ["OSService"].into_iter().filter(is_set).map(|name| {
         format!(
-            "{owner}: {} has no effect and the check stays critical: use a script check (args) instead",
+            "{owner}: {} has no effect, so the check stays critical. Use a script check (args) instead.",
             fields.written(name)
         )
     });

@@ -78,7 +78,7 @@ pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::R
     let size = snapshot::size(state);
     if size > SIZE_BYTES_MAX {
         return Err(io::Error::other(format!(
-            "the server state has {size} bytes; the limit for a snapshot is {SIZE_BYTES_MAX}"
+            "the server state is too large for a snapshot ({size} bytes; the limit is {SIZE_BYTES_MAX})"
         )));
     }
     let meta = json!({
@@ -214,7 +214,7 @@ impl<R: Read> StateReader<R> {
     pub fn open(from: R) -> Result<Self, String> {
         let mut tar = tar::Archive::new(Decompressor::new(from));
         let state = files(&mut tar)?.find(|file| !matches!(file, Ok((name, _)) if name != STATE_FILE));
-        let size = state.ok_or("state.bin is missing from the archive")??.1.size();
+        let size = state.ok_or("not a snapshot: state.bin is missing from the archive")??.1.size();
         // `tar` does not read ahead, so the stream is at the start of the file.
         Ok(StateReader(tar.into_inner().take(size)))
     }

@@ -26,14 +26,14 @@ const RULE: Kind = Kind {
 const BIND_NAME: FlagSpec = FlagSpec::value(
     "bind-name",
     "string",
-    "Name of the identity or role to grant. ${value.NAME} expands to a mapped claim.",
+    "Name of the identity or role to grant. ${value.NAME} is replaced with the JWT claim mapped to NAME.",
 );
 const BIND_TYPE: FlagSpec =
-    FlagSpec::value("bind-type", "string", "Type to grant: service (default), node, role or templated-policy.");
+    FlagSpec::value("bind-type", "string", "What the rule grants: service (default), node, role or templated-policy.");
 const SELECTOR: FlagSpec = FlagSpec::value(
     "selector",
     "string",
-    "Expression that selects the logins that the rule applies to. The default is all logins.",
+    "Apply the rule only to logins that match this expression. The default is all logins.",
 );
 const RULE_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 

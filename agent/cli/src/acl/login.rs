@@ -34,7 +34,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "logout",
         synopsis: "Delete a token created by login",
-        about: "Deletes the token that the request is sent with. It must have been created by login.",
+        about: "Deletes the ACL token that you run this command with. Works only for tokens created by login.",
         examples: &["logout -token-file=consul.token"],
         http: Http::Servers,
         run: Some(logout),

@@ -51,7 +51,7 @@ pub(super) const COMMANDS: &[Command] = &[
             META,
             NAME,
             RULES,
-            FlagSpec::bool("token-secret", "The value of -from-token is a secret ID instead of an accessor ID."),
+            FlagSpec::bool("token-secret", "Treat the value of -from-token as a secret ID instead of an accessor ID."),
             DATACENTER,
         ],
         run: Some(create),

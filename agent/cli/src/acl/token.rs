@@ -163,7 +163,7 @@ fn lines(token: &Value, shown: Verbosity) -> String {
 /// The accessor of the token with a secret.
 pub(super) fn accessor_of(client: &Client, secret: &str) -> Result<String, Failure> {
     let found = client.json(Call::new("GET", "/v1/acl/token/self").with("token", secret));
-    let found = found.map_err(|error| Failure::new(format!("Error reading the token with that secret: {error}")))?;
+    let found = found.map_err(|error| Failure::new(format!("Error looking up the token by its secret ID: {error}")))?;
     Ok(text(&found, "AccessorID"))
 }
 

@@ -48,8 +48,14 @@ pub(super) const COMMANDS: &[Command] = &[
         examples: &["acl translate-rules @rules.hcl"],
         http: Http::Servers,
         flags: &[
-            FlagSpec::bool("token-accessor", "TRANSLATE is the accessor ID of a legacy token."),
-            FlagSpec::bool("token-secret", "TRANSLATE is the secret ID of a legacy token."),
+            FlagSpec::bool(
+                "token-accessor",
+                "Treat the argument as the accessor ID of a legacy token, and translate that token's rules.",
+            ),
+            FlagSpec::bool(
+                "token-secret",
+                "Treat the argument as the secret ID of a legacy token, and translate that token's rules.",
+            ),
         ],
         run: Some(translate_rules),
         ..BASE

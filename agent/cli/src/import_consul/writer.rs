@@ -150,7 +150,7 @@ impl Writer<'_> {
         let label = kind.label(&record);
         if let Err(missing) = self.resolve_links(&mut record, &label) {
             // The rejected record may contain a deny rule, so dropping the link could grant more.
-            self.report.rejected.push(format!("Rejected {label}: it depends on the rejected {missing}"));
+            self.report.rejected.push(format!("Rejected {label}: it depends on {missing}, which was also rejected"));
             return Ok(None);
         }
         let call = match (target, record.as_object_mut().and_then(|fields| fields.remove("ID"))) {
@@ -174,7 +174,10 @@ impl Writer<'_> {
                 match self.ids.get(&(kind.path, text(&link, "ID"))) {
                     Some(Some(id)) => links.push(json!({"ID": id})),
                     Some(None) => return Err(linked),
-                    None => self.report.remarks.push(format!("Skipped the link from {label} to the deleted {linked}")),
+                    None => self
+                        .report
+                        .remarks
+                        .push(format!("Importing {label} without the deleted {linked} that it refers to")),
                 }
             }
         }
@@ -257,7 +260,9 @@ impl Writer<'_> {
                 self.report.remarks.push(format!("Skipped {label}: an existing token has the same secret"));
             }
             Err(_) if reason == Rejection::MeshDisabled || reason == Rejection::NotFound && label == "mesh CA" => {
-                self.report.remarks.push(format!("Skipped {label}: the mesh is disabled. Enable it and import again."));
+                self.report
+                    .remarks
+                    .push(format!("Skipped {label}: the mesh is disabled. Set connect.enabled and import again."));
             }
             Err(error) => self.report.rejected.push(format!("Rejected {label}: {error}")),
         }

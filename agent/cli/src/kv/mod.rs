@@ -74,7 +74,11 @@ pub const COMMANDS: &[Command] = &[
         flags: &[
             FlagSpec::bool("base64", "Show values in base64. The default is false."),
             FlagSpec::bool("detailed", "Also show indexes, flags and session. The default is false."),
-            FlagSpec::bool("keys", "List names instead of values, up to the next separator. The default is false."),
+            FlagSpec::bool(
+                "keys",
+                "List key names instead of values. Names end at the first -separator after the prefix. \
+                 The default is false.",
+            ),
             FlagSpec::bool("recurse", "Show every key with the given prefix. The default is false."),
             FlagSpec::value("separator", "string", "Separator between the parts of a name, for -keys. (default \"/\")"),
         ],

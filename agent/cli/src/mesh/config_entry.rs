@@ -18,7 +18,10 @@ use crate::ordered::Ordered;
 const KIND: FlagSpec = FlagSpec::value("kind", "string", "The kind of entry, such as service-defaults.");
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the entry: a service name, or global.");
 const CAS: FlagSpec = FlagSpec::bool("cas", "Apply the change only if the entry's index still equals -modify-index.");
-const INDEX: FlagSpec = FlagSpec::uint("modify-index", "The index for -cas; 0 means that the entry must not exist.");
+const INDEX: FlagSpec = FlagSpec::uint(
+    "modify-index",
+    "The ModifyIndex that -cas expects the entry to have. 0 means that the entry must not exist.",
+);
 
 const ENTRY: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 

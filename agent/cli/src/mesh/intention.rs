@@ -32,9 +32,9 @@ pub const COMMANDS: &[Command] = &[
         flags: &[
             FlagSpec::bool("allow", "Allow the connections. This is the default."),
             FlagSpec::bool("deny", "Deny the connections."),
-            FlagSpec::bool("file", "The arguments are files, each with an intention as JSON."),
+            FlagSpec::bool("file", "Treat the arguments as JSON files that each contain one intention."),
             FlagSpec::pair("meta", "Metadata as key=value. May be given several times.").repeated(),
-            FlagSpec::bool("replace", "Replace an intention for the same services."),
+            FlagSpec::bool("replace", "Replace an existing intention that has the same source and destination."),
         ],
         run: Some(create),
         ..INTENTION

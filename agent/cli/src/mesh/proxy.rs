@@ -34,7 +34,7 @@ pub const COMMANDS: &[Command] = &[Command {
             "Address for inbound mesh connections. Requires -service and -service-addr.",
         ),
         FlagSpec::bool("log-json", "Write log lines as JSON."),
-        FlagSpec::value("log-level", "info", "Lowest level to log."),
+        FlagSpec::value("log-level", "info", "Minimum severity of the messages to log. The default is info."),
         FlagSpec::value("pprof-addr", "string", "Ignored: accepted for compatibility."),
         FlagSpec::value("proxy-id", "string", "ID of the registered proxy service to read the configuration from."),
         FlagSpec::bool("register", "Register the proxy with the agent while it runs. Requires -listen."),
@@ -45,11 +45,7 @@ pub const COMMANDS: &[Command] = &[Command {
         ),
         FlagSpec::value("service", "string", "Name of the service that the proxy represents."),
         FlagSpec::value("service-addr", "string", "Address of the local service."),
-        FlagSpec::value(
-            "sidecar-for",
-            "string",
-            "ID of the service whose registered sidecar proxy provides the configuration.",
-        ),
+        FlagSpec::value("sidecar-for", "string", "Run as the registered sidecar proxy of the service with this ID."),
         FlagSpec::value(
             "upstream",
             "value",
@@ -73,7 +69,8 @@ fn whole(address: &str, host: &str) -> String {
 
 /// `NAME:PORT` or `NAME:IP:PORT`.
 fn upstream(written: &str) -> Result<Upstream, Failure> {
-    let refused = || Failure::new(format!("invalid value {written:?} for flag -upstream: write it as name:addr"));
+    let refused =
+        || Failure::new(format!("invalid value {written:?} for flag -upstream: expected NAME:PORT or NAME:IP:PORT"));
     let (service, address) = written.split_once(':').ok_or_else(refused)?;
     let listen = if address.contains(':') { address.to_owned() } else { format!("127.0.0.1:{address}") };
     let is_address = listen.parse::<std::net::SocketAddr>().is_ok();

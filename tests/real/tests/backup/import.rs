@@ -73,7 +73,7 @@ fn a_rejected_record_is_reported_and_the_others_are_imported() {
 
     let error = lab.try_run(&new, "import-consul consul.snap").unwrap_err();
 
-    assert!(error.contains(r#"Rejected key "large""#) && error.contains("all but 1 "), "{error}");
+    assert!(error.contains(r#"Rejected key "large""#) && error.contains("but 1 record(s)"), "{error}");
     assert_eq!(new.list("kv/?keys"), ["small"]);
 }
 
