@@ -51,7 +51,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "site read",
         synopsis: "Show one site",
-        about: "Shows a site's device, its connection, and the devices that are waiting for its name.",
+        about: "Shows a site's device, its connection, and any devices that are pending approval.",
         examples: &["site read shop-17"],
         flags: &[FORMAT],
         run: Some(read),
@@ -60,7 +60,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "site approve",
         synopsis: "Admit a pending site",
-        about: "Admits a device that is waiting for an unused name. The device logs its fingerprint.",
+        about: "Approves a pending device as a new site. The device's log shows its fingerprint.",
         examples: &["site approve shop-17"],
         flags: &[FINGERPRINT],
         run: Some(|run| admit(run, "approve")),
@@ -68,9 +68,9 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "site replace",
-        synopsis: "Give a site's name to a new device",
-        about: "Admits a device that is waiting for a name in use, and revokes the old device. The site\n\
-            keeps its labels.",
+        synopsis: "Replace a site's device",
+        about: "Replaces a site's device with a pending device, and revokes the old one. The site\n\
+                keeps its labels.",
         examples: &["site replace shop-17"],
         flags: &[FINGERPRINT],
         run: Some(|run| admit(run, "replace")),
@@ -90,7 +90,7 @@ pub const COMMANDS: &[Command] = &[
         name: "site label",
         synopsis: "Change the labels of a site",
         arguments: "[options] name key=value...",
-        about: "Sets labels, which site policies select by. An empty value deletes the label.",
+        about: "Sets a site's labels. Site policies select sites by label. An empty value deletes the label.",
         examples: &["site label shop-17 ring=2 trial="],
         run: Some(label),
         ..BASE
@@ -118,8 +118,11 @@ pub const COMMANDS: &[Command] = &[
         examples: &["site policy write -service=orders orders", "site policy write -from=ring=2 -rules=@keys.hcl keys"],
         flags: &[
             FlagSpec::pair("from", "Grant access only to sites with this label. May be repeated.").repeated(),
-            FlagSpec::pair("to", "Grant access at the sites with this label, instead of at the hub. May be repeated.")
-                .repeated(),
+            FlagSpec::pair(
+                "to",
+                "Grant access to resources in the sites with this label, instead of in the hub. May be repeated.",
+            )
+            .repeated(),
             FlagSpec::value("service", "name", "A service that sites may discover and connect to. May be repeated.")
                 .repeated(),
             FlagSpec::value("rules", "string", "ACL rules for keys, nodes and services: text, @FILE, or - for stdin."),
@@ -181,7 +184,7 @@ pub(crate) fn labels_of(run: &Invocation, flag: &str) -> Result<Labels, Failure>
     let mut labels = Labels::new();
     for (key, value) in run.flags.pairs(flag) {
         if labels.insert(key.to_owned(), value.to_owned()).is_some() {
-            return Err(Failure::new(format!("-{flag} has the key {key:?} twice: a label has one value")));
+            return Err(Failure::new(format!("-{flag} has the key {key:?} twice: specify each key only once")));
         }
     }
     Ok(labels)
@@ -274,7 +277,7 @@ fn remove(run: &mut Invocation) -> Result<(), Failure> {
             .is_ok_and(|all| all.iter().any(|invitation| invitation.id == id && invitation.used < invitation.uses))
     {
         run.eprint_line(&format!(
-            "The device holds an invitation that can still add sites. If the device was stolen, run `lictor invite cancel {id}`."
+            "The device's invitation is still valid for adding sites. To revoke it, run `lictor invite cancel {id}`."
         ));
     }
     Ok(())

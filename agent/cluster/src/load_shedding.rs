@@ -133,8 +133,7 @@ impl LoadShedding {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limited.bodies_bytes_max);
         self.record_input(bytes.into());
         let room = limited.bodies.try_acquire_many(bytes);
-        room.map(Some)
-            .map_err(|_| short("request bodies in flight have reached their memory limit, and more are refused"))
+        room.map(Some).map_err(|_| short("requests with large bodies are refused"))
     }
 
     /// Reserves memory for a body whose token is not known to have a write permission.
@@ -145,7 +144,7 @@ impl LoadShedding {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BYTES_MAX);
         let permit = tokio::time::timeout(UNVERIFIED_TIMEOUT, self.unverified.acquire_many(bytes)).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
-            let why = "too many large requests without a verified token are in flight: retry later";
+            let why = "too many large requests without a verified token are in progress: retry later";
             ApiError::new(hyper::StatusCode::TOO_MANY_REQUESTS, why)
         })
     }

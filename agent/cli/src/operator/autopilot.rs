@@ -49,13 +49,13 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value(
                 "last-contact-threshold",
                 "200ms",
-                "Maximum time without leader contact before a server is unhealthy; at least two heartbeats.",
+                "Maximum time without leader contact before a server is unhealthy. The minimum is two heartbeats.",
             ),
             FlagSpec::uint(
                 "max-trailing-logs",
                 "Number of log entries that a healthy server may lag behind the leader.",
             ),
-            FlagSpec::uint("min-quorum", "Never remove a dead server when fewer voters than this would remain."),
+            FlagSpec::uint("min-quorum", "Minimum number of voters to keep when removing dead servers."),
             FlagSpec::value("redundancy-zone-tag", "value", "Ignored: accepted for compatibility."),
             FlagSpec::value(
                 "server-stabilization-time",

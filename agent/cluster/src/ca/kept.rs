@@ -48,7 +48,7 @@ impl CertificateFile {
     pub async fn save(&self, issued: IssuedCertificate) {
         let file = self.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.store(&issued)).await {
-            tracing::error!(%error, "could not save this agent's certificate: it will be lost on restart");
+            tracing::error!(%error, "could not save this agent's certificate to disk; using it until the agent restarts");
         }
     }
 

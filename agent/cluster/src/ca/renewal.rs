@@ -74,7 +74,9 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
                 let due = periods.map(|period| period.delay_after_renewal(env.clock.wall_ms(), env.random.u64()));
                 (wait, pause) = (due.min().unwrap_or_default().max(PAUSE), PAUSE);
                 if deps.https.is_some() && issued.https.is_none() {
-                    tracing::warn!("the server issued no HTTPS certificate: upgrade the server, or check its log");
+                    tracing::warn!(
+                        "the server issued no HTTPS certificate for this agent: check the server's log and version"
+                    );
                     wait = wait.min(HTTPS_RETRY);
                 }
                 held = Some(issued.agent);

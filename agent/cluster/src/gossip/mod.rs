@@ -77,9 +77,7 @@ pub enum StartError {
 
 fn bind_failure(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::AddrInUse => {
-            "bind: address already in use: stop the process that uses the port or set ports.serf_lan".to_owned()
-        }
+        io::ErrorKind::AddrInUse => "bind: address already in use; set ports.serf_lan to a free port".to_owned(),
         _ => error.to_string(),
     }
 }

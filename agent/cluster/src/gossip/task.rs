@@ -107,7 +107,7 @@ pub(super) async fn run(parts: Parts, published: Publishers, mut stop: watch::Re
             Some(ended) = task.dials.join_next() => match ended {
                 Ok((stream, answer)) => Wake::Answered(stream, answer),
                 Err(error) => {
-                    tracing::error!(%error, "a gossip stream task panicked");
+                    tracing::error!(%error, "a gossip connection failed because of an internal error (panic)");
                     Wake::Nothing
                 }
             },
@@ -250,7 +250,7 @@ impl Task {
         let Some(files) = self.keys.clone() else { return };
         let kept = tokio::task::spawn_blocking(move || files.store_keys(&ring)).await;
         if let Err(error) = kept.unwrap_or_else(|error| Err(error.to_string())) {
-            tracing::error!("{error}: this agent will not know the new keys after a restart");
+            tracing::error!("the gossip keyring change is in effect only until this agent restarts ({error})");
         }
     }
 

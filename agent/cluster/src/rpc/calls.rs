@@ -142,7 +142,9 @@ impl State<Calls> {
             return Err(CallError::NotSent("the RPC connection was closed".to_owned()));
         }
         if self.out.bytes() > QUEUE_BYTES_MAX {
-            return Err(CallError::NotSent("send queue full: the peer is not reading".to_owned()));
+            return Err(CallError::NotSent(
+                "the request was not sent because the send queue to the server is full".to_owned(),
+            ));
         }
         self.side.last_id += 1;
         let id = self.side.last_id;
@@ -339,7 +341,7 @@ impl Asking {
             _ => false,
         });
         if full {
-            Err(FrameError::Damaged("the peer exceeded the flow control window of a streamed response".to_owned()))
+            Err(FrameError::Damaged("the server sent more response data than this agent requested".to_owned()))
         } else {
             Ok(())
         }

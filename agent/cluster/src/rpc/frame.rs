@@ -194,7 +194,7 @@ pub enum FrameError {
     #[error("the peer does not speak lictor's RPC protocol")]
     Foreign,
     /// A TLS handshake reached a server without a certificate.
-    #[error("the peer uses TLS, but this server has no certificate yet")]
+    #[error("the peer requested TLS, but this server has no certificate yet")]
     UnexpectedTls,
     /// It is larger than allowed.
     #[error("RPC message is larger than {0} bytes")]

@@ -338,7 +338,9 @@ impl<T: Send> Link<T> {
         while timeout(TAKE_TIMEOUT, &mut room).await.is_err() {
             let now = self.lock().out.taken;
             if std::mem::replace(&mut taken, now) == now {
-                return Err(FrameError::Broken("the peer is not reading its responses".to_owned()));
+                return Err(FrameError::Broken(
+                    "timed out sending RPC responses because the peer is not reading them".to_owned(),
+                ));
             }
         }
         let mut state = self.lock();

@@ -453,8 +453,8 @@ impl RequestHandler {
         let who = self.identity.tls.principal(proof);
         if who.is_some() && proof.names().is_none() {
             return Err(format!(
-                "agent {node} presented no certificate, but verify_incoming requires one: start it with an \
-                 invitation, or with verify_outgoing, ca_file, cert_file and key_file"
+                "agent {node} presented no certificate, but verify_incoming requires one: configure a TLS \
+                 certificate on that agent"
             ));
         }
         let ours = &self.identity.datacenter;
@@ -474,5 +474,5 @@ impl RequestHandler {
 }
 
 fn not_allowed(who: &Principal) -> String {
-    format!("the calling agent's certificate does not permit this request: the certificate identifies {who}")
+    format!("the calling agent's certificate does not permit this request (the certificate identifies {who})")
 }

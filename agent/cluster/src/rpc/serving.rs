@@ -314,9 +314,9 @@ impl ServerConnection {
         self.link.with(|state| {
             let credit = state.side.running.get(&id).and_then(|running| running.credit.as_ref());
             match credit {
-                Some(credit) if credit.available_permits() >= PIECES_MAX => {
-                    Err(FrameError::Damaged("the peer granted a flow control window above the limit".to_owned()))
-                }
+                Some(credit) if credit.available_permits() >= PIECES_MAX => Err(FrameError::Damaged(
+                    "the peer requested more response data at once than the RPC protocol allows".to_owned(),
+                )),
                 Some(credit) => {
                     credit.add_permits(1);
                     Ok(())

@@ -144,7 +144,7 @@ impl Partial {
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
             // Each takes room from the budget, so there can't be many.
             ..=BODY_BYTES_MAX => Err(FrameError::Damaged(
-                "RPC protocol violation: a single-frame message was split across frames".to_owned(),
+                "the peer sent a malformed RPC message (a short message was split into parts)".to_owned(),
             )),
             size if size > max => Err(FrameError::TooLarge(max)),
             size => Ok(size),

@@ -87,7 +87,7 @@ pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacent
     while let Some(op) = server.read(|state| trust_inviter(state, &datacenter, &ca)).filter(|_| !uplink.has_ended()) {
         match server.update_documents(vec![op]).await {
             Ok(()) => return tracing::info!(%datacenter, "stored the CA of the inviting datacenter"),
-            Err(error) => tracing::debug!(%error, "could not store the CA of the inviting datacenter yet"),
+            Err(error) => tracing::debug!(%error, "could not store the CA of the inviting datacenter; retrying"),
         }
         tokio::time::sleep(RETRY).await;
     }

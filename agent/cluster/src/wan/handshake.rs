@@ -40,10 +40,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
     /// The server has dialed itself, as happens when all servers have the same join list.
-    #[error("the address is this server's own")]
+    #[error("the join address points to this server itself")]
     OwnAddress,
     /// The address belongs to a hub, which this datacenter reaches through a site connection instead.
-    #[error("the address belongs to this site's hub")]
+    #[error("cannot join the WAN pool at this address because it belongs to this site's hub")]
     Hub,
     /// This datacenter has excluded the remote one.
     #[error("datacenter {0} {1}")]
@@ -175,7 +175,9 @@ fn verify_inviter(
     let verified = identify_by_digest(&uplink.chain, invitation.authority, links)?;
     let (inviter, name) = (&invitation.datacenter, &verified.datacenter);
     if !inviter.eq_ignore_ascii_case(name) {
-        return Err(format!("the invitation is from {inviter}, but the server is in {name}").into());
+        return Err(
+            format!("the invitation is from {inviter}, but the server that responded is in datacenter {name}").into()
+        );
     }
     let stored = links.deps.store.read(|state| state.datacenter_ca(name));
     if !is_trusted && stored.is_some_and(|record| !record.content.known.inviter) {

@@ -232,7 +232,7 @@ impl Wan {
 fn without_recursion(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
     match answer.head {
         DnsReply::Whole | DnsReply::Resolve { .. } => Ok(DnsAnswer { head: DnsReply::Whole, ..answer }),
-        DnsReply::Recurse => Err(CallError::Refused("a site may not request recursion".to_owned())),
+        DnsReply::Recurse => Err(CallError::Refused("recursive DNS queries from a site are not allowed".to_owned())),
     }
 }
 

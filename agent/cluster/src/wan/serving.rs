@@ -135,7 +135,9 @@ async fn begin(
         return write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words);
     }
     if matches!(asks, WanRequest::Sibling(_)) && !(through.is_empty() && links.is_sibling(uplink)) {
-        return Err("only the servers of this datacenter may use its site connections".to_owned());
+        return Err(
+            "refused to forward a request to a site because the sender is not a server of this datacenter".to_owned()
+        );
     }
     if let Some((next, rest)) = through.split_first() {
         log_relay(next, &asks, &payload);

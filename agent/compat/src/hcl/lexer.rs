@@ -196,7 +196,7 @@ impl<'a> Lexer<'a> {
                 }
             }
             if text.len() > super::SIZE_BYTES_MAX {
-                return Err(start.error("literal is too long"));
+                return Err(start.error("the quoted string is too long"));
             }
         }
     }
@@ -242,7 +242,7 @@ impl<'a> Lexer<'a> {
         let marker = self.bump_while(|next| next == '_' || next.is_alphanumeric());
         self.bump_while(|next| next == '\r');
         if marker.is_empty() || self.bump() != Some('\n') {
-            return Err(start.error("a heredoc must start with a marker followed by a newline"));
+            return Err(start.error("a heredoc must start with a marker such as <<EOF, followed by a newline"));
         }
         let mut lines = Vec::new();
         loop {

@@ -65,7 +65,9 @@ impl Parser<'_> {
                 return Ok((key, self.value(depth)?));
             }
             (Token::Assign, false) => {
-                return Err(self.place.error(format!("a key with labels must be a block: {key:?} has no \"{{\"")));
+                return Err(self.place.error(format!(
+                    "unexpected \"=\" in the {key:?} block: write \"{{\" directly after the block's name"
+                )));
             }
             (Token::BraceOpen, _) => self.object(depth + labels.len())?,
             (Token::End | Token::BraceClose, _) => {

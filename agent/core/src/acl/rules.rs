@@ -162,12 +162,8 @@ pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, String> {
 pub fn validate(text: &str, notation: Notation) -> Result<(), String> {
     let document = document(text)?;
     rules_of(&document, notation)?;
-    let unenforced = |word: &str| {
-        Err(format!(
-            "Invalid ACL rules: {word:?} is not supported, so its restriction would be ignored: \
-             correct the spelling, move the rule to the top level, or remove it"
-        ))
-    };
+    let unenforced =
+        |word: &str| Err(format!("Invalid ACL rules: {word:?} is not supported here. Check its spelling and nesting."));
     for (word, value) in &document {
         match resource(word, notation) {
             None if denies(value) => return unenforced(word),

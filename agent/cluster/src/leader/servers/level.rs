@@ -25,7 +25,7 @@ pub(super) async fn follow(deps: &Deps, roster: &Roster, leads: bool) {
             release(level)
         );
         if let Err(error) = propose::raise(&deps.consensus, &deps.store, &deps.metrics, level).await {
-            tracing::warn!(%error, "could not raise the datacenter's feature level: will retry");
+            tracing::warn!(%error, "could not enable the new version's features in this datacenter; retrying");
         }
     }
     deps.levels.saw(view);

@@ -93,7 +93,9 @@ impl Wan {
         let Some(data_dir) = &self.settings.data_dir else { return };
         match file::load(data_dir).await {
             Ok(image) => self.cache.update(|cache, now| *cache = RemoteCache::new(now, image)),
-            Err(error) => tracing::warn!(%error, "ignoring the stored responses of remote datacenters"),
+            Err(error) => {
+                tracing::warn!(%error, "could not load the cached responses of remote datacenters; starting with an empty cache")
+            }
         }
     }
 
@@ -111,7 +113,7 @@ impl Wan {
             }
             let Some(image) = self.cache.lock().save(self.cache.now()) else { continue };
             if let Err(error) = file::store(data_dir, image).await {
-                tracing::warn!(%error, "could not store the responses of remote datacenters");
+                tracing::warn!(%error, "could not save the cached responses of remote datacenters to disk");
                 self.cache.update(RemoteCache::save_failed);
             }
         }

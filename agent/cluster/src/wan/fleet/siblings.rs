@@ -161,7 +161,7 @@ async fn ping(uplink: &Uplink) -> bool {
     };
     let is_alive = matches!(timeout(PING_TIMEOUT, exchange).await, Ok(Ok(_)));
     if !is_alive {
-        uplink.close("the site did not respond on this connection and has opened another");
+        uplink.close("the site opened a new connection after this one stopped responding");
     }
     is_alive
 }

@@ -51,9 +51,7 @@ pub enum AdmissionError {
     #[error("datacenter {0} {1}")]
     Excluded(String, Exclusion),
     /// Another datacenter has the name.
-    #[error(
-        "another datacenter named {0} is already federated: choose another name, or run `lictor site remove {0}` first"
-    )]
+    #[error("another datacenter named {0} is already federated: rename the joining datacenter")]
     NameTaken(String),
 }
 
