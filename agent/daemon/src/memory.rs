@@ -62,7 +62,7 @@ fn resident_bytes(status: &File) -> io::Result<u64> {
     let text = String::from_utf8_lossy(&text[..length]);
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| io::Error::other("/proc/self/status has no VmRSS"))
+    kib.map(|kib| kib << 10).ok_or_else(|| io::Error::other("/proc/self/status does not report memory usage (VmRSS)"))
 }
 
 #[cfg(test)]

@@ -48,8 +48,8 @@ pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
         return bytes.into();
     }
     tracing::warn!(
-        "dns_config.service_ttl is ignored because it exceeds the {POLICY_BYTES_MAX} bytes that a client \
-         agent can send to its servers; use prefix wildcards to shorten it"
+        "dns_config.service_ttl is ignored because it exceeds {POLICY_BYTES_MAX} bytes: shorten it \
+         with wildcards such as web-*"
     );
     self::bytes(config, BTreeMap::new()).into()
 }
@@ -83,7 +83,12 @@ pub fn decode(bytes: &[u8]) -> Result<Policy, String> {
     }
     let wire: Wire = match postcard::take_from_bytes(bytes) {
         Ok((wire, [])) => wire,
-        Ok((_, rest)) => return Err(format!("the client agent's DNS settings have {} trailing bytes", rest.len())),
+        Ok((_, rest)) => {
+            return Err(format!(
+                "could not decode the client agent's DNS settings: found {} trailing bytes",
+                rest.len()
+            ));
+        }
         Err(why) => return Err(format!("could not decode the client agent's DNS settings: {why}")),
     };
     if wire.domain.len().max(wire.alt_domain.len()) > DOMAIN_BYTES_MAX {
@@ -151,7 +156,7 @@ mod tests {
         let long = encode(&DnsConfig { domain: "x".repeat(252), ..DnsConfig::default() });
         for (bytes, why) in [
             (&sound[..sound.len() - 1], "could not decode the client agent's DNS settings: "),
-            (&[&sound[..], &[0]].concat(), "the client agent's DNS settings have 1 trailing bytes"),
+            (&[&sound[..], &[0]].concat(), "could not decode the client agent's DNS settings: found 1 trailing bytes"),
             (&long, "the dns domain is longer than 251 bytes"),
             (&vec![0; POLICY_BYTES_MAX + 1], "the client agent's DNS settings are larger than 32768 bytes"),
         ] {

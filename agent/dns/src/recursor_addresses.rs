@@ -123,9 +123,7 @@ impl RecursorAddresses {
         let host = if in_question { host_addresses().await } else { Vec::new() };
         let (own, others): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|found| reaches_listener(*found, &self.own, &host));
-        let problem = own
-            .first()
-            .map(|own| format!("recursor {recursor} is this agent itself ({own}): ignored, since queries would loop"));
+        let problem = own.first().map(|own| format!("recursor {recursor} is this agent itself ({own}) and is ignored"));
         (Some(others), problem)
     }
 }

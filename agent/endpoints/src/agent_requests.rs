@@ -235,7 +235,7 @@ async fn answer_agent(
                 Command::Deregister { node, .. } => node,
                 _ => {
                     return Err(
-                        "agents may only register and deregister by RPC: send other commands over HTTP".to_owned()
+                        "RPC write rejected: agents may only register and deregister catalog entries".to_owned()
                     );
                 }
             };

@@ -65,7 +65,7 @@ fn bad(cause: String) -> ApiError {
 /// Validates a request and returns the invitation's lifetime.
 fn validate(wanted: &InvitationRequest) -> Result<Duration, String> {
     if wanted.server && (wanted.wan || wanted.site) {
-        return Err("an invitation is for a server or for a datacenter, not for both".to_owned());
+        return Err("cannot create an invitation: -server cannot be combined with -wan or -site".to_owned());
     }
     if wanted.wan && wanted.site {
         return Err("-wan and -site cannot be combined".to_owned());

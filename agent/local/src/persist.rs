@@ -295,7 +295,7 @@ fn read_record<T: Identified>(path: &Path) -> io::Result<Stored<T>> {
     if crc32.is_some() && record.get(T::DISTINCTIVE_FIELD).is_none() {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "the file contains the wrong type of record for its directory",
+            "the file is in the wrong directory for the type of data it contains",
         ));
     }
     let stored = Stored { version, record: serde_json::from_value::<T>(record)?, crc32 };

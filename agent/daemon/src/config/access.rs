@@ -80,8 +80,8 @@ pub(super) fn config(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Acc
     }
     if let Some(primary) = settings.resolved_at().filter(|_| document.bool("server") == Some(true)) {
         warnings.push(format!(
-            "tokens of {primary} are resolved over the WAN connection, and acl.down_policy applies while it is down: \
-             set acl.enable_token_replication = true to replicate them"
+            "token replication is off, so resolving ACL tokens depends on the WAN connection to \
+             {primary}: set acl.enable_token_replication = true"
         ));
     }
     settings

@@ -112,9 +112,7 @@ fn recursor(text: &str) -> Result<Recursor, ConfigError> {
         return Err(ConfigError::new(format!("DNS Recursors cannot be unix sockets: {text}")));
     }
     remote(text, 53).ok_or_else(|| {
-        ConfigError::new(format!(
-            "recursors: {text:?} is neither an IP address nor a host name, with or without a port"
-        ))
+        ConfigError::new(format!("recursors: {text:?} is neither an IP address nor a host name; use HOST or HOST:PORT"))
     })
 }
 

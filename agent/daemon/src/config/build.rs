@@ -436,8 +436,7 @@ fn datacenter(document: &Document) -> Result<String, ConfigError> {
     let written = document.text("datacenter").map(str::to_ascii_lowercase);
     match (written, gossip::invitation(document)?) {
         (Some(written), Some(invitation)) if written != invitation.datacenter => Err(ConfigError::new(format!(
-            "the invitation is for datacenter {:?}, but datacenter is set to {written:?}: remove the setting \
-             or use another invitation",
+            "the invitation is for datacenter {:?}, but datacenter is set to {written:?}: remove the setting",
             invitation.datacenter
         ))),
         (Some(written), _) => Ok(written),

@@ -57,7 +57,9 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
         }
         if files.len() > FOLDER_FILES_MAX {
             let name = path.display();
-            return Err(ConfigError::new(format!("config: {name} holds more than {FOLDER_FILES_MAX} files")));
+            return Err(ConfigError::new(format!(
+                "config directory {name} holds more than {FOLDER_FILES_MAX} files, which is the limit"
+            )));
         }
     }
     files.sort();

@@ -81,7 +81,7 @@ fn settings(document: &Document, warnings: &mut Vec<String>) -> Result<Secret, S
     let provider = document.text("connect.ca_provider").unwrap_or_default();
     if !matches!(provider, "" | "consul") {
         return Err(format!(
-            "connect.ca_provider: {provider:?} is not supported: remove it, and set root_cert and private_key in connect.ca_config to use your own root"
+            "connect.ca_provider: {provider:?} is not supported; remove the setting to use the built-in CA"
         ));
     }
     let mut settings = Map::new();
@@ -93,7 +93,7 @@ fn settings(document: &Document, warnings: &mut Vec<String>) -> Result<Secret, S
         for (name, value) in members {
             match ca_config::canonical_name(&name) {
                 Some(known) => _ = settings.insert(known.to_owned(), value),
-                None => warnings.push(format!("connect.ca_config: unknown setting {name:?}: ignored")),
+                None => warnings.push(format!("ignoring unknown setting {name:?} in connect.ca_config")),
             }
         }
     }

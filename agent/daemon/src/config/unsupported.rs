@@ -41,16 +41,20 @@ pub(super) fn check(document: &Document, config: &Config) -> Result<(), ConfigEr
 
     let isolate = "run a separate datacenter to isolate these agents";
     let every_server_votes = "every server is a voter, so run this agent as a client";
-    let template_token = "templates use acl.tokens.default, so run `lictor template` to use another token";
+    let template_token = "run templates that need their own token with `lictor template`";
     let restrictions = [
         ("partition", !matches!(text("partition"), "" | "default"), isolate),
         ("segment", !text("segment").is_empty(), isolate),
         ("segments", block_sets("segments", "name"), isolate),
         ("non_voting_server", is_server && is_on("non_voting_server"), every_server_votes),
         ("read_replica", is_server && is_on("read_replica"), every_server_votes),
-        ("server_rejoin_age_max", is_server && limits_rejoin, "delete the data directory of a retired server"),
-        ("audit", block_sets("audit", "enabled"), "record requests in a reverse proxy"),
-        ("auto_config.enabled", is_on("auto_config.enabled"), "secure this agent with `lictor invite` or auto_encrypt"),
+        (
+            "server_rejoin_age_max",
+            is_server && limits_rejoin,
+            "to keep a retired server from rejoining, delete its data directory",
+        ),
+        ("audit", block_sets("audit", "enabled"), "use a reverse proxy to keep an audit log of requests"),
+        ("auto_config.enabled", is_on("auto_config.enabled"), "use `lictor invite` to give this agent its credentials"),
         ("consul.token", templates_use_token && block_sets("consul", "token"), template_token),
         ("consul.token_file", templates_use_token && block_sets("consul", "token_file"), template_token),
     ];

@@ -232,7 +232,7 @@ fn deletion(collection: Collection, id: &str) -> DocumentOp {
 async fn write(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<(), ApiError> {
     let applied = api.write(Command::Documents(ops)).await?;
     if applied.reply == Reply::Bool(false) {
-        return Err(ApiError::new(StatusCode::CONFLICT, "the record was modified concurrently: try again"));
+        return Err(ApiError::new(StatusCode::CONFLICT, "the ACL object was modified concurrently: try again"));
     }
     barrier(api, Consistency::Default).await
 }

@@ -125,7 +125,10 @@ async fn authorize_auto_encrypt(api: &ServerApi, request: &EnrollRequest) -> Res
     let resolved = api.access.resolve(&api.store, &request.token).await.map_err(|unknown| unknown.to_string())?;
     match resolved.is_none_or(|resolved| resolved.rights.allows(Access::Write, Resource::Node(&request.node))) {
         true => Ok(()),
-        false => Err(format!("{DENIED}: auto_encrypt requires node:write on {:?}: set acl.tokens.agent", request.node)),
+        false => Err(format!(
+            "{DENIED}: auto_encrypt requires node:write on {:?}; set acl.tokens.agent to a token with that permission",
+            request.node
+        )),
     }
 }
 

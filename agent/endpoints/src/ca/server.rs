@@ -102,8 +102,8 @@ async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
         if Instant::now() >= report_at && tls.settings().relies_on_built_in_ca() && tls.built_in_ca().is_none() {
             report_at = Instant::now() + REPORT_EVERY;
             tracing::error!(
-                "this server must verify TLS but has no certificate, so it cannot talk to other servers: join it with \
-                 `lictor invite -server` (start the first server with -bootstrap), or set ca_file, cert_file and key_file"
+                "this server must verify TLS but has no certificate: join it with an invitation from \
+                 `lictor invite -server` (the first server needs -bootstrap instead)"
             );
         }
         sleep(PAUSE).await;

@@ -42,6 +42,8 @@ fn raw(result: Result<Response, ApiError>) -> Result<RawResponse, Error> {
     let response = result.unwrap_or_else(|error| error.response());
     match response.body {
         Content::Whole(body) => Ok(RawResponse { status: response.status.as_u16(), headers: response.headers, body }),
-        Content::Stream(_) => Err(Error::Decode("streamed responses are not supported in process".to_owned())),
+        Content::Stream(_) => {
+            Err(Error::Decode("the agent's internal API client cannot read streamed responses".to_owned()))
+        }
     }
 }

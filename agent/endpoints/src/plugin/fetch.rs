@@ -118,7 +118,7 @@ impl Fetcher {
             None => files.forget_record(name).await,
         };
         if let Err(error) = result {
-            tracing::warn!(plugin = name, %error, "could not update the cached record of a plugin");
+            tracing::warn!(plugin = name, %error, "could not update a plugin's cached version information");
         }
     }
 

@@ -85,9 +85,13 @@ async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<
     match response.status {
         StatusCode::OK => {
             let party = serde_json::from_slice::<Party>(response.whole()).ok().filter(|party| party.server.is_valid());
-            party.ok_or_else(|| ApiError::internal(format!("{name} sent an invalid response")))
+            party.ok_or_else(|| {
+                ApiError::internal(format!("datacenter {name} sent an invalid response to the site conversion request"))
+            })
         }
-        StatusCode::NOT_FOUND => Err(conflict(format!("every server of {name} must run lictor 0.7 or later first"))),
+        StatusCode::NOT_FOUND => {
+            Err(conflict(format!("cannot convert {name} to a site: upgrade all of its servers to lictor 0.7 or later")))
+        }
         _ => Err(conflict(format!("{name} rejected the conversion: {}", String::from_utf8_lossy(response.whole())))),
     }
 }

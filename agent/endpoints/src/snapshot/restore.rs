@@ -96,7 +96,8 @@ async fn receive(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiError> 
 /// Sends the archive in one request, for 0.6 servers.
 async fn send_whole(api: &Api, request: &Request, query: &str, spool: Spool) -> Result<Response, ApiError> {
     if spool.size() > SNAPSHOT_BYTES_MAX as u64 {
-        let why = "the server runs an older version that accepts snapshots of at most 63 MiB: upgrade that server, or send the snapshot to an upgraded one";
+        let why =
+            "the snapshot is too large for this server's version, which accepts at most 63 MiB: upgrade the server";
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, why));
     }
     let archive = blocking(move || spool.rewound()?.read_up_to(SNAPSHOT_BYTES_MAX).map(<[u8]>::to_vec)).await?;

@@ -147,7 +147,7 @@ impl Write for Pipe {
         let tx = self.tx.clone();
         match self.runtime.block_on(self.runtime.spawn(async move { tx.send_timeout(batch, STALL_TIMEOUT).await })) {
             Ok(Ok(())) => Ok(bytes.len()),
-            Ok(Err(_)) | Err(_) => Err(io::Error::other("the receiver stopped reading")),
+            Ok(Err(_)) | Err(_) => Err(io::Error::other("the client stopped downloading the snapshot")),
         }
     }
 

@@ -97,7 +97,7 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
     }
     let older = raise_level(api).await?;
     if let Some(older) = older.as_ref().filter(|_| size > ORIGINAL_SIZE_BYTES_MAX) {
-        return Err(ApiError::internal(format!("cannot restore more than 1 GiB: {older}")));
+        return Err(ApiError::internal(format!("cannot restore more than 1 GiB of snapshot data: {older}")));
     }
     let command = if older.is_none() { Command::Recover } else { Command::Restore };
     for chunk in part.chunks(CHUNK_LENGTH) {
@@ -144,8 +144,8 @@ async fn check_capacity(api: &ServerApi, Position { size, records, .. }: Positio
         match snapshot::memory_estimate(size, records).saturating_add(snapshot::memory_estimate_of(&state)) {
             needed if needed <= limit => Ok(()),
             needed => Err(format!(
-                "cannot restore: the old and the new state need about {needed} bytes of memory; \
-                 raise limits.memory from {limit} bytes, or restore onto empty servers"
+                "restoring the snapshot needs about {needed} bytes of memory, but the limit is {limit} \
+                 bytes: raise limits.memory"
             )),
         }
     })

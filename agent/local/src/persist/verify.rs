@@ -32,7 +32,9 @@ impl RecordStore {
         check(files(&self.checks()), verify_record::<CheckSpec>);
         check(files(&self.states()), |path| match verify_record::<StoredTtl>(path) {
             // These files are not synced, so a power cut is enough to lose one.
-            Finding::Damaged(_) => warning("unreadable; the check has its initial status until its next TTL update"),
+            Finding::Damaged(_) => warning(
+                "the saved TTL check status is unreadable; the check uses its initial status until its next update",
+            ),
             other => other,
         });
         check(files(&self.data_dir.join("plugins/files")), verify_plugin);
@@ -61,11 +63,13 @@ fn warning(text: &str) -> Finding {
 fn verify_mirrored(path: &Path) -> Finding {
     match mirrored::inspect(path).map(|(condition, _)| condition) {
         Ok(Condition::Intact) => Finding::Intact,
-        Ok(Condition::CopyOutdated) => warning("intact, but a copy is damaged or outdated; the agent rewrites it"),
-        Ok(Condition::Unprotected) => warning("not checked; the file has no checksummed copy"),
+        Ok(Condition::CopyOutdated) => {
+            warning("intact, but a copy is damaged or outdated; the agent repairs the copy at its next start")
+        }
+        Ok(Condition::Unprotected) => warning("not checked, because no checksum is stored for this file"),
         Ok(Condition::Edited) => warning("changed outside the agent; the agent accepts the change if it is valid"),
         Ok(Condition::Truncated) => Finding::Damaged(format!("truncated; {}", mirrored::undo_hint(path))),
-        Ok(Condition::Restorable) => warning("damaged; the agent restores it from its copy"),
+        Ok(Condition::Restorable) => warning("damaged; the agent restores it from its copy at the next start"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => warning("missing; the agent treats it as deleted"),
         Err(error) => Finding::Damaged(error.to_string()),
     }
@@ -73,7 +77,7 @@ fn verify_mirrored(path: &Path) -> Finding {
 
 fn verify_record<T: Identified>(path: &Path) -> Finding {
     if has_extension(path, &["corrupt"]) {
-        return warning("set aside as damaged by an earlier start");
+        return warning("the agent found this file damaged earlier and no longer uses it");
     }
     match read_record::<T>(path) {
         Ok(stored) if stored.crc32.is_some() => Finding::Intact,

@@ -62,9 +62,11 @@ pub fn declared(written: &[Value]) -> Result<PluginDeclarations, String> {
     }
     match written.iter().find(|block| !block.is_object()) {
         Some(_) => {
-            Err("plugin: write a block with a name, such as plugin \"redis\" { path = \"/etc/redis.wasm\" }".to_owned())
+            Err("a plugin block needs a name, such as plugin \"redis\" { path = \"/etc/redis.wasm\" }".to_owned())
         }
-        None if declared.len() > PLUGINS_MAX => Err(format!("more than {PLUGINS_MAX} plugins are declared")),
+        None if declared.len() > PLUGINS_MAX => {
+            Err(format!("more than {PLUGINS_MAX} plugins are declared: remove some plugin blocks"))
+        }
         None => Ok(declared),
     }
 }

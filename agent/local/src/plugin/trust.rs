@@ -69,7 +69,7 @@ pub fn distrust_text(distrust: &SignatureError) -> String {
             "the plugin is not signed, and plugin_trust is set: sign it with `lictor plugin sign`".to_owned()
         }
         SignatureError::Forged => {
-            "the plugin's signature is bad: it was made for another file, or by another key".to_owned()
+            "the plugin's signature is bad: sign the file again with `lictor plugin sign`".to_owned()
         }
         SignatureError::Unknown(key) => {
             format!("the plugin is signed by {}, which is not one of the keys of plugin_trust", key_text(key))
