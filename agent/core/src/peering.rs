@@ -134,7 +134,11 @@ pub struct Token {
 impl fmt::Debug for Token {
     /// Without the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a token of {} at {:?} for {}", self.server_name, self.server_addresses, self.peer_id)
+        write!(
+            f,
+            "peering token (server name {}, addresses {:?}, peer ID {})",
+            self.server_name, self.server_addresses, self.peer_id
+        )
     }
 }
 

@@ -177,7 +177,8 @@ impl ConsulState {
         for rule in std::mem::take(&mut self.binding_rules) {
             match self.auth_methods.iter().any(|method| method["Name"] == rule["AuthMethod"]) {
                 true => self.binding_rules.push(rule),
-                false => self.skip("binding rules of skipped auth methods", rule["ID"].as_str().unwrap_or("").into()),
+                false => self
+                    .skip("binding rules whose auth method was not imported", rule["ID"].as_str().unwrap_or("").into()),
             }
         }
     }
@@ -192,11 +193,11 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
     let has = |field| !record.text(field).is_empty();
     let is_binary = |field| matches!(record.get(field), Some(Item::Bytes(bytes)) if str::from_utf8(bytes).is_err());
     Some(match kind {
-        kind::REGISTRATION if has("PeerName") => ("catalog records of peers", "Node"),
+        kind::REGISTRATION if has("PeerName") => ("nodes, services and checks that belong to peered clusters", "Node"),
         kind::KEY if is_binary("Key") => ("keys whose names are not UTF-8", "Key"),
         kind::SESSION => ("sessions", "Name"),
         kind::QUERY if has("Session") => ("prepared queries bound to a session", "Name"),
-        kind::TOKEN if has("AuthMethod") => ("tokens created by login", "AccessorID"),
+        kind::TOKEN if has("AuthMethod") => ("tokens created by logging in with an auth method", "AccessorID"),
         kind::TOKEN if has("ExpirationTime") => ("tokens that expire", "AccessorID"),
         kind::TOKEN if has("Rules") => ("legacy tokens", "AccessorID"),
         kind::TOKEN
@@ -355,7 +356,7 @@ mod tests {
         ];
         let saved = read(&records.concat()).unwrap();
         assert_eq!(saved.skipped["records of unknown type 99"].len(), 1);
-        assert_eq!(saved.skipped["catalog records of peers"], ["n"]);
+        assert_eq!(saved.skipped["nodes, services and checks that belong to peered clusters"], ["n"]);
         assert_eq!(saved.skipped["unreadable config entries"], ["k"]);
         assert_eq!(saved.keys.last().unwrap().key, "z");
     }

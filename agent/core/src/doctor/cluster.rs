@@ -24,8 +24,8 @@ pub(super) fn quorum(facts: &Facts, findings: &mut Findings<'_>) {
     let (message, remedy) = if facts.servers.is_empty() {
         (
             "This agent has not discovered any server.",
-            "Set retry_join or run `lictor join`. Check the datacenter name, the gossip key, and that the gossip port \
-             (8301 by default) is open for TCP and UDP.",
+            "Set retry_join to a server's address. Both agents need the same datacenter name and gossip key. The \
+             gossip port (8301 by default) must be open for TCP and UDP.",
         )
     } else if reachable.is_empty() {
         ("This agent cannot reach any server.", "Start the servers, or restore the network connection to them.")
@@ -71,8 +71,8 @@ pub(super) fn rpc(facts: &Facts, findings: &mut Findings<'_>) {
     for ServerProbe { address, status, .. } in &facts.servers {
         if let Err(cause) = status {
             let remedy = format!(
-                "Check that the server is running, that TCP port {} is open, and that both agents have matching TLS \
-                 settings and correct clocks.",
+                "Check that the server is running and that TCP port {} is open. Both agents also need matching \
+                 TLS settings and correct clocks.",
                 address.port()
             );
             findings.add(Warning, format!("Server {address} does not respond to RPC: {cause}"), remedy);
@@ -104,8 +104,8 @@ pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(federation) = &facts.federation else { return findings.skip(NO_OPERATOR_READ) };
     let remedy = match federation.is_site {
         true => {
-            "Check the uplink, and that the hub's WAN port (8302 by default) is open for UDP or TCP. If the hub \
-                 responds, check this site's status with `lictor site list` at the hub."
+            "Check that this site can reach the hub's WAN port (8302 by default) over UDP or TCP. If it can, run \
+             `lictor site list` at the hub to see this site's status."
         }
         false => {
             "Check that the server is running and that its WAN port (8302 by default) is open for UDP. If it rejects \
@@ -126,7 +126,8 @@ pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
         findings.add(
             Warning,
             format!("Devices waiting for approval as sites: {}.", federation.pending_devices),
-            "Run `lictor site list -status=pending`, then `lictor site approve`, `replace` or `remove`.",
+            "Run `lictor site list -status=pending`, then `lictor site approve` for each device that you \
+             recognize.",
         );
     }
 }
@@ -137,7 +138,8 @@ pub(super) fn replication(facts: &Facts, findings: &mut Findings<'_>) {
         findings.add(
             Warning,
             format!("Replication of {subject} is failing: {cause}"),
-            "Check the WAN connection and the permissions of acl.tokens.replication. A site also needs a site policy.",
+            "Check the WAN connection and the permissions of acl.tokens.replication. At a site, the hub's site \
+             policy must also allow access to the data.",
         );
     }
 }

@@ -47,8 +47,8 @@ pub(super) fn disk(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn backups(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(Backup { age, failures }) = facts.backup else { return };
-    let remedy = "Look for the cause in the agent's log. Check that backup.directory is writable, that \
-                  backup.command succeeds, and that the cluster has a leader.";
+    let remedy = "Look for the cause in the agent's log. Backups need a writable backup.directory, a cluster leader, and a \
+     working backup.command if one is set.";
     if age.saturating_sub(BACKUP_GRACE) / 2 > facts.config.backup_interval {
         let age = approximately(age.as_secs().saturating_mul(1000));
         findings.add(Critical, format!("No scheduled backup has succeeded for {age}."), remedy);
@@ -75,8 +75,8 @@ pub(super) fn templates(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn plugins(facts: &Facts, findings: &mut Findings<'_>) {
-    let remedy = "Check the plugin's path or published version, its signature, and the agent token's access to \
-        lictor/plugins/. Test the plugin with `lictor plugin run`.";
+    let remedy = "Look for the cause in the agent's log. To load a published plugin, the agent token needs read access to the \
+     key prefix lictor/plugins/.";
     for Plugin { name, is_running, error } in &facts.plugins {
         if !is_running {
             let cause = error.as_deref().unwrap_or("no version has been loaded yet");

@@ -48,10 +48,13 @@ pub enum Rejection {
     #[error("the device's key is registered for another site: start the device with an empty data directory")]
     KeyInUse,
     /// The device was removed or replaced.
-    #[error("the device was removed or replaced: to reconnect, it needs a new invitation and an operator's approval")]
+    #[error(
+        "the device was removed or replaced at the hub: join again with a new invitation, then approve the device at \
+     the hub"
+    )]
     Revoked,
     /// Too many devices wait for the name.
-    #[error("too many devices are waiting for the site's name: give each device its own -datacenter")]
+    #[error("too many devices with this site name are waiting for approval: give each device its own -datacenter")]
     TooManyPending,
     /// A device with the same key is connected.
     #[error("another device with the same name and key is connected: a data directory was probably copied")]

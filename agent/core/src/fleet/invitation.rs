@@ -48,7 +48,9 @@ impl SiteInvitation {
         if !(1..=128).contains(&self.names.len())
             || !self.names.bytes().all(|byte| is_name_byte(byte) || b"*?".contains(&byte))
         {
-            return Err("Names must be a pattern such as shop-*, of lowercase letters, digits, -, _, * and ?".into());
+            return Err("Names must be a pattern such as shop-*. It may contain lowercase letters, digits, dashes, \
+             underscores and the wildcards * and ?"
+                .into());
         }
         check_labels(&self.labels)
     }

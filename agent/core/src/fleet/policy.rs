@@ -55,7 +55,8 @@ impl SitePolicy {
         check_selector(&self.to).map_err(|error| format!("To: {error}"))?;
         if self.rules.len() + self.services.iter().map(String::len).sum::<usize>() > RULES_BYTES_MAX {
             return Err(format!(
-                "Rules and Services exceed {RULES_BYTES_MAX} bytes: use prefix rules or {PLACEHOLDER}"
+                "Rules and Services exceed {RULES_BYTES_MAX} bytes in total: combine similar rules by using a \
+                 prefix or the {PLACEHOLDER} variable"
             ));
         }
         if self.services.iter().any(|name| name.is_empty() || name.contains(['*', ','])) {
@@ -80,15 +81,17 @@ fn check_rule(rule: &Rule) -> Result<(), String> {
     if !is_supported {
         let (kind, grant) = (rule.kind.word(), rule.grant.word());
         return Err(format!(
-            "Rules: {kind}:{grant} is not supported: sites can only use keys and read nodes and services"
+            "{kind}:{grant} is not supported in Rules. A site policy can grant only key access, node:read and \
+             service:read"
         ));
     }
     if ["${", "$site"].iter().any(|start| rule.name.replace(PLACEHOLDER, "").contains(start)) {
-        return Err(format!("Rules: {:?} has an unknown variable: only {PLACEHOLDER} is supported", rule.name));
+        return Err(format!("{:?} in Rules has an unknown variable: only {PLACEHOLDER} is supported", rule.name));
     }
     match rule.name.rsplit_once(PLACEHOLDER) {
         Some((_, rest)) if rule.is_prefix && rest.bytes().all(is_name_byte) => Err(format!(
-            "Rules: the prefix {:?} would also match sites with longer names: put / or . after {PLACEHOLDER}",
+            "the prefix {:?} in Rules is not limited to one site, because it also matches sites with longer \
+             names: put / or . after {PLACEHOLDER}",
             rule.name
         )),
         _ => Ok(()),

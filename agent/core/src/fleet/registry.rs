@@ -82,16 +82,16 @@ pub enum ChangeError {
     #[error("there is no site named {0:?}: list the sites with `lictor site list`")]
     Unknown(String),
     /// No pending device matches.
-    #[error("no matching device is waiting for the name {0}: list the devices with `lictor site read {0}`")]
+    #[error("no matching device is waiting for approval as site {0}: list the devices with `lictor site read {0}`")]
     NotPending(String),
     /// Several pending devices match.
-    #[error("several devices are waiting for the name {0}: select one with -fingerprint")]
+    #[error("several devices are waiting for approval as site {0}: select one with -fingerprint")]
     Ambiguous(String),
     /// `approve` would displace a device.
     #[error("another device is registered as {0}: run `lictor site replace {0}` to revoke that device")]
     Occupied(String),
     /// `replace` found no device to displace.
-    #[error("no device is registered as {0}: run `lictor site approve {0}`")]
+    #[error("site {0} has no registered device to replace: run `lictor site approve {0}` instead")]
     Vacant(String),
     /// The device has since been admitted under another name.
     #[error("the device's key is registered for site {0}: remove that site first")]
@@ -200,7 +200,9 @@ pub fn approve(
         return Err(ChangeError::KeyInUse(other));
     }
     if state.datacenter_cas().contains_key(name) {
-        return Err(ChangeError::Invalid(format!("a federated datacenter is named {name}: rename the site")));
+        return Err(ChangeError::Invalid(format!(
+            "the name {name} is already used by a federated datacenter: rename the site"
+        )));
     }
     match (site.device.take(), replace) {
         (Some(old), true) => site.revoke(&old),

@@ -259,7 +259,8 @@ pub fn founders(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<Go
     }
     if let Some(alone) = living().find(|candidate| candidate.bootstrap) {
         return Err(format!(
-            "member {} has bootstrap mode: it forms a cluster of its own, so remove bootstrap_expect here",
+            "member {} has bootstrap mode enabled, which conflicts with bootstrap_expect: remove \
+             bootstrap_expect from this server",
             alone.server.name
         ));
     }

@@ -54,7 +54,7 @@ impl Timers {
         let (at, alarm) = self.by_time.first()?;
         let reason = match alarm {
             Alarm::Expire(_) => "a TTL expires",
-            Alarm::Flush(_) => "a changed output is synced",
+            Alarm::Flush(_) => "a catalog sync of changed check output is due",
             Alarm::Reap => "critical services are reaped",
         };
         Some((*at, reason))

@@ -49,10 +49,12 @@ pub fn check(config: &Map<String, Value>) -> Result<(), String> {
         return Ok(());
     }
     if get(config, "PrivateKeyType").is_some_and(|kind| kind != "ec") {
-        return Err("PrivateKeyType must be \"ec\": supply any other key as PrivateKey".to_owned());
+        return Err(
+            "PrivateKeyType must be \"ec\": to use another key type, supply your own key in PrivateKey".to_owned()
+        );
     }
     if number(config, "PrivateKeyBits")?.is_some_and(|bits| bits > 256.0) {
-        return Err("PrivateKeyBits must be 256: supply a larger key as PrivateKey".to_owned());
+        return Err("PrivateKeyBits must be 256: to use a larger key, supply your own key in PrivateKey".to_owned());
     }
     Ok(())
 }
@@ -70,7 +72,7 @@ pub fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
     match ttl_ms {
         Some(0) => Ok(ROOT_TTL_MS),
         Some(ttl_ms) if ttl_ms >= leaf_ttl_ms(config)? => Ok(ttl_ms),
-        _ => Err("RootCertTTL must be a duration of at least LeafCertTTL".to_owned()),
+        _ => Err("RootCertTTL must be a duration no shorter than LeafCertTTL".to_owned()),
     }
 }
 

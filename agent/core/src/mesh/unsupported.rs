@@ -14,7 +14,7 @@ const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
 /// Envoy extensions that can reject requests.
 const FILTERS: [&str; 4] = [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
-const NO_HTTP: &str = "proxies do not parse HTTP: enforce the restriction in the service and remove the field";
+const NO_HTTP: &str = "remove the field and enforce the restriction in the service, because proxies do not parse HTTP";
 
 /// Rejected fields: the path, the values that restrict nothing, and the remedy.
 const REJECTED: [(&str, &[&str], &str); 7] = [
@@ -89,7 +89,8 @@ pub fn check_extensions(extensions: &Value) -> Result<(), String> {
         let name = select(extension, "Name").into_iter().find_map(Value::as_str).unwrap_or_default();
         if FILTERS.contains(&name) || !select(extension, "Required").is_empty() {
             return Err(format!(
-                "EnvoyExtensions: {name:?} is not supported: enforce it in the service and remove the extension"
+                "EnvoyExtensions entry {name:?} is not supported: remove the extension and implement its \
+                 behavior in the service"
             ));
         }
     }

@@ -132,7 +132,8 @@ pub fn check(rules: &[Rule], datacenter: &str) -> Result<(), String> {
             let (one, other) = (rule.destination(), other.destination());
             if one.starts_with(other) || other.starts_with(one) {
                 return Err(format!(
-                    "replicate[{place}]: destination {one:?} overlaps destination {other:?} of replicate[{before}]: use separate prefixes"
+                    "replicate[{place}]: destination {one:?} overlaps destination {other:?} of \
+                     replicate[{before}]. Use separate prefixes"
                 ));
             }
         }

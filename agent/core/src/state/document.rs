@@ -460,7 +460,7 @@ impl Write<'_> {
 fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
     let refuse = |why: String| Err(Refusal::Other(why));
     if ops.len() > OPS_MAX {
-        return refuse(format!("the write has {} document operations; the limit is {OPS_MAX}", ops.len()));
+        return refuse(format!("the write changes too many records ({}); the limit is {OPS_MAX}", ops.len()));
     }
     let mut text_bytes = 0;
     for op in ops {
@@ -474,12 +474,13 @@ fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
         let fits = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
         if names.len() > NAMES_MAX || !fits(id) || !names.iter().all(fits) {
             return refuse(format!(
-                "a document can have at most {NAMES_MAX} names, each of 1 to {NAME_BYTES_MAX} bytes"
+                "could not store the record: its ID or names are invalid. A record can have at most {NAMES_MAX} \
+                 names. The ID and each name must have 1 to {NAME_BYTES_MAX} bytes"
             ));
         }
     }
     if text_bytes > TEXT_BYTES_MAX {
-        return refuse(format!("the write has {text_bytes} bytes of documents; the limit is {TEXT_BYTES_MAX}"));
+        return refuse(format!("the write is too large ({text_bytes} bytes); the limit is {TEXT_BYTES_MAX} bytes"));
     }
     Ok(())
 }

@@ -164,7 +164,7 @@ impl Write<'_> {
         let expected = PIECE_BYTES.min(size.saturating_sub(*offset));
         let fits = draft.size == *size && draft.have() == *offset && bytes.len() as u64 == expected && expected > 0;
         if !fits || *size > size_max {
-            return refuse("the snapshot chunks are out of sequence or have the wrong size: try again");
+            return refuse("the snapshot upload arrived incomplete or out of order: run the restore again");
         }
         let known = Arc::make_mut(&mut draft);
         known.push(Arc::clone(bytes));

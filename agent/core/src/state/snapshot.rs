@@ -54,7 +54,8 @@ pub fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
 fn write_record(record: &Record, frame: &mut Vec<u8>, out: &mut impl Write) -> io::Result<()> {
     frame.clear();
     *frame = to_postcard(record, std::mem::take(frame));
-    let length = u32::try_from(frame.len()).map_err(|_| io::Error::other("a record of the snapshot is too long"))?;
+    let length = u32::try_from(frame.len())
+        .map_err(|_| io::Error::other("could not write the snapshot: a record is larger than 4 GiB"))?;
     out.write_all(&length.to_le_bytes())?;
     out.write_all(frame)
 }

@@ -88,7 +88,8 @@ async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
 async fn report(api: &ServerApi) {
     while !api.access.holds(&api.store) {
         tracing::error!(
-            "ACLs are enabled but NOT enforced: this datacenter was upgraded before ACLs were bootstrapped. Run `lictor acl bootstrap` or set acl.tokens.initial_management"
+            "ACLs are enabled but NOT enforced: this datacenter was upgraded before ACLs were bootstrapped. Run \
+             `lictor acl bootstrap` to start enforcing them"
         );
         sleep(REPORT_INTERVAL).await;
     }

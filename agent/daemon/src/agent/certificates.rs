@@ -21,8 +21,7 @@ impl Settings {
     /// The data directory is unusable, or no server accepted the invitation.
     pub async fn enroll(&mut self, env: &Env, disks: &dyn Disks) -> Result<(), String> {
         let Some(data_dir) = &self.data_dir else {
-            let error = "joining with an invitation requires -data-dir: the invitation is single-use, so the \
-                certificate must be stored";
+            let error = "joining with an invitation requires -data-dir, where the agent stores its certificate";
             return if self.invitation.is_some() { Err(error.to_owned()) } else { Ok(()) };
         };
         let file = CertificateFile::below(data_dir);

@@ -65,8 +65,8 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(LoadedConfig, Runtime, Lo
         && let Err(error) = reexec::with_eager_memory_release()
     {
         let warning = format!(
-            "limits.memory: could not restart with tuned allocator settings, so freed memory is returned to \
-             the system more slowly: {error}"
+            "could not tune the memory allocator for limits.memory ({error}); the agent will release unused \
+             memory more slowly"
         );
         loaded.warnings.push(warning);
     }
@@ -283,7 +283,7 @@ impl Running {
                 Some(End::Again)
             }
             Event::RaftStopped(reason) => {
-                tracing::error!(error = %reason, "Raft has stopped: writes can no longer be acknowledged");
+                tracing::error!(error = %reason, "Raft has stopped because of an error; shutting down the agent");
                 Some(End::Stopped)
             }
         }

@@ -25,7 +25,7 @@ impl HostAddresses {
     /// Listens from now on. Where the kernel tells nobody (a sandbox without netlink), nothing is ever heard.
     pub(super) fn listen() -> HostAddresses {
         let socket = open().inspect_err(
-            |error| tracing::debug!(%error, "could not watch this host's addresses: changes will go unnoticed"),
+            |error| tracing::debug!(%error, "could not watch this host's addresses; the agent will not detect IP address changes"),
         );
         HostAddresses(socket.ok())
     }
@@ -43,7 +43,7 @@ impl HostAddresses {
         if let Err(error) = socket.recv(&mut [0; 64]).await
             && error.raw_os_error() != Some(Errno::NOBUFS.raw_os_error())
         {
-            tracing::debug!(%error, "stopped watching this host's addresses: changes will go unnoticed");
+            tracing::debug!(%error, "stopped watching this host's addresses; the agent will not detect IP address changes");
             pending().await
         }
     }

@@ -446,7 +446,7 @@ async fn listen_with_tls(
 
 /// Nobody asked for the address, so that the agent starts without it. Its port may be another program's.
 fn do_without(what: &str, address: SocketAddr, error: &io::Error) {
-    tracing::warn!(%address, %error, "could not listen for {what} on this loopback address: programs that resolve localhost to it cannot reach the agent (see client_addr)");
+    tracing::warn!(%address, %error, "could not listen for {what} on this loopback address; continuing on the agent's other addresses");
 }
 
 async fn start_dns(

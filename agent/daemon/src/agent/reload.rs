@@ -61,7 +61,10 @@ impl Agent {
         self.local().send(Input::Reload(definitions)).await?;
         self.load_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
         if https_tls.protocols != old.https_tls.protocols && !self.dns.encrypted_addresses().is_empty() {
-            tracing::warn!("encrypted DNS keeps its tls_min_version and tls_cipher_suites until the agent restarts");
+            tracing::warn!(
+                "the reload did not apply tls_min_version and tls_cipher_suites to encrypted DNS: restart the agent \
+             to apply them"
+            );
         }
         let adjustable = settings::adjustable(&node_meta, http_conns_per_client_max);
         self.local().send(Input::Adjust { node_meta: adjustable.meta.clone(), discard_check_output }).await?;

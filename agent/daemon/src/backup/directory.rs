@@ -90,7 +90,8 @@ impl Directory {
         for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
             let renamed = backup.path.with_added_extension("before-rollback");
             fs::rename(&backup.path, &renamed)?;
-            tracing::warn!(file = %renamed.display(), index, "a backup is newer than the server's state and may hold writes that the server lost; renamed the file so that backup.retain does not delete it");
+            tracing::warn!(file = %renamed.display(), index, "found a backup with newer data than this server has; renamed the file to protect it from automatic \
+             deletion");
         }
         Ok(())
     }

@@ -87,7 +87,9 @@ async fn first_node(api: &ServerApi) -> io::Result<()> {
         if api.store.read(|state| !state.nodes.is_empty()) {
             return Ok(());
         }
-        timeout(RETRY, changed).await.map_err(|_| io::Error::other("the catalog has no nodes yet"))?;
+        timeout(RETRY, changed)
+            .await
+            .map_err(|_| io::Error::other("the backup was postponed because the catalog has no nodes yet"))?;
     }
 }
 

@@ -76,7 +76,10 @@ impl Start {
     pub fn prepare(self) -> Result<Vec<String>, String> {
         if let Some((path, text)) = &self.file {
             let explain = |error| {
-                format!("could not write CONSUL_LOCAL_CONFIG to {}: {error}: mount a directory there", path.display())
+                format!(
+                    "could not write CONSUL_LOCAL_CONFIG to {} ({error}): mount a writable directory for that file",
+                    path.display()
+                )
             };
             fs::write(path, text).map_err(explain)?;
         }
@@ -86,14 +89,14 @@ impl Start {
         for folder in &self.owned {
             hand_over(folder).map_err(|error| {
                 format!(
-                    "could not change the owner of {} to user {USER}: {error}: set CONSUL_DISABLE_PERM_MGMT to run as \
-                     root",
+                    "could not change the owner of {} to user {USER} ({error}): set CONSUL_DISABLE_PERM_MGMT to \
+                     run as root",
                     folder.display()
                 )
             })?;
         }
         let error = reexec::as_user(USER, GROUP, &self.arguments);
-        Err(format!("could not run as user {USER}: {error}: set CONSUL_DISABLE_PERM_MGMT to run as root"))
+        Err(format!("could not run as user {USER} ({error}): set CONSUL_DISABLE_PERM_MGMT to run as root"))
     }
 }
 

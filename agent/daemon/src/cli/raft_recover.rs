@@ -66,8 +66,8 @@ fn recover(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(
-        "Nothing was changed. Find the remaining server whose last entry has the highest term, then the highest\n\
-         index. Run this again with -yes on that server only.",
+        "Nothing was changed. Run this again with -yes only on the remaining server whose last entry has \
+         the\nhighest term. If the terms are equal, choose the highest index.",
     ))
 }
 

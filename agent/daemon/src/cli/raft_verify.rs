@@ -90,7 +90,7 @@ fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure>
     run.line(&format!("\nIntact   up to term {term}, index {index}{time}"));
     run.line(&match lost {
         Some((first, last)) => format!("Lost     at least {} log entries, index {first} to {last}", last - first + 1),
-        None => "Lost     unknown: no later entry was found, but some may have existed".to_owned(),
+        None => "Lost     unknown: the log cannot be read beyond the last intact entry".to_owned(),
     });
     run.line(ROLLBACK_WARNING);
     let next = match (apply, has_other_voters) {

@@ -56,7 +56,8 @@ impl Parser {
             true => Err(error(
                 at,
                 format!(
-                    "is too large: the limit is {WEIGHT_MAX} subschemas, values and names in total, and each pattern counts as {PATTERN_WEIGHT}"
+                    "is too large: the limit is {WEIGHT_MAX} elements (subschemas, values and names). Each \
+                     pattern counts as {PATTERN_WEIGHT} elements"
                 ),
             )),
             false => Ok(()),

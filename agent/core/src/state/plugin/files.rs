@@ -77,7 +77,9 @@ impl Restore {
     /// Puts a chunk back into the file that was begun last.
     pub(in crate::state) fn add_plugin_chunk(&mut self, bytes: Arc<[u8]>) -> Result<(), String> {
         let file = self.plugin_file.and_then(|digest| self.state.plugin_files.get_mut(&digest));
-        Arc::make_mut(file.ok_or("a plugin chunk belongs to an unknown file")?).chunks.push(bytes);
+        Arc::make_mut(file.ok_or("the snapshot is corrupt: part of a plugin file has no file header")?)
+            .chunks
+            .push(bytes);
         Ok(())
     }
 }
@@ -131,8 +133,8 @@ impl Write<'_> {
         let kept_bytes = self.state.plugin_bytes(|digest| kept.contains(digest));
         if kept_bytes + size > STORE_BYTES_MAX {
             return Err(Refusal::Other(format!(
-                "the plugin store is full: plugins in use take {kept_bytes} bytes, this file takes {size}, and the limit \
-                 is {STORE_BYTES_MAX}; remove a plugin first"
+                "the plugin store is full ({kept_bytes} of {STORE_BYTES_MAX} bytes in use) and has no space for \
+                 this {size}-byte file: remove a plugin first"
             )));
         }
         let named = self.state.plugin_files_named();

@@ -155,7 +155,7 @@ fn uploads_then_old_files_make_room_and_files_in_use_do_not() {
     let reason = refused(trial.upload(b"x"));
     assert_eq!(
         reason,
-        "the plugin store is full: plugins in use take 67108864 bytes, this file takes 1, and the limit is 67108864; \
+        "the plugin store is full (67108864 of 67108864 bytes in use) and has no space for this 1-byte file: \
          remove a plugin first"
     );
     assert!([new, other, third, fourth].into_iter().all(|digest| trial.has(digest)));

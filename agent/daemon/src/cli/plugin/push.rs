@@ -20,7 +20,7 @@ use super::{only_word, read_plugin, read_signature};
 
 /// Its flags.
 pub const FLAGS: &[FlagSpec] = &[
-    FlagSpec::value("name", "string", "The plugin's name. The default is the name in the plugin."),
+    FlagSpec::value("name", "string", "The plugin's name. The default is the name declared in the plugin file."),
     FlagSpec::value("sig", "file", "The signature file. The default is FILE.sig, if that exists."),
     FlagSpec::value("summary", "string", "Description of the plugin. The default is the one in the plugin."),
     FlagSpec::value("version", "string", "Version of the plugin, for display. The default is the one in the plugin."),
@@ -95,7 +95,9 @@ fn signature(run: &Invocation, path: &str, digest: &Digest) -> Result<Option<Sig
     let signature = read_signature(&sig)?;
     match signature.verifies(digest) {
         true => Ok(Some(signature)),
-        false => Err(Failure::new(format!("{sig} is not a signature of {path}: sign it again with plugin sign"))),
+        false => Err(Failure::new(format!(
+            "{sig} is not a signature of {path}: sign the plugin again with `lictor plugin sign`"
+        ))),
     }
 }
 

@@ -147,7 +147,10 @@ fn wishes(call: &mut Invocation, plugin: &Plugin, settings: &PluginSettings) {
         ("environment", &wants.environment, grants.environment.is_empty()),
     ];
     for (kind, wished, _) in kinds.iter().filter(|(_, wished, nothing)| *nothing && !wished.is_empty()) {
-        call.eprint_line(&format!("The plugin asks for -allow-{kind}: {}", wished.join(", ")));
+        call.eprint_line(&format!(
+            "The plugin requests access that was not granted. Use -allow-{kind} to grant: {}",
+            wished.join(", ")
+        ));
     }
 }
 

@@ -58,8 +58,8 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     run.line(&table::columns(&rows));
     if plugin.versions.iter().all(|version| version.digest != plugin.digest) {
         run.eprint_line(&format!(
-            "The key lictor/plugins/{name} matches none of these files: agents keep running their current \
-            version."
+            "The digest in the key lictor/plugins/{name} matches none of these files. Agents keep running their \
+             current version."
         ));
     }
     Ok(())
