@@ -43,8 +43,8 @@ pub(crate) async fn run(weak: Weak<Inner>) {
         } else if Instant::now() >= report_at {
             report_at = Instant::now() + REPORT_INTERVAL;
             tracing::warn!(
-                "this server may have lost log entries and is waiting for the other servers. If they cannot elect \
-                 a leader, stop all servers and run `lictor operator raft verify` on each"
+                "this server may have lost log entries and is waiting for a leader. If no leader is elected, \
+                 stop all servers and run `lictor operator raft verify` on each"
             );
         }
         let is_pending = abstains || !inner.store.is_ready();

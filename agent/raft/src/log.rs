@@ -352,7 +352,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.meter.grown(grown);
         let last = records.last().map(|(index, _)| *index);
         let done = Completion::new(move |result| {
-            tracing::trace!(index = last, "log is on disk");
+            tracing::trace!(index = last, "wrote Raft log entries to disk");
             callback.io_completed(result);
         });
         self.disk.submit(Op::Append(records), done).await;

@@ -355,7 +355,7 @@ impl Inner {
             match tokio::time::timeout_at(ends, metrics.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(Stopped::Failed(ChangeError::Unknown)),
-                Err(_) => return Err(refused("the other server did not become leader in time".to_owned())),
+                Err(_) => return Err(refused("the leadership transfer timed out".to_owned())),
             }
         }
     }

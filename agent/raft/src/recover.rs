@@ -35,13 +35,10 @@ pub enum RecoverError {
     #[error("could not read or write the raft log: {0}")]
     Disk(io::Error),
     /// No cluster was ever joined or formed.
-    #[error("the raft log is empty: this server was never a member of a cluster, there is nothing to recover")]
+    #[error("there is nothing to recover because this server was never a member of a cluster")]
     Empty,
     /// The log was set aside as damaged.
-    #[error(
-        "the raft log was set aside as damaged: recover an intact server, or run \
-         `lictor operator raft verify -salvage` first"
-    )]
+    #[error("this server's Raft log is damaged: run `lictor operator raft verify` for recovery steps")]
     UnderRepair,
     /// The log does not have this server among its members.
     #[error("node id {id} is not among the servers of this Raft cluster: {}", list(members))]
@@ -180,8 +177,10 @@ async fn replay(log: &mut LogStore, state: &mut State, reached: &mut SnapshotMet
         match entries.first() {
             None => return Ok(()),
             Some(first) if first.log_id.index > next => {
-                let why =
-                    format!("entries {next} to {} are in neither the log nor the snapshot", first.log_id.index - 1);
+                let why = format!(
+                    "entries {next} to {} are missing from both the Raft log and the snapshot",
+                    first.log_id.index - 1
+                );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, why));
             }
             Some(_) => {}

@@ -70,7 +70,7 @@ pub enum RpcRejection {
     #[error("raft has stopped: {0}")]
     Stopped(String),
     /// It asks for a vote, and this server may have lost log entries.
-    #[error("this server may have lost log entries: it abstains from votes until it has caught up with the leader")]
+    #[error("this server may have lost log entries, so it does not vote until it has caught up with the leader")]
     Abstains,
 }
 

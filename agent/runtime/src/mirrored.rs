@@ -83,7 +83,7 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
     match condition {
         Condition::Intact => {}
         Condition::CopyOutdated => {
-            tracing::warn!(file = %path.display(), "rewriting the damaged or outdated copies of an intact file");
+            tracing::warn!(file = %path.display(), "the backup copies of a file are damaged or outdated; rewriting them");
             protect(path, &content);
         }
         Condition::Unprotected if is_valid(&content) => protect(path, &content),
@@ -93,7 +93,7 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
             protect(path, &content);
         }
         Condition::Edited | Condition::Truncated => {
-            tracing::warn!(file = %path.display(), "a file was truncated or has an invalid edit; {}", undo_hint(path));
+            tracing::warn!(file = %path.display(), "a file was truncated or edited incorrectly; {}", undo_hint(path));
         }
         Condition::Restorable => {
             tracing::warn!(file = %path.display(), "restoring a damaged file from its copy");
@@ -120,7 +120,7 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
         return Ok((Condition::Unprotected, found?));
     }
     let copies: Vec<Replica> = paths.iter().filter_map(|copy| read_copy(path, copy)).collect();
-    let Some(copy) = copies.first() else { return Err(unverifiable(path, "its checksummed copies are unreadable")) };
+    let Some(copy) = copies.first() else { return Err(unverifiable(path, "its backup copies are unreadable")) };
     if found.as_ref().is_ok_and(|found| *found == copy.content) {
         let current = copies.iter().filter(|copy| copy.modified == modified && copy.has_original_time).count();
         return Ok((if current == paths.len() { Condition::Intact } else { Condition::CopyOutdated }, found?));
@@ -130,18 +130,12 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
     }
     let found = found?;
     if !copy.has_original_time {
-        return Err(unverifiable(
-            path,
-            &format!(
-                "the content differs from the checksummed copy, and the original modification time is lost; {}",
-                undo_hint(path)
-            ),
-        ));
+        return Err(unverifiable(path, &format!("the content differs from its backup copy ({})", undo_hint(path))));
     }
     if found.len() == copy.content.len() && found.iter().zip(&copy.content).filter(|(a, b)| a != b).count() == 1 {
         return Err(unverifiable(
             path,
-            &format!("the content differs from the checksummed copy in a single byte; {}", undo_hint(path)),
+            &format!("the content differs from its backup copy in a single byte ({})", undo_hint(path)),
         ));
     }
     let is_truncated = found.len() < copy.content.trim_ascii_end().len() && copy.content.starts_with(&found);
@@ -221,7 +215,7 @@ fn protect(path: &Path, bytes: &[u8]) {
             .try_for_each(|copy| replace_secret(copy, &encoded).and_then(|()| set_modified(copy, time)))
     };
     if let Err(error) = write_copies() {
-        tracing::warn!(file = %path.display(), %error, "could not write the copies that protect a file against damage");
+        tracing::warn!(file = %path.display(), %error, "could not write the backup copies of a file");
     }
 }
 

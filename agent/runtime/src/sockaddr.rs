@@ -48,12 +48,14 @@ fn evaluate(expression: &str, host: &[Interface]) -> Result<String, String> {
     for stage in stages {
         value = match value {
             Value::Interfaces(found) => apply(&stage, found)?,
-            Value::Text(_) => return Err(format!("{:?} cannot follow attr or join", stage.join(" "))),
+            Value::Text(_) => {
+                return Err(format!("{:?} must come before `attr` or `join`", stage.join(" ")));
+            }
         };
     }
     match value {
         Value::Text(text) => Ok(text),
-        Value::Interfaces(_) => Err("the expression must end with attr or join".to_owned()),
+        Value::Interfaces(_) => Err("the expression must end with attr or join, such as `attr \"address\"`".to_owned()),
     }
 }
 

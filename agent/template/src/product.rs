@@ -202,7 +202,7 @@ fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<Staged
     let said = |reason: String| format!("{}: {reason}", list.display());
     let before: BTreeSet<String> = match fs::read(&list) {
         Ok(text) => serde_json::from_slice(&text).map_err(|error| {
-            said(format!("invalid list of generated files ({error}): delete it to start a new list"))
+            said(format!("the list of generated files is invalid ({error}); delete this file to start a new list"))
         })?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
         Err(error) => return Err(said(io_error(&error))),

@@ -217,9 +217,9 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
         None => None,
     };
     for (key, instead) in [
-        ("deduplicate", "each process sends its own queries"),
-        ("vault", "templates that read secrets need consul-template"),
-        ("nomad", "templates that read Nomad need consul-template"),
+        ("deduplicate", "remove the deduplicate block"),
+        ("vault", "use consul-template for templates that read Vault secrets"),
+        ("nomad", "use consul-template for templates that read from Nomad"),
     ] {
         if let Some(mut block) = all.block(key)?
             && block.bool("enabled")? != Some(false)
@@ -386,9 +386,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
     block.finish()?;
     if !found.for_each.is_empty() {
         if !found.renderer.is_empty() {
-            return Err(format!(
-                "{for_each}: cannot be combined with renderer; a plugin can generate several files itself"
-            ));
+            return Err(format!("{for_each}: cannot be combined with renderer; remove for_each"));
         }
         if !found.destination.contains("{{") || base_directory(&found.destination).is_none() {
             return Err(format!(
@@ -398,7 +396,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
     }
     if found.exec.is_some() && !found.group.is_empty() {
         return Err(format!(
-            "{command}: not allowed for a template in a group: set reload in the template_group block"
+            "{command}: not allowed for a template in a group; set reload in the template_group block instead"
         ));
     }
     match (found.source.is_empty(), found.contents.is_empty()) {
@@ -491,7 +489,7 @@ mod tests {
             ),
             (
                 "template_group \"web\" {}\ntemplate {\n  contents = \"x\"\n  command = \"true\"\n  template_group = \"web\"\n}",
-                "config.hcl:4: template.command: not allowed for a template in a group: set reload in the template_group block",
+                "config.hcl:4: template.command: not allowed for a template in a group; set reload in the template_group block instead",
             ),
             ("consul {\n  adress = \"a\"\n}", "config.hcl:2: consul.adress is not a setting; did you mean address?"),
             (

@@ -278,7 +278,9 @@ async fn connect(
     let dial = async || network.connect(to).await.map_err(|error| error.to_string());
     let config = match outgoing {
         Outgoing::Plain => return dial().await,
-        Outgoing::Blocked => return Err(format!("{NO_SERVER_CA} (expected briefly at startup with the built-in CA)")),
+        Outgoing::Blocked => {
+            return Err(format!("{NO_SERVER_CA}. With the built-in CA, this error is normal during startup"));
+        }
         Outgoing::Preferred(config) | Outgoing::Required(config) => Arc::clone(config),
     };
     match handshake(config, dial().await?, &settings.server_name(), &TlsOptions::default()).await {

@@ -86,16 +86,18 @@ impl fmt::Display for Defect {
                     "is not valid for {name}, which verify_server_hostname requires: reissue it with subjectAltName=DNS:{name}"
                 );
             }
-            Cause::MarkedAsCa => "is marked as a CA: reissue it with basicConstraints=CA:FALSE, or add it to ca_file",
+            Cause::MarkedAsCa => "is marked as a CA: reissue it with basicConstraints=CA:FALSE",
             Cause::SignatureAlgorithm => {
-                "has an unsupported signature, such as SHA-1 or P-521: reissue it with SHA-256 and an RSA, P-256 or P-384 CA"
+                "has an unsupported signature algorithm: reissue it with SHA-256 from a CA with an RSA, P-256 \
+                 or P-384 key"
             }
-            Cause::KeyUsage => "lacks a key usage: reissue it with extendedKeyUsage=serverAuth,clientAuth",
+            Cause::KeyUsage => "lacks a required key usage: reissue it with extendedKeyUsage=serverAuth,clientAuth",
             Cause::Version1Issuer => {
-                "is an X.509 version 1 certificate: add its issuer to ca_file, or reissue it with a subjectAltName. Version 1 requires a SHA-2 signature and a CA without name constraints"
+                "is an X.509 version 1 certificate that cannot be verified: reissue it as version 3 with a \
+                 subjectAltName"
             }
             Cause::UnknownIssuer => {
-                "is not signed by a trusted CA: add its CA to ca_file, or append the intermediates to cert_file"
+                "is not signed by a trusted CA: add its CA to ca_file, including any intermediates"
             }
             Cause::Other(cause) => return write!(f, "cannot be verified ({cause}): reissue it"),
         })

@@ -69,8 +69,7 @@ fn refused(error: &CertificateError, name: &ServerName<'_>) -> String {
         }
         // `openssl req -x509 -CA` issues such server certificates.
         Other(reason) if matches!(reason.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) => {
-            "x509: the server presented a CA certificate as its own: add it to the trusted CAs, or reissue it with CA:FALSE"
-                .to_owned()
+            "x509: the server's certificate is marked as a CA; reissue it with CA:FALSE".to_owned()
         }
         Other(reason) => format!("x509: {}", reason.0),
         other => format!("x509: {other}"),

@@ -215,7 +215,7 @@ impl SigningCa {
                 Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
                     return Err("the CA's key does not belong to its certificate".to_owned());
                 }
-                Err(error) => return Err(format!("the CA may not sign for {name:?}: {error}")),
+                Err(error) => return Err(format!("the CA cannot issue a valid certificate for {name:?}: {error}")),
             }
         }
         Ok(())

@@ -46,7 +46,9 @@ impl ServerCertVerifier for TrustedServer {
         if self.verifies_name {
             verify_server_name(&ParsedCertificate::try_from(sent)?, name)?;
         } else if is_never_server(names(sent).iter().map(|name| Name::from(&**name))) {
-            return Err(Error::General("x509: the certificate was issued to a client agent or a service".to_owned()));
+            return Err(Error::General(
+                "x509: the certificate was issued to a client agent or a service, not to a server".to_owned(),
+            ));
         }
         match certificate.rsa_bits {
             Some(bits) if bits < RSA_BITS_MIN => Err(Error::General(format!(

@@ -219,7 +219,7 @@ impl HubAttempt<'_> {
             };
             match connecting.await {
                 Ok(uplink) => return Some(uplink),
-                Err(cause) => self.causes.push(format!("TCP to {target} through proxy {to}: {cause}")),
+                Err(cause) => self.causes.push(format!("TCP to {target} through proxy {to} failed: {cause}")),
             }
         }
         None

@@ -99,7 +99,8 @@ pub(crate) fn checked(said: RawDescription) -> Result<Description, LoadError> {
             return bad(
                 "wants",
                 format!(
-                    "must have at most {WISHES_MAX} lines of {SUMMARY_MAX} characters for each kind, without control characters"
+                    "must have at most {WISHES_MAX} entries per list. Each entry is limited to {SUMMARY_MAX} \
+                     printable characters"
                 ),
             );
         }

@@ -22,9 +22,7 @@ pub enum LoadError {
     )]
     WrongWorld(Vec<String>),
     /// It needs an interface newer than this agent's.
-    #[error(
-        "the plugin requires {asked}, but this agent provides {ours}: upgrade the agent, or build the plugin against {ours}"
-    )]
+    #[error("the plugin requires {asked}, but this agent provides {ours}: build the plugin against {ours}")]
     NewerInterface {
         /// The interface and version it names.
         asked: String,
@@ -39,13 +37,14 @@ pub enum LoadError {
     WrongType(String),
     /// This build has no compiler.
     #[error(
-        "this build of lictor has no compiler: run `lictor plugin compile --target portable FILE` with the full build \
-                 (or --target aarch64 or x86_64 for speed) and use the .cwasm it writes"
+        "this build of lictor has no compiler: run `lictor plugin compile --target portable FILE` with \
+         the full build and use the resulting .cwasm file"
     )]
     NeedsCompiler,
     /// It was compiled ahead, which only [`crate::Host::load_trusted`] takes.
     #[error(
-        "a precompiled plugin is native code, so it must have a trusted signature or be loaded from a path in the agent's configuration"
+        "the precompiled plugin is native code and has no trusted signature: sign it with a key listed \
+         in plugin_trust"
     )]
     Precompiled,
     /// It was compiled ahead for another processor, another version of the agent, or is damaged. Says which.
@@ -65,7 +64,7 @@ pub enum LoadError {
     #[error("the plugin's describe function failed: {0}")]
     Describe(crate::Failure),
     /// The compiler refused it.
-    #[error("damaged, truncated or not valid WebAssembly: {0}")]
+    #[error("the plugin file is damaged, truncated or not valid WebAssembly: {0}")]
     DoesNotCompile(String),
 }
 

@@ -23,16 +23,16 @@ pub enum FailureKind {
     #[error("the plugin crashed: {0}")]
     Trapped(String),
     /// It used its CPU time, which is this.
-    #[error("the plugin used its {} of CPU time; raise limits.cpu or make the plugin do less work", time(*.0))]
+    #[error("the plugin used its {} of CPU time and was stopped; raise limits.cpu", time(*.0))]
     OutOfCpu(Duration),
     /// It took longer than the wall time allows, which is this.
-    #[error("the plugin did not finish within {}; raise limits.wall or make the plugin wait less", time(*.0))]
+    #[error("the plugin did not finish within {}; raise limits.wall", time(*.0))]
     TimedOut(Duration),
     /// It asked for more memory than its limit, which is this in bytes, and did not get over it.
     #[error("the plugin requested more than its {} of memory; raise limits.memory", bytes(*.0))]
     OutOfMemory(u64),
     /// The memory of all running plugins together is used up; this is the budget in bytes.
-    #[error("the running plugins exceed their shared memory limit of {}; raise plugin_memory_max or run fewer at once", bytes(*.0))]
+    #[error("the running plugins exceed their shared memory limit of {}; raise plugin_memory_max", bytes(*.0))]
     HostOutOfMemory(u64),
     /// What came back breaks the interface: a path with `..`, too many or too large files.
     #[error("the plugin returned an invalid result: {0}")]

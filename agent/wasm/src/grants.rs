@@ -70,7 +70,7 @@ impl NetworkGrant {
             .ok_or_else(|| wrong(&format!("the prefix length must be 0 to {bits}")))?;
         let grant = NetworkGrant { addresses, ports: ports_of(ports).map_err(|why| wrong(&why))? };
         if addresses.first() != address.to_canonical() {
-            return Err(wrong("the address has bits set beyond its prefix length"));
+            return Err(wrong("the address must be the first address of its subnet"));
         }
         Ok(grant)
     }

@@ -179,7 +179,7 @@ fn refused(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static 
     let literal = host.parse::<IpAddr>().is_ok_and(|named| named.to_canonical() == ip);
     let localhost = host == "localhost" && ip.is_loopback();
     (is_special(ip) && !literal && !localhost)
-        .then_some("is loopback, link-local, multicast or unspecified, and is not listed in allow.network")
+        .then_some("is a loopback, link-local or other special address that allow.network does not list")
 }
 
 fn is_special(ip: IpAddr) -> bool {

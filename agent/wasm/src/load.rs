@@ -42,9 +42,9 @@ pub(crate) fn is_component(bytes: &[u8]) -> Result<(), LoadError> {
     }
     match bytes {
         [] => not("the file is empty"),
-        [0, b'a', b's', b'm', 1, 0, 0, 0, ..] => not(
-            "the file is a plain WebAssembly module; build it for wasm32-wasip2, or convert it with `wasm-tools component new`",
-        ),
+        [0, b'a', b's', b'm', 1, 0, 0, 0, ..] => {
+            not("the file is a plain WebAssembly module instead of a component; build it for wasm32-wasip2")
+        }
         [0, b'a', b's', b'm', _, _, 1, 0, ..] => Ok(()),
         [0, b'a', b's', b'm', ..] => not("the file is truncated or has an unknown WebAssembly version"),
         _ => not("the file does not start with the WebAssembly header"),

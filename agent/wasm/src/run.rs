@@ -180,7 +180,7 @@ fn open_directories(mut wasi: WasiCtxBuilder, grants: &Grants) -> Result<WasiCtx
         wasi.preopened_dir(&directory.host, &directory.guest, FsPerms::ReadOnly).map_err(|error| {
             let path = directory.host.display();
             FailureKind::NotStarted(format!(
-                "allow.directories grants {path}, which cannot be opened: {}",
+                "could not open {path}, which is listed in allow.directories: {}",
                 error.root_cause()
             ))
         })?;
@@ -203,7 +203,7 @@ fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Line
     // wasmtime does not export the type of this error. A host test detects a change of its message.
     if text.contains("fuel allocated for hostcalls") {
         let max = crate::failure::bytes(HANDED_BYTES_MAX + limits.files_bytes);
-        return FailureKind::InvalidResult(format!("more than {max} was passed to the agent in one call"));
+        return FailureKind::InvalidResult(format!("the plugin passed more than {max} to the agent in one call"));
     }
     let what = match (trap, error.downcast_ref::<I32Exit>()) {
         (Some(Trap::StackOverflow), _) => "stack overflow (possibly infinite recursion)".to_owned(),
@@ -212,7 +212,7 @@ fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Line
             "out-of-bounds memory access (a bug in the plugin, or infinite recursion)".to_owned()
         }
         (Some(Trap::UnreachableCodeReached), _) => "aborted (possibly a panic)".to_owned(),
-        (_, Some(I32Exit(code))) => format!("exited with code {code} instead of returning"),
+        (_, Some(I32Exit(code))) => format!("exited with code {code} instead of returning a result"),
         (Some(trap), None) => trap.to_string(),
         (None, None) => text,
     };

@@ -215,10 +215,7 @@ async fn a_server_that_is_trusted_itself_has_to_prove_its_name_within_its_dates(
     assert_eq!(refusal(2020, "", itself).await, "x509: certificate has expired or is not yet valid");
     assert_eq!(refusal(9999, "b.test", itself).await, "x509: certificate is not valid for b.test");
     let stranger = refusal(9999, "", another).await;
-    assert_eq!(
-        stranger,
-        "x509: the server presented a CA certificate as its own: add it to the trusted CAs, or reissue it with CA:FALSE"
-    );
+    assert_eq!(stranger, "x509: the server's certificate is marked as a CA; reissue it with CA:FALSE");
 }
 
 #[tokio::test]

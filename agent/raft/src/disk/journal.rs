@@ -155,7 +155,7 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
             Some(head) if head.round < round => {}
             Some(head) if head.round > round => return Err(damage("the journal is newer than the database")),
             Some(head) if head.first != end => {
-                return Err(damage(format!("the record at block {end} is unreadable, and later records exist")));
+                return Err(damage(format!("the record at block {end} in the middle of the journal is unreadable")));
             }
             Some(head) => {
                 record.extend_from_slice(&payload);
@@ -174,9 +174,7 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
         return Err(damage("the file is truncated"));
     }
     if tail > expected.unwrap_or(RECORD_BLOCKS_MAX) {
-        return Err(damage(format!(
-            "{tail} blocks starting at block {end} are unreadable, too many to be caused by an interrupted write"
-        )));
+        return Err(damage(format!("{tail} blocks starting at block {end} are unreadable")));
     }
     scan.has_torn_tail = tail >= expected.unwrap_or(1);
     Ok(scan)

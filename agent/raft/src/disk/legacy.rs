@@ -94,7 +94,7 @@ impl Legacy {
         }
         let why = match (bytes.len() < JOURNAL_BYTES, later.is_empty()) {
             (true, _) => "the file is missing or truncated".to_owned(),
-            (false, false) => format!("record {expected} is unreadable, and later records exist"),
+            (false, false) => format!("record {expected} in the middle of the journal is unreadable"),
             (false, true) => return Ok(()),
         };
         self.gap = Some((OpenError::of(self.dir.path(journal::NAME), damage(why)), later));

@@ -87,7 +87,10 @@ pub(super) fn read(dir: &Dir) -> Result<Option<Contents>, OpenError> {
 
 /// The error for a directory without an intact copy.
 pub(super) fn lost(dir: &Dir) -> OpenError {
-    OpenError::of(dir.path(NAMES[0]), damage(format!("neither this file nor its copy {} is intact", NAMES[1])))
+    OpenError::of(
+        dir.path(NAMES[0]),
+        damage(format!("this file and its copy {} are both missing or damaged", NAMES[1])),
+    )
 }
 
 /// An open manifest. Clones share it.

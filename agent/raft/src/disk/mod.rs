@@ -166,7 +166,7 @@ pub(crate) async fn write_durably(disk: &dyn Disk, op: Op) -> io::Result<()> {
 
 /// The error of a disk that was closed.
 pub fn closed() -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the Raft storage was closed before the write was durable")
+    io::Error::new(io::ErrorKind::BrokenPipe, "the Raft storage was closed before the write reached the disk")
 }
 
 /// What a disk holds beside the entries themselves.

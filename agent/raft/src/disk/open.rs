@@ -53,8 +53,8 @@ pub enum OpenError {
     },
     /// A newer agent wrote it.
     #[error(
-        "{file} has format version {found}, and this agent reads versions up to {FORMAT_VERSION}: run the newer \
-         agent that wrote it, or start with an empty -data-dir and restore a snapshot"
+        "{file} has format version {found}, but this agent reads versions up to {FORMAT_VERSION}: run \
+         the newer agent that wrote it"
     )]
     Newer {
         /// The file.
@@ -71,10 +71,7 @@ pub enum OpenError {
         source: io::Error,
     },
     /// It is not what an agent wrote.
-    #[error(
-        "{file} is damaged: {why}. Run `lictor operator raft verify -data-dir=DIR` to see what -salvage can keep, \
-         or start with an empty -data-dir and rejoin the cluster or restore a snapshot"
-    )]
+    #[error("{file} is damaged: {why}. Run `lictor operator raft verify -data-dir=DIR` for recovery steps")]
     Damaged {
         /// The file.
         file: PathBuf,
@@ -149,7 +146,7 @@ pub(super) fn create_directory(data_dir: &Path) -> Result<Dir, OpenError> {
     }
     // The log holds tokens and CA keys. Some file systems have no permissions, which must not stop the server.
     if let Err(error) = fs::set_permissions(&path, fs::Permissions::from_mode(0o700)) {
-        tracing::warn!(directory = %path.display(), %error, "could not restrict the Raft directory to its owner");
+        tracing::warn!(directory = %path.display(), %error, "could not set the permissions of the Raft directory to 0700");
     }
     directory::lock(&path)
 }
@@ -171,7 +168,7 @@ pub(super) fn open(dir: &Dir, cache_bytes: usize, on_damage: OnDamage) -> Result
         return opened;
     }
     tracing::error!(
-        "{} is damaged: {why}. This server fetches its data from the leader and does not vote until it has caught up. \
+        "{} is damaged: {why}. This server does not vote until it has fetched the data from the leader. \
          The old files are kept as {}*",
         file.display(),
         dir.path(DAMAGED).display()

@@ -72,7 +72,7 @@ impl Storage {
             };
             manifest.update(mark).at(dir.path(""))?;
         } else if !scan.invalid.is_empty() {
-            tracing::warn!(file = %in_journal().display(), blocks = scan.invalid.len(), "rewriting damaged blocks of the Raft journal that hold no data");
+            tracing::warn!(file = %in_journal().display(), blocks = scan.invalid.len(), "repairing damaged unused blocks of the Raft journal");
         }
         let mut journal = Journal::new(dir.open(journal::NAME, Mode::Direct).at(in_journal())?, log_id, round);
         journal.format(&scan.invalid).at(in_journal())?;

@@ -51,7 +51,7 @@ impl Inspection {
             Layout::Current(Some(contents)) if contents.phase.is_some() => {
                 vec![Ok((
                     dir.path(""),
-                    warning("not checked; the next start finishes an interrupted file replacement"),
+                    warning("not checked because a repair or migration was interrupted; start the server to finish it"),
                 ))]
             }
             Layout::Current(Some(contents)) => verify_current(dir, *contents)?,
@@ -94,7 +94,7 @@ fn verify_legacy(dir: &Dir) -> FileResult {
         Some((error, _)) => Err(error),
         None => Ok((
             dir.path(legacy::DATABASE),
-            warning("older format without snapshot checksums; the next start migrates it"),
+            warning("the file has an older format; the server migrates it at the next start"),
         )),
     }
 }
@@ -107,11 +107,19 @@ fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, Open
     for (name, copy) in manifest::NAMES.iter().zip(manifest::read_copies(dir)?) {
         add(
             name,
-            Ok(copy.map_or(warning("unreadable; the next start restores it from its copy"), |_| Finding::Intact)),
+            Ok(copy.map_or(
+                warning("the file is unreadable; the server restores it from its copy at the next start"),
+                |_| Finding::Intact,
+            )),
         );
     }
     if contents.standing.integrity == Integrity::Damaged {
-        add("", Ok(Finding::Damaged("the log was damaged earlier, and the server has not caught up since".to_owned())));
+        add(
+            "",
+            Ok(Finding::Damaged(
+                "the log was damaged earlier, and the server has not caught up with the leader yet".to_owned(),
+            )),
+        );
     }
     let log_id = contents.lineage.log_id;
     let database = dir.open(database::NAME, Mode::Read).and_then(Overlay::new).and_then(|file| {
@@ -126,7 +134,10 @@ fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, Open
             add(database::NAME, Ok(Finding::Intact));
             let scan = dir.open(journal::NAME, Mode::Read).and_then(|file| journal::scan(&file, log_id, round));
             let finding = scan.map(|scan| match (scan.has_torn_tail, scan.invalid.is_empty()) {
-                (true, _) => warning("the last record is unreadable, as after a power cut; the next start discards it"),
+                (true, _) => warning(
+                    "the last record is unreadable, probably because of a power cut; the server discards it at the \
+                 next start",
+                ),
                 (false, false) => warning("unused blocks are unreadable; the next start rewrites them"),
                 (false, true) => Finding::Intact,
             });

@@ -135,7 +135,7 @@ impl<'t> Run<'t, '_> {
     fn step(&mut self, at: Span) -> Result<(), TemplateError> {
         self.steps += 1;
         if self.steps > STEPS_MAX {
-            return self.fail(at, format!("stopped after {STEPS_MAX} steps: a loop is too long"));
+            return self.fail(at, format!("rendering stopped after {STEPS_MAX} steps: shorten the template's loops"));
         }
         if self.printed.len() > TEXT_BYTES_MAX {
             return self.fail(at, format!("the template printed more than {TEXT_BYTES_MAX} bytes"));

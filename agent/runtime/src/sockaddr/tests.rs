@@ -112,7 +112,7 @@ fn what_is_not_known_is_named() {
         ("GetAllInterfaces | include \"name\" \"(\" | attr \"address\"", "is not a regular expression"),
         ("GetAllInterfaces | include \"name\" \"eth", "lacks its closing quote"),
         ("GetAllInterfaces", "the expression must end with attr or join"),
-        ("GetPrivateIP | attr \"address\"", "\"attr address\" cannot follow attr or join"),
+        ("GetPrivateIP | attr \"address\"", "\"attr address\" must come before `attr` or `join`"),
         ("", "the expression is empty"),
     ] {
         let error = expand(&format!("{{{{ {expression} }}}}"), &host()).unwrap_err();

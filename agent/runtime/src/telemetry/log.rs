@@ -255,7 +255,8 @@ impl Shared {
         let most = Level::of(most.into_level()?);
         let (wanted, most) = (wanted.word(), (wanted > most).then(|| most.word())?);
         let message = format!(
-            "log_level is {wanted}, but this build logs nothing below {most}: use the full build for more detailed logs"
+            "log_level is {wanted}, but this build's most detailed level is {most}: use the full build for \
+             more detailed logs"
         );
         Some(self.warning(message))
     }
@@ -282,7 +283,8 @@ impl Shared {
     fn write(&self, line: Line) {
         let dropped = self.dropped.swap(0, Ordering::Relaxed);
         if dropped > 0 {
-            let notice = self.warning(format!("{dropped} log lines were dropped: the output is too slow"));
+            let notice =
+                self.warning(format!("{dropped} log lines were dropped because the log output could not keep up"));
             if self.writer.try_send(Line::Text(notice.level, notice.line(self.json, "    "))).is_err() {
                 self.dropped.fetch_add(dropped, Ordering::Relaxed);
             }

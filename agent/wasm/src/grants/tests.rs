@@ -25,7 +25,7 @@ fn wrong_network_grants_say_what_is_wrong_and_what_is_right() {
     for (grant, why) in [
         ("10.0.0.0/8", "the port is missing"),
         ("redis.example:6379", "not an IP address (host names are not allowed)"),
-        ("10.0.0.1/8:1", "bits set beyond its prefix length"),
+        ("10.0.0.1/8:1", "must be the first address of its subnet"),
         ("10.0.0.0/33:1", "0 to 32"),
         ("10.0.0.0/+8:1", "0 to 32"),
         ("[::/129]:1", "0 to 128"),

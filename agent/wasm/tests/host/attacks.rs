@@ -78,7 +78,7 @@ async fn long_output_is_cut_and_endless_output_ends_with_the_cpu_time() {
 
     let generous = Limits { memory_bytes: 64 << 20, cpu: Duration::from_secs(5), ..Limits::default() };
     let ran = fixture.attack("output", "20000000", &nothing(), &generous).await;
-    says(&ran, &["more than 9 MiB was passed to the agent in one call"]);
+    says(&ran, &["passed more than 9 MiB to the agent in one call"]);
 
     let ran = fixture.attack("print", "", &nothing(), &Limits::default()).await;
     says(&ran, &["CPU time"]);
@@ -140,7 +140,7 @@ async fn a_granted_directory_that_is_not_there_is_named() {
     let fixture = Fixture::new();
     let grants = Grants { directories: vec![DirectoryGrant::parse("/no/such/folder").unwrap()], ..Grants::default() };
     let ran = fixture.attack("pass", "", &grants, &Limits::default()).await;
-    says(&ran, &["could not be started", "allow.directories grants /no/such/folder", "No such file"]);
+    says(&ran, &["could not be started", "/no/such/folder, which is listed in allow.directories", "No such file"]);
     assert!(matches!(ran.result.unwrap_err().kind, FailureKind::NotStarted(_)));
 }
 

@@ -64,7 +64,7 @@ async fn another_world_and_other_versions_are_named() {
         let newer = format!("lictor:plugin/check@{version}");
         let text = refusal(renamed(&trivial, "lictor:plugin/check@1.0.0", &newer)).await;
         assert!(
-            text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.0.0: upgrade")),
+            text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.0.0: build")),
             "{text}"
         );
     }
