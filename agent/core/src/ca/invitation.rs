@@ -73,7 +73,9 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
 /// Names the setting to change.
 pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), String> {
     if hub.eq_ignore_ascii_case(datacenter) {
-        return Err(format!("the site and its hub are both named {hub}: set the site's -datacenter"));
+        return Err(format!(
+            "the site and its hub are both named {hub}: set the site's -datacenter to a different name"
+        ));
     }
     if hub.eq_ignore_ascii_case(primary_datacenter) {
         return Err(format!(

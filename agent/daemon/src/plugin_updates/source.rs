@@ -41,7 +41,7 @@ impl FileSource {
             None => match FileWatch::new(&self.path) {
                 Ok(watch) => self.watch = Some(watch),
                 Err(error) => {
-                    tracing::warn!(path = %self.path.display(), %error, "could not watch a plugin's file: changes take effect on reload only");
+                    tracing::warn!(path = %self.path.display(), %error, "could not watch the plugin file for changes: run `lictor reload` after changing it");
                     self.watch = Some(FileWatch::never());
                 }
             },
@@ -129,9 +129,7 @@ impl StoreSource {
     fn choose(&self, published: Option<PublishedPlugin>) -> Result<PluginVersion, String> {
         let name = &self.name;
         let Some(published) = published else {
-            return Err(format!(
-                "no plugin is published as {name:?}: run `lictor plugin push FILE -name {name}`, or set path"
-            ));
+            return Err(format!("no plugin is published as {name:?}: run `lictor plugin push FILE -name {name}`"));
         };
         match &self.pinned {
             Some(digest) => published
@@ -141,7 +139,7 @@ impl StoreSource {
             None => published.wanted.ok_or_else(|| {
                 let said = &published.wanted_text;
                 format!(
-                    "the key lictor/plugins/{name} contains {said:?}, which is not the digest of a published version"
+                    "the KV key lictor/plugins/{name} contains {said:?}, which is not the digest of a published version"
                 )
             }),
         }

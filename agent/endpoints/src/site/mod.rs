@@ -112,13 +112,15 @@ async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let name = request.rest();
     let is_in_pool = api.wan.datacenters().iter().any(|(known, _)| known == name);
     update(api, |state| match request.parameter("fingerprint") {
-        Some("") => Err(ApiError::bad_request("the fingerprint is empty: see `lictor site read`")),
+        Some("") => Err(ApiError::bad_request(
+            "the fingerprint is empty: use a device fingerprint listed by `lictor site read`",
+        )),
         Some(fingerprint) => Ok(vec![registry::reject(state, name, fingerprint).map_err(api_error)?]),
         None if state.hubs().any(|(hub, _)| hub == name) => Ok(hub::leave(state, name)),
         None => registry::remove(state, name, is_in_pool).map_err(api_error),
     })
     .await?;
-    tracing::info!(name, fingerprint = request.parameter("fingerprint"), "removed a datacenter or a pending device");
+    tracing::info!(name, fingerprint = request.parameter("fingerprint"), "site removal request completed");
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 

@@ -42,15 +42,20 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
     if is_delegated(token) && route.right == RoutePermission::Nothing && route.pattern.starts_with("/v1/acl/") {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
-            format!("{DENIED}: send this request to an agent of {}", api.identity.datacenter),
+            format!(
+                "{DENIED}: this ACL request must be sent directly to an agent in datacenter {}",
+                api.identity.datacenter
+            ),
         ));
     }
     if !is_from_site(token) {
         return Ok(());
     }
     if !ALLOWED.contains(&(route.method.as_str(), route.pattern)) || request.has("peer") {
-        let message =
-            format!("{DENIED}: in other datacenters, a site can only use /v1/kv and read the catalog and plugins");
+        let message = format!(
+            "{DENIED}: a site's access to other datacenters is limited to the KV store, catalog reads \
+             and plugin downloads"
+        );
         return Err(ApiError::new(StatusCode::FORBIDDEN, message));
     }
     // A site is not trusted to have applied any limit.
@@ -59,7 +64,10 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
         BodyLimit::Txn | BodyLimit::Snapshot | BodyLimit::Other => crate::routes::OTHER_BYTES_MAX,
     };
     if request.body.len() > bytes_max {
-        let message = format!("the request body exceeds the limit of {bytes_max} bytes in {}", api.identity.datacenter);
+        let message = format!(
+            "the request body exceeds the limit of {bytes_max} bytes set by datacenter {}",
+            api.identity.datacenter
+        );
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
     }
     Ok(())

@@ -253,7 +253,7 @@ impl Drop for Registration<'_> {
             self.set(name, None);
         }
         if self.is_local && !self.uplink.has_ended() {
-            self.uplink.close("the server is stopping, or is no longer responsible for this connection");
+            self.uplink.close("the server closed the site connection because of a shutdown or role change");
         }
     }
 }

@@ -129,7 +129,8 @@ impl HubConnection {
     /// Connects, and returns how long the connection lasted.
     async fn attempt(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
         let fleet = &self.links.deps.fleet;
-        let (dialer, tls) = fleet.endpoint.borrow().clone().ok_or_else(|| failed("the WAN port is not open"))?;
+        let (dialer, tls) =
+            fleet.endpoint.borrow().clone().ok_or_else(|| failed("this server is not listening on its WAN port"))?;
         let (keep_alive, proxy) = (fleet.settings.keep_alive, fleet.settings.proxy.clone());
         let options = HubDialOptions { keep_alive, prefer: self.prefer, proxy };
         let mut uplink = dialer.dial_hub(address, &options).await.map_err(failed)?;
@@ -139,7 +140,7 @@ impl HubConnection {
             && let Ok(Ok(better)) = timeout(OTHER_PORT_TIMEOUT, dialer.dial_hub(other, &options)).await
             && fleet.authenticate_hub(&self.name, hub, &better).is_ok()
         {
-            std::mem::replace(&mut uplink, better).close("the site uses another port");
+            std::mem::replace(&mut uplink, better).close("the site switched to another port of the hub");
         }
         self.prefer = uplink.transport();
         let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(failed)?;
@@ -232,7 +233,7 @@ impl Fleet {
     fn authenticate_hub(&self, name: &str, hub: &Hub, uplink: &Uplink) -> Result<PinnedCa, String> {
         let invited_by = hub.invitation().map(|invitation| invitation.authority);
         let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
-        let mut cause = "its CA is not the one in the invitation".to_owned();
+        let mut cause = "the certificate's CA is not the one in the invitation".to_owned();
         for ca in invited_by.into_iter().chain(hub.cas.iter().cloned()) {
             match verify_pinned(&ca.der(), &uplink.chain, name, &self.identity) {
                 Ok(validity) if hub.accepts_dates(&validity, self.env.clock.wall_ms()) => return Ok(ca),
@@ -304,6 +305,6 @@ impl Fleet {
         }
         let failure = self.attempts.borrow().failures.get(name).map(|failure| failure.last_error.clone());
         let cause = failure.unwrap_or_else(|| "see the log of this datacenter's leader".to_owned());
-        Err(format!("not connected to hub {name} yet; the invitation is stored and attempts continue: {cause}"))
+        Err(format!("not connected to hub {name} yet ({cause}); retrying in the background"))
     }
 }

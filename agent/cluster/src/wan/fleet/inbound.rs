@@ -114,7 +114,7 @@ fn error_reply(status: StatusCode, message: impl Into<String>) -> Reply {
 fn too_busy() -> Response {
     ApiError::new(
         StatusCode::TOO_MANY_REQUESTS,
-        "too many requests or bytes are in flight between the hub and its sites: retry later",
+        "the connections between the hub and its sites are overloaded: retry later",
     )
     .response()
 }
@@ -131,7 +131,7 @@ impl Connection {
             if matches!(self.remote, Remote::Site(_)) { quota::REQUEST_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
         let length = transfer(0, stream.read_u32()).await? as usize;
         if length > HEAD_BYTES_MAX + bytes_max {
-            return Err(ServeError::Malformed(format!("{length} bytes exceed the limit")));
+            return Err(ServeError::Malformed(format!("the request is too large ({length} bytes)")));
         }
         let Some(_reserved) = self.reserve(length) else { return Ok(self.respond(stream, too_busy()).await?) };
         let message = transfer(length, read_exactly(&mut stream, length)).await?;

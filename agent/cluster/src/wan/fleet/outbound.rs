@@ -63,7 +63,7 @@ impl Destination<'_> {
         }
         if self.discloses_token(request) {
             let message = format!(
-                "the path or body contains the secret of a local ACL token, which must not be sent to {}",
+                "the request was not sent to {} because its path or body contains the secret of a local ACL token",
                 self.datacenter
             );
             return Ok(ApiError::bad_request(message).response());
@@ -170,7 +170,10 @@ impl Fleet {
         let request = SiteRequest::Call(call.clone());
         // The other end would treat a larger one as malformed.
         if postcard::to_allocvec(&request).is_ok_and(|head| head.len() > HEAD_BYTES_MAX) {
-            return Err(unreachable("the URL and the token's rules exceed 64 KiB: use a token with fewer rules"));
+            return Err(unreachable(
+                "the request is too large to forward (the URL and the token's rules exceed 64 KiB): use a \
+                 token with fewer rules",
+            ));
         }
         let mut failure = ForwardError::Unreachable(format!("datacenter {hop} is offline"));
         for route in self.routes_within(hop, RECONNECT_GRACE).await {
