@@ -123,7 +123,8 @@ impl RecursorAddresses {
         let host = if in_question { host_addresses().await } else { Vec::new() };
         let (own, others): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|found| reaches_listener(*found, &self.own, &host));
-        let problem = own.first().map(|own| format!("recursor {recursor} is this agent itself ({own}) and is ignored"));
+        let problem =
+            own.first().map(|own| format!("recursor {recursor} is ignored because it is this agent itself ({own})"));
         (Some(others), problem)
     }
 }

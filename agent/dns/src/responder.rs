@@ -113,7 +113,7 @@ impl DnsResponder {
 
     fn next(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<(Next, Vec<u8>), String> {
         if !self.store.is_ready() {
-            return Err("this server has not caught up with a leader yet".to_owned());
+            return Err("cannot answer DNS queries: this server has not caught up with a leader yet".to_owned());
         }
         if packet.len() > MESSAGE_BYTES_MAX {
             return Err(format!("the dns packet exceeds the limit of {MESSAGE_BYTES_MAX} bytes"));

@@ -355,7 +355,7 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
             shown(request, answered)
         }
         Handler::Here(_) => {
-            ApiError::bad_request("this endpoint is local to each agent and cannot be forwarded").response()
+            ApiError::bad_request("this request cannot be forwarded: send it directly to the target agent").response()
         }
     }
 }

@@ -105,7 +105,7 @@ fn questions(request: &Request, last: &str) -> Result<Vec<Question>, ApiError> {
     }
     let asked: Vec<&str> = request.parameters("q").collect();
     if asked.is_empty() || asked.len() > QUESTIONS_MAX {
-        let text = format!("specify 1 to {QUESTIONS_MAX} paths to stream: /v1/stream?q=/v1/health/service/web&q=...");
+        let text = format!("specify 1 to {QUESTIONS_MAX} paths to stream, such as /v1/stream?q=/v1/health/service/web");
         return Err(ApiError::bad_request(text));
     }
     let mut places = last.split(',').map(|place| place.parse().unwrap_or(0));

@@ -47,7 +47,7 @@ impl Source {
                 pause = PAUSE_MIN;
             }
             if !is_lost {
-                tracing::warn!(%error, "could not watch containers: their services are unchanged until the container engine responds");
+                tracing::warn!(%error, "could not watch containers: their services will not be updated until the container engine responds");
             }
             is_lost = true;
             sleep(pause).await;
@@ -87,7 +87,7 @@ impl Source {
             Ok(container) => container,
             // The others are looked at all the same.
             Err(error) => {
-                tracing::warn!(container = mark(id), %error, "could not inspect a container: its services are unchanged");
+                tracing::warn!(container = mark(id), %error, "could not inspect a container: its services were not updated");
                 return;
             }
         };

@@ -63,7 +63,9 @@ impl Destinations {
 
     /// The destinations that one connection tries, in order.
     pub async fn route(&self, random: u64) -> Result<Vec<Destination>, String> {
-        let chain = latest(self.chain.clone()).await.ok_or("timed out waiting for the discovery chain")?;
+        let chain = latest(self.chain.clone())
+            .await
+            .ok_or("timed out waiting for the discovery chain of the upstream service")?;
         Ok(chain.route((random >> 11) as f64 / (1_u64 << 53) as f64))
     }
 

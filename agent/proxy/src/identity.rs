@@ -90,7 +90,7 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
         // The previous configuration is not a fallback: it may allow what the `mesh` entry now forbids.
         let current = configure(&leaf, &roots, &mesh);
         if let Err(error) = &current {
-            tracing::error!(%error, "the proxy rejects new connections: its leaf certificate or the mesh config entry is invalid");
+            tracing::error!(%error, "the proxy is rejecting new connections because its leaf certificate or the mesh config entry is invalid");
         }
         tx.send_replace(Some(current));
         tokio::select! {

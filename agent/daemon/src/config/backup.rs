@@ -26,7 +26,10 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<BackupSettings> {
         (interval < Duration::from_secs(1), "backup.interval must be at least 1s"),
         (retain.is_none(), "backup.retain must be a positive number, or 0 to keep all backups"),
         (directory.is_none(), "backup.directory is required if there is no data_dir"),
-        (document.bool("server") != Some(true), "backup requires server = true: move the block to a server"),
+        (
+            document.bool("server") != Some(true),
+            "backup requires server = true: move the backup block to a server's configuration",
+        ),
     ];
     reader.mistakes.extend(errors.into_iter().filter(|(applies, _)| *applies).map(|(_, error)| error.to_owned()));
     Some(BackupSettings { interval, retain: retain?, directory: directory?, command: command.map(str::to_owned) })

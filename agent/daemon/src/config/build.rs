@@ -227,7 +227,7 @@ fn memory_limit(reader: &mut Reader<'_>) -> Option<u64> {
     let size = reader.document.size("limits.memory")?;
     let limit = settings::bytes(size, "limits.memory").and_then(|bytes| match bytes {
         MEMORY_BYTES_MIN.. => Ok(bytes),
-        _ => Err(format!("limits.memory: {size} is too low: an agent needs at least 16MiB")),
+        _ => Err(format!("limits.memory: {size} is too low; an agent needs at least 16MiB")),
     });
     limit.map_err(|mistake| reader.mistakes.push(mistake)).ok()
 }
@@ -436,7 +436,7 @@ fn datacenter(document: &Document) -> Result<String, ConfigError> {
     let written = document.text("datacenter").map(str::to_ascii_lowercase);
     match (written, gossip::invitation(document)?) {
         (Some(written), Some(invitation)) if written != invitation.datacenter => Err(ConfigError::new(format!(
-            "the invitation is for datacenter {:?}, but datacenter is set to {written:?}: remove the setting",
+            "the invitation is for datacenter {:?}, but datacenter is set to {written:?}: remove the datacenter setting",
             invitation.datacenter
         ))),
         (Some(written), _) => Ok(written),

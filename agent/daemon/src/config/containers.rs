@@ -14,9 +14,9 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Containers {
     let path = socket.map(|text| text.strip_prefix("unix://").unwrap_or(text));
     if path.is_some_and(|path| !path.starts_with('/')) {
         let text = socket.unwrap_or_default();
-        reader
-            .mistakes
-            .push(format!("containers.socket: {text:?} is not a socket path, such as \"/var/run/docker.sock\""));
+        reader.mistakes.push(format!(
+            "containers.socket: {text:?} is not a socket path; use an absolute path such as \"/var/run/docker.sock\""
+        ));
     }
     Containers {
         socket: path.map(PathBuf::from),

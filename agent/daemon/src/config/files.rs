@@ -58,7 +58,7 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
         if files.len() > FOLDER_FILES_MAX {
             let name = path.display();
             return Err(ConfigError::new(format!(
-                "config directory {name} holds more than {FOLDER_FILES_MAX} files, which is the limit"
+                "config directory {name} holds more than {FOLDER_FILES_MAX} files: merge or remove some of them"
             )));
         }
     }

@@ -19,7 +19,7 @@ static FLAGS: &[AgentFlag] = &[
     AgentFlag(
         "allow-write-http-from",
         "http_config.allow_write_http_from",
-        "Network in CIDR notation that may call write endpoints. Repeatable.",
+        "Allow HTTP writes only from this network (CIDR notation). Repeatable.",
     ),
     AgentFlag("alt-domain", "alt_domain", "Additional domain to serve DNS for."),
     AgentFlag("auto-reload-config", "auto_reload_config", "Reload when a configuration file changes."),
@@ -87,7 +87,7 @@ static FLAGS: &[AgentFlag] = &[
         "Not supported: every server is a voter. A server refuses to start with this flag.",
     ),
     AgentFlag("recursor", "recursors", "Upstream DNS server for names outside the domain. Repeatable."),
-    AgentFlag("rejoin", "rejoin_after_leave", "Rejoin the previous cluster after having left it."),
+    AgentFlag("rejoin", "rejoin_after_leave", "Rejoin the previous cluster at startup, even after a graceful leave."),
     AgentFlag("retry-interval", "retry_interval", "Time between two attempts to join."),
     AgentFlag("retry-interval-wan", "retry_interval_wan", "Time between two attempts to join another datacenter."),
     AgentFlag(
@@ -105,7 +105,7 @@ static FLAGS: &[AgentFlag] = &[
     AgentFlag(
         "segment",
         "segment",
-        "Not supported: lictor has no network segments. The agent refuses to start with a segment.",
+        "Not supported: lictor has no network segments. The agent refuses to start if one is set.",
     ),
     AgentFlag(
         "serf-lan-allowed-cidrs",

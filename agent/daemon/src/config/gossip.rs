@@ -87,9 +87,7 @@ pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, Conf
             Err(ConfigError::new("the invitation is for another datacenter: pass it with -retry-join-wan"))
         }
         (Some(line), None) => Invitation::parse(line).map(Some).map_err(ConfigError::new),
-        (Some(_), Some(_)) => {
-            Err(ConfigError::new("more than one invitation is configured: an agent accepts only one"))
-        }
+        (Some(_), Some(_)) => Err(ConfigError::new("more than one invitation is configured: remove all but one")),
     }
 }
 

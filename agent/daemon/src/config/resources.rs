@@ -66,7 +66,7 @@ impl Resources {
                 http_buffer_bytes_max: 8 << 10,
                 log: Tuning { commit_pause: Duration::from_millis(10), cache_bytes: 512 << 10 },
             }),
-            _ => Err(format!("profile: {profile:?} is not a profile: use default or edge")),
+            _ => Err(format!("profile: {profile:?} is not a valid profile; use default or edge")),
         }
     }
 }
@@ -91,6 +91,6 @@ mod tests {
     #[test]
     fn a_profile_that_does_not_exist_is_named_with_those_that_do() {
         let error = Resources::of("tiny").unwrap_err();
-        assert_eq!(error, r#"profile: "tiny" is not a profile: use default or edge"#);
+        assert_eq!(error, r#"profile: "tiny" is not a valid profile; use default or edge"#);
     }
 }

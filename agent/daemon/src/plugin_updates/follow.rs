@@ -122,8 +122,9 @@ impl Loop {
             Err(error) if error.is_cancelled() => None,
             Err(_) => {
                 let (version, _) = self.rollout.candidate()?;
-                let reason = "internal error while loading or testing this plugin version: this is a bug in the agent"
-                    .to_owned();
+                let reason =
+                    "internal error while loading or testing this plugin version: report it as a bug in the agent"
+                        .to_owned();
                 Some(Input::Refused { version: *version, reason })
             }
         }

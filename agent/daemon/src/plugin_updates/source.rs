@@ -139,7 +139,7 @@ impl StoreSource {
             None => published.wanted.ok_or_else(|| {
                 let said = &published.wanted_text;
                 format!(
-                    "the KV key lictor/plugins/{name} contains {said:?}, which is not the digest of a published version"
+                    "the KV key lictor/plugins/{name} contains {said:?}, which is not the digest of a published version of the plugin"
                 )
             }),
         }

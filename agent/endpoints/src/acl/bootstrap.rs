@@ -79,7 +79,9 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     }
     let primary = &api.access.settings.primary;
     if !primary.is_empty() && api.access.holds(&api.store) && !api.store.read(is_bootstrapped) {
-        let why = format!("Permission denied: a secondary datacenter cannot be bootstrapped: use a token of {primary}");
+        let why = format!(
+            "Permission denied: a secondary datacenter cannot be bootstrapped; use a token from datacenter {primary}"
+        );
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
     // An older leader does not know the question; who writes says that it is in the way.

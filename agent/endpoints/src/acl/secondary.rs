@@ -63,7 +63,9 @@ impl PrimaryOverWan {
 /// The permissions of the request's token in the datacenter that `for` names. Local tokens are not valid there.
 pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
-    let datacenter = request.parameter("for").ok_or_else(|| bad_request("Missing datacenter name in ?for="))?;
+    let datacenter = request
+        .parameter("for")
+        .ok_or_else(|| bad_request("Missing datacenter name: set the `for` query parameter"))?;
     let place = TokenScope { datacenter: datacenter.to_owned(), default: api.access.settings.default };
     let (state, secret) = (api.store.snapshot(), request.authorizer.token());
     let is_local = Record::named(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token));

@@ -96,13 +96,13 @@ async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
         if api.consensus.has_leader() {
             match agent_ca(api.server()).await {
                 Ok(_) => return,
-                Err(error) => tracing::debug!(%error, "could not create the built-in CA yet"),
+                Err(error) => tracing::debug!(%error, "could not create the built-in CA; retrying"),
             }
         }
         if Instant::now() >= report_at && tls.settings().relies_on_built_in_ca() && tls.built_in_ca().is_none() {
             report_at = Instant::now() + REPORT_EVERY;
             tracing::error!(
-                "this server must verify TLS but has no certificate: join it with an invitation from \
+                "TLS verification is enabled, but this server has no certificate: join it with an invitation from \
                  `lictor invite -server` (the first server needs -bootstrap instead)"
             );
         }

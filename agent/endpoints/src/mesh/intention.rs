@@ -257,7 +257,7 @@ async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     for (given, wanted) in [(&one.source, &source), (&one.destination, &destination)] {
         if !given.name.is_empty() && !given.is(wanted) {
             return Err(ApiError::bad_request(format!(
-                "Bad request: the request body names {given}, but the URL names {wanted}"
+                "Bad request: service {given} in the request body does not match {wanted} in the URL"
             )));
         }
     }

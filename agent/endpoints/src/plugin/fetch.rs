@@ -167,7 +167,8 @@ impl Fetcher {
             }
             let response = response.ok()?;
             let size = response.number(SIZE_HEADER).filter(|size| (1..=FILE_BYTES_MAX).contains(size));
-            let size = size.ok_or_else(|| unavailable("the server's response has no valid plugin file size"))?;
+            let size =
+                size.ok_or_else(|| unavailable("the server sent a missing or invalid size for the plugin file"))?;
             let chunk = response.body;
             bytes.extend_from_slice(&chunk);
             let have = bytes.len() as u64;

@@ -43,7 +43,7 @@ impl Files {
                 }
                 return Some(bytes.into());
             }
-            tracing::warn!(file = %path.display(), "the cached file of a plugin is damaged: fetching it again");
+            tracing::warn!(file = %path.display(), "a cached plugin file is damaged: fetching it again");
             // Should it stay, the next write replaces it.
             let _ = fs::remove_file(&path);
             None

@@ -120,7 +120,7 @@ async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         None => registry::remove(state, name, is_in_pool).map_err(api_error),
     })
     .await?;
-    tracing::info!(name, fingerprint = request.parameter("fingerprint"), "site removal request completed");
+    tracing::info!(name, fingerprint = request.parameter("fingerprint"), "removed a site, hub or device");
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 

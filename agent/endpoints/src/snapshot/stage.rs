@@ -109,7 +109,7 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
         if let Some(OutdatedAgents { agents, .. }) = older {
             tracing::warn!(
                 ?agents,
-                "some agents run an older version, so the restore kept the existing CA and replaced all ACL tokens"
+                "the restore kept the existing CA and replaced all ACL tokens, because some agents run an older version"
             );
         }
     }

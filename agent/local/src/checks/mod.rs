@@ -112,9 +112,10 @@ impl Prober for SystemProber {
                     (Some(plugins), Some(run)) => plugins.probe(&run).await,
                     _ => critical("cannot run the plugin check: this agent has no plugins".to_owned()),
                 },
-                CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed => {
-                    critical(format!("internal error: a {} check has no probe to run", spec.kind.as_str()))
-                }
+                CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed => critical(format!(
+                    "internal error: the agent tried to run a {} check, which is a passive check type",
+                    spec.kind.as_str()
+                )),
             }
         })
     }

@@ -64,12 +64,12 @@ fn verify_mirrored(path: &Path) -> Finding {
     match mirrored::inspect(path).map(|(condition, _)| condition) {
         Ok(Condition::Intact) => Finding::Intact,
         Ok(Condition::CopyOutdated) => {
-            warning("intact, but a copy is damaged or outdated; the agent repairs the copy at its next start")
+            warning("intact, but its backup copy is damaged or outdated; the agent repairs the copy at its next start")
         }
         Ok(Condition::Unprotected) => warning("not checked, because no checksum is stored for this file"),
         Ok(Condition::Edited) => warning("changed outside the agent; the agent accepts the change if it is valid"),
         Ok(Condition::Truncated) => Finding::Damaged(format!("truncated; {}", mirrored::undo_hint(path))),
-        Ok(Condition::Restorable) => warning("damaged; the agent restores it from its copy at the next start"),
+        Ok(Condition::Restorable) => warning("damaged; the agent restores it from its backup copy at the next start"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => warning("missing; the agent treats it as deleted"),
         Err(error) => Finding::Damaged(error.to_string()),
     }

@@ -92,7 +92,7 @@ impl Slot {
         match (source_error, refused, candidate) {
             (Some(reason), _, _) | (None, Some((_, reason)), _) => reason,
             (None, None, Some(_)) => "still loading".to_owned(),
-            (None, None, None) => "no plugin version has been found yet".to_owned(),
+            (None, None, None) => "the agent has not found a version to load yet".to_owned(),
         }
     }
 }

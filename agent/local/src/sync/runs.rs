@@ -64,7 +64,8 @@ async fn contained(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     std::future::poll_fn(|context| {
         let polled = catch_unwind(AssertUnwindSafe(|| probe.as_mut().poll(context)));
         polled.unwrap_or_else(|_| {
-            let output = "the check itself crashed: this is a bug in the agent, not in the service".to_owned();
+            let output =
+                "could not run the check because of a bug in the agent; the service's health is unknown".to_owned();
             Poll::Ready(Outcome { status: Status::Critical, output })
         })
     })

@@ -111,7 +111,7 @@ async fn wait_for(handle: &LocalHandle, wanted: (Status, &str)) {
 async fn a_probe_that_panics_is_a_critical_result_and_the_next_one_counts() {
     let (handle, _task, catalog) = launch(None).await;
     assert_eq!(handle.send(web()).await, Ok(()));
-    let defect = "the check itself crashed: this is a bug in the agent, not in the service";
+    let defect = "could not run the check because of a bug in the agent; the service's health is unknown";
     wait_for(&handle, (Status::Critical, defect)).await;
     wait_for(&handle, (Status::Passing, "fine")).await;
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;

@@ -59,7 +59,7 @@ impl StateWriter {
         match &self.worker {
             Some((jobs, _)) if !job.changes.is_empty() => {
                 if let Err(unsent) = jobs.send(job).await {
-                    unsent.0.finish(Err("the task that writes to the data directory has stopped".to_owned()));
+                    unsent.0.finish(Err("internal error writing to the data directory; restart the agent".to_owned()));
                 }
             }
             Some(_) | None => job.finish(Ok(())),
