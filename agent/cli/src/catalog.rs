@@ -11,7 +11,7 @@ use super::options::Http;
 use super::table;
 
 const NODE_META: FlagSpec =
-    FlagSpec::pair("node-meta", "Only nodes with this metadata. May be given several times.").repeated();
+    FlagSpec::pair("node-meta", "Include only nodes with this metadata. May be given several times.").repeated();
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -49,7 +49,7 @@ pub const COMMANDS: &[Command] = &[
                 "Sort by round-trip time from this node; _agent means the agent's own node.",
             ),
             NODE_META,
-            FlagSpec::value("service", "id or name", "Only nodes with an instance of this service."),
+            FlagSpec::value("service", "id or name", "List only the nodes that run this service."),
         ],
         run: Some(nodes),
         ..BASE
@@ -62,9 +62,9 @@ pub const COMMANDS: &[Command] = &[
         http: Http::Servers,
         namespaced: true,
         flags: &[
-            FlagSpec::value("node", "id or name", "Only services of this node."),
+            FlagSpec::value("node", "id or name", "List only the services on this node."),
             NODE_META,
-            FlagSpec::bool("tags", "Show each service's tags beside it."),
+            FlagSpec::bool("tags", "Also show the tags of each service."),
         ],
         run: Some(services),
         ..BASE

@@ -43,13 +43,18 @@ pub const COMMANDS: &[Command] = &[
         examples: &["tls ca create", "tls ca create -name-constraint -additional-name-constraint=example.com"],
         http: Http::No,
         flags: &[
-            FlagSpec::value("additional-name-constraint", "value", "An additional domain that the CA may sign for.")
-                .repeated(),
+            FlagSpec::value(
+                "additional-name-constraint",
+                "value",
+                "An additional domain for which the CA may issue certificates.",
+            )
+            .repeated(),
             FlagSpec::int("days", "Validity in days. The default is 5 years."),
             FlagSpec::value("domain", "string", "Domain of the cluster. The default is consul."),
             FlagSpec::bool(
                 "name-constraint",
-                "Let the CA sign only for the cluster domain, localhost and each -additional-name-constraint.",
+                "Restrict the CA to the cluster domain, localhost and any \
+                 -additional-name-constraint domains.",
             ),
         ],
         run: Some(ca_create),

@@ -58,7 +58,7 @@ impl Client {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|error| format!("could not start the client: {error}"))?;
+            .map_err(|error| format!("could not start the HTTP client: {error}"))?;
         let http = runtime.block_on(HttpTransport::new(config))?;
         let api = agent_api::Client::new(RecordingTransport(http.clone(), reachability.clone()));
         Ok(Client { api, http, reachability: reachability.clone(), runtime })

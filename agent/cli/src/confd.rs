@@ -39,7 +39,7 @@ pub const COMMANDS: &[Command] = &[Command {
 
 const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("backend", "name", "Source of the keys: consul, env or file. The default is consul."),
-    FlagSpec::bool("basic-auth", "Send -username and -password to a proxy in front of the agent."),
+    FlagSpec::bool("basic-auth", "Use HTTP basic authentication with -username and -password."),
     FlagSpec::value("client-ca-keys", "file", "CA certificate file to trust."),
     FlagSpec::value("client-cert", "file", "Client certificate, for agents that require one."),
     FlagSpec::value("client-key", "file", "Private key of the client certificate."),
@@ -55,9 +55,13 @@ const FLAGS: &[FlagSpec] = &[
         "A YAML or JSON file, or a directory of them, for -backend=file. May be given several times.",
     )
     .repeated(),
-    FlagSpec::value("filter", "pattern", "Pattern that selects files in a -file directory. The default is *."),
+    FlagSpec::value(
+        "filter",
+        "pattern",
+        "When -file is a directory, read only the files that match this pattern. The default is *.",
+    ),
     FlagSpec::uint("interval", "Polling interval in seconds. The default is 600."),
-    FlagSpec::bool("keep-stage-file", "Keep the temporary file that is rendered next to the destination file."),
+    FlagSpec::bool("keep-stage-file", "Keep the temporary output file, which is written next to the destination file."),
     FlagSpec::value("log-level", "level", "Log level: debug, info, warn or error. The default is info."),
     FlagSpec::value(
         "node",

@@ -29,7 +29,7 @@ pub const COMMANDS: &[Command] = &[Command {
         of keys and services. With ACLs enabled, this requires operator:read.",
     examples: &["debug", "debug -interval=20s -duration=1m", "debug -capture=metrics -capture=agent"],
     flags: &[
-        FlagSpec::value("duration", "string", "How long to record. This defaults to \"2m\"."),
+        FlagSpec::value("duration", "string", "How long to record logs and metrics. This defaults to \"2m\"."),
         FlagSpec::value("interval", "string", "Interval between metric samples. This defaults to \"30s\"."),
         FlagSpec::value("output", "string", "Path of the archive (without .tar.gz) or of the output directory."),
         FlagSpec::bool("archive", "Write an archive instead of a directory. This defaults to true."),
@@ -78,7 +78,10 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     for (part, path) in PARTS.into_iter().take(3).filter(|(part, _)| is_wanted(part)) {
         files.push((format!("{part}.json"), ask(&client, path)?));
     }
-    run.line(&format!("Recording for {}. Press Ctrl-C to stop early.", duration::format_ms(total.as_millis() as u64)));
+    run.line(&format!(
+        "Recording debug data for {}. Press Ctrl-C to stop early.",
+        duration::format_ms(total.as_millis() as u64)
+    ));
     let recorded = client.wait_for(record(&client, (total, interval), (is_wanted("metrics"), is_wanted("logs"))))?;
     files.extend(recorded);
     let to = write(&name, &files, !run.flags.is_set("archive") || run.flags.bool("archive"));

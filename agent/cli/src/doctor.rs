@@ -58,7 +58,7 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
     };
     let (omitted, known) = (run.flags.all("skip"), check_names());
     if let Some(name) = omitted.iter().find(|name| !known.contains(&name.as_str())) {
-        return Err(Failure::new(format!("-skip: unknown check {name:?}: expected one of {}", known.join(", "))));
+        return Err(Failure::new(format!("unknown check {name:?} in -skip: expected one of {}", known.join(", "))));
     }
     let mut report = fetch(run)?;
     report.problems.retain(|problem| !omitted.contains(&problem.check));
@@ -79,9 +79,7 @@ fn fetch(run: &Invocation) -> Result<Report, Failure> {
         Ok(Err(error)) => match error.status() {
             Some(404) => "the agent does not support this command. Upgrade it to lictor 0.7 or later.".to_owned(),
             Some(403) => {
-                format!(
-                    "{error}\nUse a token with agent:read. The acl.tokens.agent_recovery token works without servers."
-                )
+                format!("{error}\nUse a token with agent:read, such as the acl.tokens.agent_recovery token.")
             }
             _ => error.to_string(),
         },

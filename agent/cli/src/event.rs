@@ -18,12 +18,21 @@ pub const COMMANDS: &[Command] = &[Command {
     http: Http::Servers,
     flags: &[
         FlagSpec::value("name", "string", "Name of the event."),
-        FlagSpec::value("node", "string", "Only agents whose node name matches this regular expression."),
-        FlagSpec::value("service", "string", "Only agents with a service whose name matches this regular expression."),
+        FlagSpec::value(
+            "node",
+            "string",
+            "Deliver the event only to nodes whose name matches this regular expression.",
+        ),
+        FlagSpec::value(
+            "service",
+            "string",
+            "Deliver the event only to nodes with a service that matches this regular expression.",
+        ),
         FlagSpec::value(
             "tag",
             "string",
-            "Only agents whose service has a tag that matches this regular expression. Requires -service.",
+            "Deliver the event only if a tag of the service matches this regular expression. \
+                 Requires -service.",
         ),
     ],
     run: Some(event),

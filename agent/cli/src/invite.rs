@@ -38,8 +38,8 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value(
                 "address",
                 "host[:port]",
-                "With -site or -wan: a public address at which the invited servers reach this datacenter. \
-                 May be repeated.",
+                "Public address that the invited servers use to reach this datacenter. Applies \
+                 to -site and -wan. May be repeated.",
             )
             .repeated(),
             FlagSpec::uint("uses", "With -site: the number of sites that may use the invitation. The default is 1."),

@@ -14,7 +14,7 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Joins the agent to the gossip pool of the agents at these addresses. Succeeds if at least\n\
         one of them responds.",
     examples: &["join 10.0.0.5", "join server-1 server-2:8301"],
-    flags: &[FlagSpec::bool("wan", "Join servers of another datacenter.")],
+    flags: &[FlagSpec::bool("wan", "Join the WAN pool through servers of another datacenter.")],
     run: Some(join),
     ..BASE
 }];

@@ -18,7 +18,11 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::bool("disable", "Disable maintenance mode."),
         FlagSpec::bool("enable", "Enable maintenance mode."),
         FlagSpec::value("reason", "string", "Reason for the maintenance, shown to operators."),
-        FlagSpec::value("service", "string", "ID of the service. The default is the whole node."),
+        FlagSpec::value(
+            "service",
+            "string",
+            "ID of the service. Without this flag, the command applies to the whole node.",
+        ),
     ],
     run: Some(maint),
     ..BASE

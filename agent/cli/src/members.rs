@@ -17,8 +17,8 @@ pub const COMMANDS: &[Command] = &[Command {
     examples: &["members", "members -status='^failed$'"],
     flags: &[
         FlagSpec::bool("detailed", "Show each member's gossip tags."),
-        FlagSpec::value("segment", "string", "Only members of this segment."),
-        FlagSpec::value("status", "string", "Only members whose status matches this regular expression."),
+        FlagSpec::value("segment", "string", "List only the members of this network segment."),
+        FlagSpec::value("status", "string", "List only the members whose status matches this regular expression."),
         FlagSpec::bool("versions", "Show the lictor version of each member."),
         FlagSpec::bool("wan", "List the servers of all datacenters."),
     ],

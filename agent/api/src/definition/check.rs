@@ -203,7 +203,8 @@ impl RawCheck {
             }
             reason
         } else if self.plugin.is_empty() && !self.config.is_empty() {
-            "Config is only valid for plugin checks: set Plugin to the name of the plugin"
+            "Config is only valid for plugin checks, but Plugin is not set. Set Plugin to \
+                 the plugin's name."
         } else if self.interval > 0 && self.ttl > 0 {
             "Interval and TTL cannot both be specified"
         } else if runs && self.interval <= 0 {

@@ -158,7 +158,7 @@ impl Upstream {
         if !fields.string("LocalBindSocketPath")?.is_empty() {
             return unsupported(
                 "LocalBindSocketPath",
-                "use local_bind_port instead. Any user on this host can connect to that port.",
+                "use local_bind_port instead. Note that every user on this host can connect to a local port.",
             );
         }
         Ok(Upstream {

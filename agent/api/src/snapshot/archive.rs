@@ -150,7 +150,9 @@ pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T
             "meta.json" => meta = Some(read_all(file)?),
             "SHA256SUMS" => sums = Some(read_all(file)?),
             STATE_FILE => {
-                let read_state = read_state.take().ok_or("the snapshot is damaged: it contains state.bin twice")?;
+                let read_state = read_state
+                    .take()
+                    .ok_or("the snapshot is damaged: the archive contains the file state.bin twice")?;
                 let size = file.size();
                 let digested = Digested { stream: file, digest: Context::new(&SHA256) };
                 let mut reader = BufReader::with_capacity(BUFFER_BYTES, digested);
@@ -192,7 +194,7 @@ pub fn verify(from: impl Read) -> Result<u64, String> {
         let records = snapshot::check(&mut state).map_err(|error| error.to_string())?;
         match discard(&mut state)? {
             0 => Ok(records),
-            extra => Err(format!("could not read the snapshot: {extra} unexpected bytes after its end")),
+            extra => Err(format!("could not read the snapshot: found {extra} unexpected bytes after the last record")),
         }
     })?;
     match archive.is_ours() {
@@ -305,7 +307,7 @@ fn discard(from: &mut impl Read) -> Result<u64, String> {
 fn read_error(error: io::Error) -> String {
     match error.kind() {
         // The messages of `tar` quote raw bytes of the input.
-        ErrorKind::Other => "not a snapshot: the gzip stream does not contain a valid tar archive".to_owned(),
+        ErrorKind::Other => "not a snapshot: the decompressed file is not a valid tar archive".to_owned(),
         ErrorKind::UnexpectedEof => "failed to decompress snapshot: unexpected EOF".to_owned(),
         _ => format!("failed to decompress snapshot: {error}"),
     }

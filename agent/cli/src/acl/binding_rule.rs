@@ -77,14 +77,14 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl binding-rule list",
         synopsis: "List the binding rules",
         about: "Lists all binding rules, or those of one auth method.",
-        flags: &[FORMAT, META, FlagSpec::value("method", "string", "The name of an auth method.")],
+        flags: &[FORMAT, META, FlagSpec::value("method", "string", "List only the rules of this auth method.")],
         run: Some(list_all),
         ..RULE_COMMAND
     },
     Command {
         name: "acl binding-rule delete",
         synopsis: "Delete a binding rule",
-        about: "Deletes a binding rule. Tokens that it already granted remain valid.",
+        about: "Deletes a binding rule. Tokens from earlier logins remain valid.",
         flags: &[ID],
         run: Some(delete),
         ..RULE_COMMAND

@@ -25,8 +25,11 @@ const METHOD: Kind = Kind {
 };
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the auth method.");
-const CONFIG: FlagSpec =
-    FlagSpec::value("config", "string", "Configuration of the method as JSON: inline, @FILE, or - for standard input.");
+const CONFIG: FlagSpec = FlagSpec::value(
+    "config",
+    "string",
+    "JSON configuration of the auth method. Pass the JSON itself, @FILE, or - for standard input.",
+);
 const DISPLAY_NAME: FlagSpec = FlagSpec::value("display-name", "string", "Display name of the auth method.");
 const MAX_TOKEN_TTL: FlagSpec =
     FlagSpec::value("max-token-ttl", "duration", "Lifetime of the tokens that the method issues, from 1m to 24h.");
@@ -36,7 +39,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl auth-method create",
         synopsis: "Create an auth method",
-        about: "Creates an auth method. The only type is jwt: clients log in with a JSON Web Token.",
+        about: "Creates an auth method that lets clients log in with a JSON Web Token (JWT).",
         examples: &["acl auth-method create -name=ci -type=jwt -config=@ci.json"],
         flags: &[
             CONFIG,

@@ -85,22 +85,24 @@ const GROUPS: &[Command] = &[
 ];
 
 const FORMAT: FlagSpec = FlagSpec::value("format", "string", "Output format: pretty or json.");
-const META: FlagSpec = FlagSpec::bool("meta", "Also show the hash and the Raft indexes.");
+const META: FlagSpec = FlagSpec::bool("meta", "Also show each record's content hash, create index and modify index.");
 const ID: FlagSpec = FlagSpec::value("id", "string", "The ID, or a unique prefix of it.");
 const DESCRIPTION: FlagSpec = FlagSpec::value("description", "string", "A human-readable description.");
-const NO_MERGE: FlagSpec =
-    FlagSpec::bool("no-merge", "Clear the fields that are not specified instead of keeping them.");
+const NO_MERGE: FlagSpec = FlagSpec::bool(
+    "no-merge",
+    "Clear every field that you do not specify. By default, those fields keep their values.",
+);
 const POLICY_ID: FlagSpec =
     FlagSpec::value("policy-id", "value", "The ID of a policy, or a unique prefix of it.").repeated();
 const POLICY_NAME: FlagSpec = FlagSpec::value("policy-name", "value", "The name of a policy.").repeated();
 const SERVICE_IDENTITY: FlagSpec = FlagSpec::value(
     "service-identity",
     "value",
-    "A service identity: NAME, or NAME:DATACENTER,DATACENTER to limit it to those datacenters.",
+    "Service identity to grant, as NAME. Use NAME:DC1,DC2 to limit it to those datacenters.",
 )
 .repeated();
 const NODE_IDENTITY: FlagSpec =
-    FlagSpec::value("node-identity", "value", "A node identity: NAME:DATACENTER.").repeated();
+    FlagSpec::value("node-identity", "value", "Node identity to grant, as NAME:DATACENTER.").repeated();
 
 const TEMPLATED_POLICY: FlagSpec =
     FlagSpec::value("templated-policy", "string", "Name of a templated policy; see `acl templated-policy list`.");

@@ -28,7 +28,8 @@ pub(super) const POLICY: Kind = Kind {
 };
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the policy.");
-const RULES: FlagSpec = FlagSpec::value("rules", "string", "The rules: inline, @FILE, or - for standard input.");
+const RULES: FlagSpec =
+    FlagSpec::value("rules", "string", "The policy's rules. Pass the text itself, @FILE, or - for standard input.");
 const DATACENTER: FlagSpec = FlagSpec::value(
     "valid-datacenter",
     "value",
@@ -85,7 +86,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl policy delete",
         synopsis: "Delete a policy",
-        about: "Deletes a policy. Tokens and roles lose its permissions immediately.",
+        about: "Deletes a policy. Tokens and roles that use the policy lose its permissions immediately.",
         flags: &[ID, NAME],
         run: Some(delete),
         ..POLICY_COMMAND

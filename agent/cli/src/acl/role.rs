@@ -90,7 +90,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl role delete",
         synopsis: "Delete a role",
-        about: "Deletes a role. Tokens lose its permissions immediately.",
+        about: "Deletes a role. Tokens that use the role lose its permissions immediately.",
         flags: &[ID, NAME],
         run: Some(delete),
         ..ROLE_COMMAND

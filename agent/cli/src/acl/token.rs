@@ -100,8 +100,8 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl token read",
         synopsis: "Show a token",
-        about: "Shows the token with the given accessor ID, or with -self the caller's own token.",
-        flags: &[FORMAT, ID, META, FlagSpec::bool("self", "Show the token that the request is made with.")],
+        about: "Shows the token with the given accessor ID. Use -self to show your own token.",
+        flags: &[FORMAT, ID, META, FlagSpec::bool("self", "Show the token that you run this command with.")],
         run: Some(read),
         ..TOKEN_COMMAND
     },

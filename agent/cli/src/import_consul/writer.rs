@@ -136,9 +136,10 @@ impl Writer<'_> {
             let target = existing_ids.get(&id(record)).or_else(|| others.get(&kind.unique_key(record)?));
             let local_id = self.record(kind, record.clone(), target)?;
             if let Some(other) = local_id.as_ref().filter(|local_id| **local_id != id(record)) {
-                self.report
-                    .remarks
-                    .push(format!("The {} has a different ID in this cluster: {other}", kind.label(record)));
+                self.report.remarks.push(format!(
+                    "The {} has ID {other} in this cluster, not its ID from the snapshot",
+                    kind.label(record)
+                ));
             }
             self.ids.insert((kind.path, id(record)), local_id);
         }
@@ -177,7 +178,7 @@ impl Writer<'_> {
                     None => self
                         .report
                         .remarks
-                        .push(format!("Importing {label} without the deleted {linked} that it refers to")),
+                        .push(format!("Importing {label} without its link to {linked}, which was deleted")),
                 }
             }
         }

@@ -23,7 +23,7 @@ const CAS: FlagSpec = FlagSpec::bool(
     "cas",
     "Check-and-set: apply the change only if the key's index equals -modify-index. The default is false.",
 );
-const MODIFY_INDEX: FlagSpec = FlagSpec::uint("modify-index", "The ModifyIndex that -cas compares with.");
+const MODIFY_INDEX: FlagSpec = FlagSpec::uint("modify-index", "The ModifyIndex that -cas expects the key to have.");
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -80,7 +80,11 @@ pub const COMMANDS: &[Command] = &[
                  The default is false.",
             ),
             FlagSpec::bool("recurse", "Show every key with the given prefix. The default is false."),
-            FlagSpec::value("separator", "string", "Separator between the parts of a name, for -keys. (default \"/\")"),
+            FlagSpec::value(
+                "separator",
+                "string",
+                "With -keys, the separator at which key names are truncated. (default \"/\")",
+            ),
         ],
         flag_error_code: 1,
         run: Some(get),
@@ -89,7 +93,8 @@ pub const COMMANDS: &[Command] = &[
         name: "kv import",
         synopsis: "Write keys from JSON",
         arguments: "[DATA]",
-        about: "Writes the keys in DATA: JSON from kv export, @file, or - for standard input.",
+        about: "Imports keys from the JSON output of `kv export`. DATA is the JSON itself, @file, or - for\n\
+            standard input.",
         examples: &["kv import @app.json"],
         http: Http::Servers,
         namespaced: true,
@@ -100,7 +105,9 @@ pub const COMMANDS: &[Command] = &[
         name: "kv put",
         synopsis: "Write a key",
         arguments: "[options] KEY [DATA]",
-        about: "Writes DATA to a key: the text itself, @file, or - for standard input.\n\nWith -cas nothing is written if the key has changed. With -acquire or -release\nthe session acquires or releases the lock on the key.",
+        about: "Writes a value to a key. DATA is the value itself, @file, or - for standard input.\n\n\
+            With -cas, the write fails if the key has changed. Use -acquire or -release with -session\n\
+            to lock or unlock the key.",
         examples: &[
             "kv put app/color blue",
             "kv put app/config @config.json",
@@ -109,13 +116,13 @@ pub const COMMANDS: &[Command] = &[
         http: Http::Servers,
         namespaced: true,
         flags: &[
-            FlagSpec::bool("acquire", "Lock the key for -session. The default is false."),
+            FlagSpec::bool("acquire", "Lock the key with the session given in -session. The default is false."),
             FlagSpec::bool("base64", "DATA is base64-encoded. The default is false."),
             CAS,
             FlagSpec::uint("flags", "An application-defined number to store with the value. The default is 0."),
             MODIFY_INDEX,
-            FlagSpec::bool("release", "Unlock the key that -session holds. The default is false."),
-            FlagSpec::value("session", "string", "The session for -acquire and -release."),
+            FlagSpec::bool("release", "Release the lock held by the session given in -session. The default is false."),
+            FlagSpec::value("session", "string", "ID of the session to use with -acquire or -release."),
         ],
         flag_error_code: 1,
         run: Some(put),

@@ -45,7 +45,10 @@ pub const COMMANDS: &[Command] = &[
         http: Http::Servers,
         flags: &[
             FlagSpec::value("config-file", "value", "JSON file with the CA configuration."),
-            FlagSpec::bool("force-without-cross-signing", "Ignored: the previous root always cross-signs the new one."),
+            FlagSpec::bool(
+                "force-without-cross-signing",
+                "Has no effect, because the old root CA always cross-signs the new root CA.",
+            ),
         ],
         run: Some(set),
         ..BASE

@@ -16,7 +16,8 @@ use crate::options::Http;
 use crate::ordered::Ordered;
 
 const KIND: FlagSpec = FlagSpec::value("kind", "string", "The kind of entry, such as service-defaults.");
-const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the entry: a service name, or global.");
+const NAME: FlagSpec =
+    FlagSpec::value("name", "string", "The name of the entry, such as a service name or \"global\".");
 const CAS: FlagSpec = FlagSpec::bool("cas", "Apply the change only if the entry's index still equals -modify-index.");
 const INDEX: FlagSpec = FlagSpec::uint(
     "modify-index",
@@ -38,7 +39,7 @@ pub const COMMANDS: &[Command] = &[
         name: "config write",
         synopsis: "Create or update a config entry",
         arguments: "[options] FILE",
-        about: "Writes the config entry in an HCL or JSON file. Use - to read standard input.",
+        about: "Creates or updates a config entry from an HCL or JSON file. Use - to read standard input.",
         flags: &[CAS, INDEX],
         run: Some(write),
         ..ENTRY

@@ -53,8 +53,8 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] SERVICE",
         about: "Shows the intentions that match a service, the most specific first.",
         flags: &[
-            FlagSpec::bool("destination", "Match SERVICE as the destination. This is the default."),
-            FlagSpec::bool("source", "Match SERVICE as the source."),
+            FlagSpec::bool("destination", "Show the intentions for connections to SERVICE. This is the default."),
+            FlagSpec::bool("source", "Show the intentions for connections from SERVICE."),
         ],
         run: Some(matching),
         ..INTENTION

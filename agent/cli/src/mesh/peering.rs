@@ -12,7 +12,7 @@ use crate::table::columns;
 
 const PEERING: Command = Command { http: Http::Servers, ..BASE };
 
-const NAME: FlagSpec = FlagSpec::value("name", "value", "Local name of the peer cluster.");
+const NAME: FlagSpec = FlagSpec::value("name", "value", "The name that this cluster uses for the peer.");
 const META: FlagSpec = FlagSpec::pair("meta", "Metadata as key=value. May be given several times.").repeated();
 const FORMAT: FlagSpec = FlagSpec::value("format", "value", "Output format: pretty or json. The default is pretty.");
 
@@ -34,7 +34,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "peering generate-token",
         synopsis: "Generate a peering token",
-        about: "Prints a peering token for one other cluster. Pass it to `peering establish` there.",
+        about: "Prints a peering token for one peer. Pass it to `peering establish` in the peer cluster.",
         flags: &[
             NAME,
             META,

@@ -41,7 +41,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::value(
             "register-id",
             "string",
-            "Suffix for the registered service ID, to distinguish several proxies.",
+            "Suffix for the proxy's service ID. Use it to register several proxies for one service.",
         ),
         FlagSpec::value("service", "string", "Name of the service that the proxy represents."),
         FlagSpec::value("service-addr", "string", "Address of the local service."),

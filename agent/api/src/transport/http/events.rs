@@ -54,7 +54,7 @@ impl Events {
             if let Some(data) = frame.data_ref() {
                 if self.buffer.len() + data.len() > EVENT_BYTES_MAX {
                     return Err(Error::Decode(format!(
-                        "a streamed event from the agent is larger than {EVENT_BYTES_MAX} bytes"
+                        "the agent sent an event that is larger than the limit of {EVENT_BYTES_MAX} bytes"
                     )));
                 }
                 self.buffer.extend_from_slice(data);

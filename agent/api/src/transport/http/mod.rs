@@ -238,7 +238,7 @@ impl ResponseStream {
 }
 
 fn read_error(url: &str, cause: &dyn std::fmt::Display) -> Error {
-    Error::Transport(format!("could not read the response of {url}: {cause}"))
+    Error::Transport(format!("could not read the response from {url}: {cause}"))
 }
 
 #[cfg(test)]
