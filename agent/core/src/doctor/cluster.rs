@@ -60,7 +60,10 @@ pub(super) fn failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
         return;
     }
     let remedy = match voters.len() {
-        0..3 => "Run 3 or 5 servers. If fewer are intended, schedule backups and use -skip=failure-tolerance.",
+        0..3 => {
+            "Run 3 or 5 servers. If you run fewer on purpose, schedule backups and turn off this check with \
+            -skip=failure-tolerance."
+        }
         _ => "Repair or replace the unhealthy servers before restarting any other server.",
     };
     let counts = format!("voters: {}, healthy: {healthy_voters}, quorum: {quorum}", voters.len());
@@ -85,7 +88,7 @@ pub(super) fn gossip(facts: &Facts, findings: &mut Findings<'_>) {
     if !gossip.failed.is_empty() {
         findings.add(
             Warning,
-            format!("Gossip has marked these members as failed: {}.", list(&gossip.failed)),
+            format!("These members stopped responding and are marked as failed: {}.", list(&gossip.failed)),
             "Start them, or open their gossip port for TCP and UDP. Remove a retired node with `lictor force-leave`.",
         );
     }
@@ -108,8 +111,8 @@ pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
              `lictor site list` at the hub to see this site's status."
         }
         false => {
-            "Check that the server is running and that its WAN port (8302 by default) is open for UDP. If it rejects \
-                  this datacenter, create a new invitation with `lictor invite -wan`."
+            "Check that the server is running and that its WAN port (8302 by default) is open for UDP. If the \
+             server rejects this datacenter, create a new invitation with `lictor invite -wan`."
         }
     };
     for Failure { subject, cause } in &federation.unreachable {
@@ -125,7 +128,7 @@ pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
     if federation.pending_devices > 0 {
         findings.add(
             Warning,
-            format!("Devices waiting for approval as sites: {}.", federation.pending_devices),
+            format!("{} device(s) asked to join as sites and are waiting for approval.", federation.pending_devices),
             "Run `lictor site list -status=pending`, then `lictor site approve` for each device that you \
              recognize.",
         );

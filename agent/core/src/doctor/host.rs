@@ -13,7 +13,7 @@ pub(super) fn settings(facts: &Facts, findings: &mut Findings<'_>) {
         findings.add(
             Warning,
             format!("The setting {key} is ignored because lictor does not implement it."),
-            "Remove it from the configuration files and flags.",
+            "Remove the setting from the configuration files and flags.",
         );
     }
     let pending = &facts.config.restart_required;
@@ -37,7 +37,7 @@ pub(super) fn disk(facts: &Facts, findings: &mut Findings<'_>) {
                 findings.add(
                     if *free_bytes < (total_bytes / 50).min(64 << 20) { Critical } else { Warning },
                     format!("Low disk space for {path}: {} of {} MiB free.", free_bytes >> 20, total_bytes >> 20),
-                    "Free space or enlarge the file system. A server stops when it cannot write its Raft log.",
+                    "Free up disk space. A server stops when it cannot write its Raft log.",
                 );
             }
             Ok(_) => {}

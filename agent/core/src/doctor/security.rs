@@ -20,11 +20,13 @@ pub(super) fn certificates(facts: &Facts, findings: &mut Findings<'_>) {
     for Certificate { name, until_ms, source } in &facts.certificates {
         let (notice_ms, remedy) = match source {
             CertificateSource::File => (NOTICE_MS, "Install a new certificate, and run `lictor reload`."),
-            CertificateSource::MeshCa => (NOTICE_MS, "Rotate the root with `lictor connect ca set-config`."),
+            CertificateSource::MeshCa => {
+                (NOTICE_MS, "Rotate the mesh root certificate with `lictor connect ca set-config`.")
+            }
             CertificateSource::BuiltInCa { validity_ms } => (
                 validity_ms.saturating_sub(BACKDATE_MS) / 4,
-                "Automatic renewal is overdue: check the agent's log and its connection to the servers. A revoked \
-                 node needs a new invitation.",
+                "The certificate was not renewed on time. Check the agent's log and its connection to the servers. \
+                 A revoked node needs a new invitation.",
             ),
         };
         let distance_ms = until_ms.abs_diff(facts.now_ms);

@@ -24,7 +24,7 @@ pub enum Rejection {
     #[error("a site's name must have 1 to 63 lowercase letters, digits, dashes or underscores: change -datacenter")]
     Malformed,
     /// The TLS chain does not authenticate the name.
-    #[error("the site's certificate has expired, or is not a server certificate for the site's name")]
+    #[error("the hub rejected the site's certificate: it has expired or was not issued to a server of this site")]
     Certificate,
     /// There is neither a record, an invitation nor a ticket.
     #[error("the site is not registered: create an invitation with `lictor invite -site`")]
@@ -42,7 +42,7 @@ pub enum Rejection {
     #[error("the site's name does not match the invitation's -names pattern: change -datacenter")]
     NameNotAllowed,
     /// The name is that of the hub or of an equal datacenter.
-    #[error("the hub or a federated datacenter already has the site's name: change -datacenter")]
+    #[error("the site's name is already used by the hub or a federated datacenter: choose another with -datacenter")]
     NameReserved,
     /// The device was renamed, or cloned after its first start.
     #[error("the device's key is registered for another site: start the device with an empty data directory")]

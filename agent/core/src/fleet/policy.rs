@@ -90,8 +90,7 @@ fn check_rule(rule: &Rule) -> Result<(), String> {
     }
     match rule.name.rsplit_once(PLACEHOLDER) {
         Some((_, rest)) if rule.is_prefix && rest.bytes().all(is_name_byte) => Err(format!(
-            "the prefix {:?} in Rules is not limited to one site, because it also matches sites with longer \
-             names: put / or . after {PLACEHOLDER}",
+            "the prefix {:?} in Rules also matches other sites with longer names: put / or . after {PLACEHOLDER}",
             rule.name
         )),
         _ => Ok(()),

@@ -88,7 +88,7 @@ pub enum ChangeError {
     #[error("several devices are waiting for approval as site {0}: select one with -fingerprint")]
     Ambiguous(String),
     /// `approve` would displace a device.
-    #[error("another device is registered as {0}: run `lictor site replace {0}` to revoke that device")]
+    #[error("another device is registered as {0}: run `lictor site replace {0}` to replace it with the new device")]
     Occupied(String),
     /// `replace` found no device to displace.
     #[error("site {0} has no registered device to replace: run `lictor site approve {0}` instead")]

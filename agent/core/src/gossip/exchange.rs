@@ -64,7 +64,10 @@ impl Gossip {
                 // Consul counts its own address as reached, so the same list can be given to everybody.
                 join.contacted += 1;
             } else if is_too_many {
-                join.failures.push((address, "too many addresses to join at once".to_owned()));
+                join.failures.push((
+                    address,
+                    "this address was skipped because too many addresses were given: join fewer at once".to_owned(),
+                ));
             } else {
                 join.waiting += 1;
                 opened.push(address);
@@ -78,7 +81,11 @@ impl Gossip {
         for address in opened {
             let request = Request::Exchange(self.snapshot(now, true));
             if !self.open_stream(address, StreamUse::Join(ticket, address), &request) {
-                self.join_failed(ticket, address, "too many gossip streams are open".to_owned());
+                self.join_failed(
+                    ticket,
+                    address,
+                    "this agent has too many open gossip connections: try the join again".to_owned(),
+                );
             }
         }
     }
@@ -202,7 +209,7 @@ impl Gossip {
             Conflict::Name { holder } => format!("Member '{name}' has conflicting name with the member at {holder}"),
             Conflict::Id { holder } => format!("Member '{name}' has conflicting node ID '{id}' with member '{holder}'"),
             Conflict::Network => format!("Member '{name}' has an address outside the allowed networks: {address}"),
-            Conflict::Full => format!("Member '{name}' was refused: the pool is full"),
+            Conflict::Full => format!("Member '{name}' was refused: the gossip pool has reached its member limit"),
         };
         self.refuse_member(name, address, conflict);
         self.answer(request, &StreamResponse::Refused(reason));

@@ -61,7 +61,11 @@ impl Gossip {
     /// Asks everybody, ourselves included.
     pub(super) fn ask_about_keys(&mut self, now: Instant, ticket: Ticket, operation: KeyOperation) {
         if self.key_queries.asked.len() >= ASKED_MAX {
-            let errors = [(self.config.name.to_string(), "too many keyring operations at once".to_owned())].into();
+            let errors = [(
+                self.config.name.to_string(),
+                "too many keyring operations are in progress: try again later".to_owned(),
+            )]
+            .into();
             let report = KeyReport { members: 1, errors, ..KeyReport::default() };
             return self.emit(Event::KeysAnswered { ticket, report });
         }

@@ -35,17 +35,17 @@ pub(super) enum Timer {
 impl Timer {
     fn reason(self) -> &'static str {
         match self {
-            Timer::Gossip => "gossip broadcasts are due",
-            Timer::Probe => "a member probe is due",
-            Timer::ProbeTimeout => "a probe times out",
-            Timer::Relay(_) => "an indirect probe times out",
-            Timer::Suspect(_) => "a suspicion times out",
-            Timer::Exchange => "a full state sync is due",
-            Timer::Reconnect => "a reconnect to a failed member is due",
-            Timer::Reap => "a departed member is reaped",
-            Timer::Leave => "a graceful leave times out",
-            Timer::Keys(_) => "a keyring query times out",
-            Timer::Claim(_) => "a name conflict probe times out",
+            Timer::Gossip => "waiting to send the next gossip broadcast",
+            Timer::Probe => "waiting to send the next gossip ping to a member",
+            Timer::ProbeTimeout => "waiting for a member to answer a ping",
+            Timer::Relay(_) => "waiting for a member to answer a relayed ping",
+            Timer::Suspect(_) => "waiting to mark an unresponsive member as failed",
+            Timer::Exchange => "waiting for the next full sync of the member list",
+            Timer::Reconnect => "waiting to reconnect to a failed member",
+            Timer::Reap => "waiting to remove departed members from the member list",
+            Timer::Leave => "waiting for this agent to finish leaving the cluster",
+            Timer::Keys(_) => "waiting for members to answer a keyring request",
+            Timer::Claim(_) => "checking whether another member still uses a conflicting node name",
         }
     }
 }

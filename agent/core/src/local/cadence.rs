@@ -181,7 +181,7 @@ impl Cadence {
 
     pub(super) fn deadline(&self) -> Option<(Instant, &'static str)> {
         match self.phase {
-            Phase::Idle => Some((self.compare_at(), "a full catalog sync is due")),
+            Phase::Idle => Some((self.compare_at(), "waiting for the next full catalog sync")),
             Phase::Reading | Phase::Writing { .. } => None,
         }
     }

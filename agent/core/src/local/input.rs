@@ -326,7 +326,7 @@ pub enum Refusal {
         mistakes: Vec<String>,
     },
     /// As many services or checks as one agent may have.
-    #[error("too many services or checks on this agent")]
+    #[error("too many services or checks on this agent: deregister unused ones first")]
     TooMany,
     /// All ports for proxies are taken.
     #[error("no free sidecar proxy port from {first} to {last}; raise 'ports.sidecar_max_port'")]

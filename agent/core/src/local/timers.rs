@@ -53,9 +53,9 @@ impl Timers {
     pub(super) fn deadline(&self) -> Option<(Instant, &'static str)> {
         let (at, alarm) = self.by_time.first()?;
         let reason = match alarm {
-            Alarm::Expire(_) => "a TTL expires",
-            Alarm::Flush(_) => "a catalog sync of changed check output is due",
-            Alarm::Reap => "critical services are reaped",
+            Alarm::Expire(_) => "waiting for the next update of a TTL check",
+            Alarm::Flush(_) => "waiting to write changed check output to the catalog",
+            Alarm::Reap => "waiting to deregister services that stay critical for too long",
         };
         Some((*at, reason))
     }

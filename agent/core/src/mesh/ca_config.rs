@@ -72,7 +72,7 @@ pub fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
     match ttl_ms {
         Some(0) => Ok(ROOT_TTL_MS),
         Some(ttl_ms) if ttl_ms >= leaf_ttl_ms(config)? => Ok(ttl_ms),
-        _ => Err("RootCertTTL must be a duration no shorter than LeafCertTTL".to_owned()),
+        _ => Err("RootCertTTL must be a duration at least as long as LeafCertTTL".to_owned()),
     }
 }
 

@@ -283,7 +283,7 @@ fn exported(entry: &mut Entry) -> Result<(), String> {
             return Err(format!("Services[{place}]: must have at least one consumer"));
         }
         if consumers.iter().any(|consumer| given(consumer, &["Peer", "Partition", "SamenessGroup"]) != 1) {
-            return Err(format!("Services[{place}]: each consumer must name one peer"));
+            return Err(format!("Services[{place}]: each consumer must name one peer in its Peer field"));
         }
     }
     Ok(())

@@ -114,7 +114,9 @@ pub fn warnings(entry: &Entry) -> Vec<String> {
     });
     let ignored = INAPPLICABLE.iter().filter(|path| !entry.select(path).is_empty());
     denied
-        .chain(ignored.map(|path| format!("{path} has no effect: proxies only forward TCP to explicit upstreams")))
+        .chain(ignored.map(|path| {
+            format!("{path} has no effect: lictor's proxies only forward TCP connections to configured upstreams")
+        }))
         .collect()
 }
 

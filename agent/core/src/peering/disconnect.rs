@@ -12,7 +12,7 @@ pub enum Disconnect {
     #[error("the peering was deleted in the other cluster")]
     Deleted,
     /// The connection that redeemed the token is done. Permanent connections follow.
-    #[error("the peering token was redeemed")]
+    #[error("the peering token was accepted; reconnecting to the peer")]
     Introduced,
     /// Any other failure.
     #[error("{0}")]

@@ -474,8 +474,8 @@ fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
         let fits = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
         if names.len() > NAMES_MAX || !fits(id) || !names.iter().all(fits) {
             return refuse(format!(
-                "could not store the record: its ID or names are invalid. A record can have at most {NAMES_MAX} \
-                 names. The ID and each name must have 1 to {NAME_BYTES_MAX} bytes"
+                "could not store the record: it has more than {NAMES_MAX} names, or an ID or name that is not 1 to \
+                 {NAME_BYTES_MAX} bytes long"
             ));
         }
     }

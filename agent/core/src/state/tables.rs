@@ -262,7 +262,7 @@ impl Restore {
             Record::Document(document) => state.documents.restore(document),
             Record::DocumentIndexes(collection, indexes) => state.documents.set_indexes(collection, indexes),
             Record::RestoreChunk { piece, until_ms } => state.restore_piece(piece, until_ms),
-            Record::End { .. } => return Err("the snapshot is corrupt: a record follows the end marker".to_string()),
+            Record::End { .. } => return Err("the snapshot is corrupt: it has unexpected data at the end".to_string()),
         }
         Ok(())
     }

@@ -97,7 +97,7 @@ async fn report(api: &ServerApi) {
     if settings.primary.is_empty() && !api.store.read(is_bootstrapped) {
         tracing::warn!("ACLs are not bootstrapped: the first caller of `lictor acl bootstrap` gets a management token");
     } else if !settings.first_secret.0.is_empty() && api.access.cached(&api.store, &settings.first_secret.0).is_err() {
-        tracing::warn!("acl.tokens.initial_management is not installed because ACLs are already bootstrapped");
+        tracing::warn!("acl.tokens.initial_management is ignored because ACLs are already bootstrapped");
     }
 }
 

@@ -156,7 +156,7 @@ async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &L
             Ok(count) => log.print(&format!("    Join completed. Synced with {count} initial agents\n")),
             // It joins when there is a network, for it begins again then.
             Err(error) if config.network.is_fallback => {
-                tracing::warn!(%error, "could not join: will retry when the network is available")
+                tracing::warn!(%error, "could not join the cluster; will retry when the network is available")
             }
             Err(error) => return Err(error.to_string()),
         }
@@ -365,7 +365,7 @@ async fn resign(agent: &Agent) {
     let server = agent.server();
     tracing::info!("{} starting leave", if server.is_some() { "server" } else { "client" });
     if let Err(error) = agent.gossip().leave().await {
-        tracing::warn!(%error, "could not broadcast this agent's leave over gossip");
+        tracing::warn!(%error, "could not notify the other members that this agent is leaving");
     }
     let Some(server) = server else { return };
     server.wan.leave().await;

@@ -89,7 +89,7 @@ async fn render(settings: Arc<Settings>, api: OwnApi, mut controls: mpsc::Receiv
         match runner.run(&mut controls).await {
             Exit::Done | Exit::Stopped => return,
             Exit::ChildExited(code) => {
-                tracing::error!(code, "the process started by the template exec setting exited; restarting it")
+                tracing::error!(code, "the template's `exec` command exited; restarting it")
             }
             Exit::Failed(reason) => tracing::error!(%reason, "could not render templates; retrying"),
         }

@@ -90,8 +90,8 @@ impl Directory {
         for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
             let renamed = backup.path.with_added_extension("before-rollback");
             fs::rename(&backup.path, &renamed)?;
-            tracing::warn!(file = %renamed.display(), index, "found a backup with newer data than this server has; renamed the file to protect it from automatic \
-             deletion");
+            tracing::warn!(file = %renamed.display(), index, "a backup is newer than this server's data; renamed \
+                the backup to protect it from automatic deletion");
         }
         Ok(())
     }

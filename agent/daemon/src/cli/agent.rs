@@ -97,8 +97,10 @@ fn missing_certificates(config: &Config) -> Vec<String> {
     }
     for (key, path) in files.into_iter().filter(|(_, path)| !path.is_empty()) {
         if let Err(error) = File::open(path) {
-            warnings
-                .push(format!("{key}: could not open {path}: {}; the agent needs to read it", go::io_error(&error)));
+            warnings.push(format!(
+                "{key}: could not open {path}: {}; make the file readable by the agent",
+                go::io_error(&error)
+            ));
         }
     }
     warnings

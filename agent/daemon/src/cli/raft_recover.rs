@@ -126,7 +126,7 @@ fn summary(survivor: &Survivor) -> Vec<String> {
         format!("Contents    {held}"),
     ];
     if survivor.is_damaged {
-        lines.push("Warning     the log was damaged and may lack acknowledged writes".to_owned());
+        lines.push("Warning     the log was damaged and may be missing committed writes".to_owned());
     }
     match survivor.others.is_empty() {
         true => lines.push("Removes     nothing: this is already the only server".to_owned()),

@@ -54,8 +54,13 @@ fn verify(run: &mut Invocation) -> Result<(), Failure> {
     let local = RecordStore::new(&data_dir).verify();
     let raft = match &inspection {
         Some(inspection) => inspection.verify().map_err(failed)?,
-        None if local.is_empty() => return Err(failed(format!("{} has no agent data", data_dir.display()))),
-        None => vec![(data_dir.join("raft"), Finding::Warning("no log; this is normal on a client agent".to_owned()))],
+        None if local.is_empty() => {
+            return Err(failed(format!("{} has no agent data: check -data-dir", data_dir.display())));
+        }
+        None => vec![(
+            data_dir.join("raft"),
+            Finding::Warning("no Raft log was found; this is normal on a client agent".to_owned()),
+        )],
     };
     for (file, finding) in raft.iter().chain(&local) {
         run.line(&match finding {
@@ -69,9 +74,7 @@ fn verify(run: &mut Invocation) -> Result<(), Failure> {
         salvage(run, &inspection)?;
     }
     if local.iter().any(is_damaged) {
-        return Err(Failure::new(
-            "Files outside raft/ are damaged. -salvage does not repair them: see the lines above.",
-        ));
+        return Err(Failure::new("Files outside raft/ are damaged (listed above). -salvage does not repair them."));
     }
     Ok(())
 }

@@ -41,7 +41,7 @@ impl Parser {
     fn rule(&mut self, at: &str, value: &Value, depth: usize) -> Result<Rule, SchemaError> {
         self.add(at, 1)?;
         if depth > DEPTH_MAX {
-            return Err(error(at, format!("is nested more than {DEPTH_MAX} deep")));
+            return Err(error(at, format!("is nested more than {DEPTH_MAX} levels deep")));
         }
         match value {
             Value::Bool(allowed) => Ok(Rule { never: !allowed, ..Rule::default() }),
@@ -100,7 +100,7 @@ impl Parser {
 
     fn properties(&mut self, at: &str, value: &Value, depth: usize) -> Result<BTreeMap<String, Rule>, SchemaError> {
         let Value::Object(properties) = value else {
-            return Err(error(at, "must be an object of schemas".to_owned()));
+            return Err(error(at, "must be an object that maps each field name to its schema".to_owned()));
         };
         properties
             .iter()

@@ -77,9 +77,7 @@ impl Restore {
     /// Puts a chunk back into the file that was begun last.
     pub(in crate::state) fn add_plugin_chunk(&mut self, bytes: Arc<[u8]>) -> Result<(), String> {
         let file = self.plugin_file.and_then(|digest| self.state.plugin_files.get_mut(&digest));
-        Arc::make_mut(file.ok_or("the snapshot is corrupt: part of a plugin file has no file header")?)
-            .chunks
-            .push(bytes);
+        Arc::make_mut(file.ok_or("the snapshot is corrupt: it contains an incomplete plugin file")?).chunks.push(bytes);
         Ok(())
     }
 }

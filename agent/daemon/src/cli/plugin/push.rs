@@ -22,8 +22,12 @@ use super::{only_word, read_plugin, read_signature};
 pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("name", "string", "The plugin's name. The default is the name declared in the plugin file."),
     FlagSpec::value("sig", "file", "The signature file. The default is FILE.sig, if that exists."),
-    FlagSpec::value("summary", "string", "Description of the plugin. The default is the one in the plugin."),
-    FlagSpec::value("version", "string", "Version of the plugin, for display. The default is the one in the plugin."),
+    FlagSpec::value("summary", "string", "Description of the plugin. By default, it is read from the plugin file."),
+    FlagSpec::value(
+        "version",
+        "string",
+        "Version of the plugin, for display. By default, it is read from the plugin file.",
+    ),
 ];
 
 /// How often in a row the servers may fail to answer.

@@ -158,7 +158,10 @@ fn wishes(call: &mut Invocation, plugin: &Plugin, settings: &PluginSettings) {
 fn remarks<T>(call: &mut Invocation, ran: &RunReport<T>) {
     let Usage { cpu, wall, memory_bytes_peak, .. } = ran.usage;
     let (cpu, wall) = (cpu.as_secs_f64() * 1e3, wall.as_secs_f64() * 1e3);
-    call.eprint_line(&format!("took {cpu:.1} ms of CPU in {wall:.1} ms, {} KiB of memory", memory_bytes_peak >> 10));
+    call.eprint_line(&format!(
+        "the plugin ran for {wall:.1} ms and took {cpu:.1} ms of CPU and {} KiB of memory",
+        memory_bytes_peak >> 10
+    ));
     for denied in &ran.denied {
         call.eprint_line(&format!("The plugin {denied}"));
     }

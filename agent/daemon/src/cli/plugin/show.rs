@@ -58,8 +58,8 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     run.line(&table::columns(&rows));
     if plugin.versions.iter().all(|version| version.digest != plugin.digest) {
         run.eprint_line(&format!(
-            "The digest in the key lictor/plugins/{name} matches none of these files. Agents keep running their \
-             current version."
+            "The digest in the key lictor/plugins/{name} matches no stored version of the plugin. Agents keep \
+             running their current version."
         ));
     }
     Ok(())
