@@ -16,7 +16,7 @@ pub const COMMANDS: &[Command] = &[Command {
     examples: &["monitor -log-level=debug"],
     flags: &[
         FlagSpec::bool("log-json", "Print log lines as JSON."),
-        FlagSpec::value("log-level", "string", "The lowest level to show."),
+        FlagSpec::value("log-level", "string", "The lowest log level to show."),
     ],
     run: Some(monitor),
     ..BASE

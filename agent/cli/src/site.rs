@@ -18,7 +18,7 @@ pub(crate) const FORMAT: FlagSpec =
     FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
 
 const FINGERPRINT: FlagSpec =
-    FlagSpec::value("fingerprint", "string", "Selects one pending device by its fingerprint, or a prefix of it.");
+    FlagSpec::value("fingerprint", "string", "Fingerprint of the pending device, or a prefix of the fingerprint.");
 
 const NAMED: Command = Command { arguments: "[options] name", ..BASE };
 
@@ -80,7 +80,7 @@ pub const COMMANDS: &[Command] = &[
         name: "site remove",
         synopsis: "Remove a site or a federated datacenter",
         about: "Disconnects a site or a federated datacenter, and rejects its future connections. With\n\
-            -fingerprint, rejects only that pending device. On a site, removes the named hub.",
+            -fingerprint, rejects only that pending device. When run on a site, removes the named hub.",
         examples: &["site remove shop-17"],
         flags: &[FINGERPRINT],
         run: Some(remove),
@@ -99,7 +99,7 @@ pub const COMMANDS: &[Command] = &[
         name: "site convert",
         synopsis: "Turn a federated datacenter into a site",
         about: "Moves a datacenter from the WAN pool to a site connection. The datacenter must be online, and\n\
-            all of its servers must run 0.7 or later. It loses its access to other datacenters.",
+            all of its servers must run 0.7 or later. The new site loses access to other datacenters.",
         examples: &["site convert shop-17"],
         run: Some(convert),
         ..NAMED
@@ -120,7 +120,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::pair("from", "Grant access only to sites with this label. May be repeated.").repeated(),
             FlagSpec::pair(
                 "to",
-                "Grant access to resources in the sites with this label, instead of in the hub. May be repeated.",
+                "Grant access to resources in sites with this label. The default is the hub's resources. May be repeated.",
             )
             .repeated(),
             FlagSpec::value("service", "name", "A service that sites may discover and connect to. May be repeated.")
@@ -277,7 +277,7 @@ fn remove(run: &mut Invocation) -> Result<(), Failure> {
             .is_ok_and(|all| all.iter().any(|invitation| invitation.id == id && invitation.used < invitation.uses))
     {
         run.eprint_line(&format!(
-            "The device's invitation is still valid for adding sites. To revoke it, run `lictor invite cancel {id}`."
+            "The device's invitation can still be used to add sites. To revoke it, run `lictor invite cancel {id}`."
         ));
     }
     Ok(())
@@ -299,7 +299,7 @@ fn convert(run: &mut Invocation) -> Result<(), Failure> {
     request::<SiteView>(run, "converting the datacenter", call("PUT", "/v1/sites/convert", &name))?;
     run.line(&format!("Converted {name} to a site"));
     run.eprint_line(&format!(
-        "If ACLs are enabled, replace every token that was replicated or sent to {name}, including this command's token."
+        "{name} may still hold ACL tokens that were replicated or sent to it. If ACLs are enabled, replace those tokens and the token used for this command."
     ));
     Ok(())
 }

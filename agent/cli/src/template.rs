@@ -102,7 +102,7 @@ const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "exec-env-allowlist",
         "pattern",
-        "Environment variables to pass to the child process. May be given several times.",
+        "Pass only these environment variables to the child process. May be given several times.",
     )
     .repeated(),
     FlagSpec::value(
@@ -127,7 +127,7 @@ const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "exec-reload-signal",
         "signal",
-        "Signal to send to the child process when files change. Without one, it is restarted.",
+        "Signal to send to the child process when files change. By default, the process is restarted instead.",
     ),
     FlagSpec::value("exec-splay", "duration", "Maximum random delay before signaling the child process."),
     FlagSpec::value("kill-signal", "signal", "Signal that stops this command. The default is SIGINT."),
@@ -165,7 +165,7 @@ const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "wait",
         "min[:max]",
-        "Time to wait for further changes before writing a file. The maximum defaults to 4 times the minimum.",
+        "Minimum and maximum time to wait for further changes before writing a file. The default maximum is 4 times the minimum.",
     ),
 ];
 

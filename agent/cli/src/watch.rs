@@ -33,7 +33,11 @@ pub const COMMANDS: &[Command] = &[Command {
     flags: &[
         FlagSpec::value("key", "string", "The key to watch. Only for type key."),
         FlagSpec::value("name", "string", "The name of events to watch. Only for type event."),
-        FlagSpec::value("passingonly", "[true|false]", "Only instances whose checks pass. Only for type service."),
+        FlagSpec::value(
+            "passingonly",
+            "[true|false]",
+            "Watch only instances whose checks pass. Only for type service.",
+        ),
         FlagSpec::value("prefix", "string", "Prefix of the keys to watch. Only for type keyprefix."),
         FlagSpec::value("service", "string", "The service to watch. For types service and checks."),
         FlagSpec::bool("shell", "Run the command in a shell. The default is true."),
@@ -173,7 +177,7 @@ impl<'a> Source<'a> {
         };
         let Some(Event { index, data }) = events.next().await? else {
             self.events = None;
-            return Err("the server closed the stream".to_owned());
+            return Err("the watch was interrupted because the server closed the stream".to_owned());
         };
         let answer = serde_json::from_str(&data).map_err(|error| format!("the response is not valid JSON: {error}"))?;
         let answer = if matches!(self.plan.kind, Kind::KeyPrefix(_)) { self.with_changes(answer) } else { answer };

@@ -144,7 +144,7 @@ impl LoadShedding {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BYTES_MAX);
         let permit = tokio::time::timeout(UNVERIFIED_TIMEOUT, self.unverified.acquire_many(bytes)).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
-            let why = "too many large requests without a verified token are in progress: retry later";
+            let why = "the agent is handling too many large requests from unauthenticated clients: retry later";
             ApiError::new(hyper::StatusCode::TOO_MANY_REQUESTS, why)
         })
     }

@@ -324,7 +324,7 @@ impl Copy {
         let succeeded_ms = Some(deps.env.clock.wall_ms());
         let filtered = is_partial || progress.filtered && !KeyChanges::is_reset(&news);
         if filtered && !progress.filtered {
-            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.call().path, "some keys are not replicated because acl.tokens.replication or the site policy lacks read permission for them");
+            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.call().path, "some keys are not replicated because read access is denied by acl.tokens.replication or the site policy");
         }
         *progress =
             Progress { index, filtered, servers, succeeded_ms, failed_ms: progress.failed_ms, ..Progress::default() };

@@ -27,7 +27,7 @@ pub enum DecodeError {
         column: usize,
     },
     /// UTF-32, which no program for configuration files writes.
-    #[error("the text is UTF-32; save it as UTF-8")]
+    #[error("UTF-32 text is not supported; save it as UTF-8")]
     Utf32,
 }
 
@@ -146,8 +146,8 @@ mod tests {
             (b"cut short: \xe2\x82".to_vec(), "line 1, column 12: byte 0xE2 is not UTF-8; save the text as UTF-8"),
             (half_a_pair, "line 2, column 3: incomplete UTF-16 character; save the text as UTF-8"),
             (cut_short, "line 1, column 3: incomplete UTF-16 character; save the text as UTF-8"),
-            (utf32("a = 1"), "the text is UTF-32; save it as UTF-8"),
-            (utf32("\u{feff}a = 1"), "the text is UTF-32; save it as UTF-8"),
+            (utf32("a = 1"), "UTF-32 text is not supported; save it as UTF-8"),
+            (utf32("\u{feff}a = 1"), "UTF-32 text is not supported; save it as UTF-8"),
         ];
         for (bytes, reason) in cases {
             assert_eq!(decode(&bytes).map_err(|error| error.to_string()), Err(reason.to_owned()), "{bytes:x?}");

@@ -43,17 +43,17 @@ pub const COMMANDS: &[Command] = &[
         flags: &[
             FlagSpec::bool(
                 "cleanup-dead-servers",
-                "Remove dead servers automatically while a majority of the servers is alive.",
+                "Remove dead servers automatically, provided that a majority of the servers are alive.",
             ),
             FlagSpec::bool("disable-upgrade-migration", "Ignored: accepted for compatibility."),
             FlagSpec::value(
                 "last-contact-threshold",
                 "200ms",
-                "Maximum time without leader contact before a server is unhealthy. The minimum is two heartbeats.",
+                "Time without leader contact after which a server is unhealthy. The minimum is 2 Raft heartbeat intervals.",
             ),
             FlagSpec::uint(
                 "max-trailing-logs",
-                "Number of log entries that a healthy server may lag behind the leader.",
+                "Maximum number of Raft log entries by which a healthy server may lag behind the leader.",
             ),
             FlagSpec::uint("min-quorum", "Minimum number of voters to keep when removing dead servers."),
             FlagSpec::value("redundancy-zone-tag", "value", "Ignored: accepted for compatibility."),

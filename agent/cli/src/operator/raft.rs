@@ -102,7 +102,7 @@ fn transfer_leader(run: &mut Invocation) -> Result<(), Failure> {
     let answer = run.client()?.json(call);
     let answer = answer.map_err(|error| Failure::new(format!("Error transferring leadership: {error}")))?;
     if answer.get("Success").and_then(Value::as_bool) != Some(true) {
-        return Err(Failure::new("Error transferring leadership: the other server did not become leader"));
+        return Err(Failure::new("Error transferring leadership: the target server did not become leader"));
     }
     run.line("Success");
     Ok(())

@@ -84,7 +84,7 @@ pub async fn accept(
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(
                         error = message,
-                        "waiting for the system clock to be set before using the invitation"
+                        "cannot use the invitation yet because this host's clock is behind; waiting for the system clock to be set"
                     );
                 }
                 sleep(CLOCK_RETRY).await;

@@ -382,6 +382,6 @@ async fn introduce(pool: GossipHandle, datacenter: String) {
     let members = roster.members.iter().filter(|member| heard.contains(&*member.profile.name));
     let hosts: Vec<String> = members.take(INTRODUCED_MAX).map(|member| member.profile.address.to_string()).collect();
     if let Err(error) = pool.join(&hosts).await {
-        tracing::debug!(%error, "could not announce this agent to the servers by gossip");
+        tracing::debug!(%error, "could not contact the servers over gossip");
     }
 }

@@ -29,10 +29,10 @@ fn shown(member: &Member) -> String {
 pub(super) fn note(note: &Note) {
     match note {
         Note::OtherPool { from, label } => {
-            tracing::warn!(%from, %label, "refused gossip packets from another pool: check that the sender is joining the right datacenter")
+            tracing::warn!(%from, %label, "refused gossip packets from another pool: check the sender's datacenter setting")
         }
         Note::OtherVersion { from, version } => {
-            tracing::warn!(%from, version, "refused gossip packets of another protocol version");
+            tracing::warn!(%from, version, "refused gossip packets because the sender uses an incompatible protocol version");
         }
         Note::NotAuthentic { from } => {
             tracing::warn!(%from, "refused gossip packets: No installed keys could decrypt the message");
@@ -42,7 +42,7 @@ pub(super) fn note(note: &Note) {
         }
         Note::Malformed { from } => tracing::warn!(%from, "refused malformed gossip packets"),
         Note::NotAllowed { address } => {
-            tracing::warn!(%address, "refused gossip with an address outside serf_lan_allowed_cidrs");
+            tracing::warn!(%address, "refused a gossip message because a member's address is outside serf_lan_allowed_cidrs");
         }
         Note::NameConflict { name, ours, theirs } => {
             tracing::error!(node = %name, holder = %ours, refused = %theirs, "two members claim the same node name: rename one of them");

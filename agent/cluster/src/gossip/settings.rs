@@ -159,7 +159,7 @@ impl PoolSettings {
         let address = SocketAddr::new(self.advertise.ip(), port);
         let tags = Tags::new(self.identity.tags()).unwrap_or_else(|error| {
             // Only a very long name of a data centre makes them too large; without tags nobody knows what we are.
-            tracing::error!(%error, "this agent's gossip tags are too large: choose a shorter datacenter name");
+            tracing::error!(%error, "this agent's metadata is too large for a gossip message: choose a shorter datacenter name");
             Tags::default()
         });
         gossip::Config {

@@ -250,7 +250,9 @@ impl Task {
         let Some(files) = self.keys.clone() else { return };
         let kept = tokio::task::spawn_blocking(move || files.store_keys(&ring)).await;
         if let Err(error) = kept.unwrap_or_else(|error| Err(error.to_string())) {
-            tracing::error!("the gossip keyring change is in effect only until this agent restarts ({error})");
+            tracing::error!(
+                "the gossip keyring change was not saved and will be lost when this agent restarts ({error})"
+            );
         }
     }
 

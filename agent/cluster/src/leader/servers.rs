@@ -120,10 +120,10 @@ async fn tell_pool(deps: &Deps, told: &mut gossip::MemberIdentity) {
     match Tags::new(told.tags()) {
         Ok(tags) => {
             if let Err(error) = deps.gossip.set_tags(tags).await {
-                tracing::warn!(%error, "could not announce the cluster id by gossip");
+                tracing::warn!(%error, "could not publish the cluster ID in this server's gossip tags");
             }
         }
-        Err(error) => tracing::warn!(%error, "could not announce the cluster id by gossip"),
+        Err(error) => tracing::warn!(%error, "could not publish the cluster ID in this server's gossip tags"),
     }
 }
 

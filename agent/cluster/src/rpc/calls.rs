@@ -279,7 +279,9 @@ impl Side for Asking {
             }
             Kind::Unprocessed => self.answered(id, Err(CallError::NotSent("the server is shutting down".to_owned()))),
             Kind::Credit | Kind::Cancel | Kind::Ping | Kind::Pong => {
-                return Err(FrameError::Damaged(format!("unexpected frame from a server: {kind:?}")));
+                return Err(FrameError::Damaged(format!(
+                    "the server sent an unexpected type of RPC message ({kind:?})"
+                )));
             }
         }
         Ok(())

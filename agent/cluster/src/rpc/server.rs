@@ -343,14 +343,14 @@ async fn connection(
             ended = &mut served => {
                 return match ended {
                     Ok(()) => {}
-                    Err(FrameError::Silent) if !caller.is_known() => handler.refuse(peer, "the peer did not identify itself"),
+                    Err(FrameError::Silent) if !caller.is_known() => handler.refuse(peer, "the remote agent did not identify itself after connecting"),
                     Err(error @ (FrameError::Broken(_) | FrameError::Silent)) => {
                         tracing::debug!(%error, "rpc connection ended");
                     }
                     Err(nonsense) => handler.refuse(peer, &nonsense.to_string()),
                 };
             }
-            () = &mut is_anonymous => return handler.refuse(peer, "the peer did not identify itself"),
+            () = &mut is_anonymous => return handler.refuse(peer, "the remote agent did not identify itself after connecting"),
             // An error means that the server is gone, and this with it.
             Ok(_) = closing.wait_for(|closing| *closing), if !is_closing => is_closing = true,
             () = &mut drained, if !is_drained => {
@@ -390,7 +390,10 @@ impl RequestHandler {
         match (&head, caller.is_known()) {
             (Head::Hello(_), true) => return refused("the peer has identified itself already".to_owned()),
             (Head::Enroll, is_known) if is_known || caller.is_enrolling.swap(true, Ordering::Relaxed) => {
-                return refused("a certificate request must be the first request of its connection".to_owned());
+                return refused(
+                    "the certificate request was rejected because it was not the first request on the connection"
+                        .to_owned(),
+                );
             }
             (Head::Hello(_) | Head::Enroll, false) => {}
             (_, false) => return refused(ANONYMOUS.to_owned()),

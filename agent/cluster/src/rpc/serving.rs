@@ -179,7 +179,9 @@ impl Side for ServerConnection {
             Kind::Cancel => self.cancel(id),
             Kind::Credit => self.credit(id)?,
             Kind::Stream | Kind::Chunk | Kind::End | Kind::Closing | Kind::Unprocessed | Kind::Ping | Kind::Pong => {
-                return Err(FrameError::Damaged(format!("unexpected frame from a client: {kind:?}")));
+                return Err(FrameError::Damaged(format!(
+                    "the client sent an unexpected type of RPC message ({kind:?})"
+                )));
             }
         }
         Ok(())
@@ -329,7 +331,7 @@ impl ServerConnection {
 }
 
 fn again(id: u64) -> FrameError {
-    FrameError::Damaged(format!("request id {id} is already in use"))
+    FrameError::Damaged(format!("received a duplicate RPC request (ID {id} is already in use)"))
 }
 
 fn put_http(out: &mut SendQueue, id: u64, response: &Response) {

@@ -131,7 +131,7 @@ pub(super) async fn or_frames(
         // Whoever hangs up at once only looked whether somebody is there.
         Ok(Err(_)) => None,
         Err(_) => {
-            handler.refuse(peer, "the peer did not identify itself");
+            handler.refuse(peer, "the remote agent did not identify itself after connecting");
             None
         }
     }

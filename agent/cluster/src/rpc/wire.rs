@@ -120,7 +120,8 @@ pub fn parse(bytes: &[u8], body_max: usize) -> Result<Option<(Frame<'_>, usize)>
     if size > body_max {
         return Err(FrameError::TooLarge(body_max));
     }
-    let kind = Kind::of(kind).ok_or_else(|| FrameError::Damaged(format!("unknown RPC frame type: {kind}")))?;
+    let kind =
+        Kind::of(kind).ok_or_else(|| FrameError::Damaged(format!("received an RPC message of unknown type {kind}")))?;
     let Some(body) = rest.get(..size) else { return Ok(None) };
     Ok(Some((Frame { kind, id: u64::from_be_bytes(id), body }, HEADER_BYTES + size)))
 }
@@ -139,12 +140,12 @@ impl Partial {
     /// It is longer than `max` bytes, would fit into a frame, or does not say how long it is.
     pub fn size(body: &[u8], max: usize) -> Result<usize, FrameError> {
         let Some((size, _)) = body.split_first_chunk::<SIZE_BYTES>() else {
-            return Err(FrameError::Damaged("an RPC message has no length prefix".to_owned()));
+            return Err(FrameError::Damaged("received a malformed RPC message (its length is missing)".to_owned()));
         };
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
             // Each takes room from the budget, so there can't be many.
             ..=BODY_BYTES_MAX => Err(FrameError::Damaged(
-                "the peer sent a malformed RPC message (a short message was split into parts)".to_owned(),
+                "received a malformed RPC message (invalid length for a multipart message)".to_owned(),
             )),
             size if size > max => Err(FrameError::TooLarge(max)),
             size => Ok(size),

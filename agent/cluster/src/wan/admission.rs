@@ -73,7 +73,7 @@ async fn redeem(
         if server.write_documents(ops).await.map_err(|error| error.to_string())? {
             tracing::warn!(
                 datacenter = name,
-                "a datacenter joined the WAN federation; unless ACLs are enabled, it can read and write all data here"
+                "a datacenter joined the WAN federation; it can read and write all data in this datacenter unless ACLs are enabled"
             );
             return Ok(());
         }

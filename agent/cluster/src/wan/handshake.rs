@@ -43,7 +43,7 @@ pub(super) enum ConnectError {
     #[error("the join address points to this server itself")]
     OwnAddress,
     /// The address belongs to a hub, which this datacenter reaches through a site connection instead.
-    #[error("cannot join the WAN pool at this address because it belongs to this site's hub")]
+    #[error("cannot join the WAN pool because the join address belongs to this site's hub")]
     Hub,
     /// This datacenter has excluded the remote one.
     #[error("datacenter {0} {1}")]

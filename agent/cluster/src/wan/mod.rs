@@ -328,7 +328,7 @@ impl Wan {
     pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), String> {
         self.wanted().await;
         let joins = self.to_join.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let joins = joins.ok_or("the WAN connector is already running")?;
+        let joins = joins.ok_or("could not start the WAN listener because it is already running")?;
         connector::run(&self, deps, joins).await
     }
 

@@ -351,7 +351,7 @@ impl Wan {
         let mut opened = self.opened();
         let is_open = timeout(OPEN_TIMEOUT, opened.wait_for(Option::is_some)).await;
         is_open
-            .map_err(|_| format!("port {} of this server is not open yet: try again", self.port()))?
+            .map_err(|_| format!("this server is not listening on WAN port {} yet: try again", self.port()))?
             .map_err(|_| "the agent is shutting down")?;
         let links = self.links.get().ok_or("the WAN listener of this server has not started yet: try again")?;
         let dialling = links.peers.dialling.borrow().clone();

@@ -131,7 +131,7 @@ async fn begin(
         uplink.used();
     }
     if peer.is_some() && (!through.is_empty() || !matches!(asks, WanRequest::Http(_) | WanRequest::Proxy(_))) {
-        let why = "a peer may only query services that are exported to it".to_owned();
+        let why = "request denied: a peer may only query services that are exported to it".to_owned();
         return write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words);
     }
     if matches!(asks, WanRequest::Sibling(_)) && !(through.is_empty() && links.is_sibling(uplink)) {
@@ -143,7 +143,7 @@ async fn begin(
         log_relay(next, &asks, &payload);
         let passed = match links.link(next).filter(|_| rest.len() < THROUGH_MAX && links.may_relay(&through)) {
             Some(uplink) => uplink.open().await,
-            None => Err(format!("no WAN connection from {} to {next}", links.me().name)),
+            None => Err(format!("could not forward the request: no WAN connection from {} to {next}", links.me().name)),
         };
         return match passed {
             Ok(mut onward) => {

@@ -31,7 +31,7 @@ fn server(names: &[String], ours: &Identity) -> Result<VerifiedServer, String> {
     let names = names.iter().map(|name| Name::from(&**name));
     match Principal::of(names, &ours.domain, &ours.datacenter) {
         Principal::Server { datacenter, node } => Ok(VerifiedServer { datacenter, node }),
-        other => Err(format!("a server certificate is required, but the remote certificate identifies {other}")),
+        other => Err(format!("the remote certificate was rejected because it identifies {other} instead of a server")),
     }
 }
 

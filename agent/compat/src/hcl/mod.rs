@@ -85,7 +85,7 @@ pub fn parse_json(text: &str) -> Result<Value, ParseError> {
 fn check_size(text: &str) -> Result<(), ParseError> {
     match text.len() {
         0..=SIZE_BYTES_MAX => Ok(()),
-        size => Err(without_place(format!("the document has {size} bytes; the limit is {SIZE_BYTES_MAX}"))),
+        size => Err(without_place(format!("the document is too large ({size} bytes; the limit is {SIZE_BYTES_MAX})"))),
     }
 }
 

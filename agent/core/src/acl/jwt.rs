@@ -169,13 +169,13 @@ pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Res
     };
     let object =
         |part: &str| -> Option<Map<String, Value>> { serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok() };
-    let header = object(header).ok_or_else(|| parse("the header is not valid JSON"))?;
+    let header = object(header).ok_or_else(|| parse("the JWT header is not valid JSON"))?;
     // RFC 7515, section 4.1.11: a critical extension must be understood, and none is implemented.
     if header.contains_key("crit") {
-        return Err(parse("critical header extensions (crit) are not supported"));
+        return Err(parse("the JWT has a crit header, which is not supported"));
     }
-    let claims = object(payload).ok_or_else(|| parse("the claims are not valid JSON"))?;
-    let signature = URL_SAFE_NO_PAD.decode(signed).map_err(|_| parse("the signature is not valid base64"))?;
+    let claims = object(payload).ok_or_else(|| parse("the JWT claims are not valid JSON"))?;
+    let signature = URL_SAFE_NO_PAD.decode(signed).map_err(|_| parse("the JWT signature is not valid base64"))?;
     let algorithm = header.get("alg").and_then(Value::as_str).unwrap_or_default();
     let supported = texts(settings.get("JWTSupportedAlgs"));
     if !supported.is_empty() && !supported.iter().any(|name| name == algorithm) {

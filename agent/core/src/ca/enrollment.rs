@@ -92,7 +92,7 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Refusal::Unknown => {
-                "unknown invitation: it was issued by another datacenter, or expired more than a week ago"
+                "unknown invitation (issued by another datacenter, or expired): create a new one with `lictor invite`"
             }
             Refusal::WrongSecret => "the invitation's secret is incorrect",
             Refusal::Used => "the invitation was used by another agent: create a new one with `lictor invite`",
@@ -101,7 +101,7 @@ impl fmt::Display for Refusal {
             Refusal::Role { server: false } => {
                 "the invitation is for a client: invite a server with `lictor invite -server`"
             }
-            Refusal::Revoked => "the node's certificate was revoked: invite it again",
+            Refusal::Revoked => "the node's certificate was revoked: invite the node again",
             Refusal::Guest { site: true } => {
                 "the invitation is for WAN federation: pass it to the joining datacenter's servers with -retry-join-wan"
             }

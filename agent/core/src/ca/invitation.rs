@@ -62,7 +62,9 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
     };
     match addresses.iter().find(|address| !is_valid(address)) {
         Some(address) => Err(format!("{address:?} must be a reachable host name or IP address, with an optional port")),
-        None if addresses.len() > ADDRESSES_MAX => Err(format!("at most {ADDRESSES_MAX} addresses are allowed")),
+        None if addresses.len() > ADDRESSES_MAX => {
+            Err(format!("an invitation can list at most {ADDRESSES_MAX} addresses"))
+        }
         None => Ok(()),
     }
 }
@@ -113,7 +115,7 @@ impl fmt::Debug for Invitation {
     /// Without the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Invitation { datacenter, servers, authority, id, .. } = self;
-        write!(f, "invitation {id:x} to {datacenter} by {servers:?}, authority {authority:?}")
+        write!(f, "invitation {id:x} to datacenter {datacenter} (servers {servers:?}, CA fingerprint {authority:?})")
     }
 }
 

@@ -174,7 +174,7 @@ async fn hold_pending(fleet: &Fleet, name: &str, ca: &PinnedCa, uplink: &Uplink)
     fleet.connections.add_waiting(device.clone(), uplink);
     tokio::select! {
         biased;
-        () = fleet.while_record(name, |site| site.is_pending(ca)) => uplink.close("the device is no longer pending approval"),
+        () = fleet.while_record(name, |site| site.is_pending(ca)) => uplink.close("the hub closed the connection because the device is no longer pending approval"),
         _ = uplink.closed() => {}
     }
     fleet.connections.remove_waiting(&device);

@@ -123,7 +123,7 @@ impl Connections {
         let mut registration = self.register(uplink, true);
         registration.set(name.into(), Some(presence));
         for older in self.routes(name).iter().filter(|route| route.is_local).skip(1) {
-            older.uplink.close("a newer connection of this site has replaced this one");
+            older.uplink.close("this connection was closed because the site opened a newer connection");
         }
         registration
     }
@@ -148,7 +148,7 @@ impl Connections {
     /// Tracks the connection of a pending device, and closes its predecessor.
     pub fn add_waiting(&self, device: (String, String), uplink: &Uplink) {
         if let Some(older) = lock(&self.table).waiting.insert(device, uplink.clone()) {
-            older.close("a newer connection of this device has replaced this one");
+            older.close("this connection was closed because the device opened a newer connection");
         }
     }
 

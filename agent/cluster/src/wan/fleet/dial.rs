@@ -140,7 +140,8 @@ impl HubConnection {
             && let Ok(Ok(better)) = timeout(OTHER_PORT_TIMEOUT, dialer.dial_hub(other, &options)).await
             && fleet.authenticate_hub(&self.name, hub, &better).is_ok()
         {
-            std::mem::replace(&mut uplink, better).close("the site switched to another port of the hub");
+            std::mem::replace(&mut uplink, better)
+                .close("the site closed this connection after reconnecting to the hub on another port");
         }
         self.prefer = uplink.transport();
         let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(failed)?;
@@ -233,7 +234,7 @@ impl Fleet {
     fn authenticate_hub(&self, name: &str, hub: &Hub, uplink: &Uplink) -> Result<PinnedCa, String> {
         let invited_by = hub.invitation().map(|invitation| invitation.authority);
         let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
-        let mut cause = "the certificate's CA is not the one in the invitation".to_owned();
+        let mut cause = "the certificate is not signed by the CA in the invitation".to_owned();
         for ca in invited_by.into_iter().chain(hub.cas.iter().cloned()) {
             match verify_pinned(&ca.der(), &uplink.chain, name, &self.identity) {
                 Ok(validity) if hub.accepts_dates(&validity, self.env.clock.wall_ms()) => return Ok(ca),
@@ -296,7 +297,7 @@ impl Fleet {
         let name = &invitation.datacenter;
         check_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)?;
         if self.site(name).is_some() {
-            return Err(format!("{name} is a site of this datacenter, so it cannot also be the hub"));
+            return Err(format!("cannot use {name} as the hub because {name} is a site of this datacenter"));
         }
         self.store_invitation(invitation, true).await.map_err(|error| error.to_string())?;
         self.redial.notify_waiters();
@@ -304,7 +305,7 @@ impl Fleet {
             return Ok(());
         }
         let failure = self.attempts.borrow().failures.get(name).map(|failure| failure.last_error.clone());
-        let cause = failure.unwrap_or_else(|| "see the log of this datacenter's leader".to_owned());
+        let cause = failure.unwrap_or_else(|| "see the local leader's log for the cause".to_owned());
         Err(format!("not connected to hub {name} yet ({cause}); retrying in the background"))
     }
 }

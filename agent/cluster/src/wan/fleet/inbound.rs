@@ -103,7 +103,8 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -
 }
 
 async fn reject_excess(mut stream: Box<dyn Stream>, limit: u32) -> Result<(), ServeError> {
-    let message = format!("the site connection has reached its limit of {limit} open requests and mesh connections");
+    let message =
+        format!("the site connection has reached its limit of {limit} open requests (including mesh connections)");
     Ok(write_response(&mut stream, ApiError::new(StatusCode::TOO_MANY_REQUESTS, message).response()).await?)
 }
 

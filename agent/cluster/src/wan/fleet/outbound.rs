@@ -58,7 +58,7 @@ impl Destination<'_> {
     /// Sends an HTTP request. `limit` bounds the wait for the start of the response.
     pub async fn http(&self, request: &Request, limit: Option<Duration>) -> Result<Response, RemoteError> {
         if self.fleet.site(self.datacenter).is_none() && request.body.len() > quota::REQUEST_BYTES_MAX {
-            let message = "a site can send at most 1 MiB in one request to another datacenter";
+            let message = "the request is too large: a site can send at most 1 MiB per request to another datacenter";
             return Ok(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message).response());
         }
         if self.discloses_token(request) {

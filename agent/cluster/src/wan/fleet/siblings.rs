@@ -118,7 +118,7 @@ impl Fleet {
     async fn defend(&self, challenge: &Challenge) -> bool {
         let Some(own) = self.connections.local(&challenge.site) else { return false };
         if own.presence.instance == challenge.instance {
-            own.uplink.close("the site has reconnected");
+            own.uplink.close("the hub closed this connection because the site has reconnected");
             return false;
         }
         let is_alive = ping(&own.uplink).await;
@@ -161,7 +161,7 @@ async fn ping(uplink: &Uplink) -> bool {
     };
     let is_alive = matches!(timeout(PING_TIMEOUT, exchange).await, Ok(Ok(_)));
     if !is_alive {
-        uplink.close("the site opened a new connection after this one stopped responding");
+        uplink.close("the hub closed this unresponsive connection because the site opened a new one");
     }
     is_alive
 }

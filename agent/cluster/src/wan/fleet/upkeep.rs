@@ -65,7 +65,11 @@ impl Fleet {
             let remaining = ISOLATION_LIMIT.saturating_sub(self.deps.consensus.silence().unwrap_or(Duration::MAX));
             if remaining.is_zero() {
                 let sites = self.connections.all_local().into_iter().filter(|(name, _)| self.site(name).is_some());
-                sites.for_each(|(_, route)| route.uplink.close("this hub server has no leader"));
+                sites.for_each(|(_, route)| {
+                    route
+                        .uplink
+                        .close("the hub server closed the connection because it lost contact with its Raft leader")
+                });
             }
             sleep(remaining.max(ISOLATION_CHECK_MIN)).await;
         }

@@ -43,7 +43,9 @@ impl AlternativeNames {
             }
             let named = Principal::of([Name::Dns(name)], domain, datacenter);
             if named != Principal::Anonymous && named != own_role {
-                return Err(format!("auto_encrypt.dns_san: {name:?} is reserved to identify agents: remove it"));
+                return Err(format!(
+                    "auto_encrypt.dns_san: {name:?} is reserved to identify agents; remove it from the list"
+                ));
             }
         }
         Ok(())
