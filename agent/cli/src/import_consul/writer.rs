@@ -175,10 +175,9 @@ impl Writer<'_> {
                 match self.ids.get(&(kind.path, text(&link, "ID"))) {
                     Some(Some(id)) => links.push(json!({"ID": id})),
                     Some(None) => return Err(linked),
-                    None => self
-                        .report
-                        .remarks
-                        .push(format!("Importing {label} without its link to {linked}, which was deleted")),
+                    None => {
+                        self.report.remarks.push(format!("Importing {label} without its link to the deleted {linked}"))
+                    }
                 }
             }
         }
