@@ -88,7 +88,7 @@ impl Consensus {
         let lowest = servers.iter().map(|server| raft_id(&server.id)).min();
         if !servers.iter().any(|server| raft_id(&server.id) == self.inner.raft_id) {
             return Err(ChangeError::Refused(
-                "this server is not one of the initial servers of the cluster".to_owned(),
+                "cannot bootstrap the cluster because this server is not one of the initial servers".to_owned(),
             ));
         }
         if lowest != Some(self.inner.raft_id) || self.inner.cluster() != 0 || !self.inner.may_campaign() {
@@ -309,7 +309,7 @@ impl Inner {
     /// Makes sure that the cluster can do without this voter's vote and lead.
     async fn spare(&self, stored: &StoredMembership, id: u64, name: &str) -> Step {
         if stored.membership().voter_ids().count() < 2 {
-            return Err(refused(format!("server {name} is the last voter")));
+            return Err(refused(format!("server {name} is the last voter; add another voting server first")));
         }
         if id == self.raft_id {
             self.transfer(None).await?;

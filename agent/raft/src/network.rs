@@ -189,8 +189,10 @@ impl Peer {
                     chunk.offset = offset
                 }
                 ChunkResponse::From(offset) => {
-                    let why =
-                        format!("the follower requested offset {offset} of a snapshot of {} bytes", chunk.size_bytes);
+                    let why = format!(
+                        "could not send the snapshot: the follower requested invalid offset {offset} (size: {} bytes)",
+                        chunk.size_bytes
+                    );
                     return Err(NetworkError::new(&TransportError::Broken(why)).into());
                 }
             }

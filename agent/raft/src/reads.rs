@@ -34,7 +34,7 @@ impl Inner {
         let expires = Instant::now() + self.hold_time;
         match tokio::time::timeout_at(expires, round).await {
             Ok(Some(answer)) => answer,
-            Ok(None) => Err(ReadError::Stopped("the read task failed".to_owned())),
+            Ok(None) => Err(ReadError::Stopped("an internal error interrupted the read".to_owned())),
             Err(_) => Err(ReadError::NoLeader),
         }
     }

@@ -25,7 +25,7 @@ impl RestoreThread {
         let (tx, rx) = oneshot::channel();
         // If the job is not accepted, `tx` is dropped and `rx` reports that.
         let _ = self.0.insert(jobs).try_send(Box::new(move || drop(tx.send(work()))));
-        rx.await.map_err(|_| io::Error::other("the restore thread has stopped"))
+        rx.await.map_err(|_| io::Error::other("could not restore the snapshot because of an internal error"))
     }
 }
 

@@ -61,7 +61,7 @@ pub enum RpcRejection {
     #[error("sender belongs to another cluster: start it with an empty -data-dir")]
     OtherCluster,
     /// It is for a server that used to have our address, or will.
-    #[error("the Raft message is for another server")]
+    #[error("rejected a Raft message addressed to a server with a different node ID")]
     OtherServer,
     /// It makes no sense.
     #[error("could not decode the Raft message: {0}")]

@@ -32,7 +32,10 @@ impl FileWatch {
     /// # Errors
     /// The folder is not there or can't be watched.
     pub fn new(path: &Path) -> io::Result<FileWatch> {
-        let name = path.file_name().ok_or_else(|| io::Error::other("the path has no file name"))?.to_owned();
+        let name = path
+            .file_name()
+            .ok_or_else(|| io::Error::other("cannot watch the path because it does not end in a file name"))?
+            .to_owned();
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         FileWatch::of(folder, Some(name))
     }

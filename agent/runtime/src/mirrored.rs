@@ -89,7 +89,7 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
         Condition::Unprotected if is_valid(&content) => protect(path, &content),
         Condition::Unprotected => {}
         Condition::Edited if is_valid(&content) => {
-            tracing::warn!(file = %path.display(), "using a file that was changed outside the agent");
+            tracing::warn!(file = %path.display(), "a file was changed outside the agent; using its new content");
             protect(path, &content);
         }
         Condition::Edited | Condition::Truncated => {
@@ -130,12 +130,12 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
     }
     let found = found?;
     if !copy.has_original_time {
-        return Err(unverifiable(path, &format!("the content differs from its backup copy ({})", undo_hint(path))));
+        return Err(unverifiable(path, &format!("the content does not match its backup copy; {}", undo_hint(path))));
     }
     if found.len() == copy.content.len() && found.iter().zip(&copy.content).filter(|(a, b)| a != b).count() == 1 {
         return Err(unverifiable(
             path,
-            &format!("the content differs from its backup copy in a single byte ({})", undo_hint(path)),
+            &format!("one byte has changed since the agent saved the file; {}", undo_hint(path)),
         ));
     }
     let is_truncated = found.len() < copy.content.trim_ascii_end().len() && copy.content.starts_with(&found);
@@ -144,7 +144,7 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
 
 /// Explains how an operator gets the content of a copy.
 pub fn undo_hint(path: &Path) -> String {
-    format!("`tail -c +13 {}.copy` prints the previous content", path.display())
+    format!("to see the previous content, run `tail -c +13 {}.copy`", path.display())
 }
 
 fn unverifiable(path: &Path, why: &str) -> io::Error {

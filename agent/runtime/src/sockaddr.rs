@@ -71,10 +71,10 @@ fn stages(expression: &str) -> Result<Vec<Vec<String>>, String> {
                 rest = rest[1..].trim_start();
                 continue;
             }
-            '"' => quoted(&rest[1..]).ok_or_else(|| format!("{rest} lacks its closing quote"))?,
+            '"' => quoted(&rest[1..]).ok_or_else(|| format!("the string {rest} lacks its closing quote"))?,
             '`' => {
                 let (word, after) =
-                    rest[1..].split_once('`').ok_or_else(|| format!("{rest} lacks its closing quote"))?;
+                    rest[1..].split_once('`').ok_or_else(|| format!("the string {rest} lacks its closing quote"))?;
                 (word.to_owned(), after)
             }
             _ => {
@@ -128,7 +128,12 @@ fn source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String
         }
         ["GetInterfaceIPs", pattern] => Value::Text(join(&by_type_and_size(named(pattern)?), address, " ")),
         [] => return Err("the expression is empty".to_owned()),
-        other => return Err(format!("{:?} is not supported: use a literal address", other.join(" "))),
+        other => {
+            return Err(format!(
+                "{:?} is not supported in an address expression: use a literal address",
+                other.join(" ")
+            ));
+        }
     })
 }
 
@@ -166,7 +171,12 @@ fn apply<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>,
         ["unique", "name"] => found.dedup_by(|one, before| one.name == before.name),
         ["attr", key] => return Ok(Value::Text(first(&found, attribute(key)?))),
         ["join", key, separator] => return Ok(Value::Text(join(&found, attribute(key)?, separator))),
-        other => return Err(format!("{:?} is not supported: use a literal address", other.join(" "))),
+        other => {
+            return Err(format!(
+                "{:?} is not supported in an address expression: use a literal address",
+                other.join(" ")
+            ));
+        }
     }
     Ok(Value::Interfaces(found))
 }

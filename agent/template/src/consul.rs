@@ -112,7 +112,7 @@ pub fn consul(mut block: Block) -> Result<Consul, String> {
     consul.token = block.text("token")?;
     consul.token_file = block.text("token_file")?;
     if let Some(namespace) = block.text("namespace")?.filter(|name| !matches!(name.as_str(), "" | "default")) {
-        return Err(format!("consul.namespace: namespace {namespace:?} is not supported: use \"default\""));
+        return Err(format!("consul.namespace {namespace:?} is not supported: use \"default\""));
     }
     block.finish()?;
     Ok(consul)

@@ -216,7 +216,7 @@ impl Work {
             biased;
             replaced = &mut replacing => replaced,
             () = keys.keep_alive() => {
-                self.warn("lost the reload lock while replacing files");
+                self.warn("lost the reload lock while replacing files; finishing the update without it");
                 replacing.await
             }
         };

@@ -72,7 +72,7 @@ impl Host for SystemHost {
         let status = child.wait().map_err(|error| failed(&io_error(&error)))?;
         let Ok(printed) = printed else { return Err(failed("the command did not finish in 30s")) };
         if printed.len() as u64 > PRINTED_MAX {
-            return Err(failed(&format!("the output exceeds {PRINTED_MAX} bytes")));
+            return Err(failed(&format!("the command's output exceeds {PRINTED_MAX} bytes")));
         }
         match status.success() {
             true => Ok(printed),

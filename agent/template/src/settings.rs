@@ -308,7 +308,7 @@ fn wait_of(written: &str) -> Result<Option<Wait>, String> {
     let min = if min.trim().is_empty() { Duration::ZERO } else { read(min)? };
     let max = max.map(read).transpose()?.unwrap_or(min.saturating_mul(4));
     if max < min {
-        return Err("the maximum must not be less than the minimum".to_owned());
+        return Err("the maximum wait must not be less than the minimum".to_owned());
     }
     Ok((!min.is_zero()).then_some(Wait { min, max }))
 }
@@ -501,7 +501,7 @@ mod tests {
                 "config.hcl:1: kill_signal: unknown signal \"SIGFOO\"; use a name such as \"SIGHUP\"",
             ),
             ("\nonce = 5", "config.hcl:2: once must be true or false, not 5"),
-            ("wait = \"5s:1s\"", "config.hcl:1: wait: the maximum must not be less than the minimum"),
+            ("wait = \"5s:1s\"", "config.hcl:1: wait: the maximum wait must not be less than the minimum"),
             ("max_stale = \"5\"", "config.hcl:1: max_stale: time: missing unit in duration \"5\""),
             ("template {", "config.hcl: At 1:11: expected a key, got: EOF"),
         ] {

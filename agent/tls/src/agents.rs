@@ -97,7 +97,7 @@ impl AgentTls {
     ) -> Result<AgentTls, String> {
         let in_use = build(Sources { settings, issued, clock: TlsClock(clock) }).await?;
         if let Some(defect) = &in_use.defect {
-            tracing::warn!("other agents may reject this agent: {defect}");
+            tracing::warn!("this agent's TLS certificate failed validation: {defect}");
         }
         Ok(AgentTls { in_use: watch::Sender::new(Arc::new(in_use)), ..AgentTls::default() })
     }

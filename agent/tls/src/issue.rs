@@ -213,7 +213,7 @@ impl SigningCa {
             match verifier.verify_server_cert(certificate, &[], &server, &[], now) {
                 Ok(_) => {}
                 Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
-                    return Err("the CA's key does not belong to its certificate".to_owned());
+                    return Err("the CA's private key does not match the CA certificate".to_owned());
                 }
                 Err(error) => return Err(format!("the CA cannot issue a valid certificate for {name:?}: {error}")),
             }

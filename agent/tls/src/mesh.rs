@@ -33,7 +33,8 @@ impl MeshRoots {
     pub fn new<'a>(roots: impl IntoIterator<Item = &'a str>) -> Result<MeshRoots, String> {
         let read = |pem: &str| {
             let root = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string())?;
-            let (_, until_ms) = validity_of(pem).ok_or("could not read the expiry of a mesh root")?;
+            let (_, until_ms) =
+                validity_of(pem).ok_or("could not read the expiry date of a service mesh root certificate")?;
             let mut trusted = TrustedRoots::none();
             trusted.add(&root).map_err(|error| error.to_string())?;
             Ok((trusted, until_ms))

@@ -35,7 +35,7 @@ impl Protocols {
             }
         }
         if suites.is_empty() && !list.trim().is_empty() {
-            return Err(format!("none of the listed suites is supported: add one of {}", remedy()));
+            return Err(format!("none of the listed cipher suites is supported: add one of {}", remedy()));
         }
         Ok(suites)
     }

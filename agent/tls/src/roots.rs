@@ -73,7 +73,7 @@ impl TrustedRoots {
         }
         if trusted.authorities.is_empty() && !has_self_signed {
             let named = if file.is_empty() { folder } else { file };
-            return Err(format!("{named} contains only host certificates: use the file with the CA certificate"));
+            return Err(format!("{named} contains only host certificates: specify the CA certificate instead"));
         }
         Ok(Some(trusted))
     }

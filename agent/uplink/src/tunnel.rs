@@ -60,7 +60,11 @@ pub(crate) async fn accept(config: &Config, stream: Box<dyn Stream>, from: Socke
     let tunnel = Tunnel::start(config, Box::new(stream), from, Some(server))?;
     let connecting = tunnel.endpoint.accept().await.ok_or(HANDSHAKE_INTERRUPTED)?.accept();
     let uplink = tunnel.establish(connecting.map_err(|error| error.to_string())?).await?;
-    if uplink.is_site() { Ok(uplink) } else { Err("only sites may connect over TCP".to_owned()) }
+    if uplink.is_site() {
+        Ok(uplink)
+    } else {
+        Err("rejected a WAN connection because only sites may connect over TCP".to_owned())
+    }
 }
 
 fn handshake_error(error: io::Error) -> String {

@@ -71,9 +71,9 @@ impl Cache {
             Ok(code) => Some(code),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                log(LogLevel::Warn, &format!("cached compiled code {name} cannot be used, compiling again: {error}"));
+                log(LogLevel::Warn, &format!("plugin cache file {name} cannot be used, compiling again: {error}"));
                 if let Err(error) = fs::remove_file(self.folder.join(&name)) {
-                    log(LogLevel::Warn, &format!("could not remove cached compiled code {name}: {error}"));
+                    log(LogLevel::Warn, &format!("could not remove plugin cache file {name}: {error}"));
                 }
                 None
             }
@@ -85,7 +85,8 @@ impl Cache {
         let name = self.name(digest);
         let kept = self.write(&name, code).and_then(|()| self.open(&name, engine));
         self.tidy(digest, log);
-        kept.inspect_err(|error| log(LogLevel::Warn, &format!("could not cache compiled code {name}: {error}"))).ok()
+        kept.inspect_err(|error| log(LogLevel::Warn, &format!("could not cache compiled code in file {name}: {error}")))
+            .ok()
     }
 
     pub(crate) fn in_use(&self, digest: Digest, used: bool) {
@@ -188,7 +189,7 @@ impl Cache {
         let old = (unused.len() - dead).saturating_sub(UNUSED_MAX);
         for (_, name) in unused.iter().take(dead + old) {
             if let Err(error) = fs::remove_file(self.folder.join(name)) {
-                log(LogLevel::Warn, &format!("could not remove cached compiled code {name}: {error}"));
+                log(LogLevel::Warn, &format!("could not remove plugin cache file {name}: {error}"));
             }
         }
     }

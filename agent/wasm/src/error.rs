@@ -33,7 +33,7 @@ pub enum LoadError {
     #[error("the plugin imports {0}, but this agent provides only WASI 0.2 and lictor:plugin")]
     MissingImport(String),
     /// It imports or exports something of the right name and the wrong type.
-    #[error("an interface that the plugin imports or exports has the wrong type: {0}")]
+    #[error("the plugin's interface is incompatible with this agent: {0}")]
     WrongType(String),
     /// This build has no compiler.
     #[error(

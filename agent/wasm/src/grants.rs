@@ -51,7 +51,7 @@ impl NetworkGrant {
             ))
         };
         let (address, ports) = match text.strip_prefix('[') {
-            Some(rest) => rest.split_once("]:").ok_or_else(|| wrong("the port is missing after ]"))?,
+            Some(rest) => rest.split_once("]:").ok_or_else(|| wrong("the port is missing after the IPv6 address"))?,
             None => text.rsplit_once(':').ok_or_else(|| wrong("the port is missing"))?,
         };
         let (address, prefix) = match address.split_once('/') {

@@ -93,7 +93,8 @@ impl Host {
     pub fn new(settings: HostSettings) -> Result<Host, HostError> {
         let failed = |error: wasmtime::Error| HostError(format!("{error:#}"));
         let native = engine::native().and_then(Machine::new).map_err(failed)?;
-        let ticker = Ticker::start().map_err(|error| HostError(format!("could not start a thread: {error}")))?;
+        let ticker =
+            Ticker::start().map_err(|error| HostError(format!("could not start a thread to run plugins: {error}")))?;
         ticker.add(&native.engine);
         let mut tls = (*settings.http_tls).clone();
         tls.alpn_protocols.clear();

@@ -68,12 +68,12 @@ pub(crate) fn files(rendered: Result<Vec<renderer::File>, String>, limits: &Limi
     })?;
     let broken = |why: String| Err(FailureKind::InvalidResult(why));
     if files.len() > FILES_MAX {
-        return broken(format!("{} files exceed the limit of {FILES_MAX}", files.len()));
+        return broken(format!("the renderer generated {} files, but the limit is {FILES_MAX}", files.len()));
     }
     let size: u64 = files.iter().map(|file| (file.path.len() + file.content.len()) as u64).sum();
     if size > limits.files_bytes {
         return broken(format!(
-            "the files total {}, but the limit is {}; raise limits.files",
+            "the generated files total {}, but the limit is {}; raise limits.files",
             bytes(size),
             bytes(limits.files_bytes)
         ));

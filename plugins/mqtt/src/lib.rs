@@ -29,7 +29,7 @@ struct Config {
 lictor_plugin::check! {
     summary: "Connects to an MQTT broker and optionally checks that a test message is delivered.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the broker's address and port"], environment: ["the environment variable named by `password_env`"] },
+    wants: { network: ["the broker's address and port"], environment: ["the variable that holds the password, if `password_env` is set"] },
     run: run,
 }
 
@@ -76,7 +76,7 @@ fn sign_in<S: Read + Write>(broker: &mut tcp::Bounded<S>, config: &Config, stamp
 
 fn refusal(code: u8) -> String {
     match code {
-        1 => "MQTT 3.1.1 is not supported".into(),
+        1 => "the broker does not support MQTT 3.1.1".into(),
         2 => "client ID rejected".into(),
         3 => "service unavailable".into(),
         4 => "bad user name or password".into(),

@@ -28,7 +28,7 @@ struct Config {
 lictor_plugin::check! {
     summary: "Logs in to PostgreSQL and checks the first value that a query returns.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the server's address and port"], environment: ["the environment variable named by `password_env`"] },
+    wants: { network: ["the server's address and port"], environment: ["the variable that holds the password, if `password_env` is set"] },
     run: run,
 }
 

@@ -32,12 +32,13 @@ impl Exchange {
         let field = |name: &str| challenge.split(',').find_map(|part| part.strip_prefix(name));
         let nonce = field("r=")
             .filter(|nonce| nonce.starts_with(&self.nonce))
-            .context("the server's SCRAM nonce does not match the client's")?;
+            .context("the server sent an invalid SCRAM login challenge (wrong nonce)")?;
         let salt = STANDARD
-            .decode(field("s=").context("the server sent no SCRAM salt")?)
+            .decode(field("s=").context("the server sent an invalid SCRAM login challenge (no salt)")?)
             .context("the server's SCRAM salt is not valid base64")?;
-        let rounds: u32 =
-            field("i=").and_then(|rounds| rounds.parse().ok()).context("the server sent no SCRAM iteration count")?;
+        let rounds: u32 = field("i=")
+            .and_then(|rounds| rounds.parse().ok())
+            .context("the server sent an invalid SCRAM login challenge (no iteration count)")?;
         if !(1..=ROUNDS_MAX).contains(&rounds) {
             bail!("the server's SCRAM iteration count of {rounds} is not supported");
         }

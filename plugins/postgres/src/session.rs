@@ -33,7 +33,8 @@ impl<S: Read + Write> Session<S> {
         let secret = || password.context("the server requires a password: set password or password_env");
         loop {
             let body = self.expect(b'R')?;
-            let (kind, rest) = body.split_at_checked(4).context("an authentication message is too short")?;
+            let (kind, rest) =
+                body.split_at_checked(4).context("the server sent a truncated authentication message")?;
             match u32::from_be_bytes([kind[0], kind[1], kind[2], kind[3]]) {
                 0 => return Ok(()),
                 3 => self.send_password(secret()?)?,
@@ -71,7 +72,9 @@ impl<S: Read + Write> Session<S> {
 
     fn sasl(&mut self, kind: u32) -> Result<String> {
         let body = self.expect(b'R')?;
-        let rest = body.strip_prefix(&kind.to_be_bytes()[..]).context("an authentication message is out of order")?;
+        let rest = body
+            .strip_prefix(&kind.to_be_bytes()[..])
+            .context("the server sent an unexpected authentication message")?;
         String::from_utf8(rest.to_vec()).context("an authentication message is not valid UTF-8")
     }
 

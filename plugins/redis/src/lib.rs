@@ -24,7 +24,7 @@ struct Config {
 lictor_plugin::check! {
     summary: "Pings a Redis server and optionally checks an INFO field.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the server's address and port"], environment: ["the environment variable named by `password_env`"] },
+    wants: { network: ["the server's address and port"], environment: ["the variable that holds the password, if `password_env` is set"] },
     run: run,
 }
 
@@ -66,8 +66,11 @@ fn ask<S: Read + Write>(server: &mut tcp::Bounded<S>, words: &[&str]) -> Result<
         "+" | ":" => Ok(rest.to_owned()),
         "-" => bail!("the server returned an error: {rest}"),
         "$" => {
-            let length: usize =
-                rest.parse().ok().filter(|length| *length < READ_MAX).context("the reply has no valid length")?;
+            let length: usize = rest
+                .parse()
+                .ok()
+                .filter(|length| *length < READ_MAX)
+                .context("the server's reply is malformed or too large")?;
             let bytes = server.exactly(length + 2)?;
             Ok(String::from_utf8_lossy(&bytes[..length]).into_owned())
         }
@@ -78,7 +81,7 @@ fn ask<S: Read + Write>(server: &mut tcp::Bounded<S>, words: &[&str]) -> Result<
 /// A field of INFO.
 fn field_of<'a>(info: &'a str, field: &str) -> Result<&'a str> {
     let found = info.lines().find_map(|line| line.trim_end().split_once(':').filter(|(name, _)| *name == field));
-    found.map(|(_, value)| value).with_context(|| format!("INFO has no field {field}"))
+    found.map(|(_, value)| value).with_context(|| format!("the server's response to INFO has no field {field}"))
 }
 
 #[cfg(test)]
@@ -91,8 +94,8 @@ mod tests {
             ("+PONG\r\n", Ok("PONG")),
             ("$2\r\nab\r\n", Ok("ab")),
             ("-NOAUTH no\r\n", Err("the server returned an error: NOAUTH no")),
-            ("$99999999999\r\n", Err("the reply has no valid length")),
-            ("$-1\r\n", Err("the reply has no valid length")),
+            ("$99999999999\r\n", Err("the server's reply is malformed or too large")),
+            ("$-1\r\n", Err("the server's reply is malformed or too large")),
             ("HTTP/1.1 400\r\n", Err("the server's response is not in the Redis protocol")),
         ];
         for (said, expected) in cases {

@@ -113,8 +113,10 @@ impl ServerCertVerifier for Witness {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let mut chain =
-            self.chain.lock().map_err(|_| Error::General("could not record the server's certificate chain".into()))?;
+        let mut chain = self
+            .chain
+            .lock()
+            .map_err(|_| Error::General("internal error while reading the server's certificates".into()))?;
         chain.push(leaf.clone().into_owned());
         chain.extend(others.iter().map(|other| other.clone().into_owned()));
         Ok(ServerCertVerified::assertion())

@@ -153,7 +153,9 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
         match head {
             None => scan.invalid.push(position),
             Some(head) if head.round < round => {}
-            Some(head) if head.round > round => return Err(damage("the journal is newer than the database")),
+            Some(head) if head.round > round => {
+                return Err(damage("the Raft database is older than its journal file, so log entries may be missing"));
+            }
             Some(head) if head.first != end => {
                 return Err(damage(format!("the record at block {end} in the middle of the journal is unreadable")));
             }

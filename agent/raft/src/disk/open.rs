@@ -79,7 +79,7 @@ pub enum OpenError {
         why: String,
     },
     /// The thread that writes the log could not be started.
-    #[error("could not start the thread of the raft log: {0}")]
+    #[error("could not start the thread that writes the Raft log: {0}")]
     Thread(io::Error),
 }
 

@@ -63,7 +63,7 @@ pub(crate) fn decode(source: &dyn SnapshotSource) -> io::Result<State> {
     let state = encoding::read(&mut reader).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
     match reader.read(&mut [0])? {
         0 => Ok(state),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot has unexpected bytes after its end")),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot file has unexpected trailing data")),
     }
 }
 

@@ -72,7 +72,7 @@ impl Storage {
             };
             manifest.update(mark).at(dir.path(""))?;
         } else if !scan.invalid.is_empty() {
-            tracing::warn!(file = %in_journal().display(), blocks = scan.invalid.len(), "repairing damaged unused blocks of the Raft journal");
+            tracing::warn!(file = %in_journal().display(), blocks = scan.invalid.len(), "found damage in an unused part of the Raft journal; repairing it");
         }
         let mut journal = Journal::new(dir.open(journal::NAME, Mode::Direct).at(in_journal())?, log_id, round);
         journal.format(&scan.invalid).at(in_journal())?;
@@ -148,7 +148,9 @@ impl Storage {
         }
         match &mut self.draft {
             Some((of, draft)) if *of == id => draft.push_chunk(bytes).and_then(|()| draft.sync()),
-            _ => Err(io::Error::other(format!("chunk {number} of snapshot {id} arrived without the first chunk"))),
+            _ => Err(io::Error::other(format!(
+                "could not store chunk {number} of snapshot {id} because the first chunk was not received"
+            ))),
         }
     }
 

@@ -398,7 +398,7 @@ async fn a_lone_server_takes_in_others_and_can_be_removed_in_the_end() {
     assert_eq!(b.servers(), [server("b")]);
     b.write(put("l", 1)).await.unwrap();
     let last = b.change(&Change::Remove("b".into())).await.unwrap_err();
-    assert_eq!(last.to_string(), "server b is the last voter");
+    assert_eq!(last.to_string(), "server b is the last voter; add another voting server first");
 }
 
 #[tokio::test(start_paused = true)]

@@ -57,7 +57,10 @@ impl ForEach {
                 return wrong(format!("{} is not a valid file name", quote(&path)));
             }
             if !paths.insert(path.clone()) {
-                return wrong(format!("two elements of for_each have the same destination {}", quote(&path)));
+                return wrong(format!(
+                    "for_each would write {} twice: give each element its own destination",
+                    quote(&path)
+                ));
             }
             files.push((path, template.run(&element, missing_key, scope)?));
         }
@@ -145,7 +148,7 @@ mod tests {
         let error = |expression, destination| files(expression, destination, "").expect_err("it is wrong");
         assert_eq!(
             error("\"a,a\" | split \",\"", "/x"),
-            "template: destination: two elements of for_each have the same destination \"/x\""
+            "template: destination: for_each would write \"/x\" twice: give each element its own destination"
         );
         assert_eq!(error("\"a\" | split \",\"", "/x/"), "template: destination: \"/x/\" is not a valid file name");
         assert!(

@@ -452,7 +452,7 @@ impl Parser<'_> {
                 self.next += 1;
                 self.depth += 1;
                 if self.depth > DEPTH_MAX {
-                    return Err((word.at.start, format!("brackets are nested more than {DEPTH_MAX} deep")));
+                    return Err((word.at.start, format!("parentheses are nested more than {DEPTH_MAX} deep")));
                 }
                 let pipeline = self.pipeline("parenthesized pipeline")?;
                 self.depth -= 1;

@@ -112,7 +112,10 @@ fn begin(folder: &Path, stem: &str, extension: &str, now_ms: u64) -> io::Result<
             opened => return Ok((path, opened?)),
         }
     }
-    Err(io::Error::new(io::ErrorKind::AlreadyExists, "too many log files with the same timestamp"))
+    Err(io::Error::new(
+        io::ErrorKind::AlreadyExists,
+        "could not create a log file because too many existing ones have the same timestamp",
+    ))
 }
 
 #[cfg(test)]

@@ -151,8 +151,8 @@ impl Sources {
                 self.issued.as_ref().map(|issued| OwnCertificate::of_pem(&issued.chain, &issued.key)).transpose()
             }
             (false, false) => OwnCertificate::read(cert_file, key_file).map(Some),
-            (true, false) => Err("key_file is set, but cert_file is not".to_owned()),
-            (false, true) => Err("cert_file is set, but key_file is not".to_owned()),
+            (true, false) => Err("key_file is set, but cert_file is not: set both".to_owned()),
+            (false, true) => Err("cert_file is set, but key_file is not: set both".to_owned()),
         }
     }
 

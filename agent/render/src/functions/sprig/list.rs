@@ -106,7 +106,7 @@ fn numbered<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, Refusal> 
     let mut named = BTreeMap::new();
     for (place, part) in parts.enumerate() {
         if place as i64 >= ITEMS_MAX {
-            return Err(format!("the dictionary would have more than {ITEMS_MAX} entries").into());
+            return Err(format!("cannot create a dictionary with more than {ITEMS_MAX} entries").into());
         }
         named.insert(Key::from(format!("_{place}")), Value::from(part));
     }
@@ -123,7 +123,7 @@ pub fn steps(start: i64, end: i64, step: i64) -> Result<Vec<Value>, Refusal> {
     }
     let count = (i128::from(end) - i128::from(start)).abs() / i128::from(step).abs();
     if count > i128::from(ITEMS_MAX) {
-        return Err(format!("the list would have more than {ITEMS_MAX} numbers").into());
+        return Err(format!("cannot create a list of more than {ITEMS_MAX} numbers").into());
     }
     let next = |number: &i64| number.checked_add(step).filter(|next| if step > 0 { *next < end } else { *next > end });
     Ok(std::iter::successors(Some(start), next).map(Value::Int).collect())

@@ -72,7 +72,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("repeat", 2, |_, given| {
         let (count, text) = (size(given, 0)?, given.text(1)?);
         if text.len().saturating_mul(count) > TEXT_BYTES_MAX {
-            return Err("the repeated text is too long".into());
+            return Err("the repeated text is too long: lower the repeat count".into());
         }
         Ok(Value::from(text.repeat(count)))
     }),
