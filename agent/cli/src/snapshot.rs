@@ -38,7 +38,7 @@ pub const COMMANDS: &[Command] = &[
         name: "snapshot restore",
         synopsis: "Restore the state of the servers from a file",
         arguments: "[options] FILE",
-        about: "Replaces the state of the servers with the snapshot. A damaged file or an interrupted restore\nchanges nothing. New servers adopt the CA in the snapshot, so existing agents reconnect.",
+        about: "Replaces the state of the servers with the snapshot. A damaged file changes nothing. An\ninterrupted restore either completes or changes nothing, and is safe to repeat.\nNew servers adopt the CA in the snapshot, so existing agents reconnect.",
         examples: &["snapshot restore backup.snap"],
         http: Http::Servers,
         run: Some(restore),

@@ -18,7 +18,7 @@ impl about::Guest for Hostile {
             summary: "Does what it is told.".into(),
             config_schema: r#"{"type": "object", "required": ["do"], "properties": {"do": {"type": "string"}, "with": {"type": "string"}}}"#
                 .into(),
-            wants: about::RequestedGrants {
+            wants: about::Wants {
                 network: vec!["everything".into()],
                 urls: vec![],
                 directories: vec!["/".into()],

@@ -13,7 +13,7 @@ impl about::Guest for Trivial {
             version: "1.0.0".into(),
             summary: "Passes.".into(),
             config_schema: r#"{"type": "object", "additionalProperties": false}"#.into(),
-            wants: about::RequestedGrants { network: vec![], urls: vec![], directories: vec![], environment: vec![] },
+            wants: about::Wants { network: vec![], urls: vec![], directories: vec![], environment: vec![] },
         }
     }
 }

@@ -51,7 +51,9 @@ pub enum AdmissionError {
     #[error("datacenter {0} {1}")]
     Excluded(String, Exclusion),
     /// Another datacenter has the name.
-    #[error("another datacenter named {0} is already federated: rename the joining datacenter")]
+    #[error(
+        "another datacenter named {0} is already federated: choose another name, or run `lictor site remove {0}` first"
+    )]
     NameTaken(String),
 }
 

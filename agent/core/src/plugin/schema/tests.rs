@@ -99,7 +99,7 @@ fn schemas_and_messages_are_bounded() {
     let refused = |schema: String| Schema::parse(&schema).unwrap_err().to_string();
     assert!(refused(" ".repeat(TEXT_BYTES_MAX + 1)).contains("longer than 64 KiB"));
     let deep = (0..DEPTH_MAX + 1).fold(json!({}), |inner, _| json!({"items": inner}));
-    assert!(refused(deep.to_string()).contains("nested more than 32 deep"));
+    assert!(refused(deep.to_string()).contains("nested more than 32 levels deep"));
     let wide: Vec<Value> = (0..WEIGHT_MAX).map(|_| json!({})).collect();
     let values: Vec<usize> = (0..WEIGHT_MAX).collect();
     let names: Vec<String> = values.iter().map(ToString::to_string).collect();
