@@ -121,7 +121,9 @@ fn a_client_runs_only_what_it_trusts_itself_whatever_its_servers_took() {
     assert_eq!(told[0]["Status"], "passing", "{told}");
 
     push(&server, &file).unwrap();
-    real::http::get_until(client.address, "/v1/agent/plugins", |plugins| plugins[0]["SourceError"].is_null());
+    real::pool::until(real::agent::PATIENCE, "recovery", || {
+        plugin(client.address)["SourceError"].is_null().then_some(())
+    });
 }
 
 /// The guest `hostile` compiled ahead by the command; the path of what came out.
