@@ -51,6 +51,11 @@ fn an_isolated_hub_server_stops_serving_a_removed_site() {
 }
 
 #[test]
+fn a_device_and_its_clone_reach_two_hub_servers_at_once() {
+    check(79);
+}
+
+#[test]
 fn a_tcp_site_notices_a_dead_connection() {
     let episodes = vec![Episode { fault: Some(Fault::Rebind), ..Episode::default() }];
     passes(Plan { sites: [Site { blocks_udp: true, ..Site::default() }; 4], episodes, ..Plan::default() });

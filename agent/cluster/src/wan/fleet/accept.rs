@@ -154,10 +154,16 @@ impl AcceptedSite {
         let Some(presence) = presence else { return Box::pin(hold_pending(fleet, &name, &ca, &uplink)).await };
         tracing::info!(site = name, address = %uplink.address(), "site connected");
         let _registration = fleet.connections.add_local(&name, &uplink, presence);
+        // Another server may have announced this site during the handshake.
+        let check_duplicate = async {
+            Box::pin(fleet.close_if_duplicate(&name)).await;
+            std::future::pending().await
+        };
         let reason = tokio::select! {
             biased;
             () = fleet.while_record(&name, |site| site.admits(&ca)) => Rejection::Revoked.to_string(),
             reason = inbound::serve(&links, &uplink, Remote::Site(name.clone())) => reason,
+            never = check_duplicate => never,
         };
         uplink.close(&reason);
         tracing::info!(site = name, reason = ?reason, "site disconnected");

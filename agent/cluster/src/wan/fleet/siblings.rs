@@ -91,16 +91,21 @@ impl Fleet {
         }
     }
 
-    /// Two servers have accepted the same site, at the same moment or during a partition. If both connections work,
-    /// the server with the lesser name keeps its connection.
+    /// Two servers have accepted the same site, at the same moment or during a partition.
     async fn resolve_conflict(self: Arc<Self>, name: Name) {
-        let Some(own) = self.connections.local(&name) else { return };
-        if !ping(&own.uplink).await {
-            return;
+        if let Some(own) = self.connections.local(&name)
+            && ping(&own.uplink).await
+        {
+            self.close_if_duplicate(&name).await;
         }
-        let routes = self.connections.routes(&name);
+    }
+
+    /// Closes this server's connection to a site if a server with a lesser name has a working one.
+    pub(super) async fn close_if_duplicate(&self, name: &str) {
+        let Some(own) = self.connections.local(name) else { return };
+        let routes = self.connections.routes(name);
         for other in routes.iter().filter(|other| other.presence.holder < own.presence.holder) {
-            if self.challenge(other, Challenge::new(&name, &own.presence)).await {
+            if self.challenge(other, Challenge::new(name, &own.presence)).await {
                 own.uplink.close(&Rejection::Duplicate.to_string());
             }
         }
