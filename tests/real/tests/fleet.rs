@@ -145,7 +145,10 @@ fn a_site_sees_only_what_a_policy_grants() {
     assert_eq!(get(&hub, "/v1/snapshot?dc=depot").status, 200);
 
     let mut blocked = Connection::open(shop.address).unwrap();
-    blocked.send(b"GET /v1/kv/sites/shop/a?dc=hub&index=999999 HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    let index = real::http::get(hub.address, "/v1/kv/sites/shop/a")[0]["ModifyIndex"].clone();
+    blocked
+        .send(format!("GET /v1/kv/sites/shop/a?dc=hub&index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes())
+        .unwrap();
     until(PATIENCE, "blocking query", || {
         get(&hub, "/v1/agent/metrics?format=prometheus").text().contains("rpc_queries_blocking 1").then_some(())
     });

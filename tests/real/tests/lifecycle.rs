@@ -236,10 +236,10 @@ fn an_idle_server_writes_nothing() {
     // A linearizable read answers only after everything before it has been dealt with.
     get(&agent, "/v1/kv/nothing?consistent");
     // The commit index of the last write is stored up to 2 seconds later (docs/storage.md).
-    get(&agent, "/v1/kv/nothing?index=1000000&wait=4s&stale");
+    get(&agent, "/v1/kv/nothing?index=1&wait=4s&stale");
     let before = written();
     // The agent's own clock says when two seconds have passed.
-    get(&agent, "/v1/kv/nothing?index=1000000&wait=2s&stale");
+    get(&agent, "/v1/kv/nothing?index=1&wait=2s&stale");
     assert_eq!(written() - before, 0);
 }
 

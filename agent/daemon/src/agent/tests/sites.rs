@@ -264,7 +264,7 @@ async fn a_site_with_too_many_open_requests_is_told_so() {
     let (hub, invitation) = hub(false).await;
     let (site, mut open) = (RawSite::join(&hub, &invitation, "shop").await, Vec::new());
     for _ in 0..256 {
-        open.push(site.send("dc1", "GET", "/v1/catalog/nodes?index=999999", &Value::Null).await);
+        open.push(site.send("dc1", "GET", "/v1/kv/lictor/plugins/none?index=1", &Value::Null).await);
     }
     assert_eq!(site.http("dc1", "GET", "/v1/catalog/nodes", &Value::Null).await.0, 429);
 }
