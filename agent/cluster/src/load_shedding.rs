@@ -171,7 +171,7 @@ impl LoadShedding {
 }
 
 fn short(given_up: &str) -> ApiError {
-    let text = format!("this agent is near its memory limit (limits.memory): {given_up} until memory is free again");
+    let text = format!("this agent is near its memory limit (limits.memory): {given_up} until memory usage drops");
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
 }
 

@@ -176,7 +176,11 @@ impl What {
         let news = postcard::from_bytes(news).map_err(|_| UNREAD)?;
         let (commands, in_the_way) = records::plan(news, collections, datacenter, state);
         for name in in_the_way {
-            tracing::warn!(%datacenter, "{name} is not replicated because a local record has the same name: rename one of them");
+            tracing::warn!(
+                %datacenter,
+                "{name} is not replicated from the source datacenter because its name is already used in this \
+                 datacenter: rename it in one of the datacenters"
+            );
         }
         Ok(commands)
     }

@@ -43,7 +43,7 @@ pub enum ServerError {
     #[error("{0}")]
     Refused(Refusal),
     /// A check-and-set lost a race. Nothing was written.
-    #[error("another request changed the record at the same time: try again")]
+    #[error("the write conflicted with a concurrent change to the same data: try again")]
     Conflict,
 }
 

@@ -92,7 +92,7 @@ pub fn decode(bytes: &[u8]) -> Result<Policy, String> {
         Err(why) => return Err(format!("could not decode the client agent's DNS settings: {why}")),
     };
     if wire.domain.len().max(wire.alt_domain.len()) > DOMAIN_BYTES_MAX {
-        return Err(format!("the dns domain is longer than {DOMAIN_BYTES_MAX} bytes"));
+        return Err(format!("the DNS domain is longer than {DOMAIN_BYTES_MAX} bytes"));
     }
     let [refresh_s, retry_s, expire_s, min_ttl_s] = wire.soa_s;
     let limit = |limit: u64| usize::try_from(limit).unwrap_or(usize::MAX);
@@ -157,7 +157,7 @@ mod tests {
         for (bytes, why) in [
             (&sound[..sound.len() - 1], "could not decode the client agent's DNS settings: "),
             (&[&sound[..], &[0]].concat(), "could not decode the client agent's DNS settings: found 1 trailing bytes"),
-            (&long, "the dns domain is longer than 251 bytes"),
+            (&long, "the DNS domain is longer than 251 bytes"),
             (&vec![0; POLICY_BYTES_MAX + 1], "the client agent's DNS settings are larger than 32768 bytes"),
         ] {
             let refused = decode(bytes).expect_err(why);

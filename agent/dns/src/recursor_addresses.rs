@@ -123,8 +123,9 @@ impl RecursorAddresses {
         let host = if in_question { host_addresses().await } else { Vec::new() };
         let (own, others): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|found| reaches_listener(*found, &self.own, &host));
-        let problem =
-            own.first().map(|own| format!("recursor {recursor} is ignored because it is this agent itself ({own})"));
+        let problem = own.first().map(|own| {
+            format!("recursor {recursor} is ignored because it points to this agent's own DNS address ({own})")
+        });
         (Some(others), problem)
     }
 }

@@ -123,7 +123,8 @@ impl DnsResponder {
         let state = self.store.snapshot();
         let rights = self.access.for_dns(&self.store, token);
         if rights.as_ref().is_some_and(|token| token.is_unresolved()) {
-            return Err("the DNS token cannot be resolved while the primary datacenter is unreachable".to_owned());
+            return Err("the ACL token for DNS queries cannot be resolved while the primary datacenter is unreachable"
+                .to_owned());
         }
         let rights = rights.as_ref().map(|resolved| &resolved.rights);
         let (seed, resolved) = match &head.resolved {

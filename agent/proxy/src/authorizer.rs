@@ -87,7 +87,10 @@ impl InboundAuthorizer {
             }
             // Not an outage: a cached decision would outlive every later deny intention.
             Err(error) if is_denial(&error) => {
-                tracing::warn!(service, "connection rejected: the proxy's token is deleted or lacks service:write");
+                tracing::warn!(
+                    service,
+                    "connection rejected: the proxy's ACL token was deleted or lacks the service:write permission"
+                );
             }
             Err(error) => return Err(error),
         }

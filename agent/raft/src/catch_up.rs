@@ -43,8 +43,8 @@ pub(crate) async fn run(weak: Weak<Inner>) {
         } else if Instant::now() >= report_at {
             report_at = Instant::now() + REPORT_INTERVAL;
             tracing::warn!(
-                "this server may have lost log entries and is waiting for a leader. If no leader is elected, \
-                 stop all servers and run `lictor operator raft verify` on each"
+                "this server may have lost Raft log entries and is waiting to fetch them from a leader. If no \
+                 leader is elected, stop all servers and run `lictor operator raft verify` on each server"
             );
         }
         let is_pending = abstains || !inner.store.is_ready();
@@ -119,7 +119,7 @@ impl Inner {
             self.update_standing(|standing| (standing.integrity, standing.required_index) = (Integrity::Intact, 0))
                 .await?;
             if standing.integrity != Integrity::Intact {
-                tracing::info!("caught up with the cluster; this server votes again");
+                tracing::info!("this server has caught up with the cluster and can vote in Raft elections again");
             }
         } else if standing.integrity == Integrity::TornTail
             && let Some(newest) = self.probe_voters().await

@@ -199,7 +199,7 @@ impl Consensus {
         }
         // In a box, so that reads of a lone server do not carry room for it.
         let result = Box::pin(self.inner.barrier(mode)).await;
-        tracing::debug!(?mode, ok = result.is_ok(), "read barrier finished");
+        tracing::debug!(?mode, ok = result.is_ok(), "finished the Raft consistency check for a read");
         result
     }
 

@@ -264,7 +264,7 @@ impl Inner {
             return Ok(());
         }
         if stored.membership().get_node(&id).is_none() {
-            return Err(refused(format!("server {name} is not a member")));
+            return Err(refused(format!("server {name} is not a member of the Raft cluster")));
         }
         self.wait_for_replication(id, name).await?;
         self.propose_change(&stored, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await

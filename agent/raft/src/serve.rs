@@ -159,7 +159,10 @@ impl Inner {
 
     async fn propose_for(&self, proposal: Proposal) -> ForwardResponse {
         let trace = TraceId(proposal.id);
-        tracing::debug!(trace_id = %trace, request_id = trace.request(), "forwarded by another server");
+        tracing::debug!(
+            trace_id = %trace, request_id = trace.request(),
+            "received a write forwarded by another server"
+        );
         match self.propose_to_quorum(&SharedProposal(Arc::new(proposal))).await {
             Ok(Outcome::Applied(index, reply)) => ForwardResponse::Applied { index, reply },
             Ok(Outcome::NotProposed) | Err(WriteError::NoLeader) => ForwardResponse::NotLeader,

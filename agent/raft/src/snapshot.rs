@@ -58,7 +58,10 @@ impl SnapshotStore {
     /// Has the stored snapshot replaced by a new one from the state in memory.
     pub(crate) fn report_unreadable(&self, error: &io::Error) {
         if !self.is_unreadable.swap(true, Ordering::AcqRel) {
-            tracing::error!(%error, "could not read the snapshot for a follower; writing a new one");
+            tracing::error!(
+                %error,
+                "could not read the stored Raft snapshot to send it to a follower; creating a new snapshot"
+            );
         }
         self.meter.request();
     }

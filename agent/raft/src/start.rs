@@ -86,8 +86,8 @@ pub enum StartError {
     Disk(io::Error),
     /// The disk belongs to another server.
     #[error(
-        "the data dir belongs to node id {owner}, but this agent is {id}: set -node-id={owner}, or start with \
-         an empty -data-dir"
+        "the data dir belongs to node id {owner}, but this agent's node id is {id}: set -node-id={owner}, or \
+         start with an empty -data-dir"
     )]
     OtherServer {
         /// The node id of the server it belongs to.

@@ -31,13 +31,13 @@ impl fmt::Display for TraceId {
 pub(crate) fn begin(proposal: &Proposal) {
     if tracing::enabled!(Level::TRACE) {
         Span::current().record("trace_id", tracing::field::display(TraceId(proposal.id)));
-        tracing::trace!(trace_id = %TraceId(proposal.id), "write begins");
+        tracing::trace!(trace_id = %TraceId(proposal.id), "started a Raft write");
     }
 }
 
 /// An entry is on its way to the disk of this server.
 pub(crate) fn append(entry: &Entry) {
     if let Payload::Normal(SharedProposal(proposal)) = &entry.payload {
-        tracing::trace!(trace_id = %TraceId(proposal.id), index = entry.log_id.index, "appending to the log");
+        tracing::trace!(trace_id = %TraceId(proposal.id), index = entry.log_id.index, "appending to the Raft log");
     }
 }

@@ -71,7 +71,9 @@ pub fn ipv4_of(name: &str) -> Result<IpAddr, String> {
     found.retain(|found| found.address.is_ipv4());
     let known: Vec<&str> = found.iter().map(|found| found.name.as_str()).collect();
     let address = found.iter().find(|found| found.name == name).map(|found| found.address);
-    address.ok_or_else(|| format!("interface {name:?} has no IPv4 address; interfaces with one: {}", known.join(", ")))
+    address.ok_or_else(|| {
+        format!("interface {name:?} has no IPv4 address; these interfaces have an IPv4 address: {}", known.join(", "))
+    })
 }
 
 /// What the kernel says of an interface; nothing where there is no `/sys`. The first bit is that it is up.
@@ -132,7 +134,8 @@ mod tests {
         assert_eq!(ipv4_of("lo"), Ok(IpAddr::from([127, 0, 0, 1])));
         let error = ipv4_of("none").unwrap_err();
         assert!(
-            error.starts_with("interface \"none\" has no IPv4 address; interfaces with one: ") && error.contains("lo"),
+            error.starts_with("interface \"none\" has no IPv4 address; these interfaces have an IPv4 address: ")
+                && error.contains("lo"),
             "{error}"
         );
         let found = all().into_iter().find(|found| found.address == IpAddr::from([127, 0, 0, 1])).expect("it has");

@@ -96,9 +96,12 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
             tracing::warn!(file = %path.display(), "a file was truncated or edited incorrectly; {}", undo_hint(path));
         }
         Condition::Restorable => {
-            tracing::warn!(file = %path.display(), "restoring a damaged file from its copy");
+            tracing::warn!(file = %path.display(), "restoring a damaged file from its backup copy");
             if let Err(error) = restore(path, &content) {
-                tracing::warn!(file = %path.display(), %error, "could not restore a damaged file; using its copy");
+                tracing::warn!(
+                    file = %path.display(), %error,
+                    "could not restore a damaged file; reading its backup copy instead"
+                );
             }
         }
     }

@@ -57,7 +57,7 @@ impl ServiceManager {
     pub fn from_environment() -> Result<ServiceManager, String> {
         match env::var("NOTIFY_SOCKET") {
             Ok(name) if !name.is_empty() => {
-                ServiceManager::at(&name).map_err(|error| format!("NOTIFY_SOCKET is {name:?}: {error}"))
+                ServiceManager::at(&name).map_err(|error| format!("could not use NOTIFY_SOCKET {name:?}: {error}"))
             }
             _ => Ok(ServiceManager { socket: None }),
         }
@@ -78,7 +78,7 @@ impl ServiceManager {
         if let Some((socket, address)) = &self.socket
             && let Err(error) = socket.send_to_addr(state.message().as_bytes(), address)
         {
-            tracing::debug!(%error, ?state, "could not notify the service manager");
+            tracing::debug!(%error, ?state, "could not notify the service manager (systemd)");
         }
     }
 

@@ -71,10 +71,10 @@ fn stages(expression: &str) -> Result<Vec<Vec<String>>, String> {
                 rest = rest[1..].trim_start();
                 continue;
             }
-            '"' => quoted(&rest[1..]).ok_or_else(|| format!("the string {rest} lacks its closing quote"))?,
+            '"' => quoted(&rest[1..]).ok_or_else(|| format!("the string {rest} has no closing quote"))?,
             '`' => {
                 let (word, after) =
-                    rest[1..].split_once('`').ok_or_else(|| format!("the string {rest} lacks its closing quote"))?;
+                    rest[1..].split_once('`').ok_or_else(|| format!("the string {rest} has no closing quote"))?;
                 (word.to_owned(), after)
             }
             _ => {

@@ -97,9 +97,11 @@ fn told(alert: AlertDescription) -> String {
         AlertDescription::ProtocolVersion => {
             "protocol version not supported: the server supports neither TLS 1.2 nor TLS 1.3".to_owned()
         }
-        AlertDescription::HandshakeFailure => "handshake failure: the server may require a client certificate, or \
-            an unsupported cipher suite (with CBC or without ECDHE)"
-            .to_owned(),
+        AlertDescription::HandshakeFailure => {
+            "handshake failure: the server may require a client certificate, or may accept only cipher suites \
+             that lictor does not support (CBC or non-ECDHE suites)"
+                .to_owned()
+        }
         AlertDescription::BadCertificate => "bad certificate".to_owned(),
         AlertDescription::CertificateRequired => "certificate required".to_owned(),
         AlertDescription::UnknownCA => "unknown certificate authority".to_owned(),

@@ -15,7 +15,7 @@ use super::files::unusable;
 use super::trusted_client::TrustedClient;
 use super::{Defect, Expiry, IssuedCertificate, OwnCertificate, Protocols, TrustedRoots};
 
-const NO_CERTIFICATE: &str = "there is no certificate: set cert_file and key_file";
+const NO_CERTIFICATE: &str = "no TLS certificate is configured: set cert_file and key_file";
 
 /// What a port shows to clients, and asks of them. Empty texts mean absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -24,9 +24,9 @@ pub fn names_of_signer(authority: &str, pem: &str, message: &[u8], signature: &[
     let began = UnixTime::since_unix_epoch(Duration::from_millis(began_ms));
     let (algorithms, anchors) = (webpki::ALL_VERIFICATION_ALGS, [anchor]);
     signer.verify_for_usage(algorithms, &anchors, &[], began, KeyUsage::client_auth(), None, None).map_err(refused)?;
-    signer
-        .verify_signature(webpki::ring::ECDSA_P256_SHA256, message, signature)
-        .map_err(|_| "the request was not signed with the certificate's key".to_owned())?;
+    signer.verify_signature(webpki::ring::ECDSA_P256_SHA256, message, signature).map_err(|_| {
+        "the request's signature does not match the certificate that was sent with the request".to_owned()
+    })?;
     Ok(signer.valid_dns_names().chain(signer.valid_uri_names()).map(str::to_owned).collect())
 }
 

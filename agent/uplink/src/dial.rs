@@ -108,7 +108,7 @@ impl Dialer {
             match timeout(TRANSPORT_TIMEOUT, Box::pin(connecting)).await {
                 Ok(Some(uplink)) => return Ok(uplink),
                 Ok(None) => {}
-                Err(_) => attempt.causes.push(format!("{name} to {}: timed out", attempt.hub)),
+                Err(_) => attempt.causes.push(format!("{name} connection to {}: timed out", attempt.hub)),
             }
         }
         attempt.causes.sort();
@@ -149,7 +149,7 @@ impl HubAttempt<'_> {
         for to in self.addresses().await {
             match self.quic_handshake(to, UDP_SILENCE).await {
                 Ok(uplink) => return Some(uplink),
-                Err(cause) => self.causes.push(format!("QUIC to {to}: {cause}")),
+                Err(cause) => self.causes.push(format!("QUIC connection to {to}: {cause}")),
             }
         }
         None
@@ -186,7 +186,7 @@ impl HubAttempt<'_> {
         for to in self.addresses().await {
             match self.without_proxy(to).await {
                 Ok(uplink) => return Some(uplink),
-                Err(cause) => self.causes.push(format!("TCP to {to}: {cause}")),
+                Err(cause) => self.causes.push(format!("TCP connection to {to}: {cause}")),
             }
         }
         None
@@ -219,7 +219,9 @@ impl HubAttempt<'_> {
             };
             match connecting.await {
                 Ok(uplink) => return Some(uplink),
-                Err(cause) => self.causes.push(format!("TCP to {target} through proxy {to} failed: {cause}")),
+                Err(cause) => {
+                    self.causes.push(format!("TCP connection to {target} through proxy {to} failed: {cause}"))
+                }
             }
         }
         None

@@ -152,7 +152,10 @@ async fn read_packets(
     loop {
         let length = reader.read_u16().await?;
         if !(1..=bytes_max).contains(&length) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("invalid packet length {length}")));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("received a packet with invalid length {length} on the TCP connection between site and hub"),
+            ));
         }
         let mut packet = vec![0; length.into()];
         reader.read_exact(&mut packet).await?;

@@ -244,19 +244,22 @@ fn the_log_shows_the_way_of_a_write_and_of_a_check() {
     put(follower.address, "a", "1");
     let finished = follower.wait_for_line("url=/v1/kv/a ");
     let id = trace_id(&finished);
-    leader.wait_for_line(&format!("applied: trace_id={id}"));
+    leader.wait_for_line(&format!("Raft write applied: trace_id={id}"));
     let at_follower = steps(follower, &id);
-    for step in ["write begins", "forwarding to the leader", "appending to the log", "Request finished"] {
+    for step in ["started a Raft write", "forwarding to the leader", "appending to the Raft log", "Request finished"] {
         assert!(at_follower.iter().any(|line| line == step), "{step}: {at_follower:?}");
     }
-    assert_eq!(steps(&mut leader, &id), ["forwarded by another server", "appending to the log", "applied"]);
+    assert_eq!(
+        steps(&mut leader, &id),
+        ["received a write forwarded by another server", "appending to the Raft log", "Raft write applied"]
+    );
 
     let check = format!(r#"{{"Name": "port", "TCP": "{}:8500", "Interval": "1s"}}"#, follower.address);
     assert_eq!(request(follower.address, "PUT", "/v1/agent/check/register", check.as_bytes()).status, 200);
     follower.wait_for_line("check finished: check=port status=passing");
-    let begins = std::iter::repeat_with(|| follower.wait_for_line("write begins"));
+    let begins = std::iter::repeat_with(|| follower.wait_for_line("started a Raft write"));
     let id = begins.into_iter().find(|line| line.contains("check=port")).map(|line| trace_id(&line));
-    leader.wait_for_line(&format!("applied: trace_id={}", id.expect("the outcome is written")));
+    leader.wait_for_line(&format!("Raft write applied: trace_id={}", id.expect("the outcome is written")));
 }
 
 fn trace_id(line: &str) -> String {

@@ -251,7 +251,7 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
         Command::new("cp").arg("-r").arg(disks.0.path().join("old")).arg(copy.0.path()).status().unwrap().success()
     );
     let mut clone = copy.start("old", "shop", &image);
-    clone.wait_for_line("a data directory was probably copied");
+    clone.wait_for_line("data directory was probably copied from the other");
     assert!(run(&hub, &["site", "list"]).contains("duplicate at"));
 
     let mut new = disks.start("new", "shop", &image);
@@ -359,7 +359,7 @@ fn invalid_settings_and_invitations_are_rejected() {
         (&*format!("wan {{ next_ca_file = {file:?} }}"), "exactly one CA certificate"),
         (r#"wan { keep_alive = "1s" }"#, "from 5s to 5m"),
         (r#"wan { hub_policy = "key {" }"#, "wan.hub_policy"),
-        (r#"primary_datacenter = "hub""#, "cannot use the tokens of its hub"),
+        (r#"primary_datacenter = "hub""#, "cannot use its hub as the primary datacenter"),
         (r#"datacenter = "hub""#, "both named hub"),
         ("ports { serf_wan = -1 }", "requires the WAN port"),
     ] {

@@ -304,7 +304,7 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
     write(shop.address, "PUT", "/v1/agent/service/register", &services(shop.address, "hub")[1]);
     let direct = json!({"Target": "db", "ClientCertURI": "spiffe://any.consul/ns/default/dc/shop/svc/web"}).to_string();
     let decision = request(hub.address, "POST", "/v1/agent/connect/authorize", direct.as_bytes()).text();
-    assert!(decision.contains("no site policy grants shop"), "{decision}");
+    assert!(decision.contains("no site policy grants datacenter shop"), "{decision}");
 
     assert!(hub.command(&["site", "policy", "write", "db", "-service=db"]).0);
     let open = until(PATIENCE, "a connection to the hub's service", || connect(shop.address));

@@ -128,7 +128,7 @@ fn a_stranger_with_our_name_or_of_another_data_centre_is_refused_and_counted() {
     let mut one = start("one", &[]);
     for (node, more, reason, said) in [
         ("one", [].as_slice(), "name", "two members claim the same node name"),
-        ("two", &["-datacenter=dc2"], "pool", "refused gossip packets from another pool"),
+        ("two", &["-datacenter=dc2"], "pool", "refused gossip packets from a different gossip pool"),
     ] {
         let stranger = start(node, more);
         for _ in 0..3 {
@@ -141,7 +141,10 @@ fn a_stranger_with_our_name_or_of_another_data_centre_is_refused_and_counted() {
     one.signal(rustix::process::Signal::INT);
     let (_, said) = one.wait();
     assert_eq!(
-        (said.matches("two members claim").count(), said.matches("gossip packets from another pool").count()),
+        (
+            said.matches("two members claim").count(),
+            said.matches("gossip packets from a different gossip pool").count()
+        ),
         (1, 1)
     );
 }

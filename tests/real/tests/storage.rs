@@ -72,7 +72,7 @@ fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
     let mut first = start_first();
 
     first.wait_for_line("raft/log.redb is damaged");
-    first.wait_for_line("this server votes again");
+    first.wait_for_line("can vote in Raft elections again");
     second.kill();
     until(PATIENCE, "a quorum with the repaired server", || (count_keys(addresses[0])? == 20).then_some(()));
     assert_eq!(fs::read_to_string(root.join("0/node-id")).unwrap(), node_id);

@@ -218,7 +218,7 @@ fn an_invited_datacenter_finds_its_inviter_at_a_new_address() {
     let invitation = invite(&hub, &["-wan", "-address", &hub.address.to_string()]);
     let mut east = east_host.start(&[]);
     run(&east, &["join", "-wan", &invitation]);
-    east.wait_for_line("stored the CA of the inviting datacenter");
+    east.wait_for_line("stored the CA certificate of the datacenter that issued the WAN invitation");
     drop((hub, east));
     hub_host.address = own_address();
     let hub = hub_host.start(&[]);

@@ -196,7 +196,10 @@ async fn request_from_any(
     }
     match reasons.is_empty() {
         true => Err("no known servers".to_owned().into()),
-        false => Err(PinnedError { message: format!("no server answered: {}", reasons.join("; ")), is_clock_behind }),
+        false => Err(PinnedError {
+            message: format!("no server responded to the certificate request: {}", reasons.join("; ")),
+            is_clock_behind,
+        }),
     }
 }
 

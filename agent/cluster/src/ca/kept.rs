@@ -48,7 +48,11 @@ impl CertificateFile {
     pub async fn save(&self, issued: IssuedCertificate) {
         let file = self.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.store(&issued)).await {
-            tracing::error!(%error, "could not save this agent's certificate to disk; using it until the agent restarts");
+            tracing::error!(
+                %error,
+                "could not save this agent's certificate to disk; the certificate is in use but will be lost \
+                 when the agent restarts"
+            );
         }
     }
 

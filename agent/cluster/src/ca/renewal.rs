@@ -112,10 +112,9 @@ async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Creden
     {
         return Ok(issued);
     }
-    Err(errors
-        .into_iter()
-        .next()
-        .unwrap_or_else(|| "cannot request a certificate because auto_encrypt.tls is no longer set".to_owned()))
+    Err(errors.into_iter().next().unwrap_or_else(|| {
+        "cannot request a certificate for this agent because auto_encrypt.tls is no longer set".to_owned()
+    }))
 }
 
 /// Waits until gossip knows a live server.

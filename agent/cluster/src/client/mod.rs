@@ -292,7 +292,7 @@ impl Servers {
         tokio::select! {
             biased;
             answer = call => answer,
-            () = self.gone(address) => Err(CallError::Lost("the server has left or failed".to_owned())),
+            () = self.gone(address) => Err(CallError::Lost("the server left the cluster or failed".to_owned())),
             () = too_slow => Err(CallError::Lost("timed out waiting for the server".to_owned())),
         }
     }

@@ -29,7 +29,11 @@ fn shown(member: &Member) -> String {
 pub(super) fn note(note: &Note) {
     match note {
         Note::OtherPool { from, label } => {
-            tracing::warn!(%from, %label, "refused gossip packets from another pool: check the sender's datacenter setting")
+            tracing::warn!(
+                %from, %label,
+                "refused gossip packets from a different gossip pool: check that the sender has the same \
+                 datacenter setting as this agent"
+            )
         }
         Note::OtherVersion { from, version } => {
             tracing::warn!(%from, version, "refused gossip packets because the sender uses an incompatible protocol version");

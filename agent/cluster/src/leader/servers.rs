@@ -141,7 +141,7 @@ async fn form(deps: &Deps, candidates: &[autopilot::Candidate], warned: &mut Str
                     tracing::info!(servers = servers.len(), "Found expected number of peers, attempting bootstrap");
                 }
                 Ok(false) => {}
-                Err(error) => tracing::warn!(error = %error, "could not form a cluster"),
+                Err(error) => tracing::warn!(error = %error, "could not bootstrap the Raft cluster"),
             }
         }
         Err(why) if why == *warned => {}

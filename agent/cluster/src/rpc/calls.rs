@@ -343,7 +343,9 @@ impl Asking {
             _ => false,
         });
         if full {
-            Err(FrameError::Damaged("the server sent more response data than this agent requested".to_owned()))
+            Err(FrameError::Damaged(
+                "RPC protocol violation: the server sent more response data than this agent requested".to_owned(),
+            ))
         } else {
             Ok(())
         }

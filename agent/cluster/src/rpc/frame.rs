@@ -194,7 +194,7 @@ pub enum FrameError {
     #[error("the peer does not speak lictor's RPC protocol")]
     Foreign,
     /// A TLS handshake reached a server without a certificate.
-    #[error("the peer requested TLS, but this server has no certificate yet")]
+    #[error("the remote agent requested TLS for an RPC connection, but this server has no certificate yet")]
     UnexpectedTls,
     /// It is larger than allowed.
     #[error("RPC message is larger than {0} bytes")]
@@ -203,10 +203,10 @@ pub enum FrameError {
     #[error("RPC message cannot be decoded: {0}")]
     Damaged(String),
     /// The connection broke.
-    #[error("RPC connection broke: {0}")]
+    #[error("RPC connection failed: {0}")]
     Broken(String),
     /// Nothing came for so long that nobody can be there.
-    #[error("the peer stopped responding")]
+    #[error("the remote agent stopped responding on the RPC connection")]
     Silent,
 }
 

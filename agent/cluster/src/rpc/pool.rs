@@ -65,7 +65,7 @@ pub enum CallError {
     #[error("could not reach the server: {0}")]
     NotSent(String),
     /// The peer did not act upon it, and says why.
-    #[error("the server refused: {0}")]
+    #[error("the server refused the request: {0}")]
     Refused(String),
     /// The peer may have acted upon it.
     #[error("the server did not answer: {0}")]

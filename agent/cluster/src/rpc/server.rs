@@ -42,7 +42,8 @@ pub(super) const DRAIN: Duration = Duration::from_millis(500);
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 /// Why a request of somebody unknown is refused.
-pub(super) const ANONYMOUS: &str = "the first RPC request of a connection must identify the calling agent";
+pub(super) const ANONYMOUS: &str =
+    "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
 /// Refusals remembered as logged; after that they are only counted.
 const LOGGED_MAX: usize = 1024;
@@ -388,10 +389,12 @@ impl RequestHandler {
     pub(super) fn work(&self, caller: &Caller, head: Head<'_>, payload: Bytes) -> Work {
         let refused = |why| Work::Ready(Some(Reply::Refused(why)));
         match (&head, caller.is_known()) {
-            (Head::Hello(_), true) => return refused("the peer has identified itself already".to_owned()),
+            (Head::Hello(_), true) => {
+                return refused("the calling agent sent a second handshake on the same RPC connection".to_owned());
+            }
             (Head::Enroll, is_known) if is_known || caller.is_enrolling.swap(true, Ordering::Relaxed) => {
                 return refused(
-                    "the certificate request was rejected because it was not the first request on the connection"
+                    "RPC protocol violation: a certificate request must be the first request on its connection"
                         .to_owned(),
                 );
             }
@@ -468,9 +471,10 @@ impl RequestHandler {
             return Err(not_allowed(who));
         }
         match (cluster, (self.identity.cluster)()) {
-            (Some(theirs), Some(ours)) if *theirs != ours => {
-                Err(format!("server {node} belongs to another cluster: start it with an empty -data-dir"))
-            }
+            (Some(theirs), Some(ours)) if *theirs != ours => Err(format!(
+                "server {node} belongs to another cluster: to add it to this cluster, restart that server \
+                     with an empty -data-dir"
+            )),
             _ => Ok(who),
         }
     }

@@ -201,7 +201,11 @@ impl ServerConnection {
         }
         match timeout(READ_TIMEOUT, self.handler.budget.clone().acquire_many_owned(kib)).await {
             Ok(permit) => Ok(permit.expect("the semaphore is never closed")),
-            Err(_) => Err(FrameError::Broken("timed out waiting for memory to buffer the request".to_owned())),
+            Err(_) => Err(FrameError::Broken(
+                "timed out waiting for free memory to receive the RPC request: the server is handling too \
+                 many large requests"
+                    .to_owned(),
+            )),
         }
     }
 
@@ -317,7 +321,7 @@ impl ServerConnection {
             let credit = state.side.running.get(&id).and_then(|running| running.credit.as_ref());
             match credit {
                 Some(credit) if credit.available_permits() >= PIECES_MAX => Err(FrameError::Damaged(
-                    "the peer requested more response data at once than the RPC protocol allows".to_owned(),
+                    "RPC protocol violation: the calling agent requested too much response data at once".to_owned(),
                 )),
                 Some(credit) => {
                     credit.add_permits(1);

@@ -338,7 +338,7 @@ fn hello(node: &str) -> Vec<u8> {
     encode(&Head::Hello(Hello { datacenter: "dc1".to_owned(), node: node.to_owned(), cluster: None }))
 }
 
-const ANONYMOUS: &str = "the first RPC request of a connection must identify the calling agent";
+const ANONYMOUS: &str = "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
 #[tokio::test]
 async fn what_was_given_up_while_it_was_sent_is_not_missed() {

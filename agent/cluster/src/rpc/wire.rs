@@ -168,7 +168,9 @@ impl Partial {
     /// More comes than was announced.
     pub fn add(&mut self, body: &[u8]) -> Result<(), FrameError> {
         if body.len() > self.size - self.bytes.len() {
-            return Err(FrameError::Damaged("an RPC message is longer than its declared length".to_owned()));
+            return Err(FrameError::Damaged(
+                "received a malformed RPC message (longer than its declared length)".to_owned(),
+            ));
         }
         if self.bytes.capacity() - self.bytes.len() < body.len() {
             // Twice as much each time, but no more than there will be.

@@ -73,7 +73,8 @@ async fn redeem(
         if server.write_documents(ops).await.map_err(|error| error.to_string())? {
             tracing::warn!(
                 datacenter = name,
-                "a datacenter joined the WAN federation; it can read and write all data in this datacenter unless ACLs are enabled"
+                "a remote datacenter joined the WAN federation; unless ACLs are enabled, the remote \
+                 datacenter can read and write all local data"
             );
             return Ok(());
         }
@@ -86,8 +87,18 @@ pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacent
     let (server, ca) = (links.deps.fleet.server(), STANDARD.encode(ca));
     while let Some(op) = server.read(|state| trust_inviter(state, &datacenter, &ca)).filter(|_| !uplink.has_ended()) {
         match server.update_documents(vec![op]).await {
-            Ok(()) => return tracing::info!(%datacenter, "stored the CA of the inviting datacenter"),
-            Err(error) => tracing::debug!(%error, "could not store the CA of the inviting datacenter; retrying"),
+            Ok(()) => {
+                return tracing::info!(
+                    %datacenter,
+                    "stored the CA certificate of the datacenter that issued the WAN invitation"
+                );
+            }
+            Err(error) => {
+                tracing::debug!(
+                    %error,
+                    "could not store the CA certificate of the datacenter that issued the WAN invitation; retrying"
+                )
+            }
         }
         tokio::time::sleep(RETRY).await;
     }

@@ -43,7 +43,10 @@ pub(super) enum ConnectError {
     #[error("the join address points to this server itself")]
     OwnAddress,
     /// The address belongs to a hub, which this datacenter reaches through a site connection instead.
-    #[error("cannot join the WAN pool because the join address belongs to this site's hub")]
+    #[error(
+        "cannot join the WAN pool at this address: the address belongs to this site's hub, and a site does \
+         not join its hub's WAN pool"
+    )]
     Hub,
     /// This datacenter has excluded the remote one.
     #[error("datacenter {0} {1}")]
@@ -175,9 +178,11 @@ fn verify_inviter(
     let verified = identify_by_digest(&uplink.chain, invitation.authority, links)?;
     let (inviter, name) = (&invitation.datacenter, &verified.datacenter);
     if !inviter.eq_ignore_ascii_case(name) {
-        return Err(
-            format!("the invitation is from {inviter}, but the server that responded is in datacenter {name}").into()
-        );
+        return Err(format!(
+            "the invitation was issued by datacenter {inviter}, but the server that responded is in \
+                 datacenter {name}"
+        )
+        .into());
     }
     let stored = links.deps.store.read(|state| state.datacenter_ca(name));
     if !is_trusted && stored.is_some_and(|record| !record.content.known.inviter) {

@@ -252,7 +252,10 @@ impl Links {
                 link.uplink.close(&format!("datacenter {} {exclusion}", link.datacenter));
             } else if link.registry_index != self.registry_index(&link.datacenter) {
                 // The name may have been removed and given to another datacenter since the last call.
-                link.uplink.close("the connection was closed because the datacenter was removed or registered again");
+                link.uplink.close(
+                    "the WAN connection was closed because the datacenter was removed from the federation, or \
+                     was removed and then added again",
+                );
             }
         }
     }

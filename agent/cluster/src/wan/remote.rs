@@ -167,7 +167,11 @@ impl Wan {
             match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
                 ReplyHead::Done => Ok(stream),
                 ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
-                _ => Err(CallError::Lost("unexpected response to a proxy connection request".to_owned())),
+                _ => Err(CallError::Lost(
+                    "the remote server sent an unexpected type of response when asked to open a service mesh \
+                     connection"
+                        .to_owned(),
+                )),
             }
         };
         try_servers(links, target, true, Some(READ_TIMEOUT), ask).await
@@ -204,7 +208,9 @@ impl Wan {
         match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)? {
             (ReplyHead::Dns(head), packet) => Ok(DnsAnswer { head, packet }),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
-            _ => Err(CallError::Lost("unexpected response to a DNS query".to_owned())),
+            _ => Err(CallError::Lost(
+                "the remote server sent an unexpected type of response to a forwarded DNS query".to_owned(),
+            )),
         }
     }
 
@@ -232,7 +238,9 @@ impl Wan {
 fn without_recursion(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
     match answer.head {
         DnsReply::Whole | DnsReply::Resolve { .. } => Ok(DnsAnswer { head: DnsReply::Whole, ..answer }),
-        DnsReply::Recurse => Err(CallError::Refused("recursive DNS queries from a site are not allowed".to_owned())),
+        DnsReply::Recurse => {
+            Err(CallError::Refused("a site is not allowed to use this datacenter's DNS recursors".to_owned()))
+        }
     }
 }
 
@@ -348,9 +356,9 @@ async fn http_by(path: Path, head: &HttpHead<'_>, body: &Bytes, is_answered_soon
             Ok(Response { status, headers, body: body_of(stream).await.map_err(lost)? })
         }
         ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
-        ReplyHead::Done | ReplyHead::Dns(_) => {
-            Err(CallError::Lost("unexpected response to an HTTP request".to_owned()))
-        }
+        ReplyHead::Done | ReplyHead::Dns(_) => Err(CallError::Lost(
+            "the remote server sent an unexpected type of response to a forwarded HTTP request".to_owned(),
+        )),
     }
 }
 

@@ -131,7 +131,7 @@ async fn begin(
         uplink.used();
     }
     if peer.is_some() && (!through.is_empty() || !matches!(asks, WanRequest::Http(_) | WanRequest::Proxy(_))) {
-        let why = "request denied: a peer may only query services that are exported to it".to_owned();
+        let why = "request denied: a peered cluster may only access the services that are exported to it".to_owned();
         return write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words);
     }
     if matches!(asks, WanRequest::Sibling(_)) && !(through.is_empty() && links.is_sibling(uplink)) {
@@ -155,8 +155,12 @@ async fn begin(
         };
     }
     match asks {
-        WanRequest::Peer(_) => return Err("received a second handshake on a WAN connection".to_owned()),
-        WanRequest::Handshake(_) => return Err("received a second handshake on a WAN connection".to_owned()),
+        WanRequest::Peer(_) => {
+            return Err("WAN protocol violation: received a second handshake on an established connection".to_owned());
+        }
+        WanRequest::Handshake(_) => {
+            return Err("WAN protocol violation: received a second handshake on an established connection".to_owned());
+        }
         WanRequest::Sibling(request) => links.deps.fleet.serve_sibling(request, stream).await.map_err(words)?,
         WanRequest::Pool => links.step(Input::Message(payload.to_vec())),
         WanRequest::Exchange => {

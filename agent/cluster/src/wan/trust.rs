@@ -95,6 +95,6 @@ pub(super) fn verify_pinned(
     let (names, validity) = verify_ignoring_dates(&CertificateDer::from(ca), chain)?;
     match Principal::of(names.iter().map(|name| Name::from(&**name)), &ours.domain, datacenter) {
         Principal::Server { datacenter: named, .. } if named.eq_ignore_ascii_case(datacenter) => Ok(validity),
-        other => Err(format!("the certificate is {other}")),
+        other => Err(format!("the certificate identifies {other}; expected a server of the remote datacenter")),
     }
 }

@@ -223,13 +223,13 @@ fn rules_of(document: &Map<String, Value>, notation: Notation) -> Result<Vec<Rul
         };
         if !kind.has_names() {
             let grant = grant_of(document, word, kind);
-            let grant = grant.map_err(|value| format!("Invalid {word} policy: {value}: write {allowed}"))?;
+            let grant = grant.map_err(|value| format!("Invalid {word} policy: {value}: use {allowed}"))?;
             rules.extend(grant.map(|grant| Rule::exact(kind, "", grant)).filter(|rule| !rules.contains(rule)));
             continue;
         }
         for (name, settings) in named(word, value)? {
             let wrong =
-                |what: &str, value: &Value| format!("Invalid {what} policy: {value} for {name:?}: write {allowed}");
+                |what: &str, value: &Value| format!("Invalid {what} policy: {value} for {name:?}: use {allowed}");
             let grant = grant_of(settings, "policy", kind).map_err(|value| wrong(word, value))?;
             let grant = grant.ok_or_else(|| wrong(word, &"".into()))?;
             rules.push(Rule { kind, name: name.to_owned(), is_prefix, grant });
@@ -266,7 +266,7 @@ fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result
 /// The blocks of a resource with their names. One without a name is about the empty one, which as a prefix means all.
 fn named<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<String, Value>)>, String> {
     let wrong =
-        || format!("Failed to parse ACL rules: {word} needs a block: write {word} \"name\" {{ policy = \"read\" }}");
+        || format!("Failed to parse ACL rules: {word} needs a block, such as {word} \"name\" {{ policy = \"read\" }}");
     let mut found = Vec::new();
     for block in items(value) {
         let block = block.as_object().ok_or_else(wrong)?;
@@ -353,13 +353,13 @@ mod tests {
     fn a_mistake_is_named_with_its_resource() {
         for (text, part) in [
             ("key \"a\" { policy = ", "Failed to parse ACL rules: At 1:"),
-            ("key \"a\" { policy = \"foo\" }", "Invalid key policy: \"foo\" for \"a\": write \"read\", \"list\""),
+            ("key \"a\" { policy = \"foo\" }", "Invalid key policy: \"foo\" for \"a\": use \"read\", \"list\""),
             ("key_prefix \"a\" { }", "Invalid key_prefix policy: \"\" for \"a\""),
             ("service \"a\" { policy = \"list\" }", "Invalid service policy: \"list\""),
             ("service \"a\" { policy = \"read\" intentions = \"foo\" }", "Invalid service intentions policy: \"foo\""),
             ("operator = \"foo\"", "Invalid operator policy: \"foo\""),
             ("acl = \"list\"", "Invalid acl policy: \"list\""),
-            ("agent = \"read\"", "agent needs a block: write agent \"name\" { policy = \"read\" }"),
+            ("agent = \"read\"", "agent needs a block, such as agent \"name\" { policy = \"read\" }"),
         ] {
             let reason = read(text).expect_err(text);
             assert!(reason.contains(part), "{text}: {reason}");

@@ -99,14 +99,16 @@ impl fmt::Display for Refusal {
             Refusal::Late => "the invitation has expired",
             Refusal::Role { server: true } => "the invitation is for a server: start the agent with -server",
             Refusal::Role { server: false } => {
-                "the invitation is for a client: invite a server with `lictor invite -server`"
+                "the invitation is for a client agent, but the joining agent is a server: invite a server \
+                 with `lictor invite -server`"
             }
             Refusal::Revoked => "the node's certificate was revoked: invite the node again",
             Refusal::Guest { site: true } => {
                 "the invitation is for WAN federation: pass it to the joining datacenter's servers with -retry-join-wan"
             }
             Refusal::Guest { site: false } => {
-                "the invitation is for an agent: invite a datacenter with `lictor invite -wan`"
+                "the invitation is for a single agent, not for WAN federation: invite a datacenter with \
+                 `lictor invite -wan`"
             }
         })
     }

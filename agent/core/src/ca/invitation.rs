@@ -81,7 +81,8 @@ pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> R
     }
     if hub.eq_ignore_ascii_case(primary_datacenter) {
         return Err(format!(
-            "a site cannot use the tokens of its hub: remove primary_datacenter = {hub:?} from the site"
+            "a site cannot use its hub as the primary datacenter for ACL tokens: remove primary_datacenter = \
+             {hub:?} from the site's configuration"
         ));
     }
     match crate::fleet::is_name(&datacenter.to_ascii_lowercase()) {

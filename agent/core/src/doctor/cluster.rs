@@ -12,7 +12,7 @@ const SKEW_CRITICAL_MS: u64 = 5 * 60_000;
 /// 2026-01-01. An earlier time predates this software, so the clock was never set.
 const EARLIEST_MS: u64 = 1_767_225_600_000;
 
-const NO_OPERATOR_READ: &str = "The token lacks operator:read.";
+const NO_OPERATOR_READ: &str = "The ACL token lacks the operator:read permission.";
 
 /// The status of a server that is reachable and has a leader.
 fn healthy(server: &ServerProbe) -> Option<&ServerStatus> {
@@ -89,7 +89,8 @@ pub(super) fn gossip(facts: &Facts, findings: &mut Findings<'_>) {
         findings.add(
             Warning,
             format!("These members stopped responding and are marked as failed: {}.", list(&gossip.failed)),
-            "Start them, or open their gossip port for TCP and UDP. Remove a retired node with `lictor force-leave`.",
+            "Start the failed members, or open their gossip port for TCP and UDP. Remove a retired node with \
+             `lictor force-leave`.",
         );
     }
     for (protocol, members) in [("UDP", &gossip.udp_blocked), ("TCP", &gossip.tcp_blocked)] {
@@ -107,8 +108,8 @@ pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(federation) = &facts.federation else { return findings.skip(NO_OPERATOR_READ) };
     let remedy = match federation.is_site {
         true => {
-            "Check that this site can reach the hub's WAN port (8302 by default) over UDP or TCP. If it can, run \
-             `lictor site list` at the hub to see this site's status."
+            "Check that this site can reach the hub's WAN port (8302 by default) over UDP or TCP. If the port \
+             is reachable, run `lictor site list` at the hub to see this site's status."
         }
         false => {
             "Check that the server is running and that its WAN port (8302 by default) is open for UDP. If the \

@@ -69,7 +69,8 @@ pub(super) fn templates(facts: &Facts, findings: &mut Findings<'_>) {
         findings.add(
             Warning,
             format!("The template for {subject} has not been rendered. It is waiting for {cause}."),
-            "Create the missing data, or allow acl.tokens.default to read it.",
+            "Create the data that the template is waiting for, or give the default token (acl.tokens.default) \
+             read access to that data.",
         );
     }
 }

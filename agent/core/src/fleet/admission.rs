@@ -45,7 +45,10 @@ pub enum Rejection {
     #[error("the site's name is already used by the hub or a federated datacenter: choose another with -datacenter")]
     NameReserved,
     /// The device was renamed, or cloned after its first start.
-    #[error("the device's key is registered for another site: start the device with an empty data directory")]
+    #[error(
+        "this device's key is already registered at the hub under another site name: start the device with an \
+         empty data directory"
+    )]
     KeyInUse,
     /// The device was removed or replaced.
     #[error(
@@ -54,10 +57,16 @@ pub enum Rejection {
     )]
     Revoked,
     /// Too many devices wait for the name.
-    #[error("too many devices with this site name are waiting for approval: give each device its own -datacenter")]
+    #[error(
+        "too many devices with this site name are waiting for approval: give each device a unique -datacenter \
+         name"
+    )]
     TooManyPending,
     /// A device with the same key is connected.
-    #[error("another device with the same name and key is connected: a data directory was probably copied")]
+    #[error(
+        "another device with the same site name and key is already connected to the hub: one device's data \
+         directory was probably copied from the other"
+    )]
     Duplicate,
 }
 

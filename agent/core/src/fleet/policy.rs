@@ -60,7 +60,11 @@ impl SitePolicy {
             ));
         }
         if self.services.iter().any(|name| name.is_empty() || name.contains(['*', ','])) {
-            return Err("Services must list exact names: use a service_prefix rule to match several".to_owned());
+            return Err(
+                "Services must list exact service names: to match several services, add a service_prefix rule \
+                 to Rules"
+                    .to_owned(),
+            );
         }
         validate(&self.rules, Notation::Current)?;
         let rules = self.compile()?;
@@ -90,7 +94,8 @@ fn check_rule(rule: &Rule) -> Result<(), String> {
     }
     match rule.name.rsplit_once(PLACEHOLDER) {
         Some((_, rest)) if rule.is_prefix && rest.bytes().all(is_name_byte) => Err(format!(
-            "the prefix {:?} in Rules also matches other sites with longer names: put / or . after {PLACEHOLDER}",
+            "the prefix {:?} in Rules would also match sites with longer names (shop-1 would match shop-10): \
+             add a slash or a dot after {PLACEHOLDER}",
             rule.name
         )),
         _ => Ok(()),

@@ -94,7 +94,7 @@ pub enum ChangeError {
     #[error("site {0} has no registered device to replace: run `lictor site approve {0}` instead")]
     Vacant(String),
     /// The device has since been admitted under another name.
-    #[error("the device's key is registered for site {0}: remove that site first")]
+    #[error("this device's key is already registered as site {0}: remove that site first")]
     KeyInUse(String),
     /// The input is invalid.
     #[error("{0}")]

@@ -66,7 +66,9 @@ impl Gossip {
             } else if is_too_many {
                 join.failures.push((
                     address,
-                    "this address was skipped because too many addresses were given: join fewer at once".to_owned(),
+                    "this address was skipped because the join request lists too many addresses: join fewer \
+                     addresses at a time"
+                        .to_owned(),
                 ));
             } else {
                 join.waiting += 1;

@@ -64,7 +64,7 @@ impl DocumentTimer {
 
     /// When to call [`DocumentTimer::step`] again at the latest, and why.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
-        self.next.map(|at| (at, "a document expires"))
+        self.next.map(|at| (at, "waiting to remove the next expired record"))
     }
 }
 

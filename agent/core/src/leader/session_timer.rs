@@ -98,7 +98,7 @@ impl SessionTimer {
 
     /// When to call [`SessionTimer::step`] again at the latest, and why.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
-        self.due.first().map(|(at, _)| (*at, "a session TTL expires"))
+        self.due.first().map(|(at, _)| (*at, "waiting for the next session TTL to expire"))
     }
 
     fn see(&mut self, now: Instant, lease: Lease) {

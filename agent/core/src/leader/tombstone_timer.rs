@@ -72,8 +72,8 @@ impl TombstoneTimer {
 
     /// When to call again, and why.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
-        let note = self.note_at.map(|at| (at, "note deletions"));
-        let reap = self.noted.front().map(|(at, _)| (*at, "reap tombstones"));
+        let note = self.note_at.map(|at| (at, "waiting to schedule the cleanup of deleted keys"));
+        let reap = self.noted.front().map(|(at, _)| (*at, "waiting to reap tombstones of deleted keys"));
         note.into_iter().chain(reap).min()
     }
 
@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(timer.step(at(10), Input::Deleted(9)), []);
         assert_eq!(timer.deadline(), Some((at(30), "note deletions")));
         assert_eq!(timer.step(at(30), Input::Tick), []);
-        assert_eq!(timer.deadline(), Some((at(930), "reap tombstones")));
+        assert_eq!(timer.deadline(), Some((at(930), "waiting to reap tombstones of deleted keys")));
         assert_eq!(timer.step(at(929), Input::Deleted(9)), []);
         assert_eq!(timer.step(at(930), Input::Tick), [Output::Reap(9)]);
         assert_eq!(timer.deadline(), None);

@@ -216,7 +216,7 @@ impl Local {
 
     /// When to step with [`Input::Tick`] at the latest, and why.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
-        let runs = self.schedule.deadline().map(|at| (at, "a check runs"));
+        let runs = self.schedule.deadline().map(|at| (at, "waiting to run the next health check"));
         [runs, self.timers.deadline(), self.cadence.deadline()].into_iter().flatten().min_by_key(|(at, _)| *at)
     }
 

@@ -35,7 +35,11 @@ impl Local {
             if self.view.services.contains_key(&id) {
                 self.emit(Output::ForgetService(id));
             } else if let Err(refusal) = self.add_service(now, spec, Source::Api, false) {
-                self.log(LogLine::new(Weight::Warn, "could not restore a service").service(&id).error(refusal));
+                self.log(
+                    LogLine::new(Weight::Warn, "could not restore a service registration from the data directory")
+                        .service(&id)
+                        .error(refusal),
+                );
             }
         }
         for mut spec in persisted.checks {
@@ -46,7 +50,11 @@ impl Local {
             if self.view.checks.contains_key(&id) || service_is_gone {
                 self.emit(Output::ForgetCheck(id));
             } else if let Err(refusal) = self.add_check(now, spec, Source::Api) {
-                self.log(LogLine::new(Weight::Warn, "could not restore a check").check(&id).error(refusal));
+                self.log(
+                    LogLine::new(Weight::Warn, "could not restore a check registration from the data directory")
+                        .check(&id)
+                        .error(refusal),
+                );
             }
         }
         self.restored.clear();

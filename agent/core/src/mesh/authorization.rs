@@ -56,7 +56,10 @@ impl ConnectionPolicy {
             return denied(format!("{target} is not exported to peer {peer}"));
         }
         if peer.is_empty() && crate::fleet::policy::forbids_connection(state, &client.datacenter, target) {
-            return denied(format!("no site policy grants {} access to {target}", client.datacenter));
+            return denied(format!(
+                "no site policy grants datacenter {} access to service {target}",
+                client.datacenter
+            ));
         }
         let matched = decide(state, &Namespaced::new("", &client.service), &peer, &Namespaced::new("", target), false);
         if matched.reason.is_empty() { self.default_decision() } else { matched }

@@ -69,7 +69,7 @@ impl TlsParameters {
         let allowed = minor_version("TLSMinVersion", 2)?..=minor_version("TLSMaxVersion", 3)?;
         let (tls12, tls13) = (allowed.contains(&2), allowed.contains(&3));
         if !tls12 && !tls13 {
-            return Err("TLSMaxVersion must be at least TLSv1_2 and at least TLSMinVersion".to_owned());
+            return Err("TLSMaxVersion must be TLSv1_2 or later and must not be lower than TLSMinVersion".to_owned());
         }
         let names = select(fields, "CipherSuites").into_iter().filter_map(Value::as_str);
         let cipher_suites: Vec<String> = names.map(str::to_owned).collect();

@@ -14,7 +14,8 @@ const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
 /// Envoy extensions that can reject requests.
 const FILTERS: [&str; 4] = [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
-const NO_HTTP: &str = "remove the field and enforce the restriction in the service, because proxies do not parse HTTP";
+const NO_HTTP: &str =
+    "remove the field and enforce the restriction in the service, because lictor's proxies do not parse HTTP";
 
 /// Rejected fields: the path, the values that restrict nothing, and the remedy.
 const REJECTED: [(&str, &[&str], &str); 7] = [

@@ -227,7 +227,7 @@ pub enum Refusal {
     #[error("{0}")]
     Other(String),
     /// A plugin's file is not there up to where it should be.
-    #[error("the plugin upload is not complete: send the chunk at offset {have} next")]
+    #[error("the plugin upload is not complete: resume the upload at byte offset {have}")]
     PluginIncomplete {
         /// How many bytes of it there are.
         have: u64,

@@ -427,7 +427,7 @@ impl Write<'_> {
             if is_taken || written.names[..place].contains(name) {
                 // The name itself may be a secret.
                 return Err(Refusal::Other(format!(
-                    "the name of record {:?} is already in use: choose another",
+                    "could not store record {:?} because its name is already in use: choose another name",
                     written.id
                 )));
             }
@@ -474,8 +474,8 @@ fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
         let fits = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
         if names.len() > NAMES_MAX || !fits(id) || !names.iter().all(fits) {
             return refuse(format!(
-                "could not store the record: it has more than {NAMES_MAX} names, or an ID or name that is not 1 to \
-                 {NAME_BYTES_MAX} bytes long"
+                "could not store the record: at most {NAMES_MAX} names are allowed, and the ID and each name \
+                 must be 1 to {NAME_BYTES_MAX} bytes long"
             ));
         }
     }

@@ -106,7 +106,7 @@ async fn what_does_not_fit_is_refused_with_the_reason() {
             put("?offset=262144&size=300000"),
             b"x",
             409,
-            "the plugin upload is not complete: send the chunk at offset 0 next",
+            "the plugin upload is not complete: resume the upload at byte offset 0",
         ),
         (put("?offset=0&size=16777217"), b"x", 400, "the file has 16777217 bytes; the limit for a plugin is 16777216"),
         (put("?offset=0&size=262145"), &long, 413, "the chunk has 262145 bytes, but the limit is 262144"),

@@ -245,8 +245,8 @@ async fn what_can_not_be_verified_is_named() {
 async fn what_lictor_does_not_speak_is_named() {
     let folder = self_signed("rsa:2048");
     let versions = "remote error: tls: protocol version not supported: the server supports neither TLS 1.2 nor TLS 1.3";
-    let suites = "remote error: tls: handshake failure: the server may require a client certificate, or \
-        an unsupported cipher suite (with CBC or without ECDHE)";
+    let suites = "remote error: tls: handshake failure: the server may require a client certificate, or may accept \
+         only cipher suites that lictor does not support (CBC or non-ECDHE suites)";
     for (flags, expected) in [
         (["-tls1_1", "-cipher", "DEFAULT@SECLEVEL=0"], versions),
         (["-tls1_2", "-cipher", "ECDHE-RSA-AES128-SHA"], suites),

@@ -168,8 +168,8 @@ pub(super) fn open(dir: &Dir, cache_bytes: usize, on_damage: OnDamage) -> Result
         return opened;
     }
     tracing::error!(
-        "{} is damaged: {why}. This server does not vote until it has fetched the data from the leader. \
-         The old files are kept as {}*",
+        "{} is damaged: {why}. This server does not vote in Raft elections until it has fetched the data from \
+         the leader. The old files are kept as {}*",
         file.display(),
         dir.path(DAMAGED).display()
     );

@@ -102,7 +102,10 @@ pub(super) fn resume(dir: &Dir) -> Result<Option<Manifest>, OpenError> {
     }
     let Some(contents) = contents else { return Ok(None) };
     for (name, _) in manifest::NAMES.iter().zip(manifest::read_copies(dir)?).filter(|(_, copy)| copy.is_none()) {
-        tracing::warn!(file = %dir.path(name).display(), "restoring the damaged Raft manifest from its copy");
+        tracing::warn!(
+            file = %dir.path(name).display(),
+            "restoring the damaged Raft manifest file from its backup copy"
+        );
     }
     let manifest = Manifest::store(dir, contents)?;
     finish(dir, &manifest).and_then(|()| clean_up(dir)).at(dir.path(""))?;

@@ -84,7 +84,7 @@ impl SnapshotFile {
     /// Opens a published file and verifies its trailer.
     pub fn open(dir: &Dir, id: u64) -> io::Result<SnapshotFile> {
         let file = dir.open(&name(id), Mode::Read)?;
-        let invalid = || damage("the trailer is missing or fails its checksum");
+        let invalid = || damage("the end of the snapshot file is missing or has an invalid checksum");
         let end = file.len()?.checked_sub(4).ok_or_else(invalid)?;
         let mut length = [0; 4];
         file.read(end, &mut length)?;

@@ -64,7 +64,8 @@ impl Storage {
         if scan.has_torn_tail {
             tracing::warn!(
                 file = %in_journal().display(),
-                "discarded the unreadable last record of the journal; this is expected only after a power cut"
+                "discarded the unreadable last record of the Raft journal; this is expected only after a \
+                 power cut"
             );
             // Stored before the evidence is overwritten.
             let mark = |Contents { standing, .. }: &mut Contents| {

@@ -51,7 +51,10 @@ impl Inspection {
             Layout::Current(Some(contents)) if contents.phase.is_some() => {
                 vec![Ok((
                     dir.path(""),
-                    warning("not checked because a repair or migration was interrupted; start the server to finish it"),
+                    warning(
+                        "the Raft files were not checked because a repair or migration was interrupted; start \
+                         the server to finish that operation",
+                    ),
                 ))]
             }
             Layout::Current(Some(contents)) => verify_current(dir, *contents)?,
@@ -108,7 +111,7 @@ fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, Open
         add(
             name,
             Ok(copy.map_or(
-                warning("the file is unreadable; the server restores it from its copy at the next start"),
+                warning("the file is unreadable; the server restores the file from its backup copy at the next start"),
                 |_| Finding::Intact,
             )),
         );
@@ -138,7 +141,9 @@ fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, Open
                     "the last record is unreadable, probably because of a power cut; the server discards it at the \
                  next start",
                 ),
-                (false, false) => warning("unused blocks are unreadable; the next start rewrites them"),
+                (false, false) => {
+                    warning("unused blocks of the file are unreadable; the server rewrites them at the next start")
+                }
                 (false, true) => Finding::Intact,
             });
             add(journal::NAME, finding);

@@ -110,7 +110,7 @@ fn what_is_not_known_is_named() {
         ("GetAllInterfaces | attr \"moon\"", "unknown attribute \"moon\""),
         ("GetAllInterfaces | offset 9 | attr \"address\"", "offset 9 exceeds the number of addresses (8)"),
         ("GetAllInterfaces | include \"name\" \"(\" | attr \"address\"", "is not a regular expression"),
-        ("GetAllInterfaces | include \"name\" \"eth", "lacks its closing quote"),
+        ("GetAllInterfaces | include \"name\" \"eth", "has no closing quote"),
         ("GetAllInterfaces", "the expression must end with attr or join"),
         ("GetPrivateIP | attr \"address\"", "\"attr address\" must come before `attr` or `join`"),
         ("", "the expression is empty"),

@@ -255,8 +255,8 @@ impl Shared {
         let most = Level::of(most.into_level()?);
         let (wanted, most) = (wanted.word(), (wanted > most).then(|| most.word())?);
         let message = format!(
-            "log_level is {wanted}, but this build's most detailed level is {most}: use the full build for \
-             more detailed logs"
+            "log_level is {wanted}, but this lictor binary logs nothing more detailed than {most}: use the \
+             full build for more detailed logs"
         );
         Some(self.warning(message))
     }

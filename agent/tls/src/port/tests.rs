@@ -116,7 +116,7 @@ async fn bad_files_are_named_and_change_nothing() {
         ..settings.clone()
     };
     for (settings, reason) in [
-        (with("", ""), "there is no certificate: set cert_file and key_file".to_owned()),
+        (with("", ""), "no TLS certificate is configured: set cert_file and key_file".to_owned()),
         (with(&missing, &key), format!("open {missing}: no such file or directory")),
         (with(&empty, &key), format!("{empty} contains no certificate")),
         (with(&key, &key), format!("{key} contains no certificate")),

@@ -33,9 +33,9 @@ fn a_request_is_followed_from_a_client_to_the_leader() {
     let mut follower = start(root, "follower", &["-server", &join, DEBUG]);
     let id = send(&follower, "PUT", "/v1/kv/b").unwrap();
     expect(&mut follower, &id, &["forwarding to the leader", "applied a log entry"]);
-    expect(&mut leader, &id, &["forwarded by another server", "applied a log entry"]);
+    expect(&mut leader, &id, &["received a write forwarded by another server", "applied a log entry"]);
     let id = send(&follower, "GET", "/v1/kv/b").unwrap();
-    expect(&mut follower, &id, &["read barrier finished"]);
+    expect(&mut follower, &id, &["finished the Raft consistency check for a read"]);
     let id = send(&follower, "GET", "/v1/operator/replication").unwrap();
     expect(&mut leader, &id, &["Forwarded request finished"]);
 

@@ -117,7 +117,7 @@ impl World {
 
     fn begin_access_control(&mut self) -> Result<(), String> {
         let refused = self.answer_of("PUT", "/v1/acl/bootstrap", &[200, 403, 500])?;
-        if !refused.contains("every agent must run lictor 0.3 first") {
+        if !refused.contains("requires lictor 0.3 or later on every agent") {
             return Err(format!("access: bootstrap says {refused:?} while s1 is old"));
         }
         self.answer_of("PUT", "/v1/kv/early", &[403])?;

@@ -39,7 +39,7 @@ impl World {
             let refused = self.ask(place, document("early"))?;
             if !refused
                 .as_ref()
-                .is_err_and(|why| why.contains("every agent must run lictor 0.2 first") && why.contains("s1"))
+                .is_err_and(|why| why.contains("requires lictor 0.2 or later on every agent") && why.contains("s1"))
             {
                 return Err(format!("level: s{place} answers {refused:?} while s1 is old"));
             }

@@ -21,11 +21,15 @@ pub(super) async fn follow(deps: &Deps, roster: &Roster, leads: bool) {
     if let Some(level) = view.due(now).filter(|_| leads) {
         tracing::info!(
             level,
-            "all agents run lictor {} or later: its features are now enabled in this datacenter",
+            "all agents run lictor {} or later, so the features of that version are now enabled in this \
+             datacenter",
             release(level)
         );
         if let Err(error) = propose::raise(&deps.consensus, &deps.store, &deps.metrics, level).await {
-            tracing::warn!(%error, "could not enable the new version's features in this datacenter; retrying");
+            tracing::warn!(
+                %error,
+                "could not enable the features of the new lictor version in this datacenter; retrying"
+            );
         }
     }
     deps.levels.saw(view);

@@ -7,7 +7,11 @@ async fn other_data_centres_and_clusters_are_turned_away_before_anything_is_sent
     let (address, counts) = start(Echo::default()).await;
     let cases = [
         (identity("dc2", None), "agent n belongs to datacenter dc2, but this server belongs to dc1"),
-        (identity("dc1", Some(8)), "server n belongs to another cluster: start it with an empty -data-dir"),
+        (
+            identity("dc1", Some(8)),
+            "server n belongs to another cluster: to add it to this cluster, restart that server with an \
+             empty -data-dir",
+        ),
     ];
 
     for (identity, why) in cases {
@@ -27,7 +31,7 @@ async fn what_makes_no_sense_is_refused_and_costs_nothing() {
     let cases = [
         (Vec::new(), "RPC message cannot be decoded: "),
         (vec![99, 0], "RPC message cannot be decoded: "),
-        (hello("x"), "the peer has identified itself already"),
+        (hello("x"), "the calling agent sent a second handshake on the same RPC connection"),
         (
             [encode(&get(&"a".repeat(HEAD_BYTES_MAX - 100))), vec![7; 50]].concat()[..20].to_vec(),
             "RPC message cannot be decoded: ",

@@ -175,7 +175,7 @@ async fn hold_pending(fleet: &Fleet, name: &str, ca: &PinnedCa, uplink: &Uplink)
     let device = (name.to_owned(), ca.fingerprint());
     tracing::warn!(
         site = name, address = %uplink.address(), fingerprint = device.1,
-        "a device is waiting for approval: see `lictor site read {name}`"
+        "a device is waiting for approval to join as a site: see `lictor site read {name}`"
     );
     fleet.connections.add_waiting(device.clone(), uplink);
     tokio::select! {

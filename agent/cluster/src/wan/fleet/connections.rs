@@ -253,7 +253,10 @@ impl Drop for Registration<'_> {
             self.set(name, None);
         }
         if self.is_local && !self.uplink.has_ended() {
-            self.uplink.close("the server closed the site connection because of a shutdown or role change");
+            self.uplink.close(
+                "the server closed the site connection because the server is shutting down or its role has \
+                 changed",
+            );
         }
     }
 }

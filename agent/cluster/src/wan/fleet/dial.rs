@@ -234,7 +234,7 @@ impl Fleet {
     fn authenticate_hub(&self, name: &str, hub: &Hub, uplink: &Uplink) -> Result<PinnedCa, String> {
         let invited_by = hub.invitation().map(|invitation| invitation.authority);
         let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
-        let mut cause = "the certificate is not signed by the CA in the invitation".to_owned();
+        let mut cause = "the hub's certificate is not signed by the CA in the invitation".to_owned();
         for ca in invited_by.into_iter().chain(hub.cas.iter().cloned()) {
             match verify_pinned(&ca.der(), &uplink.chain, name, &self.identity) {
                 Ok(validity) if hub.accepts_dates(&validity, self.env.clock.wall_ms()) => return Ok(ca),
@@ -297,7 +297,7 @@ impl Fleet {
         let name = &invitation.datacenter;
         check_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)?;
         if self.site(name).is_some() {
-            return Err(format!("cannot use {name} as the hub because {name} is a site of this datacenter"));
+            return Err(format!("cannot use {name} as the hub because this datacenter is already the hub of {name}"));
         }
         self.store_invitation(invitation, true).await.map_err(|error| error.to_string())?;
         self.redial.notify_waiters();
@@ -305,7 +305,7 @@ impl Fleet {
             return Ok(());
         }
         let failure = self.attempts.borrow().failures.get(name).map(|failure| failure.last_error.clone());
-        let cause = failure.unwrap_or_else(|| "see the local leader's log for the cause".to_owned());
+        let cause = failure.unwrap_or_else(|| "for the cause, see the log of this datacenter's leader".to_owned());
         Err(format!("not connected to hub {name} yet ({cause}); retrying in the background"))
     }
 }

@@ -79,7 +79,9 @@ impl Destination<'_> {
             let uri = HttpHead { uri: uri.into(), ..HttpHead::default() }.traced().uri.into_owned();
             let operation = Operation::Http { method: request.method.to_string(), uri };
             let Reply::Http(mut response) = self.call(sent, operation, &request.body, limit).await? else {
-                return Err(unreachable("unexpected response to an HTTP request"));
+                return Err(unreachable(
+                    "the remote datacenter sent an unexpected type of response to a forwarded HTTP request",
+                ));
             };
             // A blocking query is authorized again before it returns.
             let before = std::mem::replace(&mut caller, self.caller(request.authorizer.token()).await);
@@ -171,8 +173,8 @@ impl Fleet {
         // The other end would treat a larger one as malformed.
         if postcard::to_allocvec(&request).is_ok_and(|head| head.len() > HEAD_BYTES_MAX) {
             return Err(unreachable(
-                "the request is too large to forward (the URL and the token's rules exceed 64 KiB): use a \
-                 token with fewer rules",
+                "the request is too large to forward (the URL and the ACL token's rules together exceed 64 \
+                 KiB): use a token with fewer rules",
             ));
         }
         let mut failure = ForwardError::Unreachable(format!("datacenter {hop} is offline"));

@@ -92,7 +92,7 @@ impl Reply {
         let (status, headers, length) = match taken(message).map_err(io::Error::other)?.0 {
             ReplyStart::Http { status: status @ 200..600, headers, length } => (status, headers, length),
             ReplyStart::Tunnel if uri.is_none() => return Ok(Reply::Tunnel(stream)),
-            _ => return Err(io::Error::other("the response is malformed")),
+            _ => return Err(io::Error::other("the remote datacenter's response is malformed")),
         };
         let is_forwarded = call.caller.site.is_some();
         let is_own_kv = !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/kv/"));

@@ -76,7 +76,9 @@ fn a_name_belongs_to_one_document() {
     let taken = trial.documents(&[put(document("b", &["x"], "1"), None)]);
     assert_eq!(
         taken,
-        Reply::Refused(Refusal::Other(r#"the name of record "b" is already in use: choose another"#.to_string()))
+        Reply::Refused(Refusal::Other(
+            r#"could not store record "b" because its name is already in use: choose another name"#.to_string()
+        ))
     );
     assert!(matches!(trial.documents(&[put(document("b", &["z", "z"], "1"), None)]), Reply::Refused(_)));
 

@@ -41,7 +41,7 @@ const REJECTIONS: [&str; 9] = [
     "does not permit this request",
     "is not valid for node",
     "with any trusted CA",
-    "a peer may only query",
+    "a peered cluster may only access",
     "disconnected",
     "the server did not answer",
     "certificate is for",
@@ -93,7 +93,7 @@ async fn the_rpc_port_accepts_no_request_before_hello() {
         stream.write_all(&[&PREAMBLE[..], &header(Kind::Whole, 1, body.len()), &body].concat()).await.unwrap();
         let mut response = Vec::new();
         stream.read_to_end(&mut response).await.unwrap();
-        assert!(String::from_utf8_lossy(&response).contains("must identify the calling agent"), "{head:?}");
+        assert!(String::from_utf8_lossy(&response).contains("before identifying itself"), "{head:?}");
     }
 }
 

@@ -134,8 +134,8 @@ fn a_build_without_the_lines_that_are_wanted_says_so() {
 
     let said = left_out(Level::Trace, LevelFilter::INFO).unwrap();
 
-    let text =
-        "log_level is trace, but this build's most detailed level is info: use the full build for more detailed logs";
+    let text = "log_level is trace, but this lictor binary logs nothing more detailed than info: use the full build \
+         for more detailed logs";
     assert_eq!(said.line(false, ""), format!("2026-01-02T15:04:05.007Z [WARN]  agent: {text}\n"));
     let json: Value = serde_json::from_str(&said.line(true, "")).unwrap();
     assert_eq!((&json["@level"], &json["@message"]), (&"warn".into(), &text.into()));
