@@ -100,7 +100,7 @@ mod tests {
         let mut timer = TombstoneTimer::default();
         assert_eq!(timer.step(at(0), Input::Deleted(7)), []);
         assert_eq!(timer.step(at(10), Input::Deleted(9)), []);
-        assert_eq!(timer.deadline(), Some((at(30), "note deletions")));
+        assert_eq!(timer.deadline(), Some((at(30), "waiting to schedule the cleanup of deleted keys")));
         assert_eq!(timer.step(at(30), Input::Tick), []);
         assert_eq!(timer.deadline(), Some((at(930), "waiting to reap tombstones of deleted keys")));
         assert_eq!(timer.step(at(929), Input::Deleted(9)), []);
