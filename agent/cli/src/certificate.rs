@@ -46,7 +46,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value(
                 "additional-name-constraint",
                 "value",
-                "An additional domain for which the CA may issue certificates.",
+                "An additional domain for which the CA may issue certificates. Requires -name-constraint.",
             )
             .repeated(),
             FlagSpec::int("days", "Validity in days. The default is 5 years."),

@@ -29,7 +29,7 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Render files from confd's templates",
     arguments: "[options]",
     about: "Renders the templates in a confd directory with keys from the agent, the environment or\n\
-        files. Running lictor through a link named confd has the same effect.",
+        files. Running lictor through a symlink named confd is the same as `lictor confd`.",
     examples: &["confd -onetime -backend consul -node localhost:8500", "confd -watch -confdir /etc/confd"],
     http: Http::No,
     flags: FLAGS,
@@ -76,7 +76,7 @@ const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("scheme", "name", "URL scheme: http or https. The default is http."),
     FlagSpec::value("srv-domain", "name", "Ignored: accepted for compatibility."),
     FlagSpec::value("srv-record", "name", "Ignored: accepted for compatibility."),
-    FlagSpec::bool("sync-only", "Run neither check_cmd nor reload_cmd."),
+    FlagSpec::bool("sync-only", "Write the files without running check_cmd or reload_cmd."),
     FlagSpec::value("username", "value", "User name for -basic-auth."),
     FlagSpec::bool("version", "Print the version."),
     FlagSpec::bool("watch", "Watch for changes instead of polling."),

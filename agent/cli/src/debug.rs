@@ -24,9 +24,10 @@ use super::signals::Signals;
 pub const COMMANDS: &[Command] = &[Command {
     name: "debug",
     synopsis: "Record a debugging archive",
-    about: "Writes an archive with the agent's settings, host details and members, and its log and\n\
-        metrics over a period. It contains no tokens or encryption keys, but may contain the names\n\
-        of keys and services. With ACLs enabled, this requires operator:read.",
+    about: "Writes an archive with the agent's settings, host details and member list, plus the logs\n\
+        and metrics recorded during -duration. The archive contains no tokens or encryption keys,\n\
+        but may contain KV key names and service names. With ACLs enabled, this requires\n\
+        operator:read.",
     examples: &["debug", "debug -interval=20s -duration=1m", "debug -capture=metrics -capture=agent"],
     flags: &[
         FlagSpec::value("duration", "string", "How long to record logs and metrics. This defaults to \"2m\"."),

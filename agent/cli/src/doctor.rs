@@ -31,8 +31,13 @@ pub const COMMANDS: &[Command] = &[Command {
     examples: &["doctor", "doctor -format=json", "doctor -skip=failure-tolerance"],
     flags: &[
         FlagSpec::value("format", "string", "Output format: pretty or json. The default is pretty."),
-        FlagSpec::value("skip", "check", "Omit a check from the report and the exit code. May be given several times.")
-            .repeated(),
+        FlagSpec::value(
+            "skip",
+            "check",
+            "Name of a check to skip. A skipped check is not reported and does not \
+            affect the exit code. May be given several times.",
+        )
+        .repeated(),
     ],
     flag_error_code: UNKNOWN,
     run: Some(run),

@@ -15,7 +15,7 @@ pub const COMMANDS: &[Command] = &[Command {
     examples: &["force-leave web-7", "force-leave -prune web-7", "force-leave -wan -prune s1.dc2"],
     flags: &[
         FlagSpec::bool("prune", "Also remove the member from the member list immediately."),
-        FlagSpec::bool("wan", "Look for the member only in the WAN pool, where names have the form node.datacenter."),
+        FlagSpec::bool("wan", "Search for the member only in the WAN pool, where names have the form node.datacenter."),
     ],
     run: Some(force_leave),
     ..BASE

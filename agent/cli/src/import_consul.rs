@@ -22,7 +22,9 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "import-consul",
     synopsis: "Import a Consul snapshot",
     arguments: "[options] FILE",
-    about: "Imports a file from `consul snapshot save`: keys, the catalog, ACLs, prepared queries, config\nentries, intentions and the mesh CA. Existing records are updated, and skipped ones are listed.\nExits with 1 if the servers rejected a record.",
+    about: "Imports a file from `consul snapshot save`: keys, the catalog, ACLs, prepared queries, config\n\
+        entries, intentions and the mesh CA. Updates existing records and lists skipped records.\n\
+        Exits with 1 if the servers rejected a record.",
     examples: &["import-consul -dry-run backup.snap", "import-consul backup.snap"],
     http: Http::Servers,
     flags: &[FlagSpec::bool("dry-run", "Show what would be imported without writing anything.")],

@@ -14,7 +14,7 @@ use super::table::columns;
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "invite",
-        synopsis: "Create an invitation for an agent, a datacenter or sites",
+        synopsis: "Create an invitation for a new agent, datacenter or site",
         about: "Prints a single-use invitation. A new agent uses it to join the cluster and to obtain\n\
             its TLS certificate and the gossip key. On the new machine, run:\n\n\
             \x20 lictor agent -data-dir=/var/lib/lictor -join=INVITATION\n\n\
@@ -32,7 +32,8 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("ttl", "duration", "How long the invitation is valid. The default is 1h."),
             FlagSpec::bool(
                 "site",
-                "Invite a site to connect to this hub. By default, the site cannot access the hub. \
+                "Invite a site: a remote datacenter that connects to this datacenter (the hub). By default, the site \
+                 cannot access the hub's data. \
                  Requires acl = \"write\".",
             ),
             FlagSpec::value(

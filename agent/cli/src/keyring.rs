@@ -10,7 +10,9 @@ use super::command::{BASE, Command, Failure, Invocation, list, text};
 pub const COMMANDS: &[Command] = &[Command {
     name: "keyring",
     synopsis: "Manage the gossip encryption keys",
-    about: "Lists or changes the gossip encryption keys of all members.\nTo rotate: install a new key, use it, remove the old one.\nExits with 1 if any member does not confirm the operation.",
+    about: "Lists or changes the gossip encryption keys of all members.\n\
+        To rotate the key, run three commands: -install=NEW, then -use=NEW, then -remove=OLD.\n\
+        Exits with 1 if any member does not confirm the operation.",
     examples: &["keyring -list", "keyring -install=$(lictor keygen)"],
     flags: &[
         FlagSpec::value(

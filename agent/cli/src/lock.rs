@@ -25,7 +25,7 @@ pub const COMMANDS: &[Command] = &[Command {
     arguments: "[options] prefix child...",
     about: "Acquires a lock at a key prefix, runs a command, and releases the lock. If the lock is\n\
         lost, the command and all its child processes get SIGTERM, then SIGKILL after 5 seconds.\n\
-        With -n above 1, the lock is a semaphore with that many holders.",
+        If -n is greater than 1, the lock is a semaphore that up to -n processes can hold.",
     examples: &["lock jobs/backup ./backup.sh", "lock -n=3 -timeout=10s jobs/import ./import.sh"],
     http: Http::Servers,
     flags: &[
@@ -40,7 +40,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::bool("shell", "Run the command in a shell. The default is true."),
         FlagSpec::value("timeout", "duration", "Time to wait for the lock; 0s waits forever."),
         FlagSpec::value("try", "duration", "Alias of -timeout."),
-        FlagSpec::bool("verbose", "Print each step."),
+        FlagSpec::bool("verbose", "Print progress messages while acquiring and releasing the lock."),
     ],
     run: Some(lock),
     ..BASE

@@ -11,8 +11,9 @@ use super::command::{BASE, Command, Failure, Invocation};
 pub const COMMANDS: &[Command] = &[Command {
     name: "maint",
     synopsis: "Manage maintenance mode",
-    about: "Enables or disables maintenance mode for a node or service. Maintenance mode marks it\n\
-        critical and removes it from DNS results. Without flags, lists what is in maintenance.",
+    about: "Enables or disables maintenance mode for a node or service. A node or service in\n\
+        maintenance is marked critical and omitted from DNS results. Without flags, shows whether\n\
+        the node or any of its services is in maintenance.",
     examples: &["maint -enable -reason='new disk'", "maint -disable", "maint -enable -service=web"],
     flags: &[
         FlagSpec::bool("disable", "Disable maintenance mode."),

@@ -17,8 +17,11 @@ use crate::table::{columns, pairs};
 pub(crate) const FORMAT: FlagSpec =
     FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
 
-const FINGERPRINT: FlagSpec =
-    FlagSpec::value("fingerprint", "string", "Fingerprint of the pending device, or a prefix of the fingerprint.");
+const FINGERPRINT: FlagSpec = FlagSpec::value(
+    "fingerprint",
+    "string",
+    "Key fingerprint, or a prefix of it, of a device that is waiting for approval. `site read` lists the fingerprints.",
+);
 
 const NAMED: Command = Command { arguments: "[options] name", ..BASE };
 
@@ -26,8 +29,9 @@ const NAMED: Command = Command { arguments: "[options] name", ..BASE };
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "site",
-        synopsis: "Manage the sites of this hub",
-        about: "A site is a datacenter that connects to a hub and has no permissions there by default.\n\
+        synopsis: "Manage the sites (remote datacenters) of this hub",
+        about: "A site is a remote datacenter that connects to a central datacenter, the hub. By default,\n\
+            a site has no permissions in the hub.\n\
             Add sites with `lictor invite -site`.",
         ..GROUP
     },
@@ -51,7 +55,8 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "site read",
         synopsis: "Show one site",
-        about: "Shows a site's device, its connection, and any devices that are pending approval.",
+        about: "Shows a site's device (the machine that runs the site), its connection to the hub, and\n\
+            any devices that are waiting for approval.",
         examples: &["site read shop-17"],
         flags: &[FORMAT],
         run: Some(read),
@@ -59,8 +64,9 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "site approve",
-        synopsis: "Admit a pending site",
-        about: "Approves a pending device as a new site. The device's log shows its fingerprint.",
+        synopsis: "Approve a site that is waiting to join",
+        about: "Lets a device (machine) that is waiting for approval join as a new site. To\n\
+            identify the device, compare its fingerprint with the one in the device's own log.",
         examples: &["site approve shop-17"],
         flags: &[FINGERPRINT],
         run: Some(|run| admit(run, "approve")),
@@ -68,9 +74,9 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "site replace",
-        synopsis: "Replace a site's device",
-        about: "Replaces a site's device with a pending device, and revokes the old one. The site\n\
-                keeps its labels.",
+        synopsis: "Replace the device (machine) that runs a site",
+        about: "Moves a site to a new device (machine) that is waiting for approval, and revokes the old\n\
+                device's access. The site keeps its labels.",
         examples: &["site replace shop-17"],
         flags: &[FINGERPRINT],
         run: Some(|run| admit(run, "replace")),
@@ -80,7 +86,8 @@ pub const COMMANDS: &[Command] = &[
         name: "site remove",
         synopsis: "Remove a site or a federated datacenter",
         about: "Disconnects a site or a federated datacenter, and rejects its future connections. With\n\
-            -fingerprint, rejects only that pending device. When run on a site, removes the named hub.",
+            -fingerprint, rejects only the device with that fingerprint, which is waiting for approval.\nTo \
+            disconnect a site from its hub, run this command on the site with the hub's name.",
         examples: &["site remove shop-17"],
         flags: &[FINGERPRINT],
         run: Some(remove),
@@ -98,8 +105,9 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "site convert",
         synopsis: "Turn a federated datacenter into a site",
-        about: "Moves a datacenter from the WAN pool to a site connection. The datacenter must be online, and\n\
-            all of its servers must run 0.7 or later. The new site loses access to other datacenters.",
+        about: "Converts a WAN-federated datacenter into a site of this hub. The datacenter must be online,\n\
+            and all of its servers must run lictor 0.7 or later. The converted datacenter loses access to\n\
+            other datacenters, unless a site policy grants access.",
         examples: &["site convert shop-17"],
         run: Some(convert),
         ..NAMED
@@ -114,13 +122,15 @@ pub const COMMANDS: &[Command] = &[
         name: "site policy write",
         synopsis: "Create or replace a site policy",
         about: "Grants sites access to services and keys. In rules, ${site} stands for the name of the\n\
-            requesting site. In -from and -to, a value may contain *, and the key `name` matches site names.",
+            requesting site. The -from and -to flags select sites by label, as key=value. The value may\ncontain the \
+            wildcard *. To select sites by name, use name=PATTERN.",
         examples: &["site policy write -service=orders orders", "site policy write -from=ring=2 -rules=@keys.hcl keys"],
         flags: &[
             FlagSpec::pair("from", "Grant access only to sites with this label. May be repeated.").repeated(),
             FlagSpec::pair(
                 "to",
-                "Grant access to resources in sites with this label. The default is the hub's resources. May be repeated.",
+                "Grant access to the services and keys of sites with this label. Without this flag, the policy grants \
+                 access to those of the hub. May be repeated.",
             )
             .repeated(),
             FlagSpec::value("service", "name", "A service that sites may discover and connect to. May be repeated.")
@@ -215,8 +225,9 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
 fn row(site: &SiteView) -> Vec<String> {
     let device = site.device.as_ref().or(site.pending.first());
     let others = site.pending.iter().filter(|pending| Some(*pending) != device);
-    let mut notes: Vec<String> = others.map(|pending| format!("new device at {}", pending.address)).collect();
-    notes.extend(site.duplicate.map(|address| format!("duplicate at {address}")));
+    let mut notes: Vec<String> =
+        others.map(|pending| format!("new device at {} awaits approval", pending.address)).collect();
+    notes.extend(site.duplicate.map(|address| format!("duplicate at {address} (second device with the same key)")));
     vec![
         site.name.clone(),
         site.status.name().to_owned(),
@@ -256,7 +267,7 @@ fn details(site: &SiteView) -> String {
 fn admit(run: &mut Invocation, action: &str) -> Result<(), Failure> {
     let name = argument(run, "site name")?;
     let call = with_flag(run, call("PUT", &format!("/v1/sites/{action}"), &name), "fingerprint");
-    let site: SiteView = request(run, "admitting the device", call)?;
+    let site: SiteView = request(run, "approving the device", call)?;
     let fingerprint = site.device.map(|device| device.fingerprint).unwrap_or_default();
     run.line(&format!("Admitted device {fingerprint} as site {name}"));
     Ok(())
@@ -277,7 +288,8 @@ fn remove(run: &mut Invocation) -> Result<(), Failure> {
             .is_ok_and(|all| all.iter().any(|invitation| invitation.id == id && invitation.used < invitation.uses))
     {
         run.eprint_line(&format!(
-            "The device's invitation can still be used to add sites. To revoke it, run `lictor invite cancel {id}`."
+            "The invitation that the removed site joined with can still be used to add sites. To cancel the \
+             invitation, run `lictor invite cancel {id}`."
         ));
     }
     Ok(())

@@ -38,7 +38,7 @@ pub const COMMANDS: &[Command] = &[Command {
     arguments: "[options]",
     about: "Renders files from keys, services and nodes, and runs a command when a file changes.\n\
         Accepts the templates, configuration and flags of consul-template. Running lictor through\n\
-        a link named consul-template has the same effect.",
+        a symlink named consul-template is the same as `lictor template`.",
     examples: &[
         "template -config config.hcl",
         "template -template 'nginx.ctmpl:/etc/nginx/nginx.conf:nginx -s reload'",
@@ -96,8 +96,8 @@ const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "exec",
         "command",
-        "Command to run as a child process once all templates are rendered. It is reloaded when they \
-         change, and signals are forwarded to it.",
+        "Command to run as a child process once all templates are rendered. The process is reloaded when a rendered \
+         file changes, and receives the signals sent to lictor.",
     ),
     FlagSpec::value(
         "exec-env-allowlist",
@@ -130,7 +130,11 @@ const FLAGS: &[FlagSpec] = &[
         "Signal to send to the child process when files change. By default, the process is restarted instead.",
     ),
     FlagSpec::value("exec-splay", "duration", "Maximum random delay before signaling the child process."),
-    FlagSpec::value("kill-signal", "signal", "Signal that stops this command. The default is SIGINT."),
+    FlagSpec::value(
+        "kill-signal",
+        "signal",
+        "Signal that makes `lictor template` shut down gracefully. The default is SIGINT.",
+    ),
     FlagSpec::value("log-file", "file", "Also log to this file, or to this directory if the path ends with a slash."),
     FlagSpec::value("log-level", "level", "Log level: trace, debug, info, warn or err. The default is warn."),
     FlagSpec::value(

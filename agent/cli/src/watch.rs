@@ -45,7 +45,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::value(
             "tag",
             "value",
-            "A tag that instances must carry. Only for type service. May be given several times.",
+            "Watch only service instances that have this tag. Only for type service. May be given several times.",
         )
         .repeated(),
         FlagSpec::value(
@@ -179,7 +179,8 @@ impl<'a> Source<'a> {
             self.events = None;
             return Err("the watch was interrupted because the server closed the stream".to_owned());
         };
-        let answer = serde_json::from_str(&data).map_err(|error| format!("the response is not valid JSON: {error}"))?;
+        let answer = serde_json::from_str(&data)
+            .map_err(|error| format!("the agent's response to the watch is not valid JSON: {error}"))?;
         let answer = if matches!(self.plan.kind, Kind::KeyPrefix(_)) { self.with_changes(answer) } else { answer };
         Ok((index, self.plan.handler_input(seen, answer)))
     }

@@ -42,7 +42,11 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
         if let Some(level) = pressure.step(resident_bytes) {
             api.shedding.set(level);
             match level {
-                Level::None => tracing::info!(resident_bytes, limit_bytes, "memory usage is below limits.memory again"),
+                Level::None => tracing::info!(
+                    resident_bytes,
+                    limit_bytes,
+                    "memory usage has dropped well below limits.memory; no longer shedding load"
+                ),
                 Level::Caches | Level::BlockingQueries | Level::Requests => {
                     tracing::warn!(resident_bytes, limit_bytes, given_up = ?level, "memory usage is near limits.memory; shedding load");
                 }

@@ -229,7 +229,7 @@ async fn answer_agent(
     let answer = match head {
         CatalogHead::Write => {
             let command = postcard::from_bytes(payload)
-                .map_err(|error| format!("could not decode the agent's catalog write: {error}"))?;
+                .map_err(|error| format!("could not decode a catalog update from a client agent: {error}"))?;
             let node = match &command {
                 Command::Register(register) => &register.node.name,
                 Command::Deregister { node, .. } => node,

@@ -10,14 +10,16 @@ pub(super) fn import_id(request: &Request) -> Result<Option<String>, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
     match uuid_error(id) {
         None => Ok(Some(id.to_ascii_lowercase())),
-        Some(_) => Err(ApiError::bad_request("import-id is not a valid UUID")),
+        Some(_) => Err(ApiError::bad_request("the query parameter import-id is not a valid UUID")),
     }
 }
 
 /// The ID for a new record: the requested one, or `generated`.
 pub(super) fn new_id(request: &Request, generated: String, exists: impl Fn(&str) -> bool) -> Result<String, ApiError> {
     match import_id(request)? {
-        Some(id) if exists(&id) => Err(ApiError::bad_request(format!("import-id {id} is already in use"))),
+        Some(id) if exists(&id) => {
+            Err(ApiError::bad_request(format!("import-id {id} is already in use as the ID of another record")))
+        }
         requested => Ok(requested.unwrap_or(generated)),
     }
 }

@@ -354,9 +354,11 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
             let answered = answer_as_member(api, request, route, handler).await;
             shown(request, answered)
         }
-        Handler::Here(_) => {
-            ApiError::bad_request("this request cannot be forwarded: send it directly to the target agent").response()
-        }
+        Handler::Here(_) => ApiError::bad_request(
+            "this endpoint does not accept requests forwarded by another agent: send the \
+                request directly to the target agent",
+        )
+        .response(),
     }
 }
 
@@ -479,7 +481,7 @@ fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
 /// Checks the route's permission, and returns the remote datacenter that the request is for, if any.
 pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> Result<Option<&'a str>, ApiError> {
     if named_peer(request).is_some() && route.reach != Reach::Peers {
-        let why = format!("{} does not support peers: remove the ?peer= parameter", route.pattern);
+        let why = format!("{} does not support cluster peering: remove the ?peer= parameter", route.pattern);
         return Err(ApiError::bad_request(why));
     }
     let elsewhere = elsewhere(api, request).filter(|_| route.reach != Reach::Here);

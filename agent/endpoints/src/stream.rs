@@ -112,7 +112,12 @@ fn questions(request: &Request, last: &str) -> Result<Vec<Question>, ApiError> {
     let question = |asked: &str| {
         let (path, query) = asked.split_once('?').unwrap_or((asked, ""));
         let query = parse_query(query).filter(|_| path.starts_with("/v1/") && path != "/v1/stream");
-        let query = query.ok_or_else(|| ApiError::bad_request(format!("{asked:?} cannot be streamed")))?;
+        let query = query.ok_or_else(|| {
+            ApiError::bad_request(format!(
+                "{asked:?} cannot be streamed: the q parameter \
+            must be a valid API path under /v1/, other than /v1/stream"
+            ))
+        })?;
         Ok(Question::new(asked, path, &query, places.next().unwrap_or(0)))
     };
     asked.into_iter().map(question).collect()

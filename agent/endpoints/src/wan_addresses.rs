@@ -29,7 +29,11 @@ pub(super) async fn translated(request: &Request, pretty: bool, response: Respon
         return Ok(response);
     }
     let whole = response.body.whole_within(BYTES_MAX).await;
-    let whole = whole.map_err(|why| ApiError::internal(format!("translate_wan_addrs: {why}")))?;
+    let whole = whole.map_err(|why| {
+        ApiError::internal(format!(
+            "could not read the remote datacenter's response to apply translate_wan_addrs: {why}"
+        ))
+    })?;
     let mut value: Value = serde_json::from_slice(&whole)
         .map_err(|error| ApiError::internal(format!("the remote datacenter's response is not valid JSON: {error}")))?;
     translate(&mut value);

@@ -295,7 +295,8 @@ fn read_record<T: Identified>(path: &Path) -> io::Result<Stored<T>> {
     if crc32.is_some() && record.get(T::DISTINCTIVE_FIELD).is_none() {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "the file is in the wrong directory for the type of data it contains",
+            "the file contains a different type of record than its directory stores, such as a check in the services \
+             directory",
         ));
     }
     let stored = Stored { version, record: serde_json::from_value::<T>(record)?, crc32 };
@@ -329,7 +330,7 @@ fn ending(checksum: u32) -> String {
 
 fn keep_aside(path: &Path, error: &io::Error) {
     let aside = path.with_extension("corrupt");
-    warn!("could not read {}: {error}; moved to {}", path.display(), aside.display());
+    warn!("could not read {}: {error}; the file was moved to {}", path.display(), aside.display());
     if let Err(error) = fs::rename(path, &aside) {
         warn!("could not rename the unreadable file {}: {error}", path.display());
     }

@@ -260,7 +260,9 @@ fn tenancy(what: &str, query: &str) -> Result<(), Refusal> {
                 )
                 .into());
             }
-            ("peer" | "sameness-group", _) => return Err(format!("{what}: {name} is not supported yet").into()),
+            ("peer" | "sameness-group", _) => {
+                return Err(format!("{what}: the query parameter {name} is not supported yet").into());
+            }
             _ => {
                 return Err(format!(
                     "{what}: invalid query parameter key {} in query {}",

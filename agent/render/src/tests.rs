@@ -219,6 +219,6 @@ fn a_value_that_nests_without_end_is_refused() {
         "{{ range loop 300000 }}{{ scratch.MapSet \"m\" \"k\" (scratch.Get \"m\") }}{{ end }}",
     ] {
         let refused = rendered(source, &answers).expect_err("it never ends");
-        assert!(refused.contains("the value is nested more than 500 deep"), "{refused}");
+        assert!(refused.contains("the value is nested more than 500 levels deep"), "{refused}");
     }
 }

@@ -218,7 +218,7 @@ impl Block {
         let close =
             self.known.iter().filter(|known| distance(known, key) <= 2).min_by_key(|known| distance(known, key));
         let hint = close.map_or(String::new(), |known| format!("; did you mean {known}?"));
-        Err(format!("{} is not a setting{hint}", self.name(key)))
+        Err(format!("{} is not a known setting{hint}", self.name(key)))
     }
 }
 

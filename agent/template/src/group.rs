@@ -82,7 +82,10 @@ impl Groups {
             let owes_reload = recovered.map_err(|error| error.to_string())??;
             if owes_reload {
                 let called = called(name);
-                (runner.report)(Level::Warn, &format!("{called}: update was interrupted; restored the previous files"));
+                (runner.report)(
+                    Level::Warn,
+                    &format!("{called}: an earlier update was interrupted; restored the previous files"),
+                );
             }
             groups.insert(name.clone(), Running { places, latest: Arc::default(), owes_reload, is_busy: false });
         }
@@ -216,7 +219,7 @@ impl Work {
             biased;
             replaced = &mut replacing => replaced,
             () = keys.keep_alive() => {
-                self.warn("lost the reload lock while replacing files; finishing the update without it");
+                self.warn("lost the reload lock while replacing files; finishing the update without the lock");
                 replacing.await
             }
         };
@@ -291,7 +294,7 @@ impl Work {
         let after = match &self.group.reload {
             Some(reload) => match run_line(reload, self.group.timeout, &self.variables).await {
                 Ok(()) => "restored the previous files".to_owned(),
-                Err(also) => format!("restored the previous files, but reloading them also failed: {also}"),
+                Err(also) => format!("restored the previous files, but the reload command failed again: {also}"),
             },
             None => "restored the previous files".to_owned(),
         };
@@ -321,6 +324,6 @@ impl Work {
 
     async fn status_of(&self, check: &str) -> Result<CheckStatus, String> {
         let status = self.client.agent().checks().await?.get(check).map(|check| check.status);
-        status.ok_or_else(|| format!("the agent has no health check {}", quote(check)))
+        status.ok_or_else(|| format!("the group's health_check {} is not registered on the agent", quote(check)))
     }
 }

@@ -124,7 +124,7 @@ pub async fn check_staged(check: &str, staged: &StagedFile) -> Result<(), String
     let (new, path) = (staged.staged_path().display().to_string(), staged.path().display().to_string());
     let command = filled(check, &new, &path)?;
     let done = run_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
-    done.map_err(|reason| format!("check {} of {path}: {reason}", quote(check)))
+    done.map_err(|reason| format!("check command {} failed for {path}: {reason}", quote(check)))
 }
 
 /// What is to be replaced together with the files of other templates.
@@ -202,7 +202,9 @@ fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<Staged
     let said = |reason: String| format!("{}: {reason}", list.display());
     let before: BTreeSet<String> = match fs::read(&list) {
         Ok(text) => serde_json::from_slice(&text).map_err(|error| {
-            said(format!("the list of generated files is invalid ({error}); delete this file to start a new list"))
+            said(format!(
+                "the list of generated files is invalid ({error}); delete this file so that lictor creates a new list"
+            ))
         })?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
         Err(error) => return Err(said(io_error(&error))),

@@ -359,8 +359,8 @@ fn by_plugin(
     let plugin = settings.renderer.clone();
     let Some((node, datacenter)) = identity else {
         return Err(format!(
-            "template.renderer: plugin {plugin:?} can only be used in an agent's configuration; move this \
-             template there"
+            "template.renderer: plugin {plugin:?} can only be used in an agent's configuration; move this template \
+             block to an agent's configuration file"
         ));
     };
     let (config, template) = (settings.config.clone(), contents(settings)?);

@@ -291,7 +291,7 @@ fn wait(block: &mut Block) -> Result<Option<Wait>, String> {
     let (min, max) = (wait.duration("min")?.unwrap_or_default(), wait.duration("max")?);
     let max = max.unwrap_or(min.saturating_mul(4));
     if max < min {
-        return Err(format!("{} must not be less than min", wait.name("max")));
+        return Err(format!("{} must not be less than min in the same wait block", wait.name("max")));
     }
     wait.finish()?;
     Ok((enabled && !min.is_zero()).then_some(Wait { min, max }))
@@ -491,7 +491,10 @@ mod tests {
                 "template_group \"web\" {}\ntemplate {\n  contents = \"x\"\n  command = \"true\"\n  template_group = \"web\"\n}",
                 "config.hcl:4: template.command: not allowed for a template in a group; set reload in the template_group block instead",
             ),
-            ("consul {\n  adress = \"a\"\n}", "config.hcl:2: consul.adress is not a setting; did you mean address?"),
+            (
+                "consul {\n  adress = \"a\"\n}",
+                "config.hcl:2: consul.adress is not a known setting; did you mean address?",
+            ),
             (
                 "template {\n  destination = \"a\"\n}",
                 "config.hcl: template.source is missing: set source to a template file, or contents to an inline template",

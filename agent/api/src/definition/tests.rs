@@ -223,8 +223,8 @@ fn a_number_without_a_unit_is_read_as_people_mean_it_and_said() {
     assert_eq!(
         warnings_of(&[], std::slice::from_ref(&check), Source::File),
         [
-            r#""a": interval = 10 has no unit and is read as 10s. Write "10s" instead."#,
-            r#""a": timeout = 2500 has no unit and is read as 2.5s. Write "2.5s" instead."#,
+            r#""a": interval = 10 has no time unit and is read as 10s. Write "10s" instead."#,
+            r#""a": timeout = 2500 has no time unit and is read as 2.5s. Write "2.5s" instead."#,
         ]
     );
     let service =
@@ -232,7 +232,7 @@ fn a_number_without_a_unit_is_read_as_people_mean_it_and_said() {
     let spec = decode_service(&service, &Defaults::http()).expect("valid");
     assert_eq!(spec.checks[0].kind, CheckKind::Ttl { ttl_ms: 500 });
     let said = warnings_of(&[service], &[], Source::Http);
-    assert_eq!(said, [r#""web-1": TTL = 0.5 has no unit and is read as 500ms. Write "500ms" instead."#]);
+    assert_eq!(said, [r#""web-1": TTL = 0.5 has no time unit and is read as 500ms. Write "500ms" instead."#]);
 }
 
 #[test]

@@ -39,7 +39,7 @@ fn of_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
         let value = fields.get(name).filter(|value| lacks_unit(value))?;
         let read = agent_compat::duration::format(nanoseconds(value).ok()?);
         let key = fields.written(name);
-        Some(format!("{owner}: {key} = {value} has no unit and is read as {read}. Write \"{read}\" instead."))
+        Some(format!("{owner}: {key} = {value} has no time unit and is read as {read}. Write \"{read}\" instead."))
     });
     let is_set = |name: &&str| fields.get(name).is_some_and(|value| value != "");
     let critical = ["OSService"].into_iter().filter(is_set).map(|name| {

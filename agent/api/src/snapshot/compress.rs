@@ -109,7 +109,7 @@ impl Compressor<'_> {
 }
 
 fn failed() -> io::Error {
-    io::Error::other("compressing failed")
+    io::Error::other("could not compress the snapshot")
 }
 
 impl Write for Compressor<'_> {

@@ -28,8 +28,11 @@ const BIND_NAME: FlagSpec = FlagSpec::value(
     "string",
     "Name of the identity or role to grant. ${value.NAME} is replaced with the JWT claim mapped to NAME.",
 );
-const BIND_TYPE: FlagSpec =
-    FlagSpec::value("bind-type", "string", "What the rule grants: service (default), node, role or templated-policy.");
+const BIND_TYPE: FlagSpec = FlagSpec::value(
+    "bind-type",
+    "string",
+    "Type of identity or role to grant: service (default), node, role or templated-policy.",
+);
 const SELECTOR: FlagSpec = FlagSpec::value(
     "selector",
     "string",

@@ -204,7 +204,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
     let links = links(run, &client)?;
     let known = TOKEN.read(&client, &id)?;
     if !text(&known, "Rules").is_empty() && !run.flags.bool("upgrade-legacy") {
-        return Err(Failure::new("This token has legacy ACL rules: use -upgrade-legacy to replace them"));
+        return Err(Failure::new("This token has legacy ACL rules: use -upgrade-legacy to replace them with policies"));
     }
     let mut body = json!({});
     for member in ["AccessorID", "SecretID", "Description", "Local", "AuthMethod", "ExpirationTime"] {

@@ -26,7 +26,7 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl set-agent-token",
         synopsis: "Set one of the agent's ACL tokens",
         about: "Sets a token that the agent itself uses. TYPE is one of:\n\n\
-            \x20 default      for requests without a token, and as the fallback for other types\n\
+            \x20 default      for requests without a token, and when another token type is not set\n\
             \x20 agent        for registering the agent's node and for its internal reads\n\
             \x20 recovery     for the agent's own endpoints while no server is reachable (alias: master)\n\
             \x20 replication  for replicating keys and tokens from other datacenters\n\

@@ -137,7 +137,7 @@ impl Writer<'_> {
             let local_id = self.record(kind, record.clone(), target)?;
             if let Some(other) = local_id.as_ref().filter(|local_id| **local_id != id(record)) {
                 self.report.remarks.push(format!(
-                    "The {} has ID {other} in this cluster, not its ID from the snapshot",
+                    "The {} has ID {other} in this cluster, which differs from its ID in the snapshot",
                     kind.label(record)
                 ));
             }

@@ -76,7 +76,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("detailed", "Also show indexes, flags and session. The default is false."),
             FlagSpec::bool(
                 "keys",
-                "List key names instead of values. Names end at the first -separator after the prefix. \
+                "List key names instead of values. Each name is truncated at the first -separator after the prefix. \
                  The default is false.",
             ),
             FlagSpec::bool("recurse", "Show every key with the given prefix. The default is false."),

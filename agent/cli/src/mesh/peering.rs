@@ -12,7 +12,7 @@ use crate::table::columns;
 
 const PEERING: Command = Command { http: Http::Servers, ..BASE };
 
-const NAME: FlagSpec = FlagSpec::value("name", "value", "The name that this cluster uses for the peer.");
+const NAME: FlagSpec = FlagSpec::value("name", "value", "Local name for the peer cluster.");
 const META: FlagSpec = FlagSpec::pair("meta", "Metadata as key=value. May be given several times.").repeated();
 const FORMAT: FlagSpec = FlagSpec::value("format", "value", "Output format: pretty or json. The default is pretty.");
 
@@ -21,7 +21,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "peering",
         synopsis: "Manage cluster peering",
-        about: "A peer is another cluster that can see only the services exported to it. One cluster\n\
+        about: "A peer is another cluster. It can discover only the services exported to it. One cluster\n\
             generates a peering token, and the other uses it to establish the peering. To export\n\
             services, write an exported-services config entry with `config write`.",
         examples: &[

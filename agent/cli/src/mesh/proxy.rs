@@ -136,7 +136,9 @@ fn registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value>, Fai
     }
     let inbound = what.inbound.as_ref().ok_or_else(|| wrong("-register needs -listen"))?;
     let (host, port) = inbound.listen.rsplit_once(':').unwrap_or_default();
-    let port: u16 = port.parse().map_err(|_| wrong(format!("-listen: {:?} has no port", inbound.listen)))?;
+    let port: u16 = port
+        .parse()
+        .map_err(|_| wrong(format!("-listen: {:?} has no valid port: expected HOST:PORT or :PORT", inbound.listen)))?;
     let suffix = run.flags.last("register-id").filter(|suffix| !suffix.is_empty());
     let name = format!("{}-proxy", what.service);
     let id = suffix.map_or_else(|| name.clone(), |suffix| format!("{name}-{suffix}"));

@@ -49,7 +49,8 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value(
                 "last-contact-threshold",
                 "200ms",
-                "Time without leader contact after which a server is unhealthy. The minimum is 2 Raft heartbeat intervals.",
+                "Maximum time that a server may go without contact with the leader before it is considered unhealthy. \
+                 The minimum is 2 Raft heartbeat intervals.",
             ),
             FlagSpec::uint(
                 "max-trailing-logs",

@@ -22,7 +22,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator raft list-peers",
         synopsis: "List the Raft peers",
-        about: "Lists the servers of the Raft cluster, with the leader and the voters.",
+        about: "Lists the servers of the Raft cluster, and shows which is the leader and which are voters.",
         http: Http::Servers,
         run: Some(list_peers),
         ..BASE
@@ -31,8 +31,8 @@ pub const COMMANDS: &[Command] = &[
         name: "operator raft remove-peer",
         synopsis: "Remove a dead server from the Raft cluster",
         about: "Removes a server from the Raft cluster. Use it for a server that is no longer a gossip\n\
-            member; autopilot and force-leave handle other dead servers. It requires a leader. Without\n\
-            one, see `operator raft recover`.",
+            member; autopilot and force-leave handle other dead servers. This command requires a\n\
+            leader. If the cluster has no leader, see `operator raft recover`.",
         examples: &["operator raft remove-peer -address=10.0.0.7:8300"],
         http: Http::Servers,
         flags: &[

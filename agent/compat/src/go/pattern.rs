@@ -70,7 +70,7 @@ impl RegexCompiler {
         let Ok((rewritten, cost)) = ast::visit(&parsed, Rewriter { pattern, ..Rewriter::default() });
         self.cost = self.cost.saturating_add(cost);
         if self.cost > COST_MAX {
-            return Err(RegexError("too many large character classes".to_owned()));
+            return Err(RegexError("the regular expression has too many large character classes".to_owned()));
         }
         RegexBuilder::new(&rewritten).size_limit(self.bytes_max).nest_limit(self.depth_max).build().map_err(|error| {
             // The preceding lines quote the rewritten pattern.

@@ -88,14 +88,18 @@ async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
 async fn report(api: &ServerApi) {
     while !api.access.holds(&api.store) {
         tracing::error!(
-            "ACLs are enabled but NOT enforced: this datacenter was upgraded before ACLs were bootstrapped. Run \
+            "ACLs are enabled but NOT enforced: this datacenter was upgraded from an older version and has no \
+             bootstrap token. Run \
              `lictor acl bootstrap` to start enforcing them"
         );
         sleep(REPORT_INTERVAL).await;
     }
     let settings = &api.access.settings;
     if settings.primary.is_empty() && !api.store.read(is_bootstrapped) {
-        tracing::warn!("ACLs are not bootstrapped: the first caller of `lictor acl bootstrap` gets a management token");
+        tracing::warn!(
+            "ACLs are not bootstrapped: run `lictor acl bootstrap` now, because any caller can run it to get a \
+             management token"
+        );
     } else if !settings.first_secret.0.is_empty() && api.access.cached(&api.store, &settings.first_secret.0).is_err() {
         tracing::warn!("acl.tokens.initial_management is ignored because ACLs are already bootstrapped");
     }
@@ -103,6 +107,6 @@ async fn report(api: &ServerApi) {
 
 async fn write_marker(path: PathBuf) {
     if let Ok(Err(error)) = spawn_blocking(move || replace_secret(&path, b"")).await {
-        tracing::warn!(%error, "could not write {MARKER_FILE} in the data directory");
+        tracing::warn!(%error, "could not write the ACL upgrade marker file {MARKER_FILE} in the data directory");
     }
 }

@@ -40,8 +40,9 @@ impl Settings {
         let (None, Some(invitation)) = (&self.issued, &self.invitation) else { return Ok(()) };
         if self.identity.server && self.has_own_cluster(disks, invitation).await? {
             return Err(format!(
-                "could not join with the invitation: this server has its own cluster, and clusters cannot be merged. \
-                 Start it with an empty data directory instead of {}, and without -bootstrap or -bootstrap-expect=1. \
+                "could not join with the invitation: this server has its own cluster, and clusters \
+                 cannot be merged. Start the server with an empty data directory instead of {}, and without \
+                 -bootstrap or -bootstrap-expect=1. \
                  To connect two datacenters, use `lictor invite -wan`",
                 data_dir.display()
             ));
@@ -107,7 +108,8 @@ pub(super) async fn for_https(settings: &Settings) -> Arc<PortTls> {
         return tls;
     }
     if let Err(error) = tls.load(&settings.https_tls).await {
-        tracing::error!(%error, "could not read the certificates for HTTPS and encrypted DNS: fix them and reload");
+        tracing::error!(%error, "could not read the certificates for HTTPS and encrypted DNS: fix the certificate \
+            files and run `lictor reload`");
     } else if settings.https_tls.cert_file.is_empty() && !is_https_automatic(settings) {
         tracing::error!("no certificate is configured for HTTPS and encrypted DNS: set cert_file and key_file");
     }

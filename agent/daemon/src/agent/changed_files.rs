@@ -37,7 +37,8 @@ impl ChangedFiles {
                     watches.spawn(tell(watch, sender.clone()));
                 }
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "cannot watch this file: run `lictor reload` after changing it");
+                    tracing::warn!(path = %path.display(), %error, "cannot watch this file for automatic reloads: \
+                        run `lictor reload` after changing the file");
                 }
             }
         }

@@ -44,7 +44,7 @@ pub fn run(given: &ParsedFlags, program: &str) -> u8 {
             log.flush();
             runtime.shutdown_background();
             if matches!(end, End::Again) {
-                eprintln!("==> could not restart: {}", reexec::restart_process());
+                eprintln!("==> could not restart the agent: {}", reexec::restart_process());
             }
             code
         }
@@ -77,7 +77,7 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(LoadedConfig, Runtime, Lo
         .max_blocking_threads(resources.blocking_threads_max)
         .enable_all()
         .build()
-        .map_err(|error| format!("could not start threads: {error}"))?;
+        .map_err(|error| format!("could not start the agent's worker threads: {error}"))?;
     let log = LogStream::install(&settings::log_options(&loaded.config.log, name), Arc::new(SystemClock))
         .map_err(|error| format!("could not open the log: {error}"))?;
     Ok((loaded, runtime, log))
@@ -375,7 +375,8 @@ async fn resign(agent: &Agent) {
         Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),
         Err(_) => {
             tracing::warn!(
-                "timed out removing this server from the Raft configuration: the other servers will remove it"
+                "timed out removing this server from the Raft configuration: the remaining servers will remove this \
+                 server later"
             )
         }
     }

@@ -90,8 +90,8 @@ impl Directory {
         for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
             let renamed = backup.path.with_added_extension("before-rollback");
             fs::rename(&backup.path, &renamed)?;
-            tracing::warn!(file = %renamed.display(), index, "a backup is newer than this server's data; renamed \
-                the backup to protect it from automatic deletion");
+            tracing::warn!(file = %renamed.display(), index, "found a backup that is newer than this server's \
+                current data; renamed the backup file so that backup.retain does not delete it");
         }
         Ok(())
     }
@@ -107,7 +107,8 @@ impl Directory {
         let path = self.path.join(format!("{}{:012}-{time}.snap", self.prefix, state.index));
         let mut draft = Draft::create(&path)?;
         archive::pack(state, term, saved_ms, &mut draft.file())?;
-        archive::verify(draft.synced()?).map_err(|why| io::Error::other(format!("verification failed: {why}")))?;
+        archive::verify(draft.synced()?)
+            .map_err(|why| io::Error::other(format!("the new backup file failed verification: {why}")))?;
         if is_pending {
             File::create(self.pending_marker())?;
         }

@@ -118,7 +118,7 @@ async fn back_up(
         if let Some(command) = &settings.command {
             let variables = vec![("LICTOR_BACKUP_FILE".to_owned(), backup.path.to_string_lossy().into_owned())];
             let ran = run_line(command, settings.interval.max(COMMAND_TIMEOUT_MIN), &variables).await;
-            ran.map_err(|why| io::Error::other(format!("backup.command: {why}")))?;
+            ran.map_err(|why| io::Error::other(format!("backup.command failed: {why}")))?;
         }
         on_disk(directory, Directory::clear_pending).await?;
         backup.is_pending = false;

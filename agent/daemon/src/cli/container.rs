@@ -77,7 +77,8 @@ impl Start {
         if let Some((path, text)) = &self.file {
             let explain = |error| {
                 format!(
-                    "could not write CONSUL_LOCAL_CONFIG to {} ({error}): mount a writable directory for that file",
+                    "could not write CONSUL_LOCAL_CONFIG to {} ({error}): mount a writable volume at the file's \
+                     directory",
                     path.display()
                 )
             };

@@ -44,13 +44,13 @@ pub const ABOUT: &str = "After a permanent loss of quorum, the remaining servers
     agent runs as: it shows the server's last log entry and changes nothing. Run it again with\n\
     -yes on the server with the newest entry, and start that server. Then start the others\n\
     with empty data directories; they join and become voters.\n\n\
-    Writes that only the lost servers had are lost. Writes that were in flight when quorum was\n\
-    lost may be committed. A lost server that returns with its old data directory is rejected;\n\
-    empty the directory first.";
+    Writes that were stored only on the failed servers are lost. Writes that were in flight\n\
+    when quorum was lost may be committed. Before you restart a failed server, empty its data\n\
+    directory; otherwise the recovered cluster rejects that server.";
 
 /// `operator raft recover`.
 fn recover(run: &mut Invocation) -> Result<(), Failure> {
-    let failed = |reason: String| Failure::new(format!("could not recover: {reason}"));
+    let failed = |reason: String| Failure::new(format!("could not recover the server: {reason}"));
     let data_dir = data_dir(run).map_err(failed)?;
     let id = node_id(run, &data_dir).map_err(failed)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -62,7 +62,10 @@ fn recover(run: &mut Invocation) -> Result<(), Failure> {
         done.map_err(failed)
     })?;
     if run.flags.bool("yes") {
-        run.line("\nDone. Start this server: it becomes the leader. Start the others with empty data directories.");
+        run.line(
+            "\nDone. Start this server, which will become the leader. Then start the other servers with empty \
+            data directories.",
+        );
         return Ok(());
     }
     Err(Failure::new(
@@ -129,7 +132,7 @@ fn summary(survivor: &Survivor) -> Vec<String> {
         lines.push("Warning     the log was damaged and may be missing committed writes".to_owned());
     }
     match survivor.others.is_empty() {
-        true => lines.push("Removes     nothing: this is already the only server".to_owned()),
+        true => lines.push("Removes     nothing: this is already the only server in the Raft configuration".to_owned()),
         false => lines.extend(survivor.others.iter().map(|server| format!("Removes     {}", named(server)))),
     }
     lines

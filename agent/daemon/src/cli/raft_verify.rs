@@ -34,16 +34,17 @@ For a damaged Raft log, shows what -salvage would keep and lose. Nothing is
 changed without -salvage. Run the command as the user that the agent runs as.
 
 -salvage keeps the snapshot and the log up to the first lost entry, and renames
-the damaged files to raft/damaged.*. A server whose cluster has a leader does
-not need it: that server repairs itself when it starts.";
+the damaged files to raft/damaged.*. If the cluster has a leader, -salvage is
+not needed: the server fetches the data from the leader when it starts.";
 
 const ROLLBACK_WARNING: &str =
-    "Warning  Salvage undoes all later writes: deleted tokens work again. If the ACL bootstrap is undone,
+    "Warning  -salvage undoes all writes after the last intact entry, so ACL tokens that were deleted
+         after that entry work again. If the ACL bootstrap is undone,
          any caller can bootstrap ACLs. If the built-in CA is lost, all agents need new invitations.
-         Prefer a backup that is newer than the last intact entry.";
+         If you have a backup that is newer than the last intact entry, restore that backup instead.";
 
 fn failed(reason: impl std::fmt::Display) -> Failure {
-    Failure::new(format!("could not verify: {reason}"))
+    Failure::new(format!("could not verify the data directory: {reason}"))
 }
 
 fn verify(run: &mut Invocation) -> Result<(), Failure> {
@@ -82,7 +83,7 @@ fn verify(run: &mut Invocation) -> Result<(), Failure> {
 fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure> {
     let apply = run.flags.bool("salvage");
     let Salvage { kept, kept_until_ms, lost, has_other_voters } =
-        inspection.salvage(apply).map_err(|error| Failure::new(format!("could not salvage: {error}")))?;
+        inspection.salvage(apply).map_err(|error| Failure::new(format!("could not salvage the Raft log: {error}")))?;
     let Some((term, index)) = kept else {
         return Err(Failure::new(
             "Nothing can be salvaged. Start with an empty data directory, and rejoin the cluster or restore a snapshot.",
@@ -99,11 +100,12 @@ fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure>
     let next = match (apply, has_other_voters) {
         (false, false) => Err("Nothing was changed. Run this again with -salvage to keep the intact part."),
         (false, true) => {
-            Err("Nothing was changed. Use -salvage only if this server cannot repair itself from a leader.")
+            Err("Nothing was changed. If the cluster has a leader, start this server: it fetches the data from the \
+             leader.\nUse -salvage only if the cluster cannot elect a leader.")
         }
         (true, false) => Ok("\nSalvaged. Start the server."),
         (true, true) => Ok("\nSalvaged. This server does not vote until it has caught up with a leader.\n\
-                            If the cluster cannot elect one, run `lictor operator raft recover`."),
+                            If the cluster cannot elect a leader, run `lictor operator raft recover`."),
     };
     run.line(next.map_err(Failure::new)?);
     Ok(())

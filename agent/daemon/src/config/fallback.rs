@@ -64,8 +64,9 @@ impl<'a> Fallbacks<'a> {
     /// What the operator is told; `None` when nothing was missed.
     pub(super) fn warning(&self) -> Option<String> {
         let missing = self.missing.join(", ");
-        (!missing.is_empty())
-            .then(|| format!("this host has no network: ignoring {missing} until the network is available"))
+        (!missing.is_empty()).then(|| {
+            format!("this host has no network: ignoring the configured {missing} until the network is available")
+        })
     }
 
     fn has(&self, address: &Address) -> bool {

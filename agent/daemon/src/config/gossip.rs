@@ -84,7 +84,10 @@ pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, Conf
         (Some(line), None)
             if Invitation::parse(line).is_ok_and(|found| found.is_site || !found.addresses.is_empty()) =>
         {
-            Err(ConfigError::new("the invitation is for another datacenter: pass it with -retry-join-wan"))
+            Err(ConfigError::new(
+                "the invitation is for another datacenter: pass it with -retry-join-wan instead of -join or \
+                 -retry-join",
+            ))
         }
         (Some(line), None) => Invitation::parse(line).map(Some).map_err(ConfigError::new),
         (Some(_), Some(_)) => Err(ConfigError::new("more than one invitation is configured: remove all but one")),

@@ -33,7 +33,8 @@ pub(super) fn config(
     let Choice { address: advertise, is_fallback } = advertise(reader, bind, &mut fallbacks)?;
     if is_fallback {
         warnings.push(format!(
-            "this host has no routable address: advertising {advertise} until it has one (or set advertise_addr)"
+            "this host has no routable address: advertising {advertise} until a routable address is available. To \
+             choose the address, set advertise_addr"
         ));
     }
     let mut client = addresses(reader, "client_addr", "127.0.0.1", &mut fallbacks);

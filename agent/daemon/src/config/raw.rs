@@ -226,9 +226,10 @@ fn object(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Map<Strin
         Value::Array(items) => {
             if items.len() > 1 && items.iter().all(Value::is_object) {
                 let count = items.len();
-                mistakes
-                    .hints
-                    .push(format!("the file has {count} `{path}` blocks. Merge them, or put them in separate files."));
+                mistakes.hints.push(format!(
+                    "the file has {count} `{path}` blocks, but only one is allowed. Merge them, or put \
+                        them in separate files."
+                ));
             }
             "slice"
         }

@@ -40,7 +40,9 @@ async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> 
         Some(token) if token.members.contains_key("Type") => token,
         Some(_) => return Err(ApiError::internal("This is not a legacy token: use /v1/acl/token")),
         None if is_taken => {
-            return Err(ApiError::internal("The ID is already in use as the AccessorID of another token"));
+            return Err(ApiError::internal(
+                "The legacy token's ID is already in use as the AccessorID of another token",
+            ));
         }
         None => Record::new(Collection::AclToken, &api.env.uuid(), &secret),
     };

@@ -53,8 +53,8 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
     }
     if is_invitation {
         return Err(ApiError::bad_request(
-            "a running agent cannot join another cluster with an invitation: start a new agent with -retry-join. \
-             For a WAN invitation, use `lictor join -wan`",
+            "a running agent cannot join another cluster with an invitation: start a new agent with \
+             -retry-join=INVITATION. For a WAN invitation, use `lictor join -wan`",
         ));
     }
     let joined = api.gossip.join(&[request.rest().to_owned()]).await;

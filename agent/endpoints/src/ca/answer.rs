@@ -94,7 +94,7 @@ fn check_request(api: &ServerApi, request: &EnrollRequest) -> Result<(), String>
     }
     if !server && api.consensus.servers().iter().any(|known| known.node.eq_ignore_ascii_case(node)) {
         return Err(format!(
-            "node {node} is a server, so a client agent cannot use that name: choose another node name"
+            "the node name {node} belongs to a server, so a client agent cannot use that name: choose another node name"
         ));
     }
     https.as_ref().map_or(Ok(()), |names| names.check(&api.identity.datacenter, &api.identity.domain))
@@ -178,7 +178,10 @@ fn is_invited_client(
     let (datacenter, domain) = (&api.identity.datacenter, &api.identity.domain);
     let owner = Principal::of(names.iter().map(|name| Name::from(&**name)), domain, datacenter);
     if owner != (Principal::Client { datacenter: datacenter.to_ascii_lowercase(), node: Some(node.to_owned()) }) {
-        return Err(format!("cannot renew a certificate that was not issued to node {node}: invite the node again"));
+        return Err(format!(
+            "cannot renew the certificate because it was not issued to node {node}: rejoin the node with a new \
+             invitation from `lictor invite`"
+        ));
     }
     // Certificates from 0.6 have no marker, but servers with a cert_file invite no agents.
     Ok(api.servers.tls().settings().cert_file.is_empty() && !names.iter().any(|name| name == AUTO_ENCRYPT_URI))

@@ -102,8 +102,8 @@ async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
         if Instant::now() >= report_at && tls.settings().relies_on_built_in_ca() && tls.built_in_ca().is_none() {
             report_at = Instant::now() + REPORT_EVERY;
             tracing::error!(
-                "TLS verification is enabled, but this server has no certificate: join it with an invitation from \
-                 `lictor invite -server` (the first server needs -bootstrap instead)"
+                "TLS verification is enabled, but this server has no certificate: start this server with an \
+                 invitation from `lictor invite -server`, or with -bootstrap if it is the first server of the cluster"
             );
         }
         sleep(PAUSE).await;

@@ -205,7 +205,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 async fn of_trust_domain(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let wanted = request.parameter("trust-domain").unwrap_or_default();
     let peer = api.store.read(|state| state.peer_of(wanted));
-    let peer = peer.ok_or_else(|| ApiError::not_found("no peer has this trust domain"))?;
+    let peer = peer.ok_or_else(|| ApiError::not_found("no cluster peer has the requested trust domain"))?;
     Ok(Response::json(request, api.limits.pretty, &json!({"Peer": peer.name})))
 }
 

@@ -55,7 +55,7 @@ pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAdd
     let instances = read_instances(api, &caller, &options, &destination).await?.value;
     match instances.iter().map(endpoint).any(|registered| registered.host == *host && registered.port == *port) {
         true => Ok(()),
-        false => Err(ApiError::not_found(format!("{service} has no proxy at {host}:{port}"))),
+        false => Err(ApiError::not_found(format!("service {service} has no proxy at {host}:{port} in the catalog"))),
     }
 }
 

@@ -69,7 +69,7 @@ async fn connection(stream: Box<dyn Stream>, peer: Option<SocketAddr>, api: Arc<
     };
     let (stream, ended) = agent_http::serve(stream, api.limits.buffer_bytes_max, &service).await;
     if let Err(error) = ended {
-        tracing::debug!(error = %error, "connection ended");
+        tracing::debug!(error = %error, "HTTP connection ended with an error");
     }
     // Whatever ended it, its last answer has to arrive. In a box, so that the connection carries no room for that.
     Box::pin(linger::close(stream)).await;

@@ -92,7 +92,10 @@ async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<
         StatusCode::NOT_FOUND => {
             Err(conflict(format!("cannot convert {name} to a site: upgrade all of its servers to lictor 0.7 or later")))
         }
-        _ => Err(conflict(format!("{name} rejected the conversion: {}", String::from_utf8_lossy(response.whole())))),
+        _ => Err(conflict(format!(
+            "datacenter {name} rejected the conversion to a site: {}",
+            String::from_utf8_lossy(response.whole())
+        ))),
     }
 }
 

@@ -79,13 +79,15 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     }
     let status = request.parameter("status").map(|name| {
         let status = SiteStatus::ALL.into_iter().find(|status| status.name() == name);
-        status.ok_or_else(|| ApiError::bad_request("status must be online, offline, pending or removed"))
+        status
+            .ok_or_else(|| ApiError::bad_request("the ?status= parameter must be online, offline, pending or removed"))
     });
     let status = status.transpose()?;
     let selector =
         request.parameters("label").map(|pair| pair.split_once('=').map(|(key, value)| (key.into(), value.into())));
-    let selector: Labels =
-        selector.collect::<Option<_>>().ok_or_else(|| ApiError::bad_request("label must be KEY=VALUE"))?;
+    let selector: Labels = selector
+        .collect::<Option<_>>()
+        .ok_or_else(|| ApiError::bad_request("the ?label= parameter must be KEY=VALUE"))?;
     barrier(api, options.consistency).await?;
     let has_status = |site: &SiteView| match status {
         None => site.status != SiteStatus::Removed,
@@ -120,7 +122,11 @@ async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         None => registry::remove(state, name, is_in_pool).map_err(api_error),
     })
     .await?;
-    tracing::info!(name, fingerprint = request.parameter("fingerprint"), "removed a site, hub or device");
+    tracing::info!(
+        name,
+        fingerprint = request.parameter("fingerprint"),
+        "removed a site, hub or federated datacenter, or rejected a site's pending device"
+    );
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
@@ -137,7 +143,7 @@ async fn admit(api: &ServerApi, request: &Request, replace: bool) -> Result<Resp
     let (name, fingerprint) = (request.rest(), request.parameter("fingerprint").unwrap_or_default());
     let now_ms = api.env.clock.wall_ms();
     update(api, |state| Ok([registry::approve(state, name, fingerprint, replace, now_ms).map_err(api_error)?])).await?;
-    tracing::info!(site = name, replace, "approved a device");
+    tracing::info!(site = name, replace, "approved a pending device for a site");
     site_response(api, request)
 }
 

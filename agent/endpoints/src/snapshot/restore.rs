@@ -87,7 +87,10 @@ async fn receive(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiError> 
             spool = spool.append(bytes).await?;
         }
         if spool.size() > SIZE_BYTES_MAX {
-            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the snapshot is larger than 64 GiB"));
+            return Err(ApiError::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "the snapshot is larger than the limit of 64 GiB",
+            ));
         }
     }
     Ok(spool)

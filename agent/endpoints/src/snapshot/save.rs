@@ -70,7 +70,8 @@ pub async fn verify_relayed(api: &AgentApi, request: &Request, mut response: Res
     }
     let verified = blocking(move || {
         let mut spool = spool.rewound()?;
-        archive::verify_checksums(&mut spool).map_err(|why| format!("the transfer from the server failed: {why}"))?;
+        archive::verify_checksums(&mut spool)
+            .map_err(|why| format!("the snapshot transfer from the server failed: {why}"))?;
         Ok(spool)
     });
     with_body(response, verified.await?).await

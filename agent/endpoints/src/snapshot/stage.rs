@@ -73,7 +73,7 @@ pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Respon
     let mut part = part_buffer();
     let part = blocking(move || match GzDecoder::new(&body[..]).take(PART_BYTES + 1).read_to_end(&mut part) {
         Ok(length) if (1..=PART_BYTES).contains(&(length as u64)) => Ok(part),
-        Ok(_) => Err(format!("a snapshot part must have 1 to {PART_BYTES} bytes")),
+        Ok(_) => Err(format!("each uploaded part of a snapshot must contain 1 to {PART_BYTES} bytes")),
         Err(error) => Err(format!("could not decompress a snapshot part: {error}")),
     });
     propose(api, position, &part.await?).await?;
@@ -109,7 +109,8 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
         if let Some(OutdatedAgents { agents, .. }) = older {
             tracing::warn!(
                 ?agents,
-                "the restore kept the existing CA and replaced all ACL tokens, because some agents run an older version"
+                "some agents run an older lictor version, so the snapshot restore kept the cluster's current CA and \
+                 replaced all ACL tokens with those in the snapshot"
             );
         }
     }
@@ -136,7 +137,8 @@ async fn check_capacity(api: &ServerApi, Position { size, records, .. }: Positio
     blocking(move || {
         if let Some(data_dir) = data_dir {
             // The state is written to the log, where it takes twice its size, and then to a Raft snapshot.
-            check_space(&data_dir, size.saturating_mul(3)).map_err(|error| format!("cannot restore: {error}"))?;
+            check_space(&data_dir, size.saturating_mul(3))
+                .map_err(|error| format!("cannot restore the snapshot: {error}"))?;
         }
         if limit == 0 || size <= limit / MEMORY_SHARE {
             return Ok(());

@@ -113,7 +113,7 @@ impl Prober for SystemProber {
                     _ => critical("cannot run the plugin check: this agent has no plugins".to_owned()),
                 },
                 CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed => critical(format!(
-                    "internal error: the agent tried to run a {} check, which is a passive check type",
+                    "internal error: the agent tried to run a {} check, but checks of this type have nothing to run",
                     spec.kind.as_str()
                 )),
             }

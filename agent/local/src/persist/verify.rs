@@ -67,17 +67,21 @@ fn verify_mirrored(path: &Path) -> Finding {
             warning("intact, but its backup copy is damaged or outdated; the agent repairs the copy at its next start")
         }
         Ok(Condition::Unprotected) => warning("not checked, because no checksum is stored for this file"),
-        Ok(Condition::Edited) => warning("changed outside the agent; the agent accepts the change if it is valid"),
+        Ok(Condition::Edited) => {
+            warning("changed outside the agent; the agent uses the edited file if its content is valid")
+        }
         Ok(Condition::Truncated) => Finding::Damaged(format!("truncated; {}", mirrored::undo_hint(path))),
         Ok(Condition::Restorable) => warning("damaged; the agent restores it from its backup copy at the next start"),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => warning("missing; the agent treats it as deleted"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            warning("missing; the agent assumes that the file was deleted on purpose")
+        }
         Err(error) => Finding::Damaged(error.to_string()),
     }
 }
 
 fn verify_record<T: Identified>(path: &Path) -> Finding {
     if has_extension(path, &["corrupt"]) {
-        return warning("the agent found this file damaged earlier and no longer uses it");
+        return warning("the agent previously detected damage in this file and no longer uses it");
     }
     match read_record::<T>(path) {
         Ok(stored) if stored.crc32.is_some() => Finding::Intact,

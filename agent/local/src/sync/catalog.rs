@@ -165,7 +165,7 @@ pub(super) async fn write_all(
     writes: Vec<(Command, String)>,
     reports: mpsc::Sender<Input>,
 ) {
-    let mut results = vec![SyncResult::Failed("not written".to_owned()); writes.len()];
+    let mut results = vec![SyncResult::Failed("the catalog update was not completed".to_owned()); writes.len()];
     let permits = Arc::new(Semaphore::new(WRITES_MAX));
     let mut running = JoinSet::new();
     for (place, (command, token)) in writes.into_iter().enumerate() {

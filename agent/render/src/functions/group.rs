@@ -195,7 +195,7 @@ enum Branch {
 impl Tree {
     fn add(&mut self, key: &str, value: Value, function: &str) -> Result<(), Refusal> {
         if key.matches('/').count() >= PARTS_MAX {
-            return Err(format!("{function}: a key has more than {PARTS_MAX} path segments").into());
+            return Err(format!("{function}: a key has more than {PARTS_MAX} path segments, which is the limit").into());
         }
         let mut tree = self;
         let (mut rest, mut before) = (key, key);

@@ -66,7 +66,7 @@ pub const FUNCTIONS: &[Function] = &[
     variadic("exportedServices", 0, ANY, |_, _| enterprise()),
     variadic("importedServices", 0, ANY, |_, _| enterprise()),
     variadic("partitions", 0, ANY, |_, _| enterprise()),
-    variadic("peerings", 0, ANY, |_, _| Err("cluster peering is not supported yet".into())),
+    variadic("peerings", 0, ANY, |_, _| Err("cluster peering is not supported yet in templates".into())),
     variadic("pkiCert", 0, ANY, |_, _| vault()),
     variadic("secret", 0, ANY, |_, _| vault()),
     variadic("secrets", 0, ANY, |_, _| vault()),
@@ -79,7 +79,7 @@ pub const FUNCTIONS: &[Function] = &[
 ];
 
 fn enterprise() -> Result<Value, Refusal> {
-    Err("partitions are a feature of Consul Enterprise, and not supported".into())
+    Err("admin partitions are a Consul Enterprise feature that lictor does not support".into())
 }
 
 fn vault() -> Result<Value, Refusal> {

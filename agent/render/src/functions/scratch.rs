@@ -33,7 +33,9 @@ pub const FUNCTIONS: &[Function] = &[
 fn set_in_map(scope: &mut Scope<'_>, given: &Arguments<'_>, replaces: bool) -> Result<Value, Refusal> {
     let (name, key) = (given.text(0)?, Key::Text(given.bytes(1)?.clone()));
     let known = scope.scratch.entry(name.clone().into_owned()).or_insert_with(|| Value::map(BTreeMap::new()));
-    let Value::Map(map) = known else { return Err(format!("{} is not a map", go::quote(&name)).into()) };
+    let Value::Map(map) = known else {
+        return Err(format!("{} is not a map", go::quote(&name)).into());
+    };
     let map = std::sync::Arc::make_mut(map);
     if replaces || !map.entries.contains_key(&key) {
         map.insert(key, given.value(2).clone())?;

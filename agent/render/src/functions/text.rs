@@ -51,7 +51,7 @@ pub const FUNCTIONS: &[Function] = &[
 /// Refuses a text that is longer than any template may hold, before it takes the memory.
 fn within_limit(length: usize) -> Result<(), Refusal> {
     match length > TEXT_BYTES_MAX {
-        true => Err(format!("the result has more than {TEXT_BYTES_MAX} bytes").into()),
+        true => Err(format!("the result has more than {TEXT_BYTES_MAX} bytes, which is the limit").into()),
         false => Ok(()),
     }
 }

@@ -83,7 +83,7 @@ impl Parser<'_> {
     fn pieces(&mut self, is_inner: bool) -> Result<(Vec<Node>, Close), Mistake> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err((self.at, format!("actions are nested more than {DEPTH_MAX} deep")));
+            return Err((self.at, format!("actions are nested more than {DEPTH_MAX} levels deep")));
         }
         let mut pieces = Vec::new();
         let end = loop {
@@ -314,7 +314,7 @@ impl Parser<'_> {
     fn nested(&mut self, read: impl FnOnce(&mut Self) -> Result<Node, Mistake>) -> Result<Vec<Node>, Mistake> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err((self.at, format!("actions are nested more than {DEPTH_MAX} deep")));
+            return Err((self.at, format!("actions are nested more than {DEPTH_MAX} levels deep")));
         }
         let node = read(self)?;
         self.depth -= 1;
@@ -452,7 +452,7 @@ impl Parser<'_> {
                 self.next += 1;
                 self.depth += 1;
                 if self.depth > DEPTH_MAX {
-                    return Err((word.at.start, format!("parentheses are nested more than {DEPTH_MAX} deep")));
+                    return Err((word.at.start, format!("parentheses are nested more than {DEPTH_MAX} levels deep")));
                 }
                 let pipeline = self.pipeline("parenthesized pipeline")?;
                 self.depth -= 1;

@@ -138,7 +138,7 @@ impl<'t> Run<'t, '_> {
             return self.fail(at, format!("rendering stopped after {STEPS_MAX} steps: shorten the template's loops"));
         }
         if self.printed.len() > TEXT_BYTES_MAX {
-            return self.fail(at, format!("the template printed more than {TEXT_BYTES_MAX} bytes"));
+            return self.fail(at, format!("the template printed more than {TEXT_BYTES_MAX} bytes, which is the limit"));
         }
         Ok(())
     }
@@ -418,9 +418,10 @@ impl<'t> Run<'t, '_> {
             false => self.functions.call(full_name, arguments),
         };
         match given {
-            Ok(Value::Text(text)) if text.bytes().len() > TEXT_BYTES_MAX => {
-                self.fail(at, format!("error calling {name}: the result has more than {TEXT_BYTES_MAX} bytes"))
-            }
+            Ok(Value::Text(text)) if text.bytes().len() > TEXT_BYTES_MAX => self.fail(
+                at,
+                format!("error calling {name}: the result has more than {TEXT_BYTES_MAX} bytes, which is the limit"),
+            ),
             Ok(value) if value.depth() > NESTED_MAX => self.fail(at, format!("error calling {name}: {}", too_deep())),
             Ok(value) => Ok(value),
             Err(Refusal::Call(reason)) => self.fail(name_at, reason),

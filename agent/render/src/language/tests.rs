@@ -66,9 +66,9 @@ fn what_never_ends_is_stopped() {
     let endless = run("{{ $x := \"ab\" }}{{ range 100 }}{{ $x = twice $x }}{{ end }}").expect_err("it doubles a text");
     assert!(endless.contains("the result has more than 67108864 bytes"), "{endless}");
     let nested = run(&"{{ if true }}".repeat(200)).expect_err("it is too deep");
-    assert!(nested.contains("nested more than 100 deep"), "{nested}");
+    assert!(nested.contains("nested more than 100 levels deep"), "{nested}");
     let brackets = run(&format!("{{{{ {}1{} }}}}", "(".repeat(200), ")".repeat(200))).expect_err("it is too deep");
-    assert!(brackets.contains("nested more than 100 deep"), "{brackets}");
+    assert!(brackets.contains("nested more than 100 levels deep"), "{brackets}");
 }
 
 proptest! {

@@ -117,7 +117,7 @@ impl Map {
 
 /// What is said of values that nest too deep.
 pub fn too_deep() -> String {
-    format!("the value is nested more than {DEPTH_MAX} deep")
+    format!("the value is nested more than {DEPTH_MAX} levels deep")
 }
 
 /// The type of a record: Go's name for messages, and its fields in order.

@@ -190,7 +190,7 @@ impl Confd {
         if let Some(reload) = resource.reload.as_ref().filter(|_| runs) {
             let command = filled(reload, &dest.to_string(), &dest.to_string())?;
             let reloaded = run_line(&command, resource.reload_timeout, &Vec::new()).await;
-            reloaded.map_err(|reason| format!("reload_cmd {} of {dest}: {reason}", quote(reload)))?;
+            reloaded.map_err(|reason| format!("reload_cmd {} failed for {dest}: {reason}", quote(reload)))?;
         }
         Ok(())
     }

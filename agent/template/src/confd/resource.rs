@@ -150,7 +150,7 @@ mod tests {
         );
         assert_eq!(wrong.len(), 2, "{wrong:?}");
         assert!(wrong[0].ends_with("c.toml:2: string values must be quoted, expected literal string"), "{wrong:?}");
-        assert!(wrong[1].ends_with("b.toml: template.reload is not a setting"), "{wrong:?}");
+        assert!(wrong[1].ends_with("b.toml: template.reload is not a known setting"), "{wrong:?}");
         let (replaced, _) = read(folder.path(), "/test");
         assert_eq!(replaced[0].full_keys(), ["/test/nginx"]);
     }

@@ -27,7 +27,7 @@ async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() 
         (with("unknown", "web"), "ACL not found"),
         (with(&token, "db"), "requires node:write"),
         (with(&root, ""), "node name must have"),
-        (with(&root, "ONE"), "is a server"),
+        (with(&root, "ONE"), "belongs to a server"),
         (EnrollRequest { server: true, ..with(&root, "web") }, "requires an invitation"),
         (EnrollRequest { https: Some(server_name), ..with(&root, "web") }, "reserved to identify agents"),
         (renewal("web", &key, &issued), "requires node:write"),
