@@ -125,7 +125,7 @@ fn a_group_goes_back_when_its_reload_fails() {
     put(&agent, "/v1/kv/release", b"1;");
     until(PATIENCE, "the first release", || (files(folder) == all("1;")).then_some(()));
     put(&agent, "/v1/kv/release", b"bad;");
-    until(PATIENCE, "the refusal of the check", || error().contains("check \"! grep -q bad").then_some(()));
+    until(PATIENCE, "the refusal of the check", || error().contains("check command \"! grep -q bad").then_some(()));
     assert_eq!(files(folder), all("1;"));
     put(&agent, "/v1/kv/release", b"broken;");
     until(PATIENCE, "the failed reload", || error().contains("restored the previous files").then_some(()));
