@@ -1,24 +1,34 @@
-//! Rust bindings generated from `wit/`.
+//! Rust bindings generated from `wit/`, for the union of all worlds. A plugin exports only some of these interfaces.
 
 #![allow(missing_docs)]
 
 wasmtime::component::bindgen!({
+    inline: "
+        package lictor:host;
+        world all {
+            include lictor:plugin/capabilities@1.1.0;
+            import lictor:plugin/catalog@1.1.0;
+            export lictor:plugin/about@1.1.0;
+            export lictor:plugin/check@1.1.0;
+            export lictor:plugin/renderer@1.1.0;
+            export lictor:plugin/notifier@1.1.0;
+            export lictor:plugin/discoverer@1.1.0;
+        }
+    ",
     path: "../../wit",
-    world: "template-renderer",
-    imports: { default: trappable, "lictor:plugin/catalog": async | trappable },
+    world: "lictor:host/all",
+    imports: {
+        "lictor:plugin/logging": trappable,
+        "lictor:plugin/state": trappable,
+        default: async | trappable,
+    },
     exports: { default: async },
+    with: {
+        "lictor:plugin/device.channel": crate::capability::channel::Channel,
+        "lictor:plugin/icmp.target": crate::capability::icmp::Target,
+        "lictor:plugin/udp.socket": crate::capability::udp::Socket,
+    },
     additional_derives: [PartialEq],
 });
 
-pub use lictor::plugin::{catalog, logging};
-
-/// The other world, with the interfaces it shares.
-pub mod health_check {
-    wasmtime::component::bindgen!({
-        path: "../../wit",
-        world: "health-check",
-        imports: { default: trappable },
-        exports: { default: async },
-        with: { "lictor:plugin/logging": super::logging },
-    });
-}
+pub use lictor::plugin::{catalog, device, icmp, logging, serial, state, system, udp, unix};

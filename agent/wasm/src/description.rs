@@ -2,7 +2,6 @@
 
 use crate::LoadError;
 use crate::bindings::exports::lictor::plugin::about;
-use crate::bindings::health_check::exports::lictor::plugin::about as check_about;
 use agent_core::plugin::Schema;
 
 /// Characters of a summary, and of one wish.
@@ -37,45 +36,10 @@ pub struct RequestedGrants {
     pub environment: Vec<String>,
 }
 
-/// What a plugin said, before it is checked. Both worlds have the interface, each with types of its own.
-pub(crate) struct RawDescription {
-    name: String,
-    version: String,
-    summary: String,
-    config_schema: String,
-    wants: RequestedGrants,
-}
-
-impl From<about::Description> for RawDescription {
-    fn from(said: about::Description) -> RawDescription {
-        let about::Description { name, version, summary, config_schema, wants } = said;
-        let about::Wants { network, urls, directories, environment } = wants;
-        RawDescription {
-            name,
-            version,
-            summary,
-            config_schema,
-            wants: RequestedGrants { network, urls, directories, environment },
-        }
-    }
-}
-
-impl From<check_about::Description> for RawDescription {
-    fn from(said: check_about::Description) -> RawDescription {
-        let check_about::Description { name, version, summary, config_schema, wants } = said;
-        let check_about::Wants { network, urls, directories, environment } = wants;
-        RawDescription {
-            name,
-            version,
-            summary,
-            config_schema,
-            wants: RequestedGrants { network, urls, directories, environment },
-        }
-    }
-}
-
-pub(crate) fn checked(said: RawDescription) -> Result<Description, LoadError> {
-    let RawDescription { name, version, summary, config_schema, wants } = said;
+pub(crate) fn checked(said: about::Description) -> Result<Description, LoadError> {
+    let about::Description { name, version, summary, config_schema, wants } = said;
+    let about::Wants { network, urls, directories, environment } = wants;
+    let wants = RequestedGrants { network, urls, directories, environment };
     let bad = |field, why: String| Err(LoadError::BadDescription { field, why });
     if !(1..=64).contains(&name.len()) || !name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
         return bad("name", format!("must be 1 to 64 characters of a-z, 0-9 and -, not {:?}", clipped(&name)));

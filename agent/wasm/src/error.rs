@@ -14,15 +14,17 @@ pub enum LoadError {
     /// Larger than this many bytes.
     #[error("the file exceeds the plugin size limit of {}", crate::failure::bytes(*.0))]
     TooLarge(u64),
-    /// It exports neither world of ours, or both; these are its exports.
+    /// Its exports, which match none of our worlds.
     #[error(
-        "a plugin must export lictor:plugin/about and either lictor:plugin/check or lictor:plugin/renderer; \
-         this one exports {}",
+        "a plugin must export lictor:plugin/about and a check, notifier, discoverer or renderer. A renderer cannot \
+         be combined with the other kinds. This plugin exports {}",
         if .0.is_empty() { "nothing".to_owned() } else { .0.join(", ") }
     )]
     WrongWorld(Vec<String>),
     /// It needs an interface newer than this agent's.
-    #[error("the plugin requires {asked}, but this agent provides {ours}: build the plugin against {ours}")]
+    #[error(
+        "the plugin requires {asked}, but this agent provides {ours}: upgrade the agent, or build the plugin against {ours}"
+    )]
     NewerInterface {
         /// The interface and version it names.
         asked: String,

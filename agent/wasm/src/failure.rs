@@ -43,7 +43,10 @@ pub enum FailureKind {
     /// The renderer answered an error of its own; this is its text, cut to 4 KiB.
     #[error("the renderer reported an error: {0}")]
     Renderer(String),
-    /// The plugin is one for the other world: a check asked to render, or a renderer to check.
+    /// A notifier or discoverer returned this error, cut to 4 KiB.
+    #[error("{0}")]
+    Reported(String),
+    /// The plugin does not export the requested function.
     #[error("{0}")]
     WrongWorld(String),
 }
@@ -52,6 +55,14 @@ fn denials_suffix(denied: &[String]) -> String {
     match denied {
         [] => String::new(),
         _ => format!("; earlier in this run, the plugin {}", denied.join(", and ")),
+    }
+}
+
+impl Failure {
+    /// A failure with those denials that its own text does not already mention.
+    pub(crate) fn after(kind: FailureKind, denied: &[String]) -> Failure {
+        let text = kind.to_string();
+        Failure { kind, denied: denied.iter().filter(|clause| !text.contains(*clause)).cloned().collect() }
     }
 }
 

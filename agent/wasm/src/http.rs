@@ -5,7 +5,7 @@
 
 use crate::Grants;
 use crate::failure::Denials;
-use crate::grants::{canonical_host, port_of};
+use crate::grants::{canonical_host, may_resolve_to, port_of};
 use crate::lookup::Lookup;
 use crate::sockets::SocketCount;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use hyper::body::{Body, Frame};
 use hyper::http::uri::Scheme;
 use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -173,31 +173,12 @@ async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result
 /// host or its cloud's metadata are only for URLs that name them.
 fn refused(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
     if !grants.network.is_empty() {
-        return (!grants.network_allows(address)).then_some("is not within allow.network");
+        return (!grants.network_allows_resolved(host, address)).then_some("is not within allow.network");
     }
     let ip = address.ip();
     let literal = host.parse::<IpAddr>().is_ok_and(|named| named.to_canonical() == ip);
-    let localhost = host == "localhost" && ip.is_loopback();
-    (is_special(ip) && !literal && !localhost)
+    (!literal && !may_resolve_to(host, ip))
         .then_some("is a loopback, link-local or other special address that allow.network does not list")
-}
-
-fn is_special(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => {
-            ip.is_loopback() || ip.is_link_local() || ip.is_multicast() || ip.is_broadcast() || ip.octets()[0] == 0
-        }
-        IpAddr::V6(ip) => {
-            // 64:ff9b::/96 (RFC 6052): a translator sends it on to the IPv4 address in its last 32 bits.
-            let [a, b, 0, 0, 0, 0, high, low] = ip.segments() else { return v6_is_special(ip) };
-            let inner = Ipv4Addr::from((u32::from(high) << 16) | u32::from(low));
-            v6_is_special(ip) || (a == 0x64 && b == 0xff9b && is_special(IpAddr::V4(inner)))
-        }
-    }
-}
-
-fn v6_is_special(ip: std::net::Ipv6Addr) -> bool {
-    ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || ip.is_unicast_link_local()
 }
 
 async fn encrypt(to: &Destination, stream: TcpStream) -> Result<tokio_rustls::client::TlsStream<TcpStream>, Error> {

@@ -1,13 +1,14 @@
-//! The plugin host. Runs health checks and template renderers that are WASI 0.2 components of the worlds in `wit/`.
+//! The plugin host. Runs checks, renderers, notifiers and discoverers: WASI 0.2 components of the worlds in `wit/`.
 //!
 //! [`Host`] owns the engine and loads a component as a [`Plugin`]. The caller supplies the configuration, the schedule and
 //! the catalog. Start with `host.rs`, then `run.rs`.
 //!
 //! # Sandbox
 //!
-//! - Each run has a fresh store, so no state survives between runs.
-//! - A plugin can access only the addresses, URLs, directories and environment variables in its [`Grants`]. Directories
-//!   are read-only.
+//! - Each run has a fresh store, so only explicitly saved state survives between runs. Dropping the store closes
+//!   everything that the run opened.
+//! - A plugin can access only the hosts, URLs, files and devices in its [`Grants`]. Directories are read-only.
+//!   `capability/` implements the interfaces that WASI lacks, such as ICMP and serial ports.
 //! - [`Limits`] bounds each run's CPU time, wall time, memory, sockets and output. All runs also share a memory budget.
 //! - A trap or an exceeded limit ends the run with a [`Failure`]. Guest code cannot stop the agent or hold a thread for
 //!   longer than one epoch tick.
@@ -18,9 +19,12 @@
 //! come from a trusted source. `compiled.rs` contains the workspace's only `unsafe` code and explains why it is sound.
 
 mod bindings;
+mod capability;
 pub mod catalog;
 mod compiled;
 mod description;
+mod directories;
+mod discover;
 mod engine;
 mod error;
 mod failure;
@@ -32,6 +36,7 @@ mod lines;
 mod load;
 mod log;
 mod lookup;
+mod notify;
 mod outcome;
 mod plugin;
 mod results;
@@ -42,7 +47,9 @@ mod state;
 pub use description::{Description, RequestedGrants};
 pub use error::{HostError, LoadError};
 pub use failure::{Failure, FailureKind};
-pub use grants::{DirectoryGrant, GrantError, Grants, NetworkGrant, UrlGrant, environment};
+pub use grants::{
+    DirectoryGrant, GrantError, Grants, Hosts, NetworkGrant, UrlGrant, environment, exact_path, multicast_group,
+};
 pub use host::{Host, HostSettings, Target};
 pub use limits::Limits;
 pub use load::{COMPILED_BYTES_MAX, COMPONENT_BYTES_MAX};

@@ -22,7 +22,7 @@ pub struct Limits {
     pub output_bytes: u64,
     /// Bytes of all files of a renderer together, paths included; a render with more fails: 1 MiB unless set; at most 64 MiB.
     pub files_bytes: u64,
-    /// Sockets (TCP and UDP) and HTTP requests a run may open, counted when they are made: 8 unless set; at most 256.
+    /// Sockets, serial ports and HTTP requests a run may open, counted when they are made: 8 unless set; at most 256.
     pub sockets: u32,
 }
 

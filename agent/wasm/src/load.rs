@@ -1,8 +1,8 @@
 //! Loads a component: validates its format, world, interface versions and description, and prepares it for
 //! instantiation.
 
-use crate::bindings::{TemplateRendererPre, health_check::HealthCheckPre};
-use crate::description::{self, Description, RawDescription};
+use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifier, renderer};
+use crate::description::{self, Description};
 use crate::error::LoadError;
 use crate::host::{Host, Shared};
 use crate::run::{Run, Start};
@@ -11,7 +11,7 @@ use crate::{Grants, Limits};
 use std::sync::Arc;
 use std::time::Duration;
 use wasmtime::Engine;
-use wasmtime::component::{Component, Linker};
+use wasmtime::component::{Component, InstancePre, Linker};
 
 /// The largest component, in bytes: CPython with a check is some 40 MB.
 pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
@@ -19,16 +19,20 @@ pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
 pub const COMPILED_BYTES_MAX: u64 = 256 << 20;
 
 /// The version of the interfaces here.
-const OURS: &str = "1.0.0";
+const OURS: &str = "1.1.0";
 const PACKAGE: &str = "lictor:plugin/";
 /// The packages of WASI that are linked, in any release of 0.2.
 const WASI: [&str; 7] =
     ["wasi:cli/", "wasi:clocks/", "wasi:filesystem/", "wasi:http/", "wasi:io/", "wasi:random/", "wasi:sockets/"];
 
 /// What a run instantiates: imports linked and types checked, once.
-pub(crate) enum Template {
-    Check(HealthCheckPre<RunState>),
-    Renderer(TemplateRendererPre<RunState>),
+pub(crate) struct Template {
+    pub(crate) pre: InstancePre<RunState>,
+    about: about::GuestIndices,
+    pub(crate) check: Option<check::GuestIndices>,
+    pub(crate) notifier: Option<notifier::GuestIndices>,
+    pub(crate) discoverer: Option<discoverer::GuestIndices>,
+    pub(crate) renderer: Option<renderer::GuestIndices>,
 }
 
 /// The first look: whether it can be a component at all.
@@ -66,20 +70,24 @@ pub(crate) fn template(
     let has = |interface: &str| {
         exports.iter().any(|name| name.strip_prefix(PACKAGE).and_then(|n| n.split('@').next()) == Some(interface))
     };
-    let renders = match (has("about"), has("check"), has("renderer")) {
-        (true, true, false) => false,
-        (true, false, true) => true,
-        _ => return Err(LoadError::WrongWorld(exports)),
-    };
+    // Only a renderer can import the catalog, and only the other kinds can import capabilities.
+    let renders = has("renderer");
+    if !has("about") || renders == (has("check") || has("notifier") || has("discoverer")) {
+        return Err(LoadError::WrongWorld(exports));
+    }
     if let Some(missing) = imports.iter().find(|name| !is_offered(name, renders)) {
         return Err(LoadError::MissingImport(missing.clone()));
     }
     let wrong = |error: wasmtime::Error| LoadError::WrongType(format!("{error:#}"));
     let pre = linker.instantiate_pre(component).map_err(|error| missing_or(&error, wrong))?;
-    match renders {
-        false => HealthCheckPre::new(pre).map(Template::Check).map_err(wrong),
-        true => TemplateRendererPre::new(pre).map(Template::Renderer).map_err(wrong),
-    }
+    Ok(Template {
+        about: about::GuestIndices::new(&pre).map_err(wrong)?,
+        check: has("check").then(|| check::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
+        notifier: has("notifier").then(|| notifier::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
+        discoverer: has("discoverer").then(|| discoverer::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
+        renderer: renders.then(|| renderer::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
+        pre,
+    })
 }
 
 /// An interface of ours must be of this major version and not of a newer minor one: `wit/README.md`.
@@ -103,8 +111,9 @@ fn is_offered(name: &str, renders: bool) -> bool {
     match name.strip_prefix(PACKAGE).map(|rest| rest.split('@').next().unwrap_or(rest)) {
         Some("logging") => true,
         Some("catalog") => renders,
+        Some("device" | "icmp" | "serial" | "unix" | "udp" | "state" | "system") => !renders,
         // What an interface of ours `use`s of another appears as an import; types alone ask nothing of the host.
-        Some("about" | "check" | "renderer") => true,
+        Some("about" | "check" | "renderer" | "notifier" | "discoverer") => true,
         Some(_) => false,
         None => WASI.iter().any(|package| name.starts_with(package)) && name.contains("@0.2."),
     }
@@ -146,16 +155,15 @@ pub(crate) async fn describe(
     let clock = run.clock.clone();
     let ended = clock
         .bound(&shared.ticker, limits.wall, async {
-            match template {
-                Template::Check(pre) => {
-                    let instance = pre.instantiate_async(&mut run.store).await?;
-                    instance.lictor_plugin_about().call_describe(&mut run.store).await.map(RawDescription::from)
-                }
-                Template::Renderer(pre) => {
-                    let instance = pre.instantiate_async(&mut run.store).await?;
-                    instance.lictor_plugin_about().call_describe(&mut run.store).await.map(RawDescription::from)
-                }
-            }
+            let store = &mut run.store;
+            let instance = template.pre.instantiate_async(&mut *store).await?;
+            // Loading an export checks its type, so a mismatch is found now instead of in the first run.
+            template.check.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
+            template.notifier.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
+            template.discoverer.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
+            template.renderer.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
+            let about = template.about.load(&mut *store, &instance)?;
+            about.call_describe(store).await
         })
         .await;
     let said = run.finish(ended).result.map_err(LoadError::Describe)?;

@@ -1,13 +1,18 @@
 //! A loaded plugin: its description and entry points.
 
 use crate::bindings::exports::lictor::plugin::renderer;
+use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
 use crate::description::Description;
 use crate::host::Shared;
 use crate::load::Template;
-use crate::run::{Run, Start, not_started};
-use crate::{CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, results};
+use crate::run::{Interruption, Run, Start, not_started};
+use crate::{
+    CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
+};
 use agent_core::plugin::digest::Digest;
+use agent_core::plugin::discovery::DiscoveredService;
+use agent_core::plugin::notification::Notification;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +25,25 @@ pub enum World {
     HealthCheck,
     /// `template-renderer`.
     TemplateRenderer,
+    /// `alert-notifier`.
+    Notifier,
+    /// `service-discoverer`.
+    Discoverer,
+}
+
+impl World {
+    /// All worlds.
+    pub const ALL: [World; 4] = [World::HealthCheck, World::TemplateRenderer, World::Notifier, World::Discoverer];
+
+    /// The kind of plugin, as messages name it.
+    pub fn name(self) -> &'static str {
+        match self {
+            World::HealthCheck => "health check",
+            World::TemplateRenderer => "template renderer",
+            World::Notifier => "notifier",
+            World::Discoverer => "discoverer",
+        }
+    }
 }
 
 /// A loaded plugin. A clone is the same one; the code is freed with the last.
@@ -36,6 +60,7 @@ struct Inner {
     digest: Digest,
     description: Description,
     loaded_in: Duration,
+    states: SavedStates,
 }
 
 impl Drop for Inner {
@@ -55,7 +80,8 @@ impl Plugin {
     ) -> Plugin {
         shared.in_use(digest, true);
         let name = description.name.as_str().into();
-        Plugin { inner: Arc::new(Inner { shared, engine, template, name, digest, description, loaded_in }) }
+        let states = SavedStates::default();
+        Plugin { inner: Arc::new(Inner { shared, engine, template, name, digest, description, loaded_in, states }) }
     }
 
     /// The SHA-256 of the file it was loaded from.
@@ -68,11 +94,19 @@ impl Plugin {
         self.inner.loaded_in
     }
 
-    /// What it is for.
+    /// The first world of [`World::ALL`] that the plugin supports.
     pub fn world(&self) -> World {
-        match self.inner.template {
-            Template::Check(_) => World::HealthCheck,
-            Template::Renderer(_) => World::TemplateRenderer,
+        World::ALL.into_iter().find(|world| self.supports(*world)).expect("a loaded plugin exports a world")
+    }
+
+    /// Whether the plugin exports this world. One component can be a check, a notifier and a discoverer.
+    pub fn supports(&self, world: World) -> bool {
+        let template = &self.inner.template;
+        match world {
+            World::HealthCheck => template.check.is_some(),
+            World::TemplateRenderer => template.renderer.is_some(),
+            World::Notifier => template.notifier.is_some(),
+            World::Discoverer => template.discoverer.is_some(),
         }
     }
 
@@ -90,19 +124,69 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
-        let Template::Check(pre) = &self.inner.template else {
-            return not_started(self.wrong_world("is a template renderer and cannot run as a health check"));
+        let Template { pre, check: Some(export), .. } = &self.inner.template else {
+            return not_started(self.wrong_world(World::HealthCheck));
         };
-        let mut run = match Run::prepare(self.start(grants, limits, subject, None)).await {
-            Ok(run) => run,
+        let (mut run, key) = match self.prepare(World::HealthCheck, grants, limits, subject, config).await {
+            Ok(prepared) => prepared,
             Err(failure) => return not_started(failure),
         };
         let ended = run.clock.clone().bound(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
-            instance.lictor_plugin_check().call_run(&mut run.store, config).await
+            let export = export.load(&mut run.store, &instance)?;
+            export.call_run(&mut run.store, config).await
         });
         let ended = ended.await;
-        run.finish(ended).map(|outcome| Ok(results::outcome(outcome, limits)))
+        self.finish(run, key, ended).map(|outcome| Ok(results::outcome(outcome, limits)))
+    }
+
+    /// Delivers one notification. `subject` names the `notify` block in log lines.
+    pub async fn notify(
+        &self,
+        grants: &Grants,
+        limits: &Limits,
+        subject: &str,
+        config: &str,
+        notification: &Notification,
+    ) -> RunReport<Result<(), Failure>> {
+        let Template { pre, notifier: Some(export), .. } = &self.inner.template else {
+            return not_started(self.wrong_world(World::Notifier));
+        };
+        let (mut run, key) = match self.prepare(World::Notifier, grants, limits, subject, config).await {
+            Ok(prepared) => prepared,
+            Err(failure) => return not_started(failure),
+        };
+        let ended = run.clock.clone().bound(&self.inner.shared.ticker, limits.wall, async {
+            let instance = pre.instantiate_async(&mut run.store).await?;
+            let export = export.load(&mut run.store, &instance)?;
+            export.call_notify(&mut run.store, config, &notify::to_guest(notification)).await
+        });
+        let ended = ended.await;
+        self.finish(run, key, ended).map(|sent| sent.map_err(results::reported))
+    }
+
+    /// Runs a discoverer once. `subject` names the `discover` block in log lines.
+    pub async fn discover(
+        &self,
+        grants: &Grants,
+        limits: &Limits,
+        subject: &str,
+        config: &str,
+    ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
+        let Template { pre, discoverer: Some(export), .. } = &self.inner.template else {
+            return not_started(self.wrong_world(World::Discoverer));
+        };
+        let (mut run, key) = match self.prepare(World::Discoverer, grants, limits, subject, config).await {
+            Ok(prepared) => prepared,
+            Err(failure) => return not_started(failure),
+        };
+        let ended = run.clock.clone().bound(&self.inner.shared.ticker, limits.wall, async {
+            let instance = pre.instantiate_async(&mut run.store).await?;
+            let export = export.load(&mut run.store, &instance)?;
+            export.call_discover(&mut run.store, config).await
+        });
+        let ended = ended.await;
+        self.finish(run, key, ended).map(discover::from_guest)
     }
 
     /// Renders once. What was read comes back even when the render failed: it should be tried again when that changes.
@@ -114,8 +198,8 @@ impl Plugin {
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
-        let Template::Renderer(pre) = &self.inner.template else {
-            return not_started(self.wrong_world("is a health check and cannot render templates"));
+        let Template { pre, renderer: Some(export), .. } = &self.inner.template else {
+            return not_started(self.wrong_world(World::TemplateRenderer));
         };
         let mut run = match Run::prepare(self.start(grants, limits, subject, Some(catalog))).await {
             Ok(run) => run,
@@ -125,10 +209,41 @@ impl Plugin {
         let request = renderer::Request { config, template, node, datacenter };
         let ended = run.clock.clone().bound(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
-            instance.lictor_plugin_renderer().call_render(&mut run.store, &request).await
+            let export = export.load(&mut run.store, &instance)?;
+            export.call_render(&mut run.store, &request).await
         });
         let ended = ended.await;
         run.finish(ended).map(|rendered| results::files(rendered, limits))
+    }
+
+    /// Prepares a run with the state that its predecessor saved. The key is `None` unless state is granted.
+    async fn prepare(
+        &self,
+        world: World,
+        grants: &Grants,
+        limits: &Limits,
+        subject: &str,
+        config: &str,
+    ) -> Result<(Run, Option<StateKey>), Failure> {
+        let mut run = Run::prepare(self.start(grants, limits, subject, None)).await?;
+        let key = grants.state.then(|| StateKey::new(world, subject, config));
+        if let Some(key) = &key {
+            run.store.data_mut().capabilities.state = self.inner.states.get(key);
+        }
+        Ok((run, key))
+    }
+
+    /// Ends a run, and saves its state if the plugin returned normally.
+    fn finish<T>(
+        &self,
+        mut run: Run,
+        key: Option<StateKey>,
+        ended: Result<wasmtime::Result<T>, Interruption>,
+    ) -> RunReport<Result<T, Failure>> {
+        if let (Some(key), Ok(Ok(_))) = (key, &ended) {
+            self.inner.states.set(key, std::mem::take(&mut run.store.data_mut().capabilities.state));
+        }
+        run.finish(ended)
     }
 
     fn start<'a>(
@@ -142,8 +257,9 @@ impl Plugin {
         Start { shared, engine, plugin: name.clone(), subject, grants, limits, catalog }
     }
 
-    fn wrong_world(&self, what: &str) -> Failure {
-        FailureKind::WrongWorld(format!("the plugin {} {what}", self.inner.name)).into()
+    fn wrong_world(&self, needed: World) -> Failure {
+        let (name, is, needed) = (&self.inner.name, self.world().name(), needed.name());
+        FailureKind::WrongWorld(format!("the plugin {name} is a {is} and cannot run as a {needed}")).into()
     }
 }
 

@@ -1,7 +1,6 @@
 //! Validates guest results against the rules of `wit/`, and truncates, drops or rejects invalid parts.
 
-use crate::bindings::exports::lictor::plugin::renderer;
-use crate::bindings::health_check::exports::lictor::plugin::check;
+use crate::bindings::exports::lictor::plugin::{check, renderer};
 use crate::failure::bytes;
 use crate::{CheckOutcome, Failure, FailureKind, File, Limits, Metric, MetricKind, RunReport, Status};
 
@@ -15,14 +14,14 @@ const LABEL_BYTES_MAX: usize = 128;
 const FILES_MAX: usize = 1024;
 /// Bytes of a file's path.
 const PATH_BYTES_MAX: usize = 1024;
-/// Bytes of a renderer's error.
+/// Bytes of an error that a plugin returns.
 const ERROR_BYTES_MAX: usize = 4 << 10;
 
 impl<T> RunReport<Result<T, Failure>> {
     /// The same run with another result, unless it failed. A failure made here gets what the run was denied.
     pub(crate) fn map<U>(self, f: impl FnOnce(T) -> Result<U, FailureKind>) -> RunReport<Result<U, Failure>> {
         let RunReport { result, usage, reads, denied } = self;
-        let result = result.and_then(|value| f(value).map_err(|kind| Failure { kind, denied: denied.clone() }));
+        let result = result.and_then(|value| f(value).map_err(|kind| Failure::after(kind, &denied)));
         RunReport { result, usage, reads, denied }
     }
 }
@@ -61,11 +60,18 @@ fn is_name(text: &str, max: usize) -> bool {
     (1..=max).contains(&text.len()) && text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'))
 }
 
+/// The error of a notifier or discoverer as one line, because it is shown in logs and terminals.
+pub(crate) fn reported(text: String) -> FailureKind {
+    FailureKind::Reported(truncated(text).replace(char::is_control, " "))
+}
+
+fn truncated(mut error: String) -> String {
+    error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+    error
+}
+
 pub(crate) fn files(rendered: Result<Vec<renderer::File>, String>, limits: &Limits) -> Result<Vec<File>, FailureKind> {
-    let files = rendered.map_err(|mut text| {
-        text.truncate(text.floor_char_boundary(ERROR_BYTES_MAX));
-        FailureKind::Renderer(text)
-    })?;
+    let files = rendered.map_err(|text| FailureKind::Renderer(truncated(text)))?;
     let broken = |why: String| Err(FailureKind::InvalidResult(why));
     if files.len() > FILES_MAX {
         return broken(format!("the renderer generated {} files, but the limit is {FILES_MAX}", files.len()));

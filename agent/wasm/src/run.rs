@@ -3,6 +3,7 @@
 //! CPU time is the thread's CPU time during each poll, so waiting and other tasks are not counted. The limit is checked
 //! at each epoch inside the guest and after each poll.
 
+use crate::capability::Capabilities;
 use crate::catalog::Catalog;
 use crate::engine::Ticker;
 use crate::failure::{Denials, Failure, FailureKind};
@@ -10,7 +11,7 @@ use crate::host::Shared;
 use crate::http::Http;
 use crate::limits::Meter;
 use crate::lines::{GuestOutput, Lines};
-use crate::sockets::SocketCount;
+use crate::sockets::{ResolvedNames, SocketCount};
 use crate::state::RunState;
 use crate::{Grants, Limits, RunReport, Usage};
 use std::collections::BTreeSet;
@@ -22,7 +23,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wasmtime::component::ResourceTable;
 use wasmtime::{Engine, Store, Trap, UpdateDeadline};
-use wasmtime_wasi::{FsPerms, I32Exit, WasiCtx, WasiCtxBuilder};
+use wasmtime_wasi::{I32Exit, WasiCtx};
 use wasmtime_wasi_http::WasiHttpCtx;
 
 /// Host resources (streams, sockets, files, pollables) of a run at a time.
@@ -67,7 +68,8 @@ impl Run {
         let opened = SocketCount::new(limits.sockets);
         let grants = Arc::new(grants.clone());
         let lines = Lines::new(shared.settings.log.clone(), plugin, subject);
-        let wasi = context(&grants, &denials, &lines, limits.wall).await?;
+        let names = Arc::new(ResolvedNames::default());
+        let wasi = context(&grants, &names, &denials, &lines, limits.wall).await?;
         let mut table = ResourceTable::new();
         table.set_max_capacity(RESOURCES_MAX);
         let (lookup, tls) = (shared.settings.lookup.clone(), shared.tls.clone());
@@ -89,6 +91,8 @@ impl Run {
             opened,
             grants,
             lookup,
+            names,
+            capabilities: Capabilities::default(),
             lines: lines.clone(),
             catalog,
             reads: BTreeSet::new(),
@@ -142,6 +146,7 @@ fn store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<CpuClock
 /// WASI with nothing but what is granted.
 async fn context(
     grants: &Arc<Grants>,
+    names: &Arc<ResolvedNames>,
     denials: &Arc<Denials>,
     lines: &Arc<Lines>,
     wall: Duration,
@@ -151,9 +156,9 @@ async fn context(
     wasi.stdout(GuestOutput::new(lines.clone()));
     wasi.stderr(GuestOutput::new(lines.clone()));
     if !grants.network.is_empty() {
-        let (grants, denials) = (grants.clone(), denials.clone());
+        let (grants, names, denials) = (grants.clone(), names.clone(), denials.clone());
         wasi.allow_tcp(true).allow_udp(true).socket_addr_check(move |address, used| {
-            let allowed = crate::sockets::allowed(&grants, &denials, address, used);
+            let allowed = crate::sockets::allowed(&grants, &names, &denials, address, used);
             Box::pin(std::future::ready(allowed))
         });
     }
@@ -164,7 +169,7 @@ async fn context(
     }
     if !grants.directories.is_empty() {
         let grants = grants.clone();
-        let opened = tokio::task::spawn_blocking(move || open_directories(wasi, &grants));
+        let opened = tokio::task::spawn_blocking(move || crate::directories::open(wasi, &grants.directories));
         wasi = match tokio::time::timeout(wall, opened).await {
             Ok(Ok(opened)) => opened?,
             Ok(Err(error)) => return Err(FailureKind::NotStarted(error.to_string()).into()),
@@ -173,19 +178,6 @@ async fn context(
         };
     }
     Ok(wasi.build())
-}
-
-fn open_directories(mut wasi: WasiCtxBuilder, grants: &Grants) -> Result<WasiCtxBuilder, Failure> {
-    for directory in &grants.directories {
-        wasi.preopened_dir(&directory.host, &directory.guest, FsPerms::ReadOnly).map_err(|error| {
-            let path = directory.host.display();
-            FailureKind::NotStarted(format!(
-                "could not open {path}, which is listed in allow.directories: {}",
-                error.root_cause()
-            ))
-        })?;
-    }
-    Ok(wasi)
 }
 
 /// What an error of the engine means.

@@ -4,11 +4,12 @@
 
 use crate::Grants;
 use crate::failure::Denials;
+use crate::grants::canonical_host;
 use crate::lookup::{Addresses, Lookup};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use wasmtime::component::Resource;
 use wasmtime_wasi::p2::bindings::sockets::network::{self, ErrorCode, IpAddress, IpAddressFamily, Network};
@@ -17,9 +18,9 @@ use wasmtime_wasi::p2::{DynPollable, Pollable, SocketError, SocketResult, TcpSoc
 use wasmtime_wasi::sockets::{SocketAddrUse, WasiSocketsCtxView};
 
 /// Addresses of a name that a guest sees.
-const ADDRESSES_MAX: usize = 64;
+pub(crate) const ADDRESSES_MAX: usize = 64;
 /// Names that a run may look up. Half of what may be looked up at a time in the process, so that one run does not keep all others waiting.
-const NAMES_MAX: u32 = 16;
+pub(crate) const NAMES_MAX: u32 = 16;
 
 /// Counts what a run opens.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ impl SocketCount {
     }
 
     /// Takes one of the names that may be looked up, or notes that there is none left.
-    fn take_name(&self, denials: &Denials) -> bool {
+    pub(crate) fn take_name(&self, denials: &Denials) -> bool {
         let taken = take_one(&self.names_left);
         if !taken {
             denials.add(|| format!("exceeded its limit of {NAMES_MAX} DNS lookups"));
@@ -57,18 +58,40 @@ fn take_one(left: &AtomicU32) -> bool {
     left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
 }
 
+/// The names that a run has looked up, with their addresses. A grant for a host name covers only these addresses.
+#[derive(Debug, Default)]
+pub(crate) struct ResolvedNames(Mutex<Vec<(String, Vec<IpAddr>)>>);
+
+impl ResolvedNames {
+    fn add(&self, name: String, addresses: Vec<IpAddr>) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((name, addresses));
+    }
+
+    fn is_granted(&self, grants: &Grants, to: SocketAddr) -> bool {
+        let names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut matching = names.iter().filter(|(_, addresses)| addresses.contains(&to.ip().to_canonical()));
+        grants.network_allows(to) || matching.any(|(name, _)| grants.network_allows_resolved(name, to))
+    }
+}
+
 /// Whether a guest may do this with this address. Binding is allowed only as connecting and sending need it: to any address and port the
 /// system picks. Nothing listens.
-pub(crate) fn allowed(grants: &Grants, denials: &Denials, address: SocketAddr, used: SocketAddrUse) -> bool {
+pub(crate) fn allowed(
+    grants: &Grants,
+    names: &ResolvedNames,
+    denials: &Denials,
+    address: SocketAddr,
+    used: SocketAddrUse,
+) -> bool {
     let (allowed, what) = match used {
         SocketAddrUse::TcpBind | SocketAddrUse::UdpBind => {
             (address.port() == 0 && address.ip().is_unspecified(), "a socket bound to")
         }
         SocketAddrUse::TcpListen | SocketAddrUse::TcpAccept => (false, "listening on"),
-        SocketAddrUse::TcpConnect => (grants.network_allows(address), "a connection to"),
-        SocketAddrUse::UdpSend => (grants.network_allows(address), "sending to"),
+        SocketAddrUse::TcpConnect => (names.is_granted(grants, address), "a connection to"),
+        SocketAddrUse::UdpSend => (names.is_granted(grants, address), "sending to"),
         // What comes from elsewhere is nobody's fault but the sender's: it is dropped without a word.
-        SocketAddrUse::UdpReceive => return grants.network_allows(address),
+        SocketAddrUse::UdpReceive => return names.is_granted(grants, address),
     };
     if !allowed {
         denials.add(|| format!("was refused {what} {address}, which allow.network does not grant"));
@@ -83,6 +106,7 @@ pub(crate) struct Sockets<'a> {
     pub(crate) denials: &'a Denials,
     pub(crate) grants: &'a Grants,
     pub(crate) lookup: &'a Arc<dyn Lookup>,
+    pub(crate) names: &'a Arc<ResolvedNames>,
 }
 
 /// The type that [`Sockets`] is in a linker.
@@ -103,6 +127,17 @@ impl Sockets<'_> {
             true => Ok(()),
             false => Err(ErrorCode::NewSocketLimit.into()),
         }
+    }
+
+    /// Starts a lookup that records its result for the run's name grants.
+    fn look_up(&self, name: &str) -> Addresses {
+        let (pending, names, name) = (self.lookup.lookup(name), self.names.clone(), canonical_host(name));
+        Box::pin(async move {
+            let mut addresses = pending.await?;
+            addresses.truncate(ADDRESSES_MAX);
+            names.add(name, addresses.clone());
+            Ok(addresses)
+        })
     }
 }
 
@@ -148,13 +183,7 @@ impl Found {
         let Some(pending) = &mut self.pending else { return Poll::Ready(()) };
         let Poll::Ready(result) = pending.as_mut().poll(cx) else { return Poll::Pending };
         self.pending = None;
-        self.found = match result {
-            Ok(mut addresses) => {
-                addresses.truncate(ADDRESSES_MAX);
-                Ok(addresses.into_iter())
-            }
-            Err(_) => Err(ErrorCode::NameUnresolvable),
-        };
+        self.found = result.map(Vec::into_iter).map_err(|_| ErrorCode::NameUnresolvable);
         Poll::Ready(())
     }
 }
@@ -184,8 +213,13 @@ impl ip_name_lookup::Host for Sockets<'_> {
         let found = match literal {
             Ok(ip) => Found { pending: None, found: Ok(vec![ip].into_iter()) },
             Err(_) if name.is_empty() || name.len() > 255 => return Err(ErrorCode::InvalidArgument.into()),
+            Err(_) if !self.grants.network_allows_lookup(&canonical_host(&name)) => {
+                let name = crate::lines::clean(&name);
+                self.denials.add(|| format!("was refused a DNS lookup of {name}, which allow.network does not grant"));
+                return Err(ErrorCode::AccessDenied.into());
+            }
             Err(_) if !self.opened.take_name(self.denials) => return Err(ErrorCode::AccessDenied.into()),
-            Err(_) => Found { pending: Some(self.lookup.lookup(&name)), found: Err(ErrorCode::WouldBlock) },
+            Err(_) => Found { pending: Some(self.look_up(&name)), found: Err(ErrorCode::WouldBlock) },
         };
         let found = self.wasi.table.push(found)?;
         Ok(Resource::new_own(found.rep()))

@@ -1,6 +1,7 @@
 //! The per-run store data, and the linker that provides a component's imports. All runs on an engine share one linker.
 
 use crate::bindings::{catalog, logging};
+use crate::capability::{self, Capabilities};
 use crate::catalog::{Catalog, Read};
 use crate::failure::Denials;
 use crate::http::Http;
@@ -8,7 +9,7 @@ use crate::limits::Meter;
 use crate::lines::Lines;
 use crate::log::LogLevel;
 use crate::lookup::Lookup;
-use crate::sockets::{HasSockets, SocketCount, Sockets};
+use crate::sockets::{HasSockets, ResolvedNames, SocketCount, Sockets};
 use crate::{Grants, READS_MAX};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,6 +37,8 @@ pub(crate) struct RunState {
     pub(crate) opened: Arc<SocketCount>,
     pub(crate) grants: Arc<Grants>,
     pub(crate) lookup: Arc<dyn Lookup>,
+    pub(crate) names: Arc<ResolvedNames>,
+    pub(crate) capabilities: Capabilities,
     pub(crate) lines: Arc<Lines>,
     pub(crate) catalog: Option<Arc<dyn Catalog>>,
     pub(crate) reads: BTreeSet<Read>,
@@ -69,6 +72,7 @@ pub(crate) fn linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>> {
     filesystem::types::add_to_linker::<RunState, WasiFilesystem>(all, WasiFilesystemView::filesystem)?;
     logging::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
     catalog::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
+    capability::link(&mut linker)?;
     Ok(linker)
 }
 
@@ -78,9 +82,9 @@ impl RunState {
     }
 
     fn counted_sockets(&mut self) -> Sockets<'_> {
-        let RunState { wasi, table, denials, opened, grants, lookup, .. } = self;
+        let RunState { wasi, table, denials, opened, grants, lookup, names, .. } = self;
         let wasi = WasiSocketsCtxView { ctx: wasi.sockets(), table };
-        Sockets { wasi, opened, denials, grants, lookup }
+        Sockets { wasi, opened, denials, grants, lookup, names }
     }
 
     /// Notes a read, unless there were too many.

@@ -23,16 +23,27 @@
 
 pub mod bindings;
 pub mod catalog;
+mod device;
+pub mod discover;
+pub mod files;
 pub mod http;
+pub mod icmp;
 pub mod log;
+pub mod notify;
 mod outcome;
 mod password;
 pub mod plugin;
+pub mod serial;
+pub mod state;
+pub mod system;
 pub mod tcp;
 mod threshold;
+pub mod udp;
+pub mod unix;
 mod word;
 
 pub use anyhow::{Context, Error, Result, anyhow, bail, ensure};
+pub use device::Channel;
 pub use outcome::{Outcome, Status};
 pub use password::Password;
 pub use plugin::{File, Rendering, Wants};
@@ -87,7 +98,65 @@ macro_rules! renderer {
     };
 }
 
-/// What [`check!`] and [`renderer!`] have in common.
+/// Exports a function as this component's notifier. The arguments are those of [`check!`], but `notify` is a function
+/// from a config and a [`notify::Notification`] to `Result<()>`.
+///
+/// To add a notifier to a component that is already a check or a discoverer, pass only `notify`.
+#[macro_export]
+macro_rules! notifier {
+    (summary: $summary:expr, schema: $schema:expr, $(wants: { $($kind:ident: [$($want:expr),* $(,)?]),* $(,)? },)? notify: $notify:path $(,)?) => {
+        const _: () = {
+            struct Plugin;
+
+            $crate::describe!(Plugin, $summary, $schema, { $($($kind: [$($want),*],)*)? });
+        };
+        $crate::notifier! { notify: $notify }
+    };
+    (notify: $notify:path $(,)?) => {
+        const _: () = {
+            struct Plugin;
+
+            impl $crate::bindings::notifier::exports::lictor::plugin::notifier::Guest for Plugin {
+                fn notify(config: String, notification: $crate::notify::Notification) -> ::core::result::Result<(), String> {
+                    $crate::plugin::run_with(&config, |config| $notify(config, notification))
+                }
+            }
+
+            $crate::bindings::notifier::export_notifier!(Plugin with_types_in $crate::bindings::notifier);
+        };
+    };
+}
+
+/// Exports a function as this component's discoverer. The arguments are those of [`check!`], but `discover` is a
+/// function from a config to a `Result` with a `Vec` of [`discover::Service`].
+///
+/// To add a discoverer to a component that is already a check or a notifier, pass only `discover`.
+#[macro_export]
+macro_rules! discoverer {
+    (summary: $summary:expr, schema: $schema:expr, $(wants: { $($kind:ident: [$($want:expr),* $(,)?]),* $(,)? },)? discover: $discover:path $(,)?) => {
+        const _: () = {
+            struct Plugin;
+
+            $crate::describe!(Plugin, $summary, $schema, { $($($kind: [$($want),*],)*)? });
+        };
+        $crate::discoverer! { discover: $discover }
+    };
+    (discover: $discover:path $(,)?) => {
+        const _: () = {
+            struct Plugin;
+
+            impl $crate::bindings::discoverer::exports::lictor::plugin::discoverer::Guest for Plugin {
+                fn discover(config: String) -> ::core::result::Result<Vec<$crate::discover::Service>, String> {
+                    $crate::plugin::run_with(&config, $discover)
+                }
+            }
+
+            $crate::bindings::discoverer::export_discoverer!(Plugin with_types_in $crate::bindings::discoverer);
+        };
+    };
+}
+
+/// Exports the plugin's description, for the macros above.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! describe {

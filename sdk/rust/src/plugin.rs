@@ -85,6 +85,14 @@ pub fn run_renderer<C: DeserializeOwned>(
     Ok(files.into_iter().map(|File { path, content }| renderer::File { path, content }).collect())
 }
 
+/// Runs a notifier or discoverer with its decoded config.
+///
+/// # Errors
+/// The message of `run`'s error with all its causes, or of a config that cannot be decoded.
+pub fn run_with<C: DeserializeOwned, T>(config: &str, run: impl FnOnce(C) -> Result<T>) -> Result<T, String> {
+    read_config(config).and_then(run).map_err(|error| format!("{error:#}"))
+}
+
 fn read_config<C: DeserializeOwned>(config: &str) -> Result<C> {
     let config = if config.trim().is_empty() { "{}" } else { config };
     serde_json::from_str(config).context("invalid plugin config")

@@ -3,6 +3,8 @@
 //! `agent-wasm` runs plugins, and [`crate::state::plugin`] stores their files.
 
 pub mod digest;
+pub mod discovery;
+pub mod notification;
 pub mod render;
 pub mod rollout;
 pub mod schema;

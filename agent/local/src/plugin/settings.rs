@@ -7,7 +7,9 @@ use std::time::Duration;
 use agent_api::definition::{DecodeError, Fields, Source, lacks_unit};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::plugin::check_name;
-use agent_wasm::{DirectoryGrant, Grants, Limits, NetworkGrant, UrlGrant, environment};
+use agent_wasm::{
+    DirectoryGrant, Grants, Hosts, Limits, NetworkGrant, UrlGrant, environment, exact_path, multicast_group,
+};
 use serde_json::Value;
 
 /// How often a new version is tried beside the old one unless the block says otherwise.
@@ -18,6 +20,21 @@ const TRIALS_MAX: u32 = 100;
 
 /// The most plugins of one agent.
 const PLUGINS_MAX: usize = 256;
+
+/// The keys of an `allow` block.
+const GRANT_KEYS: &[&str] = &[
+    "network",
+    "urls",
+    "directories",
+    "environment",
+    "icmp",
+    "multicast",
+    "serial",
+    "unix",
+    "disks",
+    "system",
+    "state",
+];
 
 /// Where the component of a plugin comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,7 +118,8 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
 }
 
 fn grants(block: &Value) -> Result<Grants, String> {
-    let fields = open(block, &["network", "urls", "directories", "environment"], "allow.")?;
+    let fields = open(block, GRANT_KEYS, "allow.")?;
+    let flag = |key| fields.flag(key).map(Option::unwrap_or_default).map_err(in_words);
     let list = |key| fields.strings(key).map_err(in_words);
     fn each<T, E: ToString>(texts: Vec<String>, parse: fn(&str) -> Result<T, E>) -> Result<Vec<T>, String> {
         texts.iter().map(|text| parse(text).map_err(|error| error.to_string())).collect()
@@ -111,6 +129,13 @@ fn grants(block: &Value) -> Result<Grants, String> {
         urls: each(list("urls")?, UrlGrant::parse)?,
         directories: each(list("directories")?, DirectoryGrant::parse)?,
         environment: each(list("environment")?, environment)?,
+        icmp: each(list("icmp")?, Hosts::parse_icmp)?,
+        multicast: each(list("multicast")?, multicast_group)?,
+        serial: each(list("serial")?, |path| exact_path("serial", path))?,
+        unix: each(list("unix")?, |path| exact_path("unix", path))?,
+        disks: each(list("disks")?, |path| exact_path("disks", path))?,
+        system: flag("system")?,
+        state: flag("state")?,
     })
 }
 
@@ -226,7 +251,9 @@ mod tests {
             (r#"plugin { path = "x" }"#, r#"plugin "path": "#),
             (r#"plugin "a" { pth = "x" }"#, "unknown key pth; valid keys are path, digest, allow, limits, trials"),
             (r#"plugin "a" { allow { net = [] } }"#, "unknown key allow.net; valid keys are network, urls"),
-            (r#"plugin "a" { allow { network = ["example.com:80"] } }"#, r#"allow.network "example.com:80""#),
+            (r#"plugin "a" { allow { network = ["example.com"] } }"#, r#"allow.network "example.com""#),
+            (r#"plugin "a" { allow { serial = ["ttyS0"] } }"#, r#"allow.serial "ttyS0": write an absolute path"#),
+            (r#"plugin "a" { allow { icmp = ["10.0.0.1:80"] } }"#, r#"allow.icmp "10.0.0.1:80""#),
             (r#"plugin "a" { limits { memory = "16MB" } }"#, r#"memory: "16MB" is not a size"#),
             (r#"plugin "a" { limits { memory = "1KiB" } }"#, "limits.memory must be 64 KiB to 1 GiB"),
             (r#"plugin "a" { limits { cpu = "fast" } }"#, "invalid duration"),

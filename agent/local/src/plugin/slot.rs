@@ -123,11 +123,7 @@ impl LoadedVersion {
 
     /// Runs a check with what `slot` grants.
     pub async fn run(&self, slot: &Slot, run: &Run<'_>) -> CheckRun {
-        if self.plugin.world() != World::HealthCheck {
-            let reason = format!("plugin {:?} is a template renderer, not a health check", slot.name);
-            return (Err(reason), Vec::new());
-        }
-        if let Err(reason) = self.accepts(run.config) {
+        if let Err(reason) = self.can_run(slot, World::HealthCheck, run.config) {
             return (Err(reason), Vec::new());
         }
         let limits = limits(&slot.settings.limits, run);
@@ -135,9 +131,11 @@ impl LoadedVersion {
         match ran.result {
             Ok(found) => {
                 let mut output = found.output;
-                if found.status != Status::Passing && !ran.denied.is_empty() {
-                    // The plugin saw an error without a reason: here it is.
-                    let _ = write!(output, "\nThe plugin {}", ran.denied.join(", and "));
+                let mut unreported = ran.denied;
+                unreported.retain(|clause| !output.contains(clause));
+                if found.status != Status::Passing && !unreported.is_empty() {
+                    // WASI gives the plugin only an error code, which does not name the missing grant.
+                    let _ = write!(output, "\nThe plugin {}", unreported.join(", and "));
                 }
                 (Ok(Outcome { status: found.status, output }), found.metrics)
             }
@@ -153,10 +151,7 @@ impl LoadedVersion {
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
     ) -> (Result<Vec<File>, String>, Vec<Read>) {
-        if self.plugin.world() != World::TemplateRenderer {
-            return (Err(format!("plugin {:?} is a health check, not a template renderer", slot.name)), Vec::new());
-        }
-        if let Err(reason) = self.accepts(&request.config) {
+        if let Err(reason) = self.can_run(slot, World::TemplateRenderer, &request.config) {
             return (Err(reason), Vec::new());
         }
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
@@ -166,6 +161,14 @@ impl LoadedVersion {
             denied => format!("; the plugin {}", denied.join(", and ")),
         };
         (ran.result.map_err(|failure| format!("{failure}{denied}")), ran.reads.into_iter().collect())
+    }
+
+    /// Checks that the version is of the needed kind and that its schema accepts the config.
+    pub(super) fn can_run(&self, slot: &Slot, needed: World, config: &str) -> Result<(), String> {
+        if !self.plugin.supports(needed) {
+            return Err(format!("plugin {:?} is a {}, not a {}", slot.name, self.plugin.world().name(), needed.name()));
+        }
+        self.accepts(config)
     }
 
     /// Whether the config fits the version's schema. Judged once for each config.

@@ -24,7 +24,10 @@ fn network_grants_name_addresses_and_ports() {
 fn wrong_network_grants_say_what_is_wrong_and_what_is_right() {
     for (grant, why) in [
         ("10.0.0.0/8", "the port is missing"),
-        ("redis.example:6379", "not an IP address (host names are not allowed)"),
+        ("*.example.com:6379", "wildcards are not supported"),
+        ("10.0.0:6379", "not a valid IP address, subnet or host name"),
+        ("0x7f.0x1:6379", "not a valid IP address, subnet or host name"),
+        ("db.example/8:6379", "not a valid IP address, subnet or host name"),
         ("10.0.0.1/8:1", "must be the first address of its subnet"),
         ("10.0.0.0/33:1", "0 to 32"),
         ("10.0.0.0/+8:1", "0 to 32"),
@@ -39,6 +42,35 @@ fn wrong_network_grants_say_what_is_wrong_and_what_is_right() {
         let error = NetworkGrant::parse(grant).unwrap_err().to_string();
         assert!(error.contains(why), "{grant}: {error}");
         assert!(error.contains("10.0.0.0/8:6379"), "{error}");
+    }
+}
+
+#[test]
+fn a_name_grant_covers_ordinary_addresses_of_that_name() {
+    let grant = NetworkGrant::parse("DB.example.:5432").unwrap();
+    assert_eq!(grant.to_string(), "db.example:5432");
+    for (name, to, allowed) in [
+        ("db.example", "192.0.2.1:5432", true),
+        ("db.example", "192.0.2.1:5433", false),
+        ("www.db.example", "192.0.2.1:5432", false),
+        ("", "192.0.2.1:5432", false),
+        ("db.example", "127.0.0.1:5432", false),
+        ("db.example", "[::ffff:169.254.0.1]:5432", false),
+    ] {
+        assert_eq!(grant.allows_resolved(name, to.parse().unwrap()), allowed, "{name} {to}");
+    }
+}
+
+#[test]
+fn invalid_capability_grants_name_their_key() {
+    for wrong in ["10.0.0.1:80", "10.0.0.1/8", "*", ""] {
+        assert!(Hosts::parse_icmp(wrong).unwrap_err().to_string().starts_with("allow.icmp"), "{wrong}");
+    }
+    for wrong in ["10.0.0.1:5353", "224.0.0.251", "224.0.0.251:0"] {
+        assert!(multicast_group(wrong).unwrap_err().to_string().starts_with("allow.multicast"), "{wrong}");
+    }
+    for wrong in ["ttyUSB0", "/dev/../etc/shadow", "/dev/ttyUSB*", ""] {
+        assert!(exact_path("serial", wrong).unwrap_err().to_string().starts_with("allow.serial"), "{wrong}");
     }
 }
 
@@ -136,6 +168,8 @@ mod any_text {
             }
             let _ = DirectoryGrant::parse(&text);
             let _ = environment(&text);
+            let _ = Hosts::parse_icmp(&text);
+            let _ = multicast_group(&text);
         }
     }
 }

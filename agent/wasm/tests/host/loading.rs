@@ -43,7 +43,7 @@ async fn what_is_no_component_is_named() {
         (vec![], "the file is empty"),
         (b"#!/bin/sh\nexit 0\n".to_vec(), "does not start with the WebAssembly header"),
         (b"\0asm\x01\0\0\0".to_vec(), "plain WebAssembly module"),
-        (b"\0asm\x0d\0\x01\0".to_vec(), "this one exports nothing"),
+        (b"\0asm\x0d\0\x01\0".to_vec(), "This plugin exports nothing"),
         (whole[..6].to_vec(), "is truncated"),
         (whole[..whole.len() / 2].to_vec(), "damaged, truncated"),
         (whole[..whole.len() - 1].to_vec(), "damaged, truncated"),
@@ -57,14 +57,14 @@ async fn what_is_no_component_is_named() {
 #[tokio::test]
 async fn another_world_and_other_versions_are_named() {
     let trivial = guest("trivial");
-    let text = refusal(renamed(&trivial, "lictor:plugin/check@1.0.0", "lictor:plugin/chuck@1.0.0")).await;
-    assert!(text.contains("lictor:plugin/check or lictor:plugin/renderer; this one exports"), "{text}");
-    assert!(text.contains("lictor:plugin/chuck@1.0.0"), "{text}");
-    for version in ["1.1.0", "2.0.0"] {
+    let text = refusal(renamed(&trivial, "lictor:plugin/check@1.1.0", "lictor:plugin/chuck@1.1.0")).await;
+    assert!(text.contains("a check, notifier, discoverer or renderer"), "{text}");
+    assert!(text.contains("lictor:plugin/chuck@1.1.0"), "{text}");
+    for version in ["1.2.0", "2.0.0"] {
         let newer = format!("lictor:plugin/check@{version}");
-        let text = refusal(renamed(&trivial, "lictor:plugin/check@1.0.0", &newer)).await;
+        let text = refusal(renamed(&trivial, "lictor:plugin/check@1.1.0", &newer)).await;
         assert!(
-            text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.0.0: build")),
+            text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.1.0: upgrade")),
             "{text}"
         );
     }

@@ -4,7 +4,9 @@
 
 mod attacks;
 mod cache;
+mod capabilities;
 mod fixture;
 mod http;
+mod kinds;
 mod loading;
 mod network;

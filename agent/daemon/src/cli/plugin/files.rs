@@ -20,14 +20,24 @@ pub const RUST_SDK: &[File] = &[
     ("lictor-plugin/Cargo.toml", "sdk/rust/Cargo.toml"),
     ("lictor-plugin/src/bindings.rs", "sdk/rust/src/bindings.rs"),
     ("lictor-plugin/src/catalog.rs", "sdk/rust/src/catalog.rs"),
+    ("lictor-plugin/src/device.rs", "sdk/rust/src/device.rs"),
+    ("lictor-plugin/src/discover.rs", "sdk/rust/src/discover.rs"),
+    ("lictor-plugin/src/files.rs", "sdk/rust/src/files.rs"),
     ("lictor-plugin/src/http.rs", "sdk/rust/src/http.rs"),
+    ("lictor-plugin/src/icmp.rs", "sdk/rust/src/icmp.rs"),
     ("lictor-plugin/src/lib.rs", "sdk/rust/src/lib.rs"),
     ("lictor-plugin/src/log.rs", "sdk/rust/src/log.rs"),
+    ("lictor-plugin/src/notify.rs", "sdk/rust/src/notify.rs"),
     ("lictor-plugin/src/outcome.rs", "sdk/rust/src/outcome.rs"),
     ("lictor-plugin/src/password.rs", "sdk/rust/src/password.rs"),
     ("lictor-plugin/src/plugin.rs", "sdk/rust/src/plugin.rs"),
+    ("lictor-plugin/src/serial.rs", "sdk/rust/src/serial.rs"),
+    ("lictor-plugin/src/state.rs", "sdk/rust/src/state.rs"),
+    ("lictor-plugin/src/system.rs", "sdk/rust/src/system.rs"),
     ("lictor-plugin/src/tcp.rs", "sdk/rust/src/tcp.rs"),
     ("lictor-plugin/src/threshold.rs", "sdk/rust/src/threshold.rs"),
+    ("lictor-plugin/src/udp.rs", "sdk/rust/src/udp.rs"),
+    ("lictor-plugin/src/unix.rs", "sdk/rust/src/unix.rs"),
     ("lictor-plugin/src/word.rs", "sdk/rust/src/word.rs"),
 ];
 
@@ -48,8 +58,14 @@ pub const JS: &[File] = &[
 ];
 
 /// What plugins and the agent agree on.
-pub const WIT: &[File] =
-    &[("wit/about.wit", "wit/about.wit"), ("wit/check.wit", "wit/check.wit"), ("wit/render.wit", "wit/render.wit")];
+pub const WIT: &[File] = &[
+    ("wit/about.wit", "wit/about.wit"),
+    ("wit/capabilities.wit", "wit/capabilities.wit"),
+    ("wit/check.wit", "wit/check.wit"),
+    ("wit/discover.wit", "wit/discover.wit"),
+    ("wit/notify.wit", "wit/notify.wit"),
+    ("wit/render.wit", "wit/render.wit"),
+];
 
 /// All of them.
 pub const ALL: [&[File]; 5] = [RUST, RUST_SDK, PYTHON, JS, WIT];

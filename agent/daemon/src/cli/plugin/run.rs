@@ -1,7 +1,8 @@
 //! `plugin run`: runs a plugin once without an agent, in the same sandbox that an agent uses.
 //!
 //! A check exits like a script check: 0 passing, 1 warning, 2 critical. A renderer's files are printed or written to a
-//! directory, and its data comes from the agent at `-http-addr`.
+//! directory, and its data comes from the agent at `-http-addr`. A notifier sends a sample, and a discoverer prints the
+//! services that it finds.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,11 +11,12 @@ use agent_cli::client::Client;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
+use agent_core::plugin::notification::Notification;
 use agent_core::state::tables::Status;
 use agent_local::plugin::AgentCatalog;
 use agent_local::plugin::settings::{self, PluginSettings};
 use agent_wasm::{COMPILED_BYTES_MAX, MetricKind, Plugin, RenderRequest, RunReport, Usage, World};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::only_word;
 
@@ -25,11 +27,24 @@ pub const FLAGS: &[FlagSpec] = &[
         "json",
         "Configuration for the plugin: a JSON object, or @FILE to read it from. (default \"{}\")",
     ),
-    FlagSpec::value("allow-network", "address", "Allow connections to addresses and ports, such as 10.0.0.0/8:6379.")
+    FlagSpec::value("allow-network", "address", "Allow connections to hosts and ports, such as 10.0.0.0/8:6379.")
         .repeated(),
     FlagSpec::value("allow-url", "url", "Allow requests to a URL and all paths below it.").repeated(),
     FlagSpec::value("allow-directory", "path", "Allow reading a directory.").repeated(),
     FlagSpec::value("allow-environment", "name", "Allow reading an environment variable.").repeated(),
+    FlagSpec::value("allow-icmp", "host", "Allow pings to an address, subnet or host name.").repeated(),
+    FlagSpec::value("allow-multicast", "group", "Allow a multicast group, such as 224.0.0.251:5353.").repeated(),
+    FlagSpec::value("allow-serial", "path", "Allow opening a serial port.").repeated(),
+    FlagSpec::value("allow-unix", "path", "Allow connections to a Unix socket.").repeated(),
+    FlagSpec::value("allow-disk", "path", "Allow reading the disk usage of a mount point.").repeated(),
+    FlagSpec::bool("allow-system", "Allow reading the host's memory usage and load."),
+    FlagSpec::bool("allow-state", "Allow saving state. The state is discarded when the command exits."),
+    FlagSpec::value(
+        "kind",
+        "kind",
+        "Kind to run if the plugin has several: check, renderer, notifier or discoverer. By default, the first of \
+         these that the plugin supports.",
+    ),
     FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")"),
     FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\")"),
     FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")"),
@@ -52,7 +67,22 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
         .map_err(|error| vec![format!("invalid JSON: {error}")])
         .and_then(|value| plugin.description().schema.check(&value));
     judged.map_err(|mistakes| Failure::new(format!("-config: {}", mistakes.join("\n         "))))?;
-    match plugin.world() {
+    let world = match call.flags.last("kind") {
+        None => plugin.world(),
+        Some("check") => World::HealthCheck,
+        Some("renderer") => World::TemplateRenderer,
+        Some("notifier") => World::Notifier,
+        Some("discoverer") => World::Discoverer,
+        Some(other) => {
+            return Err(Failure::new(format!(
+                "-kind {other:?} is not supported: use check, renderer, notifier or discoverer"
+            )));
+        }
+    };
+    wishes(call, &plugin, &settings);
+    match world {
+        World::Notifier => notify(call, &client, &plugin, &settings, &config),
+        World::Discoverer => discover(call, &client, &plugin, &settings, &config),
         World::HealthCheck => check(call, &client, &plugin, &settings, &config),
         World::TemplateRenderer => render(call, &client, &plugin, &settings, config),
     }
@@ -65,7 +95,6 @@ fn check(
     settings: &PluginSettings,
     config: &str,
 ) -> Result<(), Failure> {
-    wishes(call, plugin, settings);
     let ran = client.wait_for(plugin.check(&settings.grants, &settings.limits, "run", config));
     remarks(call, &ran);
     let found = ran.result.map_err(|failure| Failure { message: failure.to_string(), code: 2 })?;
@@ -88,6 +117,47 @@ fn check(
     }
 }
 
+fn notify(
+    call: &mut Invocation,
+    client: &Client,
+    plugin: &Plugin,
+    settings: &PluginSettings,
+    config: &str,
+) -> Result<(), Failure> {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let sample = Notification::sample("dc1", "example-node", u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+    let ran = client.wait_for(plugin.notify(&settings.grants, &settings.limits, "run", config, &sample));
+    remarks(call, &ran);
+    ran.result.map_err(|failure| Failure::new(failure.to_string()))?;
+    call.line("Delivered a test notification.");
+    Ok(())
+}
+
+/// Prints one line of JSON per service, which also escapes any control characters that a device sent.
+fn discover(
+    call: &mut Invocation,
+    client: &Client,
+    plugin: &Plugin,
+    settings: &PluginSettings,
+    config: &str,
+) -> Result<(), Failure> {
+    let ran = client.wait_for(plugin.discover(&settings.grants, &settings.limits, "run", config));
+    remarks(call, &ran);
+    let services = ran.result.map_err(|failure| Failure::new(failure.to_string()))?;
+    if services.is_empty() {
+        call.eprint_line("The plugin found no services.");
+    }
+    for service in services {
+        let meta: Map<_, _> = service.meta.into_iter().map(|(key, value)| (key, value.into())).collect();
+        let line = json!({
+            "ID": service.id, "Name": service.name, "Address": service.address, "Port": service.port,
+            "Tags": service.tags, "Meta": meta,
+        });
+        call.line(&line.to_string());
+    }
+    Ok(())
+}
+
 fn render(
     call: &mut Invocation,
     client: &Client,
@@ -100,7 +170,6 @@ fn render(
             .map_err(|_| Failure::new(format!("{path} is not UTF-8")))?,
         None => String::new(),
     };
-    wishes(call, plugin, settings);
     let ran = client.wait_for(async {
         // A renderer that reads nothing must run without an agent.
         let info = client.api().agent().info().await.unwrap_or_default();
@@ -175,6 +244,13 @@ fn settings(call: &Invocation) -> Result<PluginSettings, Failure> {
         ("urls", list("allow-url")),
         ("directories", list("allow-directory")),
         ("environment", list("allow-environment")),
+        ("icmp", list("allow-icmp")),
+        ("multicast", list("allow-multicast")),
+        ("serial", list("allow-serial")),
+        ("unix", list("allow-unix")),
+        ("disks", list("allow-disk")),
+        ("system", call.flags.bool("allow-system").into()),
+        ("state", call.flags.bool("allow-state").into()),
     ];
     let limits = ["memory", "cpu", "wall"].into_iter().filter_map(|flag| Some((flag, call.flags.last(flag)?.into())));
     let object = |fields: Vec<(&str, Value)>| {

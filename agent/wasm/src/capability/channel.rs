@@ -1,0 +1,74 @@
+//! The byte stream of serial ports and Unix sockets, and connecting to Unix sockets.
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use wasmtime::component::Resource;
+
+use super::serial::Port;
+use super::{Reply, failed, within};
+use crate::bindings::device::{self, Failure};
+use crate::bindings::unix;
+use crate::state::RunState;
+
+/// Bytes that one read returns.
+const READ_BYTES_MAX: u32 = 64 << 10;
+
+/// An open serial port or Unix socket.
+pub struct Channel(pub(super) Stream);
+
+pub(super) enum Stream {
+    Serial(Port),
+    Unix(UnixStream),
+}
+
+impl device::Host for RunState {}
+
+impl device::HostChannel for RunState {
+    async fn read(&mut self, channel: Resource<Channel>, max_bytes: u32, timeout_ms: u32) -> Reply<Vec<u8>> {
+        let Channel(stream) = self.table.get_mut(&channel)?;
+        let mut buffer = vec![0; max_bytes.min(READ_BYTES_MAX) as usize];
+        let read = within(timeout_ms, async {
+            let read = match stream {
+                Stream::Serial(port) => port.read(&mut buffer).await,
+                Stream::Unix(socket) => socket.read(&mut buffer).await,
+            };
+            read.map_err(failed("could not read"))
+        });
+        Ok(read.await.map(|length| {
+            buffer.truncate(length);
+            buffer
+        }))
+    }
+
+    async fn write(&mut self, channel: Resource<Channel>, bytes: Vec<u8>, timeout_ms: u32) -> Reply<()> {
+        let Channel(stream) = self.table.get_mut(&channel)?;
+        let written = within(timeout_ms, async {
+            let written = match stream {
+                Stream::Serial(port) => port.write_all(&bytes).await,
+                Stream::Unix(socket) => socket.write_all(&bytes).await,
+            };
+            written.map_err(failed("could not write"))
+        });
+        Ok(written.await)
+    }
+
+    async fn drop(&mut self, channel: Resource<Channel>) -> wasmtime::Result<()> {
+        self.table.delete(channel)?;
+        Ok(())
+    }
+}
+
+impl unix::Host for RunState {
+    async fn connect(&mut self, path: String, timeout_ms: u32) -> Reply<Resource<Channel>> {
+        let connected = connect(self, &path, timeout_ms).await;
+        self.hand_over(connected)
+    }
+}
+
+async fn connect(run: &mut RunState, path: &str, timeout_ms: u32) -> Result<Channel, Failure> {
+    let granted = run.granted_path(&run.grants.unix, "unix", path)?;
+    run.count_socket()?;
+    let connected =
+        async { UnixStream::connect(granted).await.map_err(failed(format!("could not connect to {path}"))) };
+    within(timeout_ms, connected).await.map(|socket| Channel(Stream::Unix(socket)))
+}

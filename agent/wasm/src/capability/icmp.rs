@@ -1,0 +1,158 @@
+//! ICMP echo. The host builds each packet, so a plugin cannot send other ICMP messages or choose their content.
+//!
+//! An unprivileged ping socket is used where `net.ipv4.ping_group_range` allows it, and a raw socket otherwise.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use ring::rand::{SecureRandom, SystemRandom};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto};
+use tokio::net::UdpSocket;
+use tokio::time::Instant;
+use wasmtime::component::Resource;
+
+use super::{Reply, failed, within};
+use crate::bindings::device::Failure;
+use crate::bindings::icmp;
+use crate::grants::canonical_host;
+use crate::state::RunState;
+
+/// Requests of one run.
+const ECHOES_MAX: u32 = 100;
+/// Enough to test jumbo frames.
+const PAYLOAD_BYTES_MAX: u16 = 9000;
+/// Type, code, checksum, identifier and sequence number.
+const HEADER_BYTES: usize = 8;
+/// The payload starts with a random token, which identifies the reply.
+const TOKEN_BYTES: usize = 8;
+
+/// A socket that is connected to one host.
+pub struct Target {
+    /// tokio's UDP type works for any datagram socket.
+    socket: UdpSocket,
+    ip: IpAddr,
+    /// Raw IPv4 sockets deliver the IP header too.
+    has_ip_header: bool,
+    token: [u8; TOKEN_BYTES],
+    sequence: u16,
+}
+
+impl icmp::Host for RunState {
+    async fn open(&mut self, host: String) -> Reply<Resource<Target>> {
+        let opened = open(self, &canonical_host(&host)).await;
+        self.hand_over(opened)
+    }
+}
+
+async fn open(run: &mut RunState, host: &str) -> Result<Target, Failure> {
+    let grants = run.grants.clone();
+    let denied = |what: &str| format!("was refused a ping to {host}: add {what:?} to allow.icmp");
+    if !grants.icmp.iter().any(|grant| grant.allows_lookup(host)) {
+        return Err(run.deny(denied(host)));
+    }
+    let addresses = run.resolve(host).await?;
+    let mut granted = addresses.iter().filter(|ip| grants.icmp.iter().any(|grant| grant.allows(host, **ip)));
+    let Some(first) = granted.next() else { return Err(run.deny(denied(&addresses[0].to_string()))) };
+    run.count_socket()?;
+    // A host without an IPv6 route cannot connect to the name's IPv6 addresses.
+    granted.fold(Target::connect(*first), |opened, ip| opened.or_else(|_| Target::connect(*ip)))
+}
+
+impl icmp::HostTarget for RunState {
+    async fn address(&mut self, target: Resource<Target>) -> wasmtime::Result<String> {
+        Ok(self.table.get(&target)?.ip.to_string())
+    }
+
+    async fn echo(&mut self, target: Resource<Target>, payload_bytes: u16, timeout_ms: u32) -> Reply<u64> {
+        if !(TOKEN_BYTES as u16..=PAYLOAD_BYTES_MAX).contains(&payload_bytes) {
+            let message = format!("the payload of a ping must have {TOKEN_BYTES} to {PAYLOAD_BYTES_MAX} bytes");
+            return Ok(Err(Failure::Failed(message)));
+        }
+        if self.capabilities.echoes_sent == ECHOES_MAX {
+            return Ok(Err(self.deny(format!("exceeded its limit of {ECHOES_MAX} pings per run"))));
+        }
+        self.capabilities.echoes_sent += 1;
+        let target = self.table.get_mut(&target)?;
+        let ip = target.ip;
+        let echo = async { target.echo(payload_bytes).await.map_err(failed(format!("could not ping {ip}"))) };
+        Ok(within(timeout_ms, echo).await)
+    }
+
+    async fn drop(&mut self, target: Resource<Target>) -> wasmtime::Result<()> {
+        self.table.delete(target)?;
+        Ok(())
+    }
+}
+
+impl Target {
+    fn connect(ip: IpAddr) -> Result<Target, Failure> {
+        let (family, protocol) = match ip {
+            IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP),
+            IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6),
+        };
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = |kind| rustix::net::socket_with(family, kind, flags, Some(protocol));
+        let (fd, is_raw) = match socket(SocketType::DGRAM) {
+            Ok(fd) => (fd, false),
+            Err(_) => match socket(SocketType::RAW) {
+                Ok(fd) => (fd, true),
+                Err(Errno::PERM | Errno::ACCESS) => {
+                    let message = "the operating system does not allow the agent to send pings: add the agent's group \
+                                   to the sysctl net.ipv4.ping_group_range, or give the agent CAP_NET_RAW";
+                    return Err(Failure::Failed(message.to_owned()));
+                }
+                Err(error) => return Err(failed("could not open an ICMP socket")(error)),
+            },
+        };
+        rustix::net::connect(&fd, &SocketAddr::new(ip, 0)).map_err(failed(format!("could not ping {ip}")))?;
+        let socket = UdpSocket::from_std(fd.into()).map_err(failed("could not open an ICMP socket"))?;
+        let mut token = [0; TOKEN_BYTES];
+        SystemRandom::new().fill(&mut token).map_err(|_| Failure::Failed("could not read random bytes".to_owned()))?;
+        Ok(Target { socket, ip, has_ip_header: is_raw && ip.is_ipv4(), token, sequence: 0 })
+    }
+
+    /// Returns the round-trip time in nanoseconds.
+    async fn echo(&mut self, payload_bytes: u16) -> io::Result<u64> {
+        self.sequence += 1;
+        let request = self.request(payload_bytes);
+        // The longest IPv4 header, the ICMP header and the token. The kernel discards the rest.
+        let mut reply = [0; 60 + HEADER_BYTES + TOKEN_BYTES];
+        self.socket.writable().await?;
+        let sent = Instant::now();
+        self.socket.send(&request).await?;
+        loop {
+            let length = self.socket.recv(&mut reply).await?;
+            if self.is_reply(&reply[..length]) {
+                return Ok(u64::try_from(sent.elapsed().as_nanos()).unwrap_or(u64::MAX));
+            }
+        }
+    }
+
+    /// An echo request of RFC 792 or RFC 4443. The kernel replaces the checksum of ICMPv6.
+    fn request(&self, payload_bytes: u16) -> Vec<u8> {
+        let kind = if self.ip.is_ipv4() { 8 } else { 128 };
+        let mut packet = [&[kind, 0, 0, 0], &self.token[..2], &self.sequence.to_be_bytes(), &self.token].concat();
+        // Zeros do not change the checksum.
+        let checksum = checksum(&packet);
+        packet[2..4].copy_from_slice(&checksum.to_be_bytes());
+        packet.resize(HEADER_BYTES + usize::from(payload_bytes), 0);
+        packet
+    }
+
+    /// Ping sockets replace the identifier, so only the sequence number and the token are compared.
+    fn is_reply(&self, packet: &[u8]) -> bool {
+        let start = packet.first().filter(|_| self.has_ip_header).map_or(0, |first| usize::from(first & 0xf) * 4);
+        let Some([kind, _, _, _, _, _, high, low, payload @ ..]) = packet.get(start..) else { return false };
+        *kind == if self.ip.is_ipv4() { 0 } else { 129 }
+            && u16::from_be_bytes([*high, *low]) == self.sequence
+            && payload.starts_with(&self.token)
+    }
+}
+
+/// The Internet checksum (RFC 1071) of a short, even number of bytes.
+fn checksum(bytes: &[u8]) -> u16 {
+    let sum: u32 = bytes.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+    let folded = (sum & 0xffff) + (sum >> 16);
+    !(((folded & 0xffff) + (folded >> 16)) as u16)
+}

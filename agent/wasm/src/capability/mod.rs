@@ -1,0 +1,107 @@
+//! The host side of `wit/capabilities.wit`. Each function checks its grant before it touches the operating system.
+//!
+//! Open resources live in the run's resource table, so they are released when the run ends for any reason.
+
+pub(crate) mod channel;
+mod exclusive;
+pub(crate) mod icmp;
+pub(crate) mod saved_state;
+mod serial;
+mod system;
+pub(crate) mod udp;
+
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use wasmtime::component::{HasSelf, Linker, Resource};
+
+use crate::bindings::{self, device::Failure};
+use crate::lines::clean;
+use crate::sockets::{ADDRESSES_MAX, NAMES_MAX};
+use crate::state::RunState;
+
+/// The outer error traps the guest. The inner error is returned to the guest.
+type Reply<T> = wasmtime::Result<Result<T, Failure>>;
+
+/// The per-run data of the capabilities.
+#[derive(Default)]
+pub(crate) struct Capabilities {
+    /// The state that the next run receives if this run returns normally.
+    pub(crate) state: Vec<u8>,
+    echoes_sent: u32,
+    datagrams_sent: u32,
+}
+
+pub(crate) fn link(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
+    bindings::device::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::icmp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::serial::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::unix::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::udp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::state::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::system::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)
+}
+
+impl RunState {
+    /// Records a denial for the operator, in case the plugin hides the error. `clause` continues "the plugin".
+    fn deny(&self, clause: String) -> Failure {
+        let clause = clean(&clause);
+        let failure = Failure::Denied(format!("the plugin {clause}"));
+        self.denials.add(|| clause);
+        failure
+    }
+
+    /// Returns the entry of `allow.KEY` that equals `path`. The operator's spelling is opened, never the plugin's.
+    fn granted_path(&self, granted: &[PathBuf], key: &str, path: &str) -> Result<PathBuf, Failure> {
+        match granted.iter().find(|granted| *granted == Path::new(path)) {
+            Some(granted) => Ok(granted.clone()),
+            None => Err(self.deny(format!("was refused access to {path}: add {path:?} to allow.{key}"))),
+        }
+    }
+
+    /// Counts a socket or serial port against `limits.sockets`.
+    fn count_socket(&self) -> Result<(), Failure> {
+        match self.opened.take(&self.denials) {
+            true => Ok(()),
+            false => Err(Failure::Denied("the plugin opened too many sockets: raise limits.sockets".to_owned())),
+        }
+    }
+
+    /// The addresses of an IP address or canonical host name. The caller has checked that the lookup is allowed.
+    async fn resolve(&mut self, host: &str) -> Result<Vec<IpAddr>, Failure> {
+        if let Ok(ip) = host.parse::<IpAddr>() {
+            return Ok(vec![ip.to_canonical()]);
+        }
+        if host.is_empty() || host.len() > 255 {
+            return Err(Failure::Failed("a host name must have 1 to 255 characters".to_owned()));
+        }
+        if !self.opened.take_name(&self.denials) {
+            return Err(Failure::Denied(format!("the plugin exceeded its limit of {NAMES_MAX} DNS lookups")));
+        }
+        let mut addresses = self.lookup.lookup(host).await.map_err(failed(format!("could not resolve {host}")))?;
+        addresses.truncate(ADDRESSES_MAX);
+        match addresses.is_empty() {
+            true => Err(Failure::Failed(format!("could not resolve {host}: the name has no addresses"))),
+            false => Ok(addresses),
+        }
+    }
+
+    /// Hands an opened resource to the guest.
+    fn hand_over<T: Send + 'static>(&mut self, opened: Result<T, Failure>) -> Reply<Resource<T>> {
+        match opened {
+            Ok(resource) => Ok(Ok(self.table.push(resource)?)),
+            Err(failure) => Ok(Err(failure)),
+        }
+    }
+}
+
+/// Converts an error of the operating system, for `map_err`.
+fn failed<E: Into<std::io::Error>>(operation: impl Display) -> impl FnOnce(E) -> Failure {
+    move |error| Failure::Failed(format!("{operation}: {}", error.into()))
+}
+
+async fn within<T>(timeout_ms: u32, operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    tokio::time::timeout(Duration::from_millis(timeout_ms.into()), operation).await.unwrap_or(Err(Failure::TimedOut))
+}

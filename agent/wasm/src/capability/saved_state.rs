@@ -1,0 +1,116 @@
+//! State between runs. It is kept only in memory, because a disk write after every run would wear out flash storage.
+//!
+//! Each loaded version has its own states, so the trial runs of a new version cannot disturb the active one.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use agent_core::plugin::digest::Digest;
+
+use super::Reply;
+use crate::World;
+use crate::bindings::device::Failure;
+use crate::bindings::state;
+use crate::state::RunState;
+
+/// Bytes of one state.
+const STATE_BYTES_MAX: usize = 8 << 10;
+/// Bytes of all states of one plugin. Beyond this, the states that were saved longest ago are evicted.
+const TOTAL_BYTES_MAX: usize = 4 << 20;
+/// The memory that an entry needs in addition to its state.
+const ENTRY_BYTES: usize = 128;
+
+/// Identifies the check, notifier or discoverer that owns a state, and its config.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct StateKey(Digest);
+
+impl StateKey {
+    pub(crate) fn new(world: World, subject: &str, config: &str) -> StateKey {
+        StateKey(Digest::of(format!("{world:?} {subject:?} {config}").as_bytes()))
+    }
+}
+
+/// The states of one loaded plugin.
+#[derive(Default)]
+pub(crate) struct SavedStates(Mutex<States>);
+
+#[derive(Default)]
+struct States {
+    /// Each state with the number of the save that wrote it.
+    entries: BTreeMap<StateKey, (u64, Vec<u8>)>,
+    saves: u64,
+    bytes: usize,
+}
+
+impl SavedStates {
+    pub(crate) fn get(&self, key: &StateKey) -> Vec<u8> {
+        let states = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        states.entries.get(key).map(|(_, state)| state.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn set(&self, key: StateKey, state: Vec<u8>) {
+        let states = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        states.remove(&key);
+        if state.is_empty() {
+            return;
+        }
+        states.saves += 1;
+        states.bytes += ENTRY_BYTES + state.len();
+        states.entries.insert(key, (states.saves, state));
+        while states.bytes > TOTAL_BYTES_MAX
+            && let Some((&oldest, _)) = states.entries.iter().min_by_key(|(_, (save, _))| *save)
+        {
+            states.remove(&oldest);
+        }
+    }
+}
+
+impl States {
+    fn remove(&mut self, key: &StateKey) {
+        if let Some((_, state)) = self.entries.remove(key) {
+            self.bytes -= ENTRY_BYTES + state.len();
+        }
+    }
+}
+
+impl state::Host for RunState {
+    fn get(&mut self) -> Reply<Vec<u8>> {
+        Ok(granted(self).map(|()| self.capabilities.state.clone()))
+    }
+
+    fn set(&mut self, bytes: Vec<u8>) -> Reply<()> {
+        let allowed = granted(self).and_then(|()| match bytes.len() {
+            0..=STATE_BYTES_MAX => Ok(()),
+            length => {
+                Err(self.deny(format!("tried to save {length} bytes of state, but the limit is {STATE_BYTES_MAX}")))
+            }
+        });
+        Ok(allowed.map(|()| self.capabilities.state = bytes))
+    }
+}
+
+fn granted(run: &RunState) -> Result<(), Failure> {
+    match run.grants.state {
+        true => Ok(()),
+        false => Err(run.deny("was refused state between runs: set allow.state = true".to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn states_of_removed_checks_are_evicted_before_those_in_use() {
+        let states = SavedStates::default();
+        let key = |number: usize| StateKey::new(World::HealthCheck, &number.to_string(), "{}");
+        for number in 1..2000 {
+            states.set(key(0), vec![1]);
+            states.set(key(number), vec![2; STATE_BYTES_MAX]);
+        }
+        assert_eq!((states.get(&key(0)), states.get(&key(1))), (vec![1], vec![]));
+        assert_eq!(states.get(&key(1999)).len(), STATE_BYTES_MAX);
+        let total: usize = (0..2000).map(|number| states.get(&key(number)).len()).sum();
+        assert!(total <= TOTAL_BYTES_MAX, "{total}");
+    }
+}

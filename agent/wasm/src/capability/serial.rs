@@ -1,0 +1,149 @@
+//! Serial ports, with one user of a bus at a time.
+//!
+//! Runs in this process queue by device number, so two paths to one port share a queue. Other processes are excluded
+//! with `flock`, which picocom, pyserial and libserialport also use.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::io::Errno;
+use rustix::termios::{self, ControlModes, InputModes, OptionalActions, QueueSelector};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use wasmtime::component::Resource;
+
+use super::channel::{Channel, Stream};
+use super::exclusive::{Guard, Locks};
+use super::{Reply, failed, within};
+use crate::bindings::device::Failure;
+use crate::bindings::serial::{self, Parity, Settings};
+use crate::state::RunState;
+
+/// How often to check whether another process has released the port.
+const LOCK_RETRY: Duration = Duration::from_millis(20);
+
+static BUSES: Locks<u64> = Locks::new();
+
+impl serial::Host for RunState {
+    async fn open(&mut self, path: String, settings: Settings, timeout_ms: u32) -> Reply<Resource<Channel>> {
+        let opened = open(self, &path, settings, timeout_ms).await;
+        self.hand_over(opened)
+    }
+}
+
+async fn open(run: &mut RunState, path: &str, settings: Settings, timeout_ms: u32) -> Result<Channel, Failure> {
+    let granted = run.granted_path(&run.grants.serial, "serial", path)?;
+    let Settings { baud, data_bits, stop_bits, .. } = settings;
+    if baud == 0 || !(5..=8).contains(&data_bits) || !(1..=2).contains(&stop_bits) {
+        let message = "a serial port needs a baud rate above 0, 5 to 8 data bits, and 1 or 2 stop bits";
+        return Err(Failure::Failed(message.to_owned()));
+    }
+    run.count_socket()?;
+    let opened = async { Port::open(granted, settings).await.map_err(failed(format!("could not open {path}"))) };
+    match within(timeout_ms, opened).await {
+        Ok(port) => Ok(Channel(Stream::Serial(port))),
+        Err(Failure::TimedOut) => Err(Failure::Failed(format!(
+            "could not open {path} within {timeout_ms} ms: another check or process is using the port"
+        ))),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// An open port. The descriptor is `None` only while the port is dropped.
+pub(super) struct Port(Option<(AsyncFd<OwnedFd>, Guard)>);
+
+impl Port {
+    async fn open(path: PathBuf, settings: Settings) -> io::Result<Port> {
+        let metadata = tokio::fs::metadata(&path).await?;
+        if !metadata.file_type().is_char_device() {
+            return Err(not_a_port());
+        }
+        let mut guard = BUSES.lock(metadata.rdev()).await;
+        loop {
+            // USB drivers block while they open a port. The guard moves to the thread so that a stuck driver holds at
+            // most one thread.
+            let path = path.clone();
+            let opened = tokio::task::spawn_blocking(move || (open_locked(&path, settings), guard));
+            match opened.await.map_err(io::Error::other)? {
+                (Ok(Some(fd)), guard) => return Ok(Port(Some((AsyncFd::new(fd)?, guard)))),
+                (Ok(None), returned) => guard = returned,
+                (Err(error), _) => return Err(error),
+            }
+            tokio::time::sleep(LOCK_RETRY).await;
+        }
+    }
+
+    fn fd(&self) -> &AsyncFd<OwnedFd> {
+        &self.0.as_ref().expect("the port is open until it is dropped").0
+    }
+
+    pub(super) async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fd().async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut *buffer)?)).await
+    }
+
+    pub(super) async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            let written = self.fd().async_io(Interest::WRITABLE, |fd| Ok(rustix::io::write(fd, bytes)?)).await?;
+            bytes = &bytes[written..];
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        let Some((fd, guard)) = self.0.take() else { return };
+        let fd = fd.into_inner();
+        // Closing a port waits for the driver, so it happens off the runtime. The bus stays locked until then.
+        let close = move || {
+            let _ = termios::tcflush(&fd, QueueSelector::OFlush);
+            drop(fd);
+            drop(guard);
+        };
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn_blocking(close)),
+            Err(_) => close(),
+        }
+    }
+}
+
+/// Opens and configures a port. Returns `None`, and changes no setting, if another process has locked the port.
+fn open_locked(path: &Path, settings: Settings) -> io::Result<Option<OwnedFd>> {
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let fd = match rustix::fs::open(path, flags, Mode::empty()) {
+        Err(Errno::BUSY) => return Ok(None),
+        other => other?,
+    };
+    let mut line = termios::tcgetattr(&fd).map_err(|_| not_a_port())?;
+    match rustix::fs::flock(&fd, FlockOperation::NonBlockingLockExclusive) {
+        Err(Errno::WOULDBLOCK) => return Ok(None),
+        other => other?,
+    }
+    line.make_raw();
+    line.set_speed(settings.baud)?;
+    line.input_modes.remove(InputModes::IXOFF | InputModes::IXANY);
+    let control = &mut line.control_modes;
+    control.remove(ControlModes::CSIZE | ControlModes::CRTSCTS | ControlModes::CMSPAR);
+    control.insert(ControlModes::CLOCAL | ControlModes::CREAD);
+    control.insert(match settings.data_bits {
+        5 => ControlModes::CS5,
+        6 => ControlModes::CS6,
+        7 => ControlModes::CS7,
+        _ => ControlModes::CS8,
+    });
+    control.set(ControlModes::PARENB, settings.parity != Parity::None);
+    control.set(ControlModes::PARODD, settings.parity == Parity::Odd);
+    control.set(ControlModes::CSTOPB, settings.stop_bits == 2);
+    termios::tcsetattr(&fd, OptionalActions::Now, &line)?;
+    // A late reply to the previous user must not look like a reply to this one.
+    termios::tcflush(&fd, QueueSelector::IFlush)?;
+    Ok(Some(fd))
+}
+
+fn not_a_port() -> io::Error {
+    io::Error::other("the file is not a serial port")
+}

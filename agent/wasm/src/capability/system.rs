@@ -1,0 +1,75 @@
+//! The host's memory, load and disk usage.
+//!
+//! These have functions of their own because a grant for `/proc` would also expose the agent's environment and memory.
+
+use std::path::PathBuf;
+
+use super::exclusive::Locks;
+use super::{Reply, failed};
+use crate::bindings::device::Failure;
+use crate::bindings::system::{self, DiskUsage, LoadAverage, MemoryUsage};
+use crate::state::RunState;
+
+/// An unresponsive network file system blocks `statvfs`. The lock limits the stuck threads to one per path.
+static DISKS: Locks<PathBuf> = Locks::new();
+
+impl system::Host for RunState {
+    async fn memory(&mut self) -> Reply<MemoryUsage> {
+        Ok(read_proc(self, "/proc/meminfo", memory))
+    }
+
+    async fn load(&mut self) -> Reply<LoadAverage> {
+        Ok(read_proc(self, "/proc/loadavg", load))
+    }
+
+    async fn disk(&mut self, path: String) -> Reply<DiskUsage> {
+        let granted = match self.granted_path(&self.grants.disks, "disks", &path) {
+            Ok(granted) => granted,
+            Err(failure) => return Ok(Err(failure)),
+        };
+        let guard = DISKS.lock(granted.clone()).await;
+        let measured = tokio::task::spawn_blocking(move || {
+            let _guard = guard;
+            rustix::fs::statvfs(granted)
+        });
+        let usage = measured.await?.map(|disk| DiskUsage {
+            total: disk.f_blocks.saturating_mul(disk.f_frsize),
+            free: disk.f_bfree.saturating_mul(disk.f_frsize),
+            available: disk.f_bavail.saturating_mul(disk.f_frsize),
+            inodes_total: disk.f_files,
+            inodes_free: disk.f_ffree,
+        });
+        Ok(usage.map_err(failed(format!("could not read the disk usage of {path}"))))
+    }
+}
+
+/// The kernel generates these files from memory, so reading them does not block.
+fn read_proc<T>(run: &RunState, path: &str, parse: fn(&str) -> Option<T>) -> Result<T, Failure> {
+    if !run.grants.system {
+        return Err(run.deny("was refused the host's memory usage and load: set allow.system = true".to_owned()));
+    }
+    let text = std::fs::read_to_string(path).map_err(failed(format!("could not read {path}")))?;
+    parse(&text).ok_or_else(|| Failure::Failed(format!("{path} has an unknown format")))
+}
+
+fn memory(meminfo: &str) -> Option<MemoryUsage> {
+    let bytes = |field: &str| {
+        let value = meminfo.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
+        value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+    };
+    Some(MemoryUsage {
+        total: bytes("MemTotal")?,
+        available: bytes("MemAvailable")?,
+        swap_total: bytes("SwapTotal").unwrap_or(0),
+        swap_free: bytes("SwapFree").unwrap_or(0),
+    })
+}
+
+fn load(loadavg: &str) -> Option<LoadAverage> {
+    let mut averages = loadavg.split_whitespace().map(|average| average.parse().ok());
+    // The load covers the whole host, so the agent's own CPU affinity and quota do not matter.
+    let stat = std::fs::read_to_string("/proc/stat").ok()?;
+    let cpus = stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
+    let cpus = u32::try_from(cpus).ok()?.max(1);
+    Some(LoadAverage { one: averages.next()??, five: averages.next()??, fifteen: averages.next()??, cpus })
+}

@@ -1,0 +1,134 @@
+//! UDP with timeouts and multicast. A socket has one destination, which is authorized when the socket is opened.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::os::fd::OwnedFd;
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, sockopt};
+use tokio::net::UdpSocket;
+use wasmtime::component::Resource;
+
+use super::{Reply, failed, within};
+use crate::bindings::device::Failure;
+use crate::bindings::udp::{self, Datagram};
+use crate::grants::canonical_host;
+use crate::state::RunState;
+
+/// Datagrams that one run sends.
+const DATAGRAMS_MAX: u32 = 1024;
+/// The largest possible datagram.
+const DATAGRAM_BYTES_MAX: usize = 1 << 16;
+
+/// A socket with one destination.
+pub struct Socket {
+    socket: UdpSocket,
+    destination: SocketAddr,
+}
+
+impl udp::Host for RunState {
+    async fn connect(&mut self, address: String) -> Reply<Resource<Socket>> {
+        let connected = connect(self, &address).await;
+        self.hand_over(connected)
+    }
+
+    async fn multicast(&mut self, group: String, interface: String, join: bool) -> Reply<Resource<Socket>> {
+        let opened = match group.parse().ok().filter(|group| self.grants.multicast.contains(group)) {
+            None => Err(self.deny(format!("was refused multicast to {group}: add {group:?} to allow.multicast"))),
+            Some(group) => self.count_socket().and_then(|()| {
+                let on = if interface.is_empty() { String::new() } else { format!(" on the interface {interface:?}") };
+                multicast(group, &interface, join).map_err(failed(format!("could not use multicast group {group}{on}")))
+            }),
+        };
+        self.hand_over(opened)
+    }
+}
+
+async fn connect(run: &mut RunState, address: &str) -> Result<Socket, Failure> {
+    let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((canonical_host(host), port.parse().ok()?)));
+    let Some((host, port)) = parsed else {
+        return Err(Failure::Failed(format!("{address:?} is not an address of the form HOST:PORT")));
+    };
+    let grants = run.grants.clone();
+    let denied = |what: &str| format!("was refused sending to {address}: add {what:?} to allow.network");
+    if !grants.network_allows_lookup(&host) {
+        return Err(run.deny(denied(address)));
+    }
+    let addresses: Vec<_> = run.resolve(&host).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
+    let mut granted = addresses.iter().filter(|to| grants.network_allows_resolved(&host, **to));
+    let Some(first) = granted.next() else { return Err(run.deny(denied(&addresses[0].to_string()))) };
+    run.count_socket()?;
+    let connected = granted.fold(unicast(*first), |connected, to| connected.or_else(|_| unicast(*to)));
+    connected.map_err(failed(format!("could not connect to {address}")))
+}
+
+fn socket(destination: SocketAddr) -> io::Result<OwnedFd> {
+    let family = if destination.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    Ok(rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
+}
+
+/// The kernel delivers only the destination's datagrams to a connected socket.
+fn unicast(destination: SocketAddr) -> io::Result<Socket> {
+    let fd = socket(destination)?;
+    rustix::net::connect(&fd, &destination)?;
+    Ok(Socket { socket: UdpSocket::from_std(fd.into())?, destination })
+}
+
+/// The default hop limit of 1 keeps the datagrams on the local link.
+fn multicast(group: SocketAddr, interface: &str, join: bool) -> io::Result<Socket> {
+    let fd = socket(group)?;
+    let index = if interface.is_empty() { 0 } else { netdevice::name_to_index(&fd, interface)? };
+    let (destination, any) = match group.ip() {
+        IpAddr::V4(ip) => {
+            sockopt::set_ip_multicast_if_with_ifindex(&fd, &Ipv4Addr::UNSPECIFIED, &Ipv4Addr::UNSPECIFIED, index)?;
+            if join {
+                sockopt::set_ip_add_membership_with_ifindex(&fd, &ip, &Ipv4Addr::UNSPECIFIED, index)?;
+            }
+            (group, IpAddr::from(Ipv4Addr::UNSPECIFIED))
+        }
+        IpAddr::V6(ip) => {
+            sockopt::set_ipv6_v6only(&fd, true)?;
+            sockopt::set_ipv6_multicast_if(&fd, index)?;
+            if join {
+                sockopt::set_ipv6_add_membership(&fd, &ip, index)?;
+            }
+            (SocketAddrV6::new(ip, group.port(), 0, index).into(), IpAddr::from(Ipv6Addr::UNSPECIFIED))
+        }
+    };
+    if join {
+        // Binding to the group's address keeps out other groups, and unicast that is meant for a daemon such as Avahi.
+        sockopt::set_socket_reuseaddr(&fd, true)?;
+        rustix::net::bind(&fd, &destination)?;
+    } else {
+        rustix::net::bind(&fd, &SocketAddr::new(any, 0))?;
+    }
+    Ok(Socket { socket: UdpSocket::from_std(fd.into())?, destination })
+}
+
+impl udp::HostSocket for RunState {
+    async fn send(&mut self, socket: Resource<Socket>, payload: Vec<u8>) -> Reply<()> {
+        if self.capabilities.datagrams_sent == DATAGRAMS_MAX {
+            return Ok(Err(self.deny(format!("exceeded its limit of {DATAGRAMS_MAX} datagrams per run"))));
+        }
+        self.capabilities.datagrams_sent += 1;
+        let Socket { socket, destination } = self.table.get_mut(&socket)?;
+        let sent = socket.send_to(&payload, *destination).await;
+        Ok(sent.map(drop).map_err(failed(format!("could not send to {destination}"))))
+    }
+
+    async fn receive(&mut self, socket: Resource<Socket>, timeout_ms: u32) -> Reply<Datagram> {
+        let Socket { socket, destination } = self.table.get_mut(&socket)?;
+        let received = within(timeout_ms, async {
+            let mut payload = vec![0; DATAGRAM_BYTES_MAX];
+            let received = socket.recv_from(&mut payload).await;
+            let (length, sender) = received.map_err(failed(format!("could not receive from {destination}")))?;
+            payload.truncate(length);
+            Ok(Datagram { sender: sender.to_string(), payload })
+        });
+        Ok(received.await)
+    }
+
+    async fn drop(&mut self, socket: Resource<Socket>) -> wasmtime::Result<()> {
+        self.table.delete(socket)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,20 @@
+//! Converts and bounds the result of a discoverer.
+
+use agent_core::plugin::discovery::DiscoveredService;
+
+use crate::bindings::exports::lictor::plugin::discoverer::Service;
+use crate::{FailureKind, results};
+
+/// Services of one run. A longer list fails the run, because truncating the list would remove services.
+const SERVICES_MAX: usize = 1024;
+
+pub(crate) fn from_guest(found: Result<Vec<Service>, String>) -> Result<Vec<DiscoveredService>, FailureKind> {
+    let services = found.map_err(results::reported)?;
+    if services.len() > SERVICES_MAX {
+        let count = services.len();
+        return Err(FailureKind::InvalidResult(format!("found {count} services, but the limit is {SERVICES_MAX}")));
+    }
+    let service =
+        |Service { id, name, address, port, tags, meta }| DiscoveredService { id, name, address, port, tags, meta };
+    Ok(services.into_iter().map(service).collect())
+}

@@ -1,0 +1,194 @@
+//! `allow.network`, `allow.icmp` and `allow.multicast`: the hosts that a plugin may reach.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use agent_compat::cidr::Cidr;
+
+use super::GrantError;
+
+/// A range of addresses, or the addresses that a host name resolves to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Hosts {
+    /// One address or a subnet.
+    Range(Cidr),
+    /// A host name in lower case, without a final dot.
+    Name(String),
+}
+
+impl Hosts {
+    /// Parses an entry of `allow.icmp`, such as `10.0.0.0/8`, `fd00::1` or `router.example.com`.
+    pub fn parse_icmp(text: &str) -> Result<Hosts, GrantError> {
+        Hosts::parse(text).map_err(|why| {
+            GrantError(format!(
+                "allow.icmp {text:?}: {why}; write an address, subnet or host name without a port, such as \
+                 \"10.0.0.1\", \"10.0.0.0/8\" or \"router.example.com\""
+            ))
+        })
+    }
+
+    fn parse(text: &str) -> Result<Hosts, String> {
+        let (address, prefix) = text.split_once('/').map_or((text, None), |(address, prefix)| (address, Some(prefix)));
+        let Ok(address) = address.parse::<IpAddr>() else {
+            let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
+            // Resolvers read a name that ends in a number, such as 10.1 or 0x7f.1, as an IP address.
+            let last = name.rsplit('.').next().unwrap_or_default();
+            let is_numeric = last.starts_with("0x") || last.bytes().all(|b| b.is_ascii_digit());
+            return match is_host(&name) && !is_numeric && !name.contains(':') {
+                true => Ok(Hosts::Name(name)),
+                false => Err("not a valid IP address, subnet or host name (wildcards are not supported)".to_owned()),
+            };
+        };
+        let bits = if address.is_ipv4() { 32 } else { 128 };
+        let prefix = prefix.map_or(Some(bits), |prefix| digits(prefix).and_then(|prefix| u8::try_from(prefix).ok()));
+        let range = prefix
+            .and_then(|prefix| Cidr::new(address, prefix))
+            .ok_or_else(|| format!("the prefix length must be 0 to {bits}"))?;
+        match range.first() == address.to_canonical() {
+            true => Ok(Hosts::Range(range)),
+            false => Err("the address must be the first address of its subnet".to_owned()),
+        }
+    }
+
+    /// Whether this grants `ip`, which is an address of the canonical `name`. `name` is empty if there was no lookup.
+    pub(crate) fn allows(&self, name: &str, ip: IpAddr) -> bool {
+        match self {
+            Hosts::Range(range) => range.contains(ip),
+            Hosts::Name(granted) => granted == name && may_resolve_to(name, ip),
+        }
+    }
+
+    /// Whether a lookup of the canonical `name` could return a granted address.
+    pub(crate) fn allows_lookup(&self, name: &str) -> bool {
+        match self {
+            Hosts::Range(_) => true,
+            Hosts::Name(granted) => granted == name,
+        }
+    }
+}
+
+/// Hosts and ports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NetworkGrant {
+    pub(crate) hosts: Hosts,
+    ports: (u16, u16),
+}
+
+impl NetworkGrant {
+    /// Parses `10.0.0.0/8:6379`, `10.1.2.3:8000-8100`, `[fd00::/8]:443` or `db.example.com:*`.
+    pub fn parse(text: &str) -> Result<NetworkGrant, GrantError> {
+        let wrong = |why: &str| {
+            GrantError(format!(
+                "allow.network {text:?}: {why}; write hosts and ports such as \"10.0.0.0/8:6379\", \
+                 \"db.example.com:8000-8100\", \"[fd00::/8]:443\" or \"127.0.0.1:*\""
+            ))
+        };
+        let (hosts, ports) = match text.strip_prefix('[') {
+            Some(rest) => rest.split_once("]:").ok_or_else(|| wrong("the port is missing after the IPv6 address"))?,
+            None => text.rsplit_once(':').ok_or_else(|| wrong("the port is missing"))?,
+        };
+        if !text.starts_with('[') && hosts.contains(':') {
+            return Err(wrong("an IPv6 address must be enclosed in brackets"));
+        }
+        let hosts = Hosts::parse(hosts).map_err(|why| wrong(&why))?;
+        Ok(NetworkGrant { hosts, ports: ports_of(ports).map_err(|why| wrong(&why))? })
+    }
+
+    /// Whether it grants this address and port without a lookup. An IPv4 address written as IPv6 counts as IPv4.
+    pub fn allows(&self, to: SocketAddr) -> bool {
+        self.allows_resolved("", to)
+    }
+
+    /// Whether it grants `to` as an address of the canonical `name`.
+    pub(crate) fn allows_resolved(&self, name: &str, to: SocketAddr) -> bool {
+        self.hosts.allows(name, to.ip()) && (self.ports.0..=self.ports.1).contains(&to.port())
+    }
+}
+
+impl fmt::Display for NetworkGrant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.hosts {
+            Hosts::Range(range) if range.first().is_ipv6() => write!(f, "[{range}]:")?,
+            Hosts::Range(range) => write!(f, "{range}:")?,
+            Hosts::Name(name) => write!(f, "{name}:")?,
+        }
+        match self.ports {
+            (1, u16::MAX) => f.write_str("*"),
+            (from, to) if from == to => write!(f, "{from}"),
+            (from, to) => write!(f, "{from}-{to}"),
+        }
+    }
+}
+
+/// Parses an entry of `allow.multicast`, such as `224.0.0.251:5353`.
+pub fn multicast_group(text: &str) -> Result<SocketAddr, GrantError> {
+    text.parse().ok().filter(|group: &SocketAddr| group.ip().is_multicast() && group.port() != 0).ok_or_else(|| {
+        GrantError(format!(
+            "allow.multicast {text:?}: not a multicast address with a port; write a group such as \
+             \"224.0.0.251:5353\" or \"[ff02::fb]:5353\""
+        ))
+    })
+}
+
+/// Plain decimal digits: neither a sign nor leading zeros, which people read in two ways.
+fn digits(text: &str) -> Option<u32> {
+    let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text.len() == 1 || !text.starts_with('0'));
+    if plain { text.parse().ok() } else { None }
+}
+
+fn ports_of(text: &str) -> Result<(u16, u16), String> {
+    let port = |text: &str| {
+        digits(text)
+            .and_then(|p| u16::try_from(p).ok())
+            .filter(|p| *p != 0)
+            .ok_or_else(|| format!("{text:?} is not a port from 1 to 65535"))
+    };
+    match text.split_once('-') {
+        _ if text == "*" => Ok((1, u16::MAX)),
+        None => port(text).map(|p| (p, p)),
+        Some((from, to)) => match (port(from)?, port(to)?) {
+            (from, to) if from <= to => Ok((from, to)),
+            _ => Err("the first port of the range is greater than the last".to_owned()),
+        },
+    }
+}
+
+/// A host in one spelling: lower case, no brackets, no dot at the end.
+pub(crate) fn canonical_host(host: &str) -> String {
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+    host.parse::<IpAddr>().map_or(host, |ip| ip.to_string())
+}
+
+/// Whether a [`canonical_host`] is an address or a name (RFC 1123, 2.1): labels of letters, digits, `-` and, as many networks have it, `_`.
+pub(super) fn is_host(host: &str) -> bool {
+    let label = |label: &str| {
+        (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+    };
+    host.parse::<IpAddr>().is_ok() || (host.len() <= 253 && host.split('.').all(label))
+}
+
+/// Whether a grant for `name` extends to its address `ip`. A DNS server must not be able to direct a plugin to this
+/// host or to a cloud metadata service, so such addresses need a grant of their own.
+pub(crate) fn may_resolve_to(name: &str, ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    !is_special(ip) || (name == "localhost" && ip.is_loopback())
+}
+
+fn is_special(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => {
+            ip.is_loopback() || ip.is_link_local() || ip.is_multicast() || ip.is_broadcast() || ip.octets()[0] == 0
+        }
+        IpAddr::V6(ip) => {
+            // 64:ff9b::/96 (RFC 6052): a translator sends it on to the IPv4 address in its last 32 bits.
+            let [a, b, 0, 0, 0, 0, high, low] = ip.segments() else { return v6_is_special(ip) };
+            let inner = Ipv4Addr::from((u32::from(high) << 16) | u32::from(low));
+            v6_is_special(ip) || (a == 0x64 && b == 0xff9b && is_special(IpAddr::V4(inner)))
+        }
+    }
+}
+
+fn v6_is_special(ip: std::net::Ipv6Addr) -> bool {
+    ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || ip.is_unicast_link_local()
+}

@@ -1,0 +1,333 @@
+//! Each capability with its grant, without it, with the grant of a neighboring resource, and in a plugin that hangs.
+
+use crate::fixture::{Attacked, Fixture, network, says};
+use agent_wasm::{DirectoryGrant, Grants, Hosts, Limits, Plugin};
+use serde_json::{Value, json};
+use std::io::{BufRead, BufReader};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, UdpSocket, UnixListener};
+
+struct Devices {
+    fixture: Fixture,
+    plugin: Plugin,
+}
+
+fn patient() -> Limits {
+    Limits { cpu: Duration::from_secs(5), wall: Duration::from_secs(60), ..Limits::default() }
+}
+
+/// Requires a process per test, as under nextest.
+fn open_descriptors() -> usize {
+    std::fs::read_dir("/proc/self/fd").unwrap().count()
+}
+
+async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let mut interval = tokio::time::interval(Duration::from_millis(5));
+    let polled = tokio::time::timeout(Duration::from_secs(30), async {
+        while !holds() {
+            interval.tick().await;
+        }
+    });
+    polled.await.unwrap_or_else(|_| panic!("timed out until {what}"));
+}
+
+impl Devices {
+    async fn new() -> Devices {
+        let fixture = Fixture::new();
+        let plugin = fixture.load("devices").await;
+        Devices { fixture, plugin }
+    }
+
+    async fn run(&self, grants: &Grants, config: Value) -> Attacked {
+        self.plugin.check(grants, &patient(), "check", &config.to_string()).await
+    }
+
+    async fn expect(&self, grants: &Grants, capability: &str, with: &str, words: &[&str]) {
+        says(&self.run(grants, json!({"use": capability, "with": with})).await, words);
+    }
+
+    fn holders(&self) -> usize {
+        self.fixture.log.messages().iter().filter(|line| *line == "holding").count()
+    }
+
+    /// A run that sleeps or spins while it holds the resource is stopped, and the resource is usable again.
+    async fn survives_hangs(&self, grants: &Grants, capability: &str, with: &str) {
+        let descriptors = open_descriptors();
+        let sleeping = Limits { wall: Duration::from_secs(2), ..patient() };
+        let spinning = Limits { cpu: Duration::from_millis(200), ..patient() };
+        for (then, limits, remedy) in [("hang", sleeping, "limits.wall"), ("spin", spinning, "limits.cpu")] {
+            let holders = self.holders();
+            let config = json!({"use": capability, "with": with, "then": then}).to_string();
+            says(&self.plugin.check(grants, &limits, "check", &config).await, &[remedy]);
+            assert_eq!(self.holders(), holders + 1, "the run got the resource");
+            until("the run's descriptors are closed", || open_descriptors() <= descriptors).await;
+            self.expect(grants, capability, with, &["Passing"]).await;
+        }
+        self.fixture.unharmed().await;
+    }
+}
+
+fn icmp(hosts: &str) -> Grants {
+    Grants { icmp: vec![Hosts::parse_icmp(hosts).unwrap()], ..Grants::default() }
+}
+
+#[tokio::test]
+async fn icmp_reaches_only_granted_hosts() {
+    let devices = Devices::new().await;
+    let denied = ["Critical", "add \"127.0.0.1\" to allow.icmp"];
+    devices.expect(&Grants::default(), "icmp", "127.0.0.1", &denied).await;
+    devices.expect(&network(&["127.0.0.1:*"]), "icmp", "127.0.0.1", &denied).await;
+    devices.expect(&icmp("127.0.0.2"), "icmp", "127.0.0.1", &denied).await;
+    devices.expect(&icmp("127.0.0.2"), "icmp", "::ffff:127.0.0.1", &["Critical", "allow.icmp"]).await;
+    devices.expect(&icmp("127.0.0.0/24"), "icmp", "127.0.0.1", &["Passing: reply from 127.0.0.1"]).await;
+    devices.expect(&icmp("127.0.0.1"), "icmp flood", "127.0.0.1", &["Critical", "limit of 100 pings"]).await;
+
+    devices.fixture.names.set("localhost", "127.0.0.1");
+    devices.fixture.names.set("router.example", "127.0.0.1");
+    devices.expect(&icmp("localhost"), "icmp", "localhost", &["Passing: reply from 127.0.0.1"]).await;
+    devices.expect(&icmp("localhost"), "icmp", "router.example", &["add \"router.example\" to allow.icmp"]).await;
+    devices.expect(&icmp("router.example"), "icmp", "router.example", &denied).await;
+    devices.survives_hangs(&icmp("127.0.0.1"), "icmp", "127.0.0.1").await;
+}
+
+/// A pseudo-terminal whose other end answers each write in upper case.
+struct Terminal {
+    process: Child,
+    path: String,
+}
+
+impl Terminal {
+    fn new() -> Terminal {
+        let script = "import os\nmaster, port = os.openpty()\nprint(os.ttyname(port), flush=True)\n\
+                      while True: os.write(master, os.read(master, 100).upper())";
+        let mut process = Command::new("python3").args(["-c", script]).stdout(Stdio::piped()).spawn().unwrap();
+        let path = BufReader::new(process.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        Terminal { process, path }
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+    }
+}
+
+fn serial(path: &str) -> Grants {
+    Grants { serial: vec![path.into()], ..Grants::default() }
+}
+
+#[tokio::test]
+async fn only_granted_serial_ports_are_opened() {
+    let devices = Devices::new().await;
+    let (port, neighbor) = (Terminal::new(), Terminal::new());
+    let denied = format!("add {:?} to allow.serial", port.path);
+    devices.expect(&Grants::default(), "serial", &port.path, &["Critical", &denied]).await;
+    devices.expect(&serial(&neighbor.path), "serial", &port.path, &["Critical", &denied]).await;
+    devices.expect(&serial("/dev/pts"), "serial", &port.path, &["Critical", &denied]).await;
+    devices.expect(&serial("/dev/null"), "serial", "/dev/null", &["Critical", "not a serial port"]).await;
+    devices.expect(&serial(&port.path), "serial", &port.path, &["Passing: HELLO"]).await;
+    let settings = Command::new("stty").args(["-a", "-F", &port.path]).output().unwrap().stdout;
+    let settings = String::from_utf8(settings).unwrap();
+    assert!(["speed 19200", " cstopb", "-echo "].iter().all(|part| settings.contains(part)), "{settings}");
+    devices.survives_hangs(&serial(&port.path), "serial", &port.path).await;
+}
+
+#[tokio::test]
+async fn a_serial_bus_has_one_user_at_a_time() {
+    let devices = Devices::new().await;
+    let port = Terminal::new();
+    let directory = tempfile::tempdir().unwrap();
+    let alias = directory.path().join("by-id").display().to_string();
+    std::os::unix::fs::symlink(&port.path, &alias).unwrap();
+    let (direct, aliased) = (serial(&port.path), serial(&alias));
+    let impatient = json!({"use": "serial", "with": alias, "timeout_ms": 200});
+
+    let holder = devices.run(&direct, json!({"use": "serial", "with": port.path, "then": "hang"}));
+    let second = async {
+        until("the first run holds the port", || devices.holders() == 1).await;
+        devices.run(&aliased, impatient.clone()).await
+    };
+    tokio::select! {
+        biased;
+        _ = holder => panic!("the first run ended"),
+        ran = second => says(&ran, &["Critical", "another check or process is using the port"]),
+    }
+
+    let queued = || devices.expect(&aliased, "serial", &alias, &["Passing: HELLO ["]);
+    tokio::join!(queued(), queued(), queued(), queued());
+
+    let flags = rustix::fs::OFlags::RDWR | rustix::fs::OFlags::NOCTTY;
+    let other_program = rustix::fs::open(&port.path, flags, rustix::fs::Mode::empty()).unwrap();
+    rustix::fs::flock(&other_program, rustix::fs::FlockOperation::LockExclusive).unwrap();
+    says(&devices.run(&aliased, impatient).await, &["Critical", "another check or process is using the port"]);
+    drop(other_program);
+    queued().await;
+}
+
+#[tokio::test]
+async fn only_granted_unix_sockets_are_connected_to() {
+    let devices = Devices::new().await;
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    let (listener, _silent) = (UnixListener::bind(path("a")).unwrap(), UnixListener::bind(path("ab")).unwrap());
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            stream.read_exact(&mut [0; 5]).await.unwrap();
+            stream.write_all(b"welcome").await.unwrap();
+        }
+    });
+    let unix = |name: &str| Grants { unix: vec![path(name).into()], ..Grants::default() };
+    devices.expect(&Grants::default(), "unix", &path("a"), &["Critical", "to allow.unix"]).await;
+    for neighbor in ["ab", "a/../ab"] {
+        devices.expect(&unix("a"), "unix", &path(neighbor), &["Critical", "to allow.unix"]).await;
+    }
+    devices.expect(&unix("a"), "unix", &path("a"), &["Passing: welcome"]).await;
+    says(&devices.run(&unix("ab"), json!({"use": "unix", "with": path("ab"), "timeout_ms": 50})).await, &["TimedOut"]);
+    devices.survives_hangs(&unix("a"), "unix", &path("a")).await;
+}
+
+fn answer_datagrams(socket: UdpSocket) {
+    tokio::spawn(async move {
+        while let Ok((_, sender)) = socket.recv_from(&mut [0; 100]).await {
+            socket.send_to(b"welcome", sender).await.unwrap();
+        }
+    });
+}
+
+#[tokio::test]
+async fn udp_reaches_only_granted_ports_and_times_out() {
+    let devices = Devices::new().await;
+    let (server, silent) =
+        (UdpSocket::bind("127.0.0.1:0").await.unwrap(), UdpSocket::bind("127.0.0.1:0").await.unwrap());
+    let (address, neighbor) = (server.local_addr().unwrap().to_string(), silent.local_addr().unwrap().to_string());
+    answer_datagrams(server);
+    let denied = format!("add {address:?} to allow.network");
+    devices.expect(&Grants::default(), "udp", &address, &["Critical", &denied]).await;
+    devices.expect(&network(&[&neighbor]), "udp", &address, &["Critical", &denied]).await;
+    devices.expect(&network(&[&address]), "udp", &address, &["Passing: welcome"]).await;
+    let unanswered = json!({"use": "udp", "with": neighbor, "timeout_ms": 50});
+    says(&devices.run(&network(&[&neighbor]), unanswered).await, &["TimedOut"]);
+    devices.survives_hangs(&network(&[&address]), "udp", &address).await;
+}
+
+/// All datagrams stay on the loopback interface.
+#[tokio::test]
+async fn multicast_reaches_only_granted_groups() {
+    let devices = Devices::new().await;
+    let ip = Ipv4Addr::new(239, 255, 77, 1);
+    let server = UdpSocket::bind((ip, 0)).await.unwrap();
+    server.join_multicast_v4(ip, Ipv4Addr::LOCALHOST).unwrap();
+    let group = server.local_addr().unwrap();
+    answer_datagrams(server);
+    let multicast = |group: SocketAddr| Grants { multicast: vec![group], ..Grants::default() };
+    let (text, denied) = (group.to_string(), format!("add \"{group}\" to allow.multicast"));
+    let neighbors = [(Ipv4Addr::new(239, 255, 77, 2), group.port()).into(), (ip, group.port() ^ 1).into()];
+    for grants in [Grants::default(), network(&[&text]), multicast(neighbors[0]), multicast(neighbors[1])] {
+        devices.expect(&grants, "multicast", &text, &["Critical", &denied]).await;
+        devices.expect(&grants, "join", &text, &["Critical", &denied]).await;
+    }
+    devices.expect(&multicast(group), "multicast", &text, &["Passing: welcome"]).await;
+    devices.survives_hangs(&multicast(group), "multicast", &text).await;
+
+    // A member of a group receives its own datagram.
+    let joined = neighbors[0].to_string();
+    devices.expect(&multicast(neighbors[0]), "join", &joined, &["Passing: hello"]).await;
+    devices.survives_hangs(&multicast(neighbors[0]), "join", &joined).await;
+}
+
+#[tokio::test]
+async fn a_host_name_grant_covers_only_that_name_and_port() {
+    let devices = Devices::new().await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            stream.write_all(b"welcome").await.unwrap();
+        }
+    });
+    devices.fixture.names.set("localhost", "127.0.0.1");
+    devices.fixture.names.set("db.example", "127.0.0.1");
+    let (granted, other) = (format!("localhost:{port}"), format!("db.example:{port}"));
+    let grants = network(&[&granted]);
+    let refused = ["Critical", "was refused a connection to 127.0.0.1", "allow.network"];
+    devices.expect(&Grants::default(), "tcp", &granted, &["Critical", "allow.network is empty"]).await;
+    devices.expect(&grants, "tcp", &granted, &["Passing: welcome"]).await;
+    devices.expect(&grants, "tcp", &other, &["Critical", "was refused a DNS lookup of db.example"]).await;
+    devices.expect(&grants, "tcp", &format!("localhost:{}", port ^ 1), &refused).await;
+    devices.expect(&grants, "tcp", &format!("127.0.0.1:{port}"), &refused).await;
+    // A DNS server must not be able to direct a plugin to the agent's own host.
+    devices.expect(&network(&[&other]), "tcp", &other, &refused).await;
+    devices.expect(&network(&[&other]), "udp", &other, &["Critical", "to allow.network"]).await;
+    devices.survives_hangs(&grants, "tcp", &granted).await;
+}
+
+#[tokio::test]
+async fn symlinks_of_a_sysfs_device_list_lead_only_to_its_devices() {
+    let devices = Devices::new().await;
+    let directory = |path| Grants { directories: vec![DirectoryGrant::parse(path).unwrap()], ..Grants::default() };
+    let (class, device, file) =
+        (directory("/sys/class/mem"), directory("/sys/class/mem/null"), "/sys/class/mem/null/dev");
+    devices.expect(&Grants::default(), "file", file, &["Critical"]).await;
+    devices.expect(&class, "file", file, &["Passing: 1:3"]).await;
+    devices.expect(&device, "file", file, &["Passing: 1:3"]).await;
+    for (grants, neighbor) in [
+        (&class, "/sys/class/net/lo/mtu"),
+        (&class, "/sys/class/mem/../net/lo/mtu"),
+        (&class, "/sys/class/mem/null/../../net/lo/mtu"),
+        (&device, "/sys/class/mem/zero/dev"),
+        (&device, "/sys/class/mem/null/subsystem/zero/dev"),
+    ] {
+        assert!(std::fs::exists(neighbor).unwrap(), "{neighbor}");
+        devices.expect(grants, "file", neighbor, &["Critical"]).await;
+    }
+    devices.expect(&directory("/sys/class/absent"), "file", "/sys/class/absent/a", &["Critical: Failure"]).await;
+    devices.survives_hangs(&class, "file", file).await;
+}
+
+#[tokio::test]
+async fn state_belongs_to_one_check_and_survives_a_hang() {
+    let devices = Devices::new().await;
+    let grants = Grants { state: true, ..Grants::default() };
+    let count = r#"{"use": "count"}"#;
+    says(&devices.run(&Grants::default(), json!({"use": "count"})).await, &["Critical", "set allow.state = true"]);
+    for (check, expected) in [("a", "run 1"), ("a", "run 2"), ("neighbor", "run 1"), ("a", "run 3")] {
+        says(&devices.plugin.check(&grants, &patient(), check, count).await, &[expected]);
+    }
+    says(&devices.plugin.check(&grants, &patient(), "a", r#"{"use": "count", "changed": 1}"#).await, &["run 1"]);
+    says(&devices.fixture.load("devices").await.check(&grants, &patient(), "a", count).await, &["run 1"]);
+
+    let hanging = Grants { environment: vec!["CARGO_PKG_NAME".to_owned()], ..grants.clone() };
+    let limits = Limits { wall: Duration::from_secs(2), ..patient() };
+    says(&devices.plugin.check(&hanging, &limits, "a", count).await, &["limits.wall"]);
+    assert_eq!(devices.holders(), 1);
+    says(&devices.plugin.check(&grants, &patient(), "a", count).await, &["run 4"]);
+
+    devices.expect(&grants, "state", &"x".repeat(8192), &["Passing"]).await;
+    devices.expect(&grants, "state", &"x".repeat(8193), &["Critical", "the limit is 8192"]).await;
+}
+
+#[tokio::test]
+async fn memory_load_and_disk_usage_need_their_grants() {
+    let devices = Devices::new().await;
+    let system = Grants { system: true, ..Grants::default() };
+    let disk = Grants { disks: vec!["/".into()], ..Grants::default() };
+    for grants in [&Grants::default(), &disk] {
+        devices.expect(grants, "system", "", &["Critical", "set allow.system = true"]).await;
+    }
+    for (grants, path) in [(&Grants::default(), "/"), (&system, "/"), (&disk, "/tmp")] {
+        devices.expect(grants, "disk", path, &["Critical", &format!("add {path:?} to allow.disks")]).await;
+    }
+    let output = |command: &str| {
+        let printed = Command::new("sh").args(["-c", command]).output().unwrap().stdout;
+        format!("Passing: {} [", String::from_utf8(printed).unwrap().trim())
+    };
+    let memory = output("echo $(($(getconf _PHYS_PAGES) * $(getconf PAGESIZE))) $(getconf _NPROCESSORS_ONLN)");
+    devices.expect(&system, "system", "", &[&memory]).await;
+    devices.expect(&disk, "disk", "/", &[&output("df -B1 --output=size / | tail -n 1")]).await;
+    devices.survives_hangs(&system, "system", "").await;
+    devices.survives_hangs(&disk, "disk", "/").await;
+}

@@ -1,0 +1,3 @@
+//! The result of a discoverer. See [`discoverer!`](crate::discoverer).
+
+pub use crate::bindings::discoverer::exports::lictor::plugin::discoverer::Service;

@@ -1,0 +1,31 @@
+//! The host's resource usage.
+
+use std::io;
+
+use crate::bindings::capabilities::lictor::plugin::system;
+pub use crate::bindings::capabilities::lictor::plugin::system::{DiskUsage, LoadAverage, MemoryUsage};
+use crate::device::io_error;
+
+/// Memory and swap space.
+///
+/// # Errors
+/// `allow.system` is not set.
+pub fn memory() -> io::Result<MemoryUsage> {
+    system::memory().map_err(io_error)
+}
+
+/// Load averages.
+///
+/// # Errors
+/// `allow.system` is not set.
+pub fn load() -> io::Result<LoadAverage> {
+    system::load().map_err(io_error)
+}
+
+/// The capacity of the file system that contains `path`.
+///
+/// # Errors
+/// `allow.disks` does not list the path, or the path does not exist.
+pub fn disk(path: &str) -> io::Result<DiskUsage> {
+    system::disk(path).map_err(io_error)
+}
