@@ -69,6 +69,7 @@ impl Port {
             let path = path.clone();
             let opened = tokio::task::spawn_blocking(move || (open_locked(&path, settings), guard));
             match opened.await.map_err(io::Error::other)? {
+                #[expect(deprecated, reason = "sound for an OwnedFd, and the replacement is unsafe")]
                 (Ok(Some(fd)), guard) => return Ok(Port(Some((AsyncFd::new(fd)?, guard)))),
                 (Ok(None), returned) => guard = returned,
                 (Err(error), _) => return Err(error),
