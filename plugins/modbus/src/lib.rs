@@ -1,15 +1,20 @@
-//! A check that reads one value from the registers of a Modbus TCP device and holds it against limits.
-//! Framing and function codes are those of the Modbus Application Protocol V1.1b3 and Modbus Messaging on TCP/IP V1.0b.
+//! A check that reads one value from the registers of a Modbus TCP or RTU device and compares it with thresholds.
+//! Function and exception codes are those of the Modbus Application Protocol V1.1b3.
+
+mod rtu;
 
 use std::io::Write;
 use std::time::Duration;
 
 use lictor_plugin::{Outcome, Result, Thresholds, bail, tcp};
+use rmodbus::ModbusProto;
+use rmodbus::client::ModbusRequest;
 use serde::Deserialize;
 
 #[derive(Deserialize)]
 struct Config {
-    address: String,
+    address: Option<String>,
+    serial: Option<rtu::Line>,
     #[serde(default = "one")]
     unit: u8,
     #[serde(default)]
@@ -55,6 +60,24 @@ enum Words {
     Little,
 }
 
+/// An encoded request, and the codec that verifies its reply.
+struct Request {
+    codec: ModbusRequest,
+    frame: Vec<u8>,
+}
+
+impl Request {
+    fn new(config: &Config, protocol: ModbusProto) -> Result<Request> {
+        let (mut codec, mut frame) = (ModbusRequest::new(config.unit, protocol), Vec::new());
+        let count = registers(config.r#type);
+        match config.table {
+            Table::Holding => codec.generate_get_holdings(config.register, count, &mut frame)?,
+            Table::Input => codec.generate_get_inputs(config.register, count, &mut frame)?,
+        }
+        Ok(Request { codec, frame })
+    }
+}
+
 fn one() -> u8 {
     1
 }
@@ -64,26 +87,34 @@ fn unscaled() -> f64 {
 }
 
 lictor_plugin::check! {
-    summary: "Reads registers over Modbus TCP and checks their value against thresholds.",
+    summary: "Reads registers over Modbus TCP or RTU and checks their value against thresholds.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the device's address and port, usually 502"] },
+    wants: { network: ["the device's address and port, usually 502, for Modbus TCP"] },
     run: run,
 }
 
 fn run(config: Config) -> Result<Outcome> {
-    let stream = tcp::connect(&config.address, Duration::from_secs(5))?;
-    let mut device = tcp::Bounded::new(stream, 512);
-    let count = registers(config.r#type);
-    device.write_all(&request(config.unit, config.table, config.register, count))?;
-    let header = device.exactly(7)?;
-    let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
-    if header[..4] != [0, 1, 0, 0] || !(3..=254).contains(&length) {
-        bail!("the device's response is not Modbus TCP");
-    }
-    let bytes = read_reply(config.table, count, &device.exactly(length - 1)?)?;
+    let reply = match (&config.address, &config.serial) {
+        (Some(address), None) => exchange_over_tcp(address, &Request::new(&config, ModbusProto::TcpUdp)?)?,
+        (None, Some(line)) => rtu::exchange(line, &Request::new(&config, ModbusProto::Rtu)?)?,
+        _ => bail!("set either address for Modbus TCP or serial for Modbus RTU, but not both"),
+    };
+    let bytes = read_reply(config.table, registers(config.r#type), &reply)?;
     let value = decode(config.r#type, config.words, &bytes) * config.scale;
     let what = config.name.clone().unwrap_or_else(|| format!("register {}", config.register));
     Ok(config.thresholds.outcome(&what, value).gauge("value", value))
+}
+
+/// Returns the reply without its header.
+fn exchange_over_tcp(address: &str, request: &Request) -> Result<Vec<u8>> {
+    let mut device = tcp::Bounded::new(tcp::connect(address, Duration::from_secs(5))?, 512);
+    device.write_all(&request.frame)?;
+    let header = device.exactly(7)?;
+    let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
+    if header[..4] != request.frame[..4] || !(3..=254).contains(&length) {
+        bail!("the device's response is not Modbus TCP");
+    }
+    Ok(device.exactly(length - 1)?)
 }
 
 fn registers(r#type: Type) -> u16 {
@@ -99,13 +130,6 @@ fn function(table: Table) -> u8 {
         Table::Holding => 3,
         Table::Input => 4,
     }
-}
-
-fn request(unit: u8, table: Table, register: u16, count: u16) -> Vec<u8> {
-    let mut frame = vec![0, 1, 0, 0, 0, 6, unit, function(table)];
-    frame.extend(register.to_be_bytes());
-    frame.extend(count.to_be_bytes());
-    frame
 }
 
 /// The registers' bytes, of a reply after its header.
@@ -130,7 +154,7 @@ fn exception_name(code: u8) -> String {
         1 => "unsupported function code".into(),
         2 => "no such register".into(),
         3 => "unsupported register count".into(),
-        4 => "it failed".into(),
+        4 => "device failure".into(),
         6 => "device busy".into(),
         10 | 11 => "the device behind the gateway does not respond".into(),
         other => format!("exception {other}"),

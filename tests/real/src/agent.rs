@@ -114,7 +114,8 @@ impl Agent {
         Agent::spawn(command, own_address(), arguments)
     }
 
-    fn spawn(mut command: Command, address: Ipv4Addr, arguments: &[&str]) -> Agent {
+    /// Starts the agent through `command`, which runs the binary with the arguments that are appended to it.
+    pub fn spawn(mut command: Command, address: Ipv4Addr, arguments: &[&str]) -> Agent {
         let mut process = command
             .arg("agent")
             .args([format!("-bind={address}"), format!("-client={address}")])

@@ -7,7 +7,9 @@
 pub mod address;
 pub mod agent;
 pub mod cases;
+pub mod check_agent;
 pub mod command_case;
+pub mod devices;
 pub mod guests;
 pub mod http;
 pub mod namespaces;

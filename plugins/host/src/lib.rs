@@ -1,0 +1,190 @@
+//! A check of the agent's host: disk space, inodes, memory, load and temperatures.
+
+mod sensors;
+
+use findings::Findings;
+use lictor_plugin::system::{self, DiskUsage, LoadAverage, MemoryUsage};
+use lictor_plugin::{Outcome, Result, Status, Thresholds, ensure};
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+struct Config {
+    #[serde(default)]
+    disks: Vec<Disk>,
+    memory: Option<Memory>,
+    load: Option<Load>,
+    #[serde(default)]
+    temperatures: Vec<sensors::Rule>,
+}
+
+#[derive(Deserialize)]
+struct Disk {
+    path: String,
+    #[serde(default = "nearly_full")]
+    used_percent: Thresholds,
+    #[serde(default = "nearly_full")]
+    inodes_used_percent: Thresholds,
+    #[serde(default)]
+    available_bytes: Thresholds,
+}
+
+#[derive(Deserialize)]
+struct Memory {
+    #[serde(default = "nearly_full")]
+    used_percent: Thresholds,
+    #[serde(default)]
+    swap_used_percent: Thresholds,
+}
+
+#[derive(Deserialize)]
+struct Load {
+    #[serde(default = "five")]
+    minutes: u8,
+    #[serde(default)]
+    per_cpu: Thresholds,
+}
+
+fn nearly_full() -> Thresholds {
+    Thresholds { warning_above: Some(85.0), critical_above: Some(95.0), ..Default::default() }
+}
+
+fn five() -> u8 {
+    5
+}
+
+lictor_plugin::check! {
+    summary: "Checks disk space, inodes, memory, load and temperatures.",
+    schema: include_str!("../config.schema.json"),
+    wants: { directories: ["/sys/class/thermal", "/sys/class/hwmon"] },
+    run: run,
+}
+
+/// A measurement that fails is a critical line, and does not hide the other measurements.
+fn run(config: Config) -> Result<Outcome> {
+    let Config { disks, memory, load, temperatures } = &config;
+    ensure!(
+        !disks.is_empty() || memory.is_some() || load.is_some() || !temperatures.is_empty(),
+        "the config selects nothing to check: set disks, memory, load or temperatures"
+    );
+    let mut findings = Findings::default();
+    if let Some(memory) = memory {
+        match system::memory() {
+            Ok(usage) => check_memory(&mut findings, memory, &usage),
+            Err(error) => findings.add(Status::Critical, format!("memory: {error}")),
+        }
+    }
+    if let Some(load) = load {
+        match system::load() {
+            Ok(average) => check_load(&mut findings, load, &average),
+            Err(error) => findings.add(Status::Critical, format!("load: {error}")),
+        }
+    }
+    for disk in disks {
+        match system::disk(&disk.path) {
+            Ok(usage) => check_disk(&mut findings, disk, &usage),
+            Err(error) => findings.add(Status::Critical, format!("disk {}: {error}", disk.path)),
+        }
+    }
+    if !temperatures.is_empty()
+        && let Err(error) = sensors::check(&mut findings, temperatures)
+    {
+        findings.add(Status::Critical, format!("temperatures: {error:#}"));
+    }
+    Ok(findings.outcome())
+}
+
+fn check_memory(findings: &mut Findings, memory: &Memory, usage: &MemoryUsage) {
+    if let Some(used) = percent(usage.total.saturating_sub(usage.available), usage.total) {
+        let line = format!("memory ({} available) is {used:.1}% used", size(usage.available));
+        findings.compare(line, used, &memory.used_percent, "%");
+        findings.gauge("memory_used_percent", used, &[]);
+        findings.gauge("memory_available_bytes", usage.available as f64, &[]);
+    } else {
+        findings.add(Status::Critical, "memory: the kernel reports a size of 0 bytes".into());
+    }
+    if let Some(used) = percent(usage.swap_total.saturating_sub(usage.swap_free), usage.swap_total) {
+        findings.compare(format!("swap is {used:.1}% used"), used, &memory.swap_used_percent, "%");
+        findings.gauge("swap_used_percent", used, &[]);
+    }
+}
+
+fn check_load(findings: &mut Findings, load: &Load, average: &LoadAverage) {
+    let value = match load.minutes {
+        1 => average.one,
+        15 => average.fifteen,
+        _ => average.five,
+    };
+    let per_cpu = value / f64::from(average.cpus.max(1));
+    let line = format!("{}-minute load average is {value:.2}, or {per_cpu:.2} per CPU", load.minutes);
+    findings.compare(line, per_cpu, &load.per_cpu, "");
+    findings.gauge("load_per_cpu", per_cpu, &[]);
+}
+
+fn check_disk(findings: &mut Findings, disk: &Disk, usage: &DiskUsage) {
+    let Disk { path, .. } = disk;
+    let labels = [("path", path.as_str())];
+    // As in df, the space that is reserved for root is not part of the capacity.
+    let used_bytes = usage.total.saturating_sub(usage.free);
+    let Some(used) = percent(used_bytes, used_bytes.saturating_add(usage.available)) else {
+        return findings.add(Status::Critical, format!("disk {path} has a size of 0 bytes: check the mount point"));
+    };
+    findings.compare(format!("disk {path} is {used:.1}% used"), used, &disk.used_percent, "%");
+    let line = format!("disk {path} has {} available", size(usage.available));
+    findings.compare(line, usage.available as f64, &disk.available_bytes, " bytes");
+    findings.gauge("disk_used_percent", used, &labels);
+    findings.gauge("disk_available_bytes", usage.available as f64, &labels);
+    if let Some(used) = percent(usage.inodes_total.saturating_sub(usage.inodes_free), usage.inodes_total) {
+        findings.compare(format!("disk {path} uses {used:.1}% of its inodes"), used, &disk.inodes_used_percent, "%");
+        findings.gauge("inodes_used_percent", used, &labels);
+    }
+}
+
+fn percent(part: u64, whole: u64) -> Option<f64> {
+    (whole > 0).then(|| 100.0 * part as f64 / whole as f64)
+}
+
+fn size(bytes: u64) -> String {
+    let units = [("TiB", 1_u64 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    match units.into_iter().find(|(_, unit)| bytes >= *unit) {
+        Some((name, unit)) => format!("{:.1} {name}", bytes as f64 / unit as f64),
+        None => format!("{bytes} bytes"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserved_space_is_not_capacity_and_a_disk_may_have_no_inode_count() {
+        let disk = Disk {
+            path: "/".into(),
+            used_percent: nearly_full(),
+            inodes_used_percent: nearly_full(),
+            available_bytes: Thresholds::default(),
+        };
+        let usage =
+            DiskUsage { total: 105 << 30, free: 15 << 30, available: 10 << 30, inodes_total: 0, inodes_free: 0 };
+        let mut findings = Findings::default();
+        check_disk(&mut findings, &disk, &usage);
+        assert_eq!(findings.outcome().output, "disk / is 90.0% used, above 85%\ndisk / has 10.0 GiB available");
+    }
+
+    #[test]
+    fn swap_has_its_own_thresholds() {
+        let memory = Memory { used_percent: nearly_full(), swap_used_percent: nearly_full() };
+        let usage = MemoryUsage { total: 1 << 30, available: 1 << 29, swap_total: 100, swap_free: 0 };
+        let mut findings = Findings::default();
+        check_memory(&mut findings, &memory, &usage);
+        let expected = "swap is 100.0% used, above 95%\nmemory (512.0 MiB available) is 50.0% used";
+        assert_eq!(findings.outcome().output, expected);
+    }
+
+    #[test]
+    fn load_is_divided_by_the_number_of_cpus() {
+        let mut findings = Findings::default();
+        let load = Load { minutes: 15, per_cpu: Thresholds::default() };
+        check_load(&mut findings, &load, &LoadAverage { one: 1.0, five: 2.0, fifteen: 6.0, cpus: 4 });
+        assert_eq!(findings.outcome().output, "15-minute load average is 6.00, or 1.50 per CPU");
+    }
+}

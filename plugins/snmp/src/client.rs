@@ -1,0 +1,273 @@
+//! One GET request to a device: credentials, engine discovery, retransmission, and the checks on the response.
+
+use std::net::Ipv6Addr;
+use std::time::{Duration, Instant};
+
+use lictor_plugin::udp::Socket;
+use lictor_plugin::{Context, Result, anyhow, bail, ensure};
+use rasn::types::ObjectIdentifier;
+use rasn_snmp::v2::{GetRequest, Pdu, Pdus, VarBind, VarBindValue};
+use rasn_snmp::v2c;
+use serde::Deserialize;
+use wasip2::random::random::get_random_u64;
+
+use crate::keys::{Auth, Keys, Privacy};
+use crate::usm::{Reply, Session};
+use crate::value::Value;
+
+/// The number of invalid datagrams that one attempt ignores.
+const INVALID_MAX: usize = 16;
+
+/// A device's address and credentials.
+#[derive(Deserialize)]
+pub struct Device {
+    address: String,
+    #[serde(default)]
+    version: Version,
+    community_env: Option<String>,
+    username: Option<String>,
+    context: Option<String>,
+    auth_protocol: Option<Auth>,
+    auth_password_env: Option<String>,
+    privacy_protocol: Option<Privacy>,
+    privacy_password_env: Option<String>,
+    timeout_seconds: Option<f64>,
+    retries: Option<u8>,
+}
+
+#[derive(Clone, Copy, Default, Deserialize, PartialEq)]
+enum Version {
+    #[serde(rename = "1")]
+    V1,
+    #[default]
+    #[serde(rename = "2c")]
+    V2c,
+    #[serde(rename = "3")]
+    V3,
+}
+
+impl Device {
+    /// Whether requests are authenticated with SNMPv3 keys.
+    pub fn uses_keys(&self) -> bool {
+        self.auth_protocol.is_some()
+    }
+
+    /// Rejects security settings that would have no effect.
+    fn validate(&self) -> Result<()> {
+        let (auth, privacy) = (self.auth_protocol.is_some(), self.privacy_protocol.is_some());
+        ensure!(auth == self.auth_password_env.is_some(), "set both auth_protocol and auth_password_env");
+        ensure!(privacy == self.privacy_password_env.is_some(), "set both privacy_protocol and privacy_password_env");
+        ensure!(auth || !privacy, "privacy_protocol requires auth_protocol");
+        if self.version == Version::V3 {
+            ensure!(self.username.is_some(), "version \"3\" requires username");
+            ensure!(self.community_env.is_none(), "version \"3\" has no community: remove community_env");
+        } else {
+            let has_user = auth || self.username.is_some() || self.context.is_some();
+            ensure!(!has_user, "username, context and auth_protocol require version = \"3\"");
+        }
+        Ok(())
+    }
+}
+
+/// Returns one value for each OID. `keys` caches the keys of SNMPv3.
+pub fn get(device: &Device, oids: &[ObjectIdentifier], keys: &mut Option<Keys>) -> Result<Vec<Value>> {
+    device.validate()?;
+    let address = with_port(&device.address);
+    let connection = Connection {
+        socket: Socket::connect(&address)?,
+        timeout: Duration::try_from_secs_f64(device.timeout_seconds.unwrap_or(2.0))?,
+        retries: device.retries.unwrap_or(1),
+    };
+    let mut values = vec![Value::Missing; oids.len()];
+    let mut wanted: Vec<usize> = (0..oids.len()).collect();
+    while !wanted.is_empty() {
+        let names: Vec<_> = wanted.iter().map(|index| oids[*index].clone()).collect();
+        let response = match device.version {
+            Version::V3 => get_as_user(&connection, device, &names, keys),
+            _ => get_with_community(&connection, device, &names),
+        };
+        let response = response.with_context(|| format!("SNMP request to {address} failed"))?;
+        // In version 1, one missing OID fails the whole request.
+        let failed = (response.error_index as usize).checked_sub(1).filter(|failed| *failed < wanted.len());
+        if let (Version::V1, Pdu::ERROR_STATUS_NO_SUCH_NAME, Some(failed)) =
+            (device.version, response.error_status, failed)
+        {
+            wanted.remove(failed);
+            continue;
+        }
+        for (index, value) in wanted.drain(..).zip(values_of(response, &names)?) {
+            values[index] = value;
+        }
+    }
+    Ok(values)
+}
+
+fn get_with_community(connection: &Connection, device: &Device, oids: &[ObjectIdentifier]) -> Result<Pdu> {
+    let community = device.community_env.as_deref().map_or(Ok("public".into()), secret)?;
+    let pdu = request(oids);
+    let id = pdu.request_id;
+    // The messages of versions 1 and 2c have the same structure.
+    let message = v2c::Message {
+        version: u8::from(device.version == Version::V2c).into(),
+        community: community.as_bytes().into(),
+        data: Pdus::GetRequest(GetRequest(pdu)),
+    };
+    connection.exchange(&encode(&message)?, "check the address, version and community", |datagram| {
+        let reply: v2c::Message<Pdus> = decode(datagram)?;
+        ensure!(reply.version == message.version, "wrong SNMP version");
+        let Pdus::Response(response) = reply.data else { bail!("wrong message type") };
+        ensure!(response.0.request_id == id, "wrong request ID");
+        Ok(response.0)
+    })
+}
+
+fn get_as_user(
+    connection: &Connection,
+    device: &Device,
+    oids: &[ObjectIdentifier],
+    keys: &mut Option<Keys>,
+) -> Result<Pdu> {
+    let exchange = |session: &Session, oids, hint| {
+        let pdu = request(oids);
+        let id = pdu.request_id;
+        let datagram = session.encode_get(pdu, get_random_u64().to_be_bytes())?;
+        connection.exchange(&datagram, hint, |datagram| session.decode(id, datagram))
+    };
+    let Reply::Report(engine, _) = exchange(&Session::default(), &[], "check the address and version")? else {
+        bail!("the device did not report its engine ID");
+    };
+    let keys = match keys {
+        Some(keys) if keys.engine_id == engine.id => keys,
+        _ => keys.insert(derive_keys(device, &engine.id)?),
+    };
+    let mut session = Session {
+        engine,
+        username: device.username.clone().unwrap_or_default(),
+        context: device.context.clone().unwrap_or_default(),
+        auth: device.auth_protocol,
+        privacy: device.privacy_protocol,
+        keys: keys.clone(),
+    };
+    // Some devices reveal their clock only to an authenticated client.
+    for _ in 0..2 {
+        match exchange(&session, oids, "check privacy_protocol, the passwords and context")? {
+            Reply::Response(response) => return Ok(response),
+            Reply::Clock(engine) => (session.engine.boots, session.engine.time) = (engine.boots, engine.time),
+            Reply::Report(_, reason) => bail!("{reason}"),
+        }
+    }
+    bail!("the device rejects the engine time that it reported")
+}
+
+fn derive_keys(device: &Device, engine_id: &[u8]) -> Result<Keys> {
+    let mut keys = Keys { engine_id: engine_id.to_vec(), ..Keys::default() };
+    if let Some((auth, variable)) = device.auth_protocol.zip(device.auth_password_env.as_deref()) {
+        keys.auth = auth.key(secret(variable)?.as_bytes(), engine_id);
+        if let Some((privacy, variable)) = device.privacy_protocol.zip(device.privacy_password_env.as_deref()) {
+            keys.privacy = privacy.key(auth, secret(variable)?.as_bytes(), engine_id);
+        }
+    }
+    Ok(keys)
+}
+
+/// The error omits the cause, which could contain the value.
+fn secret(variable: &str) -> Result<String> {
+    let value = std::env::var(variable).ok().filter(|value| !value.is_empty());
+    value.with_context(|| format!("environment variable {variable} is empty, or not listed in allow.environment"))
+}
+
+fn request(oids: &[ObjectIdentifier]) -> Pdu {
+    let binding = |oid: &ObjectIdentifier| VarBind { name: oid.clone(), value: VarBindValue::Unspecified };
+    let request_id = (get_random_u64() >> 33) as i32;
+    Pdu { request_id, error_status: 0, error_index: 0, variable_bindings: oids.iter().map(binding).collect() }
+}
+
+fn values_of(response: Pdu, oids: &[ObjectIdentifier]) -> Result<Vec<Value>> {
+    match response.error_status {
+        Pdu::ERROR_STATUS_NO_ERROR => {}
+        Pdu::ERROR_STATUS_TOO_BIG => bail!("the response is too large for the device: split oids among several checks"),
+        Pdu::ERROR_STATUS_NO_ACCESS | Pdu::ERROR_STATUS_AUTHORIZATION_ERROR => {
+            bail!("the device denied access: check the permissions and security level of the user or community")
+        }
+        status => {
+            bail!("the device returned SNMP error {status} for OID number {} of the request", response.error_index)
+        }
+    }
+    let bindings = response.variable_bindings;
+    ensure!(bindings.iter().map(|binding| &binding.name).eq(oids), "the device returned other OIDs than requested");
+    Ok(bindings.into_iter().map(|binding| binding.value.into()).collect())
+}
+
+fn with_port(address: &str) -> String {
+    match address.parse::<Ipv6Addr>() {
+        Ok(_) => format!("[{address}]:161"),
+        Err(_) if address.ends_with(']') || !address.contains(':') => format!("{address}:161"),
+        Err(_) => address.to_owned(),
+    }
+}
+
+struct Connection {
+    socket: Socket,
+    timeout: Duration,
+    retries: u8,
+}
+
+impl Connection {
+    /// Sends a request until `accept` returns its reply. Devices ignore some wrong credentials, which `hint` lists.
+    fn exchange<T>(&self, request: &[u8], hint: &str, accept: impl Fn(&[u8]) -> Result<T>) -> Result<T> {
+        let mut failure = anyhow!("no response: {hint}");
+        for _ in 0..=self.retries {
+            self.socket.send(request)?;
+            let deadline = Instant::now() + self.timeout;
+            for _ in 0..INVALID_MAX {
+                let Some(left) = deadline.checked_duration_since(Instant::now()) else { break };
+                let Some((datagram, _)) = self.socket.receive(left)? else { break };
+                match accept(&datagram) {
+                    Ok(reply) => return Ok(reply),
+                    Err(error) => failure = error.context("invalid response"),
+                }
+            }
+        }
+        Err(failure)
+    }
+}
+
+/// Encodes a value as BER.
+pub fn encode(value: &impl rasn::Encode) -> Result<Vec<u8>> {
+    rasn::ber::encode(value).ok().context("could not encode the request")
+}
+
+/// Decodes BER and ignores trailing bytes, such as the padding of DES. The error omits the cause, which could quote
+/// the community.
+pub fn decode<T: rasn::Decode>(bytes: &[u8]) -> Result<T> {
+    rasn::ber::decode_with_remainder(bytes).ok().map(|(value, _)| value).context("malformed SNMP message")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_port_is_161() {
+        let cases = [
+            ("ups", "ups:161"),
+            ("ups:1161", "ups:1161"),
+            ("::1", "[::1]:161"),
+            ("[::1]", "[::1]:161"),
+            ("[::1]:7", "[::1]:7"),
+        ];
+        for (address, expected) in cases {
+            assert_eq!(with_port(address), expected);
+        }
+    }
+
+    #[test]
+    fn a_response_must_contain_the_requested_oids() {
+        let oid = |last| ObjectIdentifier::new(vec![1, 3, last]).unwrap();
+        let binding = VarBind { name: oid(1), value: VarBindValue::Value(7_u8.into()) };
+        let response = Pdu { request_id: 1, error_status: 0, error_index: 0, variable_bindings: vec![binding] };
+        assert_eq!(values_of(response.clone(), &[oid(1)]).unwrap(), [Value::Text("7".into())]);
+        assert!(values_of(response.clone(), &[oid(2)]).is_err());
+        assert!(values_of(response, &[oid(1), oid(2)]).is_err());
+    }
+}

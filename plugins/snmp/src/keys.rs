@@ -1,0 +1,175 @@
+//! The algorithms of SNMPv3: key derivation and HMAC (RFC 3414, RFC 7860), DES (RFC 3414) and AES (RFC 3826).
+
+use aes::cipher::block_padding::{NoPadding, ZeroPadding};
+use aes::cipher::{AsyncStreamCipher, BlockDecryptMut, BlockEncryptMut, KeyIvInit};
+use hmac::digest::DynDigest;
+use hmac::{Hmac, Mac};
+use lictor_plugin::{Context, Result};
+use serde::{Deserialize, Serialize};
+
+/// The number of bytes that a password is repeated to before it is hashed.
+const STRETCHED_BYTES: usize = 1 << 20;
+
+/// A user's keys for one device. They are saved between runs, because each key requires hashing 1 MiB.
+#[derive(Clone, Default, Deserialize, Serialize)]
+pub struct Keys {
+    pub engine_id: Vec<u8>,
+    pub auth: Vec<u8>,
+    pub privacy: Vec<u8>,
+}
+
+/// An authentication protocol.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Auth {
+    Md5,
+    Sha,
+    Sha224,
+    Sha256,
+    Sha384,
+    Sha512,
+}
+
+/// A privacy protocol. The variants that end in `c` extend short keys as Cisco does.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Privacy {
+    Des,
+    Aes,
+    Aes192,
+    Aes256,
+    Aes192c,
+    Aes256c,
+}
+
+/// The values that make up a message's initialization vector.
+pub struct Nonce {
+    pub boots: u32,
+    pub time: u32,
+    pub salt: [u8; 8],
+}
+
+impl Auth {
+    fn hasher(self) -> Box<dyn DynDigest> {
+        match self {
+            Auth::Md5 => Box::new(md5::Md5::default()),
+            Auth::Sha => Box::new(sha1::Sha1::default()),
+            Auth::Sha224 => Box::new(sha2::Sha224::default()),
+            Auth::Sha256 => Box::new(sha2::Sha256::default()),
+            Auth::Sha384 => Box::new(sha2::Sha384::default()),
+            Auth::Sha512 => Box::new(sha2::Sha512::default()),
+        }
+    }
+
+    fn hash(self, bytes: &[u8]) -> Vec<u8> {
+        let mut hasher = self.hasher();
+        hasher.update(bytes);
+        hasher.finalize().into()
+    }
+
+    /// The key for one device. The password must not be empty.
+    pub fn key(self, password: &[u8], engine_id: &[u8]) -> Vec<u8> {
+        let block = password.repeat(4096_usize.div_ceil(password.len()));
+        let mut hasher = self.hasher();
+        for start in (0..STRETCHED_BYTES).step_by(block.len()) {
+            hasher.update(&block[..block.len().min(STRETCHED_BYTES - start)]);
+        }
+        let master = hasher.finalize();
+        self.hash(&[&master, engine_id, &master].concat())
+    }
+
+    /// The length of a message authentication code.
+    pub fn mac_bytes(self) -> usize {
+        match self {
+            Auth::Md5 | Auth::Sha => 12,
+            Auth::Sha224 => 16,
+            Auth::Sha256 => 24,
+            Auth::Sha384 => 32,
+            Auth::Sha512 => 48,
+        }
+    }
+
+    /// The message authentication code.
+    pub fn mac(self, key: &[u8], message: &[u8]) -> Vec<u8> {
+        fn hmac<M: Mac + hmac::digest::KeyInit>(key: &[u8], message: &[u8]) -> Vec<u8> {
+            let hmac = <M as Mac>::new_from_slice(key).expect("HMAC accepts keys of any length");
+            hmac.chain_update(message).finalize().into_bytes().to_vec()
+        }
+        let mut mac = match self {
+            Auth::Md5 => hmac::<Hmac<md5::Md5>>(key, message),
+            Auth::Sha => hmac::<Hmac<sha1::Sha1>>(key, message),
+            Auth::Sha224 => hmac::<Hmac<sha2::Sha224>>(key, message),
+            Auth::Sha256 => hmac::<Hmac<sha2::Sha256>>(key, message),
+            Auth::Sha384 => hmac::<Hmac<sha2::Sha384>>(key, message),
+            Auth::Sha512 => hmac::<Hmac<sha2::Sha512>>(key, message),
+        };
+        mac.truncate(self.mac_bytes());
+        mac
+    }
+}
+
+impl Privacy {
+    /// The key for one device. The password must not be empty.
+    pub fn key(self, auth: Auth, password: &[u8], engine_id: &[u8]) -> Vec<u8> {
+        let length = match self {
+            Privacy::Des | Privacy::Aes => 16,
+            Privacy::Aes192 | Privacy::Aes192c => 24,
+            Privacy::Aes256 | Privacy::Aes256c => 32,
+        };
+        let mut key = auth.key(password, engine_id);
+        // Every hash has at least 16 bytes, so one extension is enough.
+        if key.len() < length {
+            key.extend(match self {
+                Privacy::Aes192c | Privacy::Aes256c => auth.key(&key, engine_id),
+                _ => auth.hash(&key),
+            });
+        }
+        key.truncate(length);
+        key
+    }
+
+    /// Encrypts a scoped PDU.
+    pub fn encrypt(self, key: &[u8], nonce: &Nonce, mut bytes: Vec<u8>) -> Vec<u8> {
+        let (iv, length) = (self.iv(key, nonce), bytes.len());
+        let (key, iv) = (&key[..self.cipher_key_bytes(key)], iv.as_slice());
+        match key.len() {
+            8 => {
+                bytes.resize(length.next_multiple_of(8), 0);
+                let cipher = cbc::Encryptor::<des::Des>::new(key.into(), iv.into());
+                cipher.encrypt_padded_mut::<ZeroPadding>(&mut bytes, length).expect("the buffer includes the padding");
+            }
+            16 => cfb_mode::Encryptor::<aes::Aes128>::new(key.into(), iv.into()).encrypt(&mut bytes),
+            24 => cfb_mode::Encryptor::<aes::Aes192>::new(key.into(), iv.into()).encrypt(&mut bytes),
+            _ => cfb_mode::Encryptor::<aes::Aes256>::new(key.into(), iv.into()).encrypt(&mut bytes),
+        }
+        bytes
+    }
+
+    /// Decrypts a scoped PDU. Padding is not removed.
+    pub fn decrypt(self, key: &[u8], nonce: &Nonce, mut bytes: Vec<u8>) -> Result<Vec<u8>> {
+        let iv = self.iv(key, nonce);
+        let (key, iv) = (&key[..self.cipher_key_bytes(key)], iv.as_slice());
+        match key.len() {
+            8 => {
+                let cipher = cbc::Decryptor::<des::Des>::new(key.into(), iv.into());
+                cipher.decrypt_padded_mut::<NoPadding>(&mut bytes).ok().context("incomplete DES block")?;
+            }
+            16 => cfb_mode::Decryptor::<aes::Aes128>::new(key.into(), iv.into()).decrypt(&mut bytes),
+            24 => cfb_mode::Decryptor::<aes::Aes192>::new(key.into(), iv.into()).decrypt(&mut bytes),
+            _ => cfb_mode::Decryptor::<aes::Aes256>::new(key.into(), iv.into()).decrypt(&mut bytes),
+        }
+        Ok(bytes)
+    }
+
+    /// DES uses the second half of its key for the initialization vector.
+    fn cipher_key_bytes(self, key: &[u8]) -> usize {
+        if matches!(self, Privacy::Des) { 8 } else { key.len() }
+    }
+
+    fn iv(self, key: &[u8], nonce: &Nonce) -> Vec<u8> {
+        match self {
+            Privacy::Des => key[8..].iter().zip(nonce.salt).map(|(key, salt)| key ^ salt).collect(),
+            _ => [&nonce.boots.to_be_bytes()[..], &nonce.time.to_be_bytes(), &nonce.salt].concat(),
+        }
+    }
+}

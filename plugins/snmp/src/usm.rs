@@ -1,0 +1,227 @@
+//! SNMPv3 messages with the user-based security model (RFC 3412, RFC 3414). This module does no I/O.
+//!
+//! A response must have the request's security level and random ID, which also prevents replays. Reports can be
+//! unauthenticated, so they never supply values.
+
+use lictor_plugin::{Context, Result, bail, ensure};
+use rasn::types::OctetString;
+use rasn_snmp::v2::{GetRequest, Pdu, Pdus};
+use rasn_snmp::v3::{HeaderData, Message, ScopedPdu, ScopedPduData, USMSecurityParameters};
+
+use crate::client::{decode, encode};
+use crate::keys::{Auth, Keys, Nonce, Privacy};
+
+const AUTHENTICATED: u8 = 1;
+const ENCRYPTED: u8 = 2;
+const REPORTABLE: u8 = 4;
+
+/// The ID of the user-based security model.
+const USM: u8 = 3;
+
+/// The largest UDP payload.
+const MESSAGE_BYTES_MAX: u16 = 65_507;
+
+/// The OID of `usmStats`, whose counters name the reason for a report.
+const STATISTICS: &[u32] = &[1, 3, 6, 1, 6, 3, 15, 1, 1];
+
+/// The identity and clock of a device.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Engine {
+    pub id: Vec<u8>,
+    pub boots: u32,
+    pub time: u32,
+}
+
+/// The security settings of a request. The default settings discover the device's [`Engine`].
+#[derive(Default)]
+pub struct Session {
+    pub engine: Engine,
+    pub username: String,
+    pub context: String,
+    pub auth: Option<Auth>,
+    pub privacy: Option<Privacy>,
+    pub keys: Keys,
+}
+
+/// A device's reply to a request.
+#[derive(Debug, PartialEq)]
+pub enum Reply {
+    Response(Pdu),
+    /// An authenticated report that the request had the wrong engine time.
+    Clock(Engine),
+    /// Any other report, with an explanation.
+    Report(Engine, String),
+}
+
+impl Session {
+    fn level(&self) -> u8 {
+        self.auth.map_or(0, |_| AUTHENTICATED) | self.privacy.map_or(0, |_| ENCRYPTED)
+    }
+
+    /// Encodes a GET request. The salt must be random.
+    pub fn encode_get(&self, pdu: Pdu, salt: [u8; 8]) -> Result<Vec<u8>> {
+        self.encode(pdu.request_id, Pdus::GetRequest(GetRequest(pdu)), salt)
+    }
+
+    fn encode(&self, id: i32, data: Pdus, salt: [u8; 8]) -> Result<Vec<u8>> {
+        let Engine { id: engine_id, boots, time } = self.engine.clone();
+        let scoped = ScopedPdu { engine_id: engine_id.clone().into(), name: self.context.as_bytes().into(), data };
+        let mut security = USMSecurityParameters {
+            authoritative_engine_id: engine_id.into(),
+            authoritative_engine_boots: boots.into(),
+            authoritative_engine_time: time.into(),
+            user_name: self.username.as_bytes().into(),
+            authentication_parameters: vec![0; self.auth.map_or(0, Auth::mac_bytes)].into(),
+            privacy_parameters: self.privacy.map_or_else(OctetString::default, |_| salt.into()),
+        };
+        let mut message = Message {
+            version: 3.into(),
+            global_data: HeaderData {
+                message_id: id.into(),
+                max_size: MESSAGE_BYTES_MAX.into(),
+                flags: [self.level() | REPORTABLE].into(),
+                security_model: USM.into(),
+            },
+            security_parameters: encode(&security)?.into(),
+            scoped_data: match self.privacy {
+                None => ScopedPduData::CleartextPdu(scoped),
+                Some(privacy) => {
+                    let encrypted = privacy.encrypt(&self.keys.privacy, &Nonce { boots, time, salt }, encode(&scoped)?);
+                    ScopedPduData::EncryptedPdu(encrypted.into())
+                }
+            },
+        };
+        if let Some(auth) = self.auth {
+            security.authentication_parameters = auth.mac(&self.keys.auth, &encode(&message)?).into();
+            message.security_parameters = encode(&security)?.into();
+        }
+        encode(&message)
+    }
+
+    /// Verifies and decodes the reply to the request with this ID.
+    pub fn decode(&self, id: i32, datagram: &[u8]) -> Result<Reply> {
+        let Message { version, global_data: header, security_parameters, scoped_data } = decode(datagram)?;
+        ensure!(version == 3.into() && header.security_model == USM.into(), "wrong SNMP version or security model");
+        ensure!(header.message_id == id.into(), "wrong message ID");
+        let security: USMSecurityParameters = decode(&security_parameters)?;
+        let engine = Engine {
+            id: security.authoritative_engine_id.to_vec(),
+            boots: u32::try_from(&security.authoritative_engine_boots).ok().context("invalid engine boot count")?,
+            time: u32::try_from(&security.authoritative_engine_time).ok().context("invalid engine time")?,
+        };
+        ensure!((1..=64).contains(&engine.id.len()), "invalid engine ID");
+        let level = header.flags.first().context("missing message flags")? & (AUTHENTICATED | ENCRYPTED);
+        if level != 0 {
+            self.authenticate(datagram, &security.authentication_parameters)?;
+        }
+        let scoped: ScopedPdu = match (scoped_data, self.privacy) {
+            (ScopedPduData::CleartextPdu(scoped), _) if level & ENCRYPTED == 0 => scoped,
+            (ScopedPduData::EncryptedPdu(bytes), Some(privacy)) if level == AUTHENTICATED | ENCRYPTED => {
+                let salt = security.privacy_parameters[..].try_into().context("invalid privacy parameters")?;
+                let nonce = Nonce { boots: engine.boots, time: engine.time, salt };
+                decode(&privacy.decrypt(&self.keys.privacy, &nonce, bytes.to_vec())?)?
+            }
+            _ => bail!("wrong security level"),
+        };
+        match scoped.data {
+            Pdus::Report(report) => Ok(explain(&report.0, engine, level != 0)),
+            Pdus::Response(response) => {
+                ensure!(level == self.level(), "wrong security level");
+                ensure!(engine.id == self.engine.id, "wrong engine ID");
+                ensure!(security.user_name == self.username.as_bytes(), "wrong username");
+                ensure!(response.0.request_id == id, "wrong request ID");
+                Ok(Reply::Response(response.0))
+            }
+            _ => bail!("wrong message type"),
+        }
+    }
+
+    /// The code is computed over the message with zeros in the code's place.
+    fn authenticate(&self, datagram: &[u8], mac: &[u8]) -> Result<()> {
+        const INVALID: &str = "invalid authentication code";
+        let auth = self.auth.context("wrong security level")?;
+        ensure!(mac.len() == auth.mac_bytes(), INVALID);
+        let start = datagram.windows(mac.len()).position(|window| window == mac).context(INVALID)?;
+        let mut signed = datagram.to_vec();
+        signed[start..start + mac.len()].fill(0);
+        ensure!(bool::from(subtle::ConstantTimeEq::ct_eq(&auth.mac(&self.keys.auth, &signed)[..], mac)), INVALID);
+        Ok(())
+    }
+}
+
+fn explain(report: &Pdu, engine: Engine, is_authenticated: bool) -> Reply {
+    let Some(counter) = report.variable_bindings.first().map(|binding| &binding.name) else {
+        return Reply::Report(engine, "empty report".into());
+    };
+    let reason = match counter.strip_prefix(STATISTICS) {
+        Some([2, 0]) if is_authenticated => return Reply::Clock(engine),
+        Some([1, 0]) => "unsupported security level: check auth_protocol and privacy_protocol",
+        Some([2, 0]) => "wrong engine time",
+        Some([3, 0]) => "unknown username",
+        Some([4, 0]) => "unknown engine ID",
+        Some([5, 0]) => "authentication failed: check auth_protocol and the password",
+        Some([6, 0]) => "decryption failed: check privacy_protocol and the password",
+        _ => &format!("report {}", findings::printable(&counter.to_string())),
+    };
+    Reply::Report(engine, reason.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use rasn::types::ObjectIdentifier;
+    use rasn_snmp::v2::{Report, Response, VarBind, VarBindValue};
+
+    use super::*;
+
+    const ID: i32 = 0x1234_5678;
+
+    fn session(auth: Option<Auth>, privacy: Option<Privacy>) -> Session {
+        let engine = Engine { id: b"engine".to_vec(), boots: 2, time: 300 };
+        let keys = Keys { engine_id: engine.id.clone(), auth: vec![1; 20], privacy: vec![2; 16] };
+        Session { engine, username: "monitor".into(), context: String::new(), auth, privacy, keys }
+    }
+
+    fn pdu() -> Pdu {
+        let name = ObjectIdentifier::new([STATISTICS, &[2, 0]].concat()).unwrap();
+        let variable_bindings = vec![VarBind { name, value: VarBindValue::Value(7_u8.into()) }];
+        Pdu { request_id: ID, error_status: 0, error_index: 0, variable_bindings }
+    }
+
+    fn response(session: &Session) -> Vec<u8> {
+        session.encode(ID, Pdus::Response(Response(pdu())), [9; 8]).unwrap()
+    }
+
+    #[test]
+    fn every_truncated_or_changed_response_is_rejected() {
+        for privacy in [None, Some(Privacy::Des), Some(Privacy::Aes)] {
+            let session = session(Some(Auth::Sha), privacy);
+            let valid = response(&session);
+            assert_eq!(session.decode(ID, &valid).unwrap(), Reply::Response(pdu()));
+            for position in 0..valid.len() {
+                assert!(session.decode(ID, &valid[..position]).is_err(), "{position} bytes");
+                for change in [1, 2, 3, 4, 8, 16, 32, 64, 128, 255] {
+                    let mut changed = valid.clone();
+                    changed[position] ^= change;
+                    assert!(session.decode(ID, &changed).is_err(), "byte {position} ^ {change}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_response_with_less_security_or_another_id_is_rejected() {
+        let client = session(Some(Auth::Sha), Some(Privacy::Aes));
+        for weaker in [session(None, None), session(Some(Auth::Sha), None)] {
+            assert_eq!(client.decode(ID, &response(&weaker)).unwrap_err().to_string(), "wrong security level");
+        }
+        assert_eq!(client.decode(ID + 1, &response(&client)).unwrap_err().to_string(), "wrong message ID");
+    }
+
+    #[test]
+    fn only_an_authenticated_report_corrects_the_clock() {
+        let client = session(Some(Auth::Sha), Some(Privacy::Aes));
+        let report = |auth| session(auth, None).encode(ID, Pdus::Report(Report(pdu())), [0; 8]).unwrap();
+        assert_eq!(client.decode(ID, &report(Some(Auth::Sha))).unwrap(), Reply::Clock(client.engine.clone()));
+        assert!(matches!(client.decode(ID, &report(None)).unwrap(), Reply::Report(..)));
+    }
+}

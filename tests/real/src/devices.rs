@@ -1,0 +1,92 @@
+//! Real peers for the check plugins: snmpd, pymodbus on a pseudo-terminal, and systemd with its own bus.
+//! Each has a temporary directory, and stops when it is dropped.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use tempfile::TempDir;
+
+use crate::agent::PATIENCE;
+use crate::pool::until;
+use crate::tools::{installed, tools_folder};
+
+/// A running peer.
+pub struct Device {
+    process: Child,
+    directory: TempDir,
+    /// Whether the process cleans up and exits when its standard input closes.
+    exits_by_itself: bool,
+}
+
+impl Drop for Device {
+    fn drop(&mut self) {
+        if !self.exits_by_itself {
+            let _ = self.process.kill();
+        }
+        // Waiting closes the standard input first.
+        let _ = self.process.wait();
+    }
+}
+
+impl Device {
+    /// Starts Net-SNMP's agent with these lines of `snmpd.conf`.
+    pub fn snmpd(address: SocketAddr, configuration: &str) -> Device {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let file = directory.path().join("agent.conf");
+        fs::write(&file, configuration).expect("the directory is writable");
+        let mut command = installed("snmpd");
+        command.args(["-f", "-Lo", "-r", "-C", "-I", "-smux", "-c"]).arg(file).arg(format!("udp:{address}"));
+        command.env("SNMP_PERSISTENT_DIR", directory.path().join("state")).env("MIBS", "");
+        Device::start(command, directory, false, |device| device.output().contains("NET-SNMP version"))
+    }
+
+    /// Starts `peers/modbus_rtu.py`, whose serial port is the file `port`.
+    pub fn modbus_rtu(delay_seconds: f64) -> Device {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut command = Command::new(tools_folder().join("python/bin/python"));
+        command.arg(script("modbus_rtu.py")).arg(directory.path().join("port")).arg(delay_seconds.to_string());
+        Device::start(command, directory, false, |device| device.output().contains("ready"))
+    }
+
+    /// Starts `peers/systemd` with these units, each a name and the content after `[Unit]`. Its bus is the file `bus`.
+    pub fn systemd(units: &[(&str, &str)]) -> Device {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        fs::create_dir(directory.path().join("units")).expect("the directory is writable");
+        for (name, content) in units {
+            let text = format!("[Unit]\nDefaultDependencies=no\n{content}\n");
+            fs::write(directory.path().join("units").join(name), text).expect("the directory is writable");
+        }
+        let mut command = Command::new(script("systemd"));
+        command.arg(directory.path());
+        Device::start(command, directory, true, |device| Path::new(&device.path("bus")).exists())
+    }
+
+    fn start(mut command: Command, directory: TempDir, exits_by_itself: bool, is_ready: fn(&Device) -> bool) -> Device {
+        let output = File::create(directory.path().join("output")).expect("the directory is writable");
+        command.stdin(Stdio::piped()).stderr(output.try_clone().expect("a file descriptor")).stdout(output);
+        let process = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}; run tests/setup first"));
+        let mut device = Device { process, directory, exits_by_itself };
+        until(2 * PATIENCE, "device that is ready", || {
+            let status = device.process.try_wait().expect("the child can be waited for");
+            assert!(status.is_none(), "{command:?} exited: {}", device.output());
+            is_ready(&device).then_some(())
+        });
+        device
+    }
+
+    /// The path of a file in the peer's directory.
+    pub fn path(&self, name: &str) -> String {
+        self.directory.path().join(name).display().to_string()
+    }
+
+    /// Everything that the peer has printed.
+    pub fn output(&self) -> String {
+        fs::read_to_string(self.path("output")).expect("the output is text")
+    }
+}
+
+fn script(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("peers").join(name)
+}

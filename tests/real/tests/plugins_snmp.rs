@@ -1,0 +1,168 @@
+//! The `snmp` plugin, against Net-SNMP's snmpd.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::thread;
+
+use real::check_agent::{CheckAgent, example};
+use real::devices::Device;
+use real::plugins::{Case, lictor};
+use real::servers::free_address;
+use serde_json::{Value, json};
+
+const LOCATION: &str = "1.3.6.1.2.1.1.6.0";
+/// `snmpInPkts`, which counts the requests that snmpd receives.
+const PACKETS: &str = "1.3.6.1.2.1.11.1.0";
+/// The subtree that Net-SNMP reserves for experiments.
+const TEST: &str = "1.3.6.1.4.1.8072.9999";
+
+const SECRETS: [(&str, &str); 4] = [
+    ("SNMP_COMMUNITY", "community-secret"),
+    ("SNMP_AUTH", "auth-secret"),
+    ("SNMP_PRIVACY", "privacy-secret"),
+    ("WRONG", "wrong-secret"),
+];
+
+/// The plugin's and snmpd's names of an authentication protocol, and of a privacy protocol.
+const PROTOCOLS: [(&str, &str, &str, &str); 8] = [
+    ("md5", "MD5", "des", "DES"),
+    ("sha", "SHA", "aes", "AES"),
+    ("sha224", "SHA-224", "aes256", "AES-256"),
+    ("sha384", "SHA-384", "aes192", "AES-192"),
+    ("sha512", "SHA-512", "aes256", "AES-256"),
+    ("md5", "MD5", "aes192", "AES-192"),
+    ("sha", "SHA", "aes256c", "AES-256-C"),
+    ("md5", "MD5", "aes192c", "AES-192-C"),
+];
+
+fn snmpd(address: SocketAddr) -> Device {
+    let mut configuration = format!(
+        "rocommunity community-secret\nsysLocation Pump room 4\noverride .{TEST}.1.0 integer -215\n\
+         override .{TEST}.2.0 octet_str 12.5\noverride .{TEST}.3.0 uinteger 4000000000\n\
+         createUser monitor SHA-256 auth-secret AES privacy-secret\nrouser monitor priv\n\
+         createUser signed SHA auth-secret\nrouser signed auth\ncreateUser open\nrouser open noauth\n"
+    );
+    for (auth, auth_name, privacy, privacy_name) in PROTOCOLS {
+        configuration +=
+            &format!("createUser {auth}-{privacy} {auth_name} auth-secret {privacy_name} privacy-secret\n");
+        configuration += &format!("rouser {auth}-{privacy} priv\n");
+    }
+    Device::snmpd(address, &configuration)
+}
+
+/// Runs one of the README's examples against this address, and grants all test addresses and variables.
+fn start(index: usize, address: SocketAddr) -> CheckAgent {
+    let address = address.to_string();
+    let replacements = [
+        ("10.0.4.0/24:161", "127.0.0.0/8:*"),
+        ("10.0.4.2", &address),
+        ("environment = [", r#"environment = ["WRONG", "#),
+        ("60s", "1s"),
+    ];
+    let mut command = lictor(&[]);
+    command.envs(SECRETS);
+    CheckAgent::start(command, "snmp", &example("snmp", index, &replacements))
+}
+
+fn merged(mut config: Value, more: Value) -> Value {
+    config.as_object_mut().expect("an object").extend(more.as_object().expect("an object").clone());
+    config
+}
+
+/// Forwards to `device`. It drops every second request, and sends garbage before each response.
+fn unreliable_path(device: SocketAddr) -> SocketAddr {
+    let (front, back) =
+        (UdpSocket::bind("127.0.0.1:0").expect("a local port"), UdpSocket::bind("127.0.0.1:0").expect("a local port"));
+    let address = front.local_addr().expect("a local port");
+    thread::spawn(move || -> std::io::Result<()> {
+        let mut buffer = [0; 2048];
+        loop {
+            front.recv_from(&mut buffer)?;
+            let (length, client) = front.recv_from(&mut buffer)?;
+            back.send_to(&buffer[..length], device)?;
+            let length = back.recv(&mut buffer)?;
+            front.send_to(&buffer[..length / 2], client)?;
+            front.send_to(&buffer[..length], client)?;
+        }
+    });
+    address
+}
+
+#[test]
+fn versions_1_and_2c_check_values_and_rates() {
+    let address = free_address();
+    let device = snmpd(address);
+    let agent = start(0, address);
+    let output = agent.wait_for("service:switch", "passing", "per second");
+    assert!(output.contains("port 1 status is 1"), "{output}");
+
+    let base = json!({"address": address.to_string(), "community_env": "SNMP_COMMUNITY", "oids": [{"oid": LOCATION}]});
+    let with = |more| merged(base.clone(), more);
+    let read = |object| with(json!({"oids": [object]}));
+    let test = |number| format!("{TEST}.{number}.0");
+    let some_missing = json!([{"oid": test(9), "name": "a"}, {"oid": LOCATION, "name": "b"}]);
+    let only_a_is_missing = "a does not exist on the device, or is not readable\nb is \"Pump room 4\"";
+    agent.expect(&[
+        (with(json!({"version": "1"})), "passing", "is \"Pump room 4\""),
+        (with(json!({"version": "1", "oids": some_missing})), "critical", only_a_is_missing),
+        (with(json!({"oids": some_missing})), "critical", only_a_is_missing),
+        (read(json!({"oid": LOCATION, "equals": "Pump room 4", "contains": "room"})), "passing", "Pump"),
+        (read(json!({"oid": LOCATION, "equals": "Pump"})), "critical", "not \"Pump\""),
+        (read(json!({"oid": LOCATION, "contains": "Office"})), "critical", "does not contain \"Office\""),
+        (read(json!({"oid": LOCATION, "warning_above": 1})), "critical", "not a number"),
+        (read(json!({"oid": LOCATION, "rate": true})), "critical", "not a Counter32"),
+        (read(json!({"oid": test(1), "scale": 0.1, "critical_below": -20})), "critical", "is -21.5, below -20"),
+        (read(json!({"oid": test(2), "warning_above": 12})), "warning", "is 12.5, above 12"),
+        (read(json!({"oid": test(3)})), "passing", "is 4000000000"),
+        (read(json!({"oid": ".1.3.6.1.2.1.1.2.0", "contains": "1.3.6.1.4.1.8072"})), "passing", "8072"),
+        (read(json!({"oid": "1.3.6.1.2.1.4.20.1.1.127.0.0.1", "equals": "127.0.0.1"})), "passing", "127"),
+        (read(json!({"oid": "1.3.6.1.4.1.2021.10.1.6.1", "warning_above": -1})), "warning", "above -1"),
+        (with(json!({"address": unreliable_path(address).to_string()})), "passing", "Pump room 4"),
+        (with(json!({"community_env": "WRONG", "timeout_seconds": 0.2})), "critical", "no response"),
+        (with(json!({"community_env": "SNMP_AUTH"})), "critical", "allow.environment"),
+        (with(json!({"username": "monitor"})), "critical", "require version = \"3\""),
+    ]);
+
+    // The two remaining checks each send about one request per second.
+    agent.register("rate", &read(json!({"oid": PACKETS, "name": "in", "rate": true, "warning_below": 3})));
+    agent.wait_for("rate", "warning", "per second, below 3");
+    assert!(agent.gauge("rate", "rate", &[("name", "in")]).is_some_and(|rate| rate > 0.0));
+    drop(device);
+    agent.wait_for("service:switch", "critical", &format!("SNMP request to {address} failed"));
+}
+
+#[test]
+fn version_3_authenticates_and_encrypts() {
+    let address = free_address();
+    let device = snmpd(address);
+    let agent = start(1, address);
+    agent.wait_for("service:switch", "passing", "uptime is ");
+
+    let open = json!({"address": address.to_string(), "version": "3", "username": "open", "oids": [{"oid": LOCATION}]});
+    let signed = json!({"username": "signed", "auth_protocol": "sha", "auth_password_env": "SNMP_AUTH"});
+    let signed = merged(open.clone(), signed);
+    let encrypted = |username: &str, auth, privacy| {
+        let user = json!({"username": username, "auth_protocol": auth, "privacy_protocol": privacy});
+        merged(merged(signed.clone(), user), json!({"privacy_password_env": "SNMP_PRIVACY"}))
+    };
+    let case =
+        |(auth, _, privacy, _)| -> Case { (encrypted(&format!("{auth}-{privacy}"), auth, privacy), "passing", "Pump") };
+    agent.expect(&PROTOCOLS.map(case));
+    let monitor = |more| merged(encrypted("monitor", "sha256", "aes"), more);
+    agent.expect(&[
+        (open.clone(), "passing", "Pump room 4"),
+        (signed.clone(), "passing", "Pump room 4"),
+        (monitor(json!({"username": "stranger"})), "critical", "unknown username"),
+        (monitor(json!({"auth_password_env": "WRONG"})), "critical", "authentication failed"),
+        (monitor(json!({"privacy_password_env": "WRONG"})), "critical", "privacy_protocol"),
+        (monitor(json!({"username": "signed", "auth_protocol": "sha"})), "critical", "unsupported security level"),
+        (merged(open.clone(), json!({"username": "monitor"})), "critical", "denied access"),
+        (merged(open, json!({"auth_protocol": "sha"})), "critical", "set both auth_protocol and auth_password_env"),
+    ]);
+
+    // A replacement device has another engine ID, so the saved keys no longer apply.
+    drop(device);
+    let output = agent.wait_for("service:switch", "critical", "failed");
+    assert!(!output.contains("secret"), "{output}");
+    let _device = snmpd(address);
+    agent.wait_for("service:switch", "passing", "uptime is ");
+}
