@@ -2,8 +2,8 @@
 
 use crate::options::Kind;
 use crate::parts::{
-    backup, catalog, cluster, dns, failover, fleet, idle, key, mesh, plugin, pool, register, restart, sites, snapshot,
-    soak, start, streams, template, tls, token, watch,
+    backup, catalog, cluster, dns, failover, fleet, idle, key, mesh, ping, plugin, pool, register, restart, sites,
+    snapshot, soak, start, streams, template, tls, token, watch,
 };
 use crate::report::{
     ANONYMOUS, CPU, DISK, EACH, ERRORS, GROWTH, Metric, P50, P99, RATE, RESIDENT, Report, SHARE, TIME, TOTAL_WRITTEN,
@@ -90,6 +90,8 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (plugin::NATIVE, WORST, Bound::AtMost(100.0)),
     (plugin::LOAD, TIME, Bound::AtMost(20.0)),
     (plugin::LOADED, EACH, Bound::AtMost(2048.0)),
+    (ping::PING, SHARE, Bound::Share(0.1)),
+    (ping::PING, RESIDENT, Bound::AtMost(ping::RESIDENT_MIB_MAX)),
     (mesh::CARRIED, RATE, Bound::Times(1.0)),
     (mesh::CARRIED, CPU, Bound::Share(0.5)),
     (mesh::CONNECTED, RATE, Bound::Times(1.0)),

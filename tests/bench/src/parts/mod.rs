@@ -9,6 +9,7 @@ pub mod fleet;
 pub mod idle;
 pub mod key;
 pub mod mesh;
+pub mod ping;
 pub mod plugin;
 pub mod pool;
 pub mod register;
@@ -92,6 +93,7 @@ pub const PARTS: &[Part] = &[
     part("tls", "the same without TLS and with it, certificates on both sides", BOTH, tls::put),
     part("cluster-get", "reads through a follower and through a client agent, 64 clients", BOTH, cluster::get),
     part("plugin", "checks that do nothing, 100 a second: plugins here, scripts in Consul", BOTH, plugin::plugin),
+    part("ping", "500 ping checks every 10 s: the plugin here, check_ping in Consul", BOTH, ping::ping),
     part("proxies", "16 clients through two proxies of the service mesh", BOTH, mesh::proxies),
     part("sidecars", "ten proxies that the agent runs itself", &[Kind::Lictor], mesh::sidecars),
     part("template", "1 000 templates over 10 000 keys, rendered by the agent", &[Kind::Lictor], template::template),

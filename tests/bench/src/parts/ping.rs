@@ -1,0 +1,144 @@
+//! 500 ping checks: the `ping` plugin in lictor, and `check_ping` of the Monitoring Plugins in Consul.
+
+use std::fs;
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::Duration;
+
+use real::plugins::component;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::options::{Kind, Options};
+use crate::report::{ANONYMOUS, CPU, Figure, RATE, RESIDENT, SHARE, mib};
+use crate::subject::{Mode, Subject, Target};
+
+/// The line of the report.
+pub const PING: &str = "500 ping checks every 10 s";
+/// 32 MB.
+pub const RESIDENT_MIB_MAX: f64 = 32e6 / (1 << 20) as f64;
+
+const CHECK_PING: &str = "/usr/lib/nagios/plugins/check_ping";
+const CHECKS: u32 = 500;
+/// Echo requests per run. This is the plugin's default.
+const PACKETS: u32 = 3;
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The length of the measurement, in intervals.
+const INTERVALS: u32 = 6;
+/// Consul starts an interval when a run ends, and `check_ping` takes 2 s, so Consul reaches 83% of the nominal rate.
+const RATE_SHARE_MIN: f64 = 0.75;
+
+/// Measures the whole agent and its child processes while all checks pass.
+pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    subject.configure(options, &configuration(kind)?)?;
+    wait_until_all_pass(&mut subject)?;
+    subject.pause(INTERVAL);
+
+    let (started, before, replies_before) = (Instant::now(), subject.usage()?, echo_replies()?);
+    let (mut resident, mut anonymous) = (0, 0);
+    for _ in 0..INTERVALS {
+        subject.pause(INTERVAL);
+        // A check keeps its status for an interval, so these queries see every failure.
+        verify_none_fails(&mut subject)?;
+        let usage = subject.usage()?;
+        (resident, anonymous) = (resident.max(usage.resident), anonymous.max(usage.anonymous));
+    }
+    let (seconds, after) = (started.elapsed().as_secs_f64(), subject.usage()?);
+    let runs = (echo_replies()? - replies_before) as f64 / f64::from(PACKETS);
+
+    if let Some(check) = first_incomplete(&mut subject)? {
+        return Err(io::Error::other(format!("a ping check does not pass: {check}")));
+    }
+    let nominal = f64::from(CHECKS) * seconds / INTERVAL.as_secs_f64();
+    if runs < RATE_SHARE_MIN * nominal {
+        return Err(io::Error::other(format!("the kernel counted the pings of {runs:.0} runs, not {nominal:.0}")));
+    }
+    let cpu = (after.cpu + after.children - before.cpu - before.children).as_secs_f64();
+    let figure = |metric, value| Figure { line: PING, metric, value };
+    Ok(vec![
+        figure(RATE, runs / seconds),
+        figure(SHARE, 100.0 * cpu / seconds),
+        figure(CPU, cpu * 1e6 / runs),
+        figure(RESIDENT, mib(resident)),
+        figure(ANONYMOUS, mib(anonymous)),
+    ])
+}
+
+/// Both agents warn at a round-trip time of 500 ms and at any packet loss.
+fn configuration(kind: Kind) -> io::Result<String> {
+    let head = match kind {
+        Kind::Consul if !Path::new(CHECK_PING).exists() => {
+            return Err(io::Error::other(format!("{CHECK_PING} is missing: run tests/setup")));
+        }
+        Kind::Consul => "enable_local_script_checks = true".to_owned(),
+        _ => format!(r#"plugin "ping" {{ path = {:?} allow {{ icmp = ["127.0.0.0/8"] }} }}"#, component("ping")),
+    };
+    let check = |number: u32| {
+        let host = Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + number);
+        let probe = match kind {
+            Kind::Consul => {
+                format!(
+                    r#"args = ["{CHECK_PING}", "-H", "{host}", "-p", "{PACKETS}", "-w", "500,1%", "-c", "900,100%"]"#
+                )
+            }
+            _ => format!(
+                r#"plugin = "ping" config = {{ host = "{host}" count = {PACKETS}
+                   rtt_seconds = {{ warning_above = 0.5 }} loss_percent = {{ warning_above = 0 }} }}"#
+            ),
+        };
+        format!(r#"{{ name = "ping-{number}" interval = "{}s" {probe} }}"#, INTERVAL.as_secs())
+    };
+    Ok(format!("{head}\nchecks = [\n{}\n]\n", (0..CHECKS).map(check).collect::<Vec<_>>().join(",\n")))
+}
+
+fn wait_until_all_pass(subject: &mut Subject) -> io::Result<()> {
+    let mut attempts = 0;
+    loop {
+        subject.pause(INTERVAL);
+        attempts += 1;
+        match first_incomplete(subject)? {
+            None => return Ok(()),
+            Some(check) if attempts == 6 => {
+                return Err(io::Error::other(format!("a ping check does not pass: {check}")));
+            }
+            Some(_) => {}
+        }
+    }
+}
+
+/// A check that does not pass, or whose output does not confirm that it received all replies.
+fn first_incomplete(subject: &mut Subject) -> io::Result<Option<Value>> {
+    let checks: serde_json::Map<String, Value> = serde_json::from_slice(&subject.caller.get("/v1/agent/checks")?)?;
+    if checks.len() != CHECKS as usize {
+        return Err(io::Error::other(format!("the agent has {} checks, not {CHECKS}", checks.len())));
+    }
+    let success = match subject.kind {
+        Kind::Consul => "PING OK - Packet loss = 0%".to_owned(),
+        _ => format!("{PACKETS} of {PACKETS} replies"),
+    };
+    let is_complete = |check: &Value| {
+        check["Status"] == "passing" && check["Output"].as_str().is_some_and(|text| text.contains(&success))
+    };
+    Ok(checks.into_iter().map(|(_, check)| check).find(|check| !is_complete(check)))
+}
+
+fn verify_none_fails(subject: &mut Subject) -> io::Result<()> {
+    for status in ["warning", "critical"] {
+        let checks: Vec<Value> = serde_json::from_slice(&subject.caller.get(&format!("/v1/health/state/{status}"))?)?;
+        if let Some(check) = checks.first() {
+            return Err(io::Error::other(format!("{} checks are {status}, for example {check}", checks.len())));
+        }
+    }
+    Ok(())
+}
+
+/// The number of ICMP echo replies that this network namespace has received.
+fn echo_replies() -> io::Result<u64> {
+    let table = fs::read_to_string("/proc/net/snmp")?;
+    let mut rows = table.lines().filter(|line| line.starts_with("Icmp:")).map(str::split_whitespace);
+    let mut columns = rows.next().zip(rows.next()).into_iter().flat_map(|(names, values)| names.zip(values));
+    let count = columns.find(|(name, _)| *name == "InEchoReps").and_then(|(_, count)| count.parse().ok());
+    count.ok_or_else(|| io::Error::other("/proc/net/snmp has no InEchoReps counter"))
+}
