@@ -34,6 +34,7 @@ mod maint;
 mod members;
 mod mesh;
 mod monitor;
+mod notify;
 mod operator;
 pub mod options;
 mod ordered;
@@ -79,6 +80,7 @@ const FAMILIES: &[&[Command]] = &[
     mesh::peering::COMMANDS,
     mesh::proxy::COMMANDS,
     monitor::COMMANDS,
+    notify::COMMANDS,
     operator::COMMANDS,
     operator::autopilot::COMMANDS,
     operator::raft::COMMANDS,

@@ -11,6 +11,7 @@
 //! | [`acl`] | Token resolution and the agent's own tokens |
 //! | [`ca`] | Agent certificates from the built-in CA |
 //! | [`wan`], [`replication`] | Connections to other datacenters, and the data replicated from them |
+//! | [`notify`] | Alerts and their delivery |
 //! | [`load_shedding`] | Memory and rate limits |
 //!
 //! # Forwarding
@@ -40,6 +41,7 @@ pub mod gossip;
 pub mod leader;
 pub mod load_shedding;
 pub mod mesh;
+pub mod notify;
 pub mod peering;
 pub mod replication;
 pub mod rpc;

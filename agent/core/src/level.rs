@@ -17,7 +17,7 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// What this version understands.
-pub const LEVEL: Level = FLEET;
+pub const LEVEL: Level = ALERTS;
 
 /// From here on agents speak TLS to each other where that is configured, and know of invitations.
 pub const TLS: Level = 1;
@@ -36,6 +36,9 @@ pub const RECOVERY: Level = 5;
 
 /// From here on servers understand the site registry and enforce removals. Client agents see neither.
 pub const FLEET: Level = 6;
+
+/// From here on servers understand the alerts and queues of notifiers. Client agents never see them.
+pub const ALERTS: Level = 7;
 
 /// The gossip tag with an agent's level. Not one of Consul's.
 pub const LEVEL_TAG: &str = "level";
@@ -86,7 +89,7 @@ impl View {
     /// The names of those who are older than `level`. Clients count while they are heard; servers always, for they come
     /// back to the log. A server that gossip does not know yet may be an old one.
     pub fn older_than(&self, level: Level) -> BTreeSet<&str> {
-        let for_clients = if matches!(level, RECOVERY | FLEET) { MESH } else { level };
+        let for_clients = if matches!(level, RECOVERY | FLEET | ALERTS) { MESH } else { level };
         let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
         let is_known = |id: &str| self.agents.iter().any(|agent| agent.id == id && agent.level >= level);
         let servers = self.servers.iter().filter(|(id, _)| !is_known(id));
@@ -177,6 +180,13 @@ mod tests {
         assert_eq!(with(agent("c1", MESH, 0)), Some(RECOVERY));
         assert_eq!(with(agent("s2", MESH, 0)), Some(MESH));
         assert_eq!(with(agent("c1", SNAPSHOTS, 0)), Some(SNAPSHOTS));
+    }
+
+    #[test]
+    fn alerts_wait_for_servers_but_not_for_clients_of_the_previous_release() {
+        let with = |other| view(&[agent("s1", ALERTS, ALERTS), other]).due(MESH);
+        assert_eq!(with(agent("c1", MESH, 0)), Some(ALERTS));
+        assert_eq!(with(agent("s2", MESH, 0)), None);
     }
 
     #[test]

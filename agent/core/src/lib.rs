@@ -10,7 +10,7 @@
 //! |---|---|
 //! | Queries | [`filter`], [`query`], [`dns`], [`overview`], [`history`] |
 //! | Local agent | [`local`], [`health`], [`container`], [`plugin`], [`pressure`] |
-//! | Cluster | [`gossip`], [`coordinate`], [`leader`], [`client`], [`level`] |
+//! | Cluster | [`gossip`], [`coordinate`], [`leader`], [`client`], [`level`], [`alert`] |
 //! | Security | [`acl`], [`ca`] |
 //! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`] |
 //! | Migration | [`consul_snapshot`] |
@@ -40,6 +40,7 @@
 //! - LAN gossip has its own SWIM implementation; [`gossip`] gives the reasons.
 
 pub mod acl;
+pub mod alert;
 pub mod ca;
 pub mod client;
 pub mod consul_snapshot;

@@ -13,6 +13,7 @@ use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::servers::ServerHealth;
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::mesh::{LeafCertificates, MeshCa};
+use agent_cluster::notify::Notifiers;
 use agent_cluster::replication::Replication;
 use agent_cluster::rpc::Pool;
 use agent_cluster::wan::{Fleet, Wan};
@@ -144,6 +145,8 @@ pub struct ServerApi {
     pub fleet: Arc<Fleet>,
     /// Replication from other datacenters.
     pub replication: Arc<Replication>,
+    /// The `notify` blocks and their delivery status.
+    pub notifiers: Arc<Notifiers>,
     /// The initial configuration of the mesh CA, as JSON; `None` if the mesh is not enabled.
     pub mesh_authority: Option<Secret>,
 }

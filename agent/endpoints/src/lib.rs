@@ -42,6 +42,7 @@ mod keyring;
 pub mod kv;
 mod limits;
 pub mod mesh;
+mod notify;
 mod operator;
 pub mod own_api;
 pub mod plugin;

@@ -19,7 +19,7 @@ use super::identify::{self, identify, identify_here};
 use super::read::{ReadOptions, check_namespace};
 use super::{
     AgentApi, Api, ServerApi, acl, agent, autopilot, catalog, coordinate, event, health, invitation, keyring, kv,
-    operator, plugin, query, session, site, snapshot, status, txn, ui, wan, wan_addresses,
+    notify, operator, plugin, query, session, site, snapshot, status, txn, ui, wan, wan_addresses,
 };
 
 /// The future that a handler returns.
@@ -188,6 +188,7 @@ const FAMILIES: &[&[Route]] = &[
     wan::ROUTES,
     keyring::ROUTES,
     kv::ROUTES,
+    notify::ROUTES,
     operator::ROUTES,
     plugin::ROUTES,
     query::ROUTES,

@@ -309,6 +309,7 @@ async fn server(
         wan,
         fleet,
         replication: Arc::default(),
+        notifiers: Arc::default(),
         mesh_authority: Some(Default::default()),
     });
     (server, renewals)

@@ -5,19 +5,41 @@ use agent_core::plugin::notification::{AffectedCheck, Event, Notification, Sever
 use crate::bindings::exports::lictor::plugin::notifier as wit;
 
 pub(crate) fn to_guest(notification: &Notification) -> wit::Notification {
-    let Notification { id, alert_id, event, severity, title, labels, started_at_ms, occurred_at_ms, checks } =
-        notification.clone();
+    let Notification {
+        id,
+        alert_id,
+        event,
+        severity,
+        previous_severity,
+        title,
+        labels,
+        started_at_ms,
+        occurred_at_ms,
+        checks,
+    } = notification.clone();
     let event = match event {
         Event::Failure => wit::Event::Failure,
         Event::Recovery => wit::Event::Recovery,
         Event::Test => wit::Event::Test,
     };
-    let severity = match severity {
+    let convert = |severity| match severity {
         Severity::Warning => wit::Severity::Warning,
         Severity::Critical => wit::Severity::Critical,
     };
+    let (severity, previous_severity) = (convert(severity), previous_severity.map(convert));
     let check =
         |AffectedCheck { id, name, service, status, output }| wit::AffectedCheck { id, name, service, status, output };
     let (labels, checks) = (labels.into_iter().collect(), checks.into_iter().map(check).collect());
-    wit::Notification { id, alert_id, event, severity, title, labels, started_at_ms, occurred_at_ms, checks }
+    wit::Notification {
+        id,
+        alert_id,
+        event,
+        severity,
+        previous_severity,
+        title,
+        labels,
+        started_at_ms,
+        occurred_at_ms,
+        checks,
+    }
 }

@@ -148,8 +148,13 @@ impl World {
     async fn boot(&self) -> Agent {
         let env = outside::env(self.started, &self.scene.random, &self.scene.network);
         let settings = Settings::alone("one", NODE_ID, self.scene.agent, self.seed);
-        let parts =
-            Parts { disks: Arc::new(self.disks.clone()), prober: Arc::new(AlwaysPassing), plugins: None, log: None };
+        let parts = Parts {
+            disks: Arc::new(self.disks.clone()),
+            prober: Arc::new(AlwaysPassing),
+            plugins: None,
+            notification_sender: None,
+            log: None,
+        };
         let agent = start(settings, env, parts).await;
         self.scene.oracle.checks().booted = Instant::now();
         self.scene.trace.note(format_args!("world: the agent is up"));

@@ -1,6 +1,6 @@
 //! One datacenter of whole agents: seeded faults, upgrades, restores and planted bugs.
 
-use sim::agents::{Bugs, Plan, access, run, snapshot, upgrade};
+use sim::agents::{Bugs, Plan, access, alerts, run, snapshot, upgrade};
 use sim::seeds;
 use sim::world::Report;
 
@@ -81,6 +81,16 @@ fn a_snapshot_is_restored_whole_or_not_at_all() {
 fn access_control_waits_for_the_last_old_server() {
     for seed in seeds::selected(1, 3) {
         let report = access::upgrade(seed);
+        assert!(report.broken.is_empty(), "seed {seed}: {:#?}\n{}", report.broken, report.tail);
+    }
+}
+
+/// As many seeds as `SEEDS` says; without it a few.
+#[test]
+fn alerts_arrive_in_order_through_outages_and_leader_changes() {
+    let count = std::env::var("SEEDS").map_or(seeds::selected(2, 20).end, |text| text.parse().expect("a number"));
+    for seed in 0..count {
+        let report = alerts::run(seed);
         assert!(report.broken.is_empty(), "seed {seed}: {:#?}\n{}", report.broken, report.tail);
     }
 }

@@ -112,7 +112,8 @@ pub const fn members(collection: Collection) -> &'static [&'static str] {
         | Collection::Query
         | Collection::ConfigEntry
         | Collection::MeshAuthority
-        | Collection::Site => &[],
+        | Collection::Site
+        | Collection::Alert => &[],
     }
 }
 

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::alert::status::NotifierStatus;
 use crate::state::tables::UnixMs;
 
 /// The state of one agent at one moment.
@@ -40,6 +41,8 @@ pub struct Facts {
     pub waiting_templates: Vec<Failure>,
     /// The declared plugins.
     pub plugins: Vec<Plugin>,
+    /// The notifiers. Empty on a client agent.
+    pub notifiers: Vec<NotifierStatus>,
 }
 
 /// The parts of the configuration that the checks need. Updated on every reload.

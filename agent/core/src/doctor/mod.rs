@@ -3,6 +3,7 @@
 //! The agent collects the facts itself, because reachability, clocks and disks must be measured on its host, wherever
 //! the command runs. The rules use the current state and no cumulative counters, so a fixed problem disappears.
 
+mod alerts;
 mod cluster;
 mod facts;
 mod host;
@@ -23,7 +24,7 @@ const NAMES_MAX: usize = 10;
 type Rule = fn(&Facts, &mut Findings<'_>);
 
 /// Every check, by the name that reports and `-skip` use.
-const CHECKS: [(&str, Rule); 15] = [
+const CHECKS: [(&str, Rule); 16] = [
     ("quorum", cluster::quorum),
     ("failure-tolerance", cluster::failure_tolerance),
     ("rpc", cluster::rpc),
@@ -39,6 +40,7 @@ const CHECKS: [(&str, Rule); 15] = [
     ("backups", host::backups),
     ("templates", host::templates),
     ("plugins", host::plugins),
+    ("notifiers", alerts::notifiers),
 ];
 
 /// The result of all checks on one agent.

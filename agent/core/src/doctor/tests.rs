@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Severity::{Critical, Warning};
 use super::*;
+use crate::alert::status::NotifierStatus;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
@@ -140,4 +141,24 @@ fn a_backup_is_old_after_two_intervals() {
 fn a_large_outage_is_one_short_problem() {
     let report = expect(&[("gossip", Warning)], |facts| facts.gossip.failed = vec!["node".to_owned(); 5000]);
     assert!(report.problems[0].message.ends_with("node and 4990 more."));
+}
+
+#[test]
+fn a_notifier_is_reported_if_it_fails_is_stuck_or_is_missing_here() {
+    let busy = NotifierStatus {
+        plugin: Some("webhook".to_owned()),
+        servers: vec!["s2".to_owned()],
+        queued: 1,
+        oldest_queued_at_ms: Some(NOW_MS - 1000),
+        ..NotifierStatus::default()
+    };
+    expect(&[], |facts| facts.notifiers = vec![busy.clone()]);
+    for (severity, status) in [
+        (Warning, NotifierStatus { last_error: "refused".to_owned(), ..busy.clone() }),
+        (Warning, NotifierStatus { plugin: None, ..busy.clone() }),
+        (Critical, NotifierStatus { oldest_queued_at_ms: Some(NOW_MS - HOUR_MS), ..busy.clone() }),
+        (Critical, NotifierStatus { is_full: true, ..busy.clone() }),
+    ] {
+        expect(&[("notifiers", severity)], |facts| facts.notifiers = vec![status]);
+    }
 }

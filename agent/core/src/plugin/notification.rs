@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Event {
-    /// The alert started.
+    /// The alert started, or its severity changed.
     Failure,
     /// The alert ended.
     Recovery,
@@ -52,6 +52,8 @@ pub struct Notification {
     pub event: Event,
     /// How serious the failure is or was.
     pub severity: Severity,
+    /// The severity in the alert's previous message, if there was one.
+    pub previous_severity: Option<Severity>,
     /// A one-line summary.
     pub title: String,
     /// What the alert is about. The same for a failure and its recovery.
@@ -79,6 +81,7 @@ impl Notification {
             alert_id: format!("test-{now_ms}"),
             event: Event::Test,
             severity: Severity::Critical,
+            previous_severity: None,
             title: format!("Test notification from {node} in {datacenter}"),
             labels: [("datacenter".to_owned(), datacenter.to_owned()), ("node".to_owned(), node.to_owned())].into(),
             started_at_ms: now_ms,

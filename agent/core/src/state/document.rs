@@ -13,6 +13,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 pub use content::Content;
@@ -22,7 +23,7 @@ use super::command::{Refusal, Reply};
 use super::invariants::{ensure, indexes_in_order};
 use super::tables::{Index, Record, State, UnixMs};
 use super::write::Write;
-use crate::level::{ACLS, FLEET, Level, MESH, SNAPSHOTS, TLS};
+use crate::level::{ACLS, ALERTS, FLEET, Level, MESH, SNAPSHOTS, TLS};
 use crate::watch::Topic;
 
 /// How many operations one command may have.
@@ -66,6 +67,8 @@ pub enum Collection {
     MeshAuthority,
     /// The records of hubs and sites: see [`crate::fleet`].
     Site,
+    /// The open alerts and queued messages of notifiers: see [`crate::alert`].
+    Alert,
 }
 
 impl Collection {
@@ -81,6 +84,7 @@ impl Collection {
             Collection::Query => SNAPSHOTS,
             Collection::ConfigEntry | Collection::MeshAuthority => MESH,
             Collection::Site => FLEET,
+            Collection::Alert => ALERTS,
         }
     }
 
@@ -105,6 +109,7 @@ impl Collection {
             Collection::ConfigEntry => "config-entries",
             Collection::MeshAuthority => "mesh-authorities",
             Collection::Site => "sites",
+            Collection::Alert => "alerts",
         }
     }
 }
@@ -291,6 +296,14 @@ impl Documents {
         self.expiries.keys().filter_map(|(_, key)| self.records.get(key))
     }
 
+    /// The IDs in `collection` whose documents differ in `later`. The cost is proportional to the changes.
+    pub fn changed_ids<'a>(&'a self, later: &'a Documents, collection: Collection) -> impl Iterator<Item = &'a str> {
+        self.records.diff(&later.records).filter_map(move |change| {
+            let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) = change;
+            (key.0 == collection).then_some(key.1.as_str())
+        })
+    }
+
     /// What a snapshot holds of them.
     pub(super) fn stored(&self) -> impl Iterator<Item = Record> {
         let indexes = self.indexes.iter().map(|(collection, at)| Record::DocumentIndexes(*collection, *at));
@@ -354,11 +367,11 @@ impl State {
     pub fn documents_below(
         &self,
         collection: Collection,
-        prefix: &'static str,
+        prefix: impl AsRef<str>,
     ) -> impl Iterator<Item = (&str, &Arc<Document>)> {
-        let from = (Bound::Included((collection, prefix.to_owned())), Bound::Unbounded);
+        let from = (Bound::Included((collection, prefix.as_ref().to_owned())), Bound::Unbounded);
         let found = self.documents.records.range(from).take_while(move |((of, _), _)| *of == collection);
-        found.map_while(move |((_, id), document)| Some((id.strip_prefix(prefix)?, document)))
+        found.map_while(move |((_, id), document)| Some((id.strip_prefix(prefix.as_ref())?, document)))
     }
 
     /// When a collection last changed; zero for never.

@@ -146,7 +146,9 @@ async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &L
     let plugins = Plugins::new(settings::plugin_host(&config), config.plugins.declared.clone());
     let prober = SystemProber::default().with_plugins(Arc::clone(&plugins));
     let prober = prober.with_engine(settings.containers.socket.clone());
-    let parts = Parts { disks, prober: Arc::new(prober), plugins: Some(plugins), log: Some(log.clone()) };
+    let notification_sender = Some(Arc::clone(&plugins) as _);
+    let parts =
+        Parts { disks, prober: Arc::new(prober), plugins: Some(plugins), notification_sender, log: Some(log.clone()) };
     let mut agent = Agent::start(settings, env, parts).await.map_err(|error| error.to_string())?;
     let pid_file = PidFile::write(config.pid_file.as_deref())?;
     announce(&agent);

@@ -35,6 +35,7 @@ use agent_cluster::acl::{AccessControl, AgentTokens, TokenUse};
 use agent_cluster::catalog::Catalog;
 use agent_cluster::gossip::{self, GossipHandle};
 use agent_cluster::load_shedding::LoadShedding;
+use agent_cluster::notify::NotificationSender;
 use agent_core::local::{Definitions, Input};
 use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns, WanDns};
 use agent_endpoints::own_api::OwnApi;
@@ -73,6 +74,8 @@ pub struct Parts {
     pub prober: Arc<dyn Prober>,
     /// The plugins it may run; `None` where there can't be any (the simulator).
     pub plugins: Option<Arc<Plugins>>,
+    /// Delivers the messages of notifiers.
+    pub notification_sender: Option<Arc<dyn NotificationSender>>,
     /// The process log, for `/v1/agent/monitor`.
     pub log: Option<LogStream>,
 }
@@ -227,7 +230,9 @@ impl Agent {
             shedding: settings.memory_bytes_max.map(LoadShedding::below).unwrap_or_default(),
         };
         let api = Arc::new(match role {
-            RoleParts::Server(server) => Api::Server(server.start(agent, &settings, who, &mut running)),
+            RoleParts::Server(server) => {
+                Api::Server(server.start(agent, &settings, who, parts.notification_sender, &mut running))
+            }
             RoleParts::Client(client) => Api::Client(client.start(agent, &settings, &mut running)),
         });
         let (http, https) = (addresses(&listeners), addresses(&https_listeners));

@@ -49,6 +49,7 @@ impl Agent {
             https_tls,
             agent_tls,
             tokens,
+            notifiers,
         } = new;
         self.check_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
         self.api.access.reload(tokens);
@@ -74,6 +75,9 @@ impl Agent {
         }
         self.metrics().filter(metrics_allow, metrics_block);
         self.dns.reconfigure(dns);
+        if let Some(server) = self.server() {
+            server.notifiers.declare(notifiers);
+        }
         Ok(())
     }
 }

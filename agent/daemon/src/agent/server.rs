@@ -6,6 +6,7 @@ use agent_cluster::acl::AccessControl;
 use agent_cluster::catalog::Catalog;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::{self, propose, servers};
+use agent_cluster::notify::{self, NotificationSender, Notifiers};
 use agent_cluster::wan::{self, Wan};
 use agent_cluster::{gossip, replication, rpc};
 use agent_core::ca::enrollment::AgentCa;
@@ -151,6 +152,7 @@ impl ServerParts {
         agent: AgentApi,
         settings: &Settings,
         who: gossip::MemberIdentity,
+        sender: Option<Arc<dyn NotificationSender>>,
         running: &mut Running,
     ) -> Arc<ServerApi> {
         let ServerParts { prepared, consensus, catalog, logged_ca, acl } = self;
@@ -197,6 +199,7 @@ impl ServerParts {
             levels,
             wan,
             replication: Arc::new(settings.replication()),
+            notifiers: Arc::new(Notifiers::new(settings.notifiers.clone(), sender)),
             mesh_authority: settings.mesh_authority.clone(),
         });
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
@@ -239,6 +242,17 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
         wan: Arc::clone(&api.wan),
     };
     running.spawn_until_stopped(Arc::clone(&api.replication).run(copying));
+    running.spawn_until_stopped(notify::run(notify::Deps {
+        notifiers: Arc::clone(&api.notifiers),
+        node_id: api.identity.node_id.clone(),
+        node_name: api.identity.node_name.clone(),
+        datacenter: api.identity.datacenter.clone(),
+        env: api.env.clone(),
+        store: Arc::clone(&api.store),
+        consensus: api.consensus.clone(),
+        levels: Arc::clone(&api.levels),
+        metrics: Arc::clone(&api.metrics),
+    }));
     running.tasks.spawn(Arc::clone(&api.wan).persist_cache(running.until_stopped()));
     running.spawn_until_stopped(agent_endpoints::ca::site::prepare(Arc::clone(api), Arc::clone(tls)));
 }

@@ -13,6 +13,7 @@ use agent_cluster::gossip;
 use agent_cluster::load_shedding::rate::RateLimiter;
 use agent_cluster::replication::Replication;
 use agent_cluster::wan::WanSettings;
+use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::ca::invitation::Invitation;
 use agent_core::dns::DnsConfig;
 use agent_core::level::LEVEL;
@@ -99,6 +100,8 @@ pub struct Settings {
     pub containers: Containers,
     /// Scheduled backups, if enabled.
     pub backup: Option<BackupSettings>,
+    /// The `notify` blocks, by name.
+    pub notifiers: NotifierDeclarations,
     /// Whether it runs the proxies of its own services.
     pub runs_sidecars: bool,
     /// The initial mesh CA configuration, as JSON.
@@ -222,6 +225,7 @@ impl Settings {
             collectors: collectors(&config.telemetry),
             containers: config.containers.clone(),
             backup: config.backup.clone(),
+            notifiers: config.notifiers.clone(),
             runs_sidecars: config.runs_sidecars,
             mesh_authority: config.mesh_authority.clone(),
             invitation: config.gossip.invitation.clone(),
@@ -285,6 +289,7 @@ impl Settings {
             collectors: Vec::new(),
             containers: Containers::default(),
             backup: None,
+            notifiers: NotifierDeclarations::new(),
             runs_sidecars: false,
             mesh_authority: None,
             invitation: None,

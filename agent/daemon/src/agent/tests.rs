@@ -23,6 +23,7 @@ async fn started() -> Agent {
         disks: Arc::new(SystemDisks::default()),
         prober: Arc::new(SystemProber::default()),
         plugins: None,
+        notification_sender: None,
         log: None,
     };
     Agent::start(settings, Env::real(), parts).await.expect("an agent in memory starts")
@@ -73,6 +74,7 @@ async fn an_address_that_nobody_asked_for_may_be_taken() {
             disks: Arc::new(SystemDisks::default()),
             prober: Arc::new(SystemProber::default()),
             plugins: None,
+            notification_sender: None,
             log: None,
         };
         let agent = Agent::start(settings, Env::real(), parts).await.expect("it does without");
@@ -90,6 +92,7 @@ async fn a_port_in_use_is_said_by_name() {
         disks: Arc::new(SystemDisks::default()),
         prober: Arc::new(SystemProber::default()),
         plugins: None,
+        notification_sender: None,
         log: None,
     };
     let error = Agent::start(settings, Env::real(), parts).await.map(|_| ()).expect_err("the port is in use");

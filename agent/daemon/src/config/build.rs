@@ -75,6 +75,7 @@ pub(super) fn config(
     let https_tls = tls::https(&mut reader);
     let checks = checks(&mut reader);
     let plugins = plugins(&mut reader, &resources);
+    let notifiers = super::notify::config(&mut reader, &plugins.declared);
     let backup = backup::config(&mut reader);
     let containers = containers::config(&mut reader);
     let log = log(&mut reader)?;
@@ -117,6 +118,7 @@ pub(super) fn config(
         certificate_lifetime,
         checks,
         plugins,
+        notifiers,
         backup,
         containers,
         runs_sidecars: document.bool("connect.sidecars").unwrap_or(false),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use agent_cluster::acl::{AccessSettings, Secret};
 use agent_compat::cidr::Cidr;
+use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::ca::invitation::Invitation;
 use agent_core::dns::DnsConfig;
 use agent_core::gossip::{Key, Timing};
@@ -69,6 +70,8 @@ pub struct Config {
     pub checks: Checks,
     /// Plugins.
     pub plugins: Plugins,
+    /// The `notify` blocks, by name.
+    pub notifiers: NotifierDeclarations,
     /// Registration of containers as services.
     pub containers: Containers,
     /// Scheduled backups, if enabled.

@@ -13,7 +13,7 @@ pub(crate) fn with(
     key: Option<(&str, &Value)>,
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
     let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
-        "enable_syslog": true, "connect": {"enabled": true}});
+        "enable_syslog": true, "connect": {"enabled": true}, "plugin": {"base": {}}});
     // The base must not hide the default of the key under test.
     if let Some(preset) = key.and_then(|(path, _)| base.pointer_mut(&format!("/{}", path.replace('.', "/")))) {
         *preset = Value::Null;
@@ -77,6 +77,7 @@ pub(crate) fn values(kind: Kind) -> Vec<Value> {
             json!([{"leaf_cert_ttl": "7h"}]),
             json!([{"kind": "service-defaults", "name": "x"}]),
             json!([{"datacenter": "x", "source": "x"}]),
+            json!([{"x": {"plugin": "base"}}]),
         ],
     }
 }

@@ -16,6 +16,7 @@ mod flags;
 mod gossip;
 mod mesh;
 mod network;
+mod notify;
 mod rates;
 mod raw;
 mod reload;

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use agent_cluster::acl::AgentTokens;
+use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::dns::DnsConfig;
 use agent_local::plugin::PluginDeclarations;
 use agent_runtime::telemetry::Level;
@@ -39,6 +40,8 @@ pub struct Reloadable {
     pub agent_tls: AgentTlsSettings,
     /// The agent's own tokens.
     pub tokens: AgentTokens,
+    /// The `notify` blocks, by name.
+    pub notifiers: NotifierDeclarations,
 }
 
 impl Reloadable {
@@ -57,6 +60,7 @@ impl Reloadable {
             https_tls: config.https_tls.clone(),
             agent_tls: config.agent_tls.clone(),
             tokens: config.access.tokens.clone(),
+            notifiers: config.notifiers.clone(),
         }
     }
 
@@ -73,6 +77,7 @@ impl Reloadable {
             https_tls,
             agent_tls,
             tokens,
+            notifiers,
         } = self;
         config.identity.node_meta = node_meta;
         config.log.level = log_level;
@@ -85,6 +90,7 @@ impl Reloadable {
         config.https_tls = https_tls;
         config.agent_tls = agent_tls;
         config.access.tokens = tokens;
+        config.notifiers = notifiers;
     }
 }
 
@@ -133,6 +139,7 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         plugins,
         containers,
         backup,
+        notifiers: _,
         runs_sidecars,
         mesh_authority,
         mesh_entries,

@@ -4,6 +4,7 @@
 
 mod catalog;
 mod metrics;
+mod notify;
 pub mod settings;
 mod slot;
 mod tracing_log;

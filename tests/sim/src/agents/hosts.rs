@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::gossip::{self, RetryJoin};
+use agent_cluster::notify::NotificationSender;
 use agent_core::acl::Default as ByDefault;
+use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::level::Level;
 use agent_core::state::tables::Status;
@@ -42,6 +44,7 @@ pub struct Host {
     /// The life of its process, while it has one.
     pub life: Option<Life>,
     settings: Settings,
+    notification_sender: Option<Arc<dyn NotificationSender>>,
     random: SimRandom,
     peers: Vec<String>,
     stopped: Option<Stopped>,
@@ -84,6 +87,7 @@ impl Host {
             name,
             ip,
             life: None,
+            notification_sender: None,
             random,
             peers: others.map(|other| address(other).to_string()).collect(),
             stopped: None,
@@ -107,6 +111,14 @@ impl Host {
         (self.settings.access.enabled, self.settings.access.default) = (true, ByDefault::Deny);
     }
 
+    /// Replaces the `notify` blocks, and reloads the running agent. `sender` applies from the next start.
+    pub fn set_notifiers(&mut self, declared: NotifierDeclarations, sender: Arc<dyn NotificationSender>) {
+        if let Some(server) = self.life.as_ref().and_then(|life| life.look(|agent| agent.server().cloned())?) {
+            server.notifiers.declare(declared.clone());
+        }
+        (self.settings.notifiers, self.notification_sender) = (declared, Some(sender));
+    }
+
     /// Starts its agent on whatever its disk holds.
     pub fn boot(&mut self, ground: &Ground, number: u64) {
         ground.trace.note(format_args!("{} boots", self.name));
@@ -117,6 +129,7 @@ impl Host {
             network: HostNetwork { net: ground.net.clone(), host: self.ip.into() },
             disks: self.disks.clone(),
             prober: Arc::new(AlwaysPassing),
+            notification_sender: self.notification_sender.clone(),
         };
         let peers = RetryJoin { addresses: self.peers.clone(), interval: Duration::from_secs(1), attempts_max: 0 };
         (self.stopped_until, self.stopped, self.owed_us) = (0, None, 0);

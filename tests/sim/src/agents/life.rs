@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use agent_cluster::gossip::RetryJoin;
 use agent_cluster::gossip::retry_join::maintain_membership;
+use agent_cluster::notify::NotificationSender;
 use agent_cluster::rpc::DnsHead;
 use agent_core::dns::DnsConfig;
 use agent_core::store::Store;
@@ -37,6 +38,8 @@ pub struct Outside {
     pub disks: SimDisks,
     /// What runs its checks.
     pub prober: Arc<dyn Prober>,
+    /// Delivers the messages of its notifiers.
+    pub notification_sender: Option<Arc<dyn NotificationSender>>,
 }
 
 /// One life of an agent's process.
@@ -79,9 +82,9 @@ impl Life {
         let seat = Seat::default();
         let taken = seat.clone();
         runtime.spawn(async move {
-            let Outside { wall, random, network, disks, prober } = outside;
+            let Outside { wall, random, network, disks, prober, notification_sender } = outside;
             let env = Env::new(Arc::new(wall), Arc::new(random), Arc::new(network));
-            let parts = Parts { disks: Arc::new(disks), prober, plugins: None, log: None };
+            let parts = Parts { disks: Arc::new(disks), prober, plugins: None, notification_sender, log: None };
             let put = |started| *taken.lock().unwrap_or_else(PoisonError::into_inner) = started;
             if let Err(error) = settings.enroll(&env, &*parts.disks).await {
                 return put(Started::Failed(format!("does not start: {error}")));

@@ -6,6 +6,7 @@
 //! randomness are simulated.
 
 pub mod access;
+pub mod alerts;
 mod blocking;
 pub mod chaos;
 pub mod clients;

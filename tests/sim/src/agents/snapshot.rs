@@ -47,7 +47,7 @@ fn key(number: usize) -> String {
 
 impl World {
     /// The answer to a request that is repeated until it is done.
-    fn done(&mut self, method: &'static str, path: String, body: Bytes) -> Result<Bytes, String> {
+    pub(super) fn done(&mut self, method: &'static str, path: String, body: Bytes) -> Result<Bytes, String> {
         let (scene, what) = (self.scene.clone(), path.clone());
         let asked = self.people.spawn(async move {
             loop {

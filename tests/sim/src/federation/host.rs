@@ -83,6 +83,7 @@ impl<N: Address> Host<N> {
         ground.trace.note(format_args!("{} boots", self.name));
         ground.net.boot(self.node.ip());
         let outside = Outside {
+            notification_sender: None,
             wall: self.wall.clone(),
             random: self.random.clone(),
             network: HostNetwork { net: ground.net.clone(), host: self.node.ip().into() },

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::acl::enforcement::{UPGRADE_ID, is_bootstrapped};
 use crate::acl::record::ANONYMOUS_ID;
+use crate::alert::declarations::after_restore;
 use crate::ca::enrollment::{AUTHORITY_ID, AgentCa};
 use crate::plugin::digest::Digest;
 use crate::state::document::Content;
@@ -53,6 +54,7 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     let parent = adoption(saved).map(|(adoption, _)| adoption.id).unwrap_or_default();
     let next = Adoption { id: format!("{id:032x}"), parent, saved_index };
     merge_acls(saved, live);
+    merge_alerts(saved, live);
     // These describe the cluster that wrote the backup. The first would disable ACL enforcement here.
     for id in [UPGRADE_ID, ADOPTION_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
@@ -78,6 +80,14 @@ fn merge_acls(saved: &mut State, live: &State) {
         saved.documents.remove(&(Collection::AclToken, ANONYMOUS_ID.to_owned()));
         copy(saved, documents(live, &ACLS));
     }
+}
+
+fn merge_alerts(saved: &mut State, live: &State) {
+    let merged = after_restore(saved, live);
+    for document in documents(saved, &[Collection::Alert]) {
+        saved.documents.remove(&(document.collection, document.id.clone()));
+    }
+    copy(saved, merged);
 }
 
 /// `None` if the running membership stays. Otherwise the index of the adoption that this one supersedes, or zero.

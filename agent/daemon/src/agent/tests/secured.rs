@@ -35,6 +35,7 @@ impl Secured {
             disks: Arc::new(SystemDisks::default()),
             prober: Arc::new(SystemProber::default()),
             plugins: None,
+            notification_sender: None,
             log: None,
         };
         let secured = Secured { agent: Agent::start(settings, Env::real(), parts).await.unwrap(), rpc, wan };

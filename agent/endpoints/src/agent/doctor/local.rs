@@ -38,6 +38,10 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
             .load_full()
             .map(|last| Backup { age: last.age + last.measured_at.elapsed(), failures: last.failures }),
         plugins: slots.values().map(|slot| plugin(slot)).collect(),
+        notifiers: match api {
+            Api::Server(server) => server.notifiers.statuses(&server.store.snapshot()),
+            Api::Client(_) => Vec::new(),
+        },
         config,
         ..Facts::default()
     };

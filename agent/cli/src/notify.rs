@@ -1,0 +1,127 @@
+//! `notify`: shows the status of the notifiers, and sends test messages.
+
+use agent_compat::go::format_time;
+use agent_compat::goflag::FlagSpec;
+use agent_core::alert::status::{NotifierStatus, TestResult};
+use agent_core::plugin::notification::Severity;
+use serde::de::DeserializeOwned;
+
+use crate::client::Call;
+use crate::command::{BASE, Command, Failure, GROUP, Invocation, too_many};
+use crate::options::Http;
+use crate::table;
+
+const NO_NOTIFIERS: &str = "No notifiers are configured. Add a notify block to the configuration of every server.";
+
+/// The rows of the command table.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "notify",
+        synopsis: "Inspect and test alert notifiers",
+        about: "A notify block in the servers' configuration sends alerts about failing health checks\n\
+            through a plugin. These commands show the status of the notifiers and test them.",
+        examples: &["notify status", "notify test"],
+        ..GROUP
+    },
+    Command {
+        name: "notify status",
+        synopsis: "Show open alerts and queued messages",
+        about: "Shows each notifier's open alerts, queue length and last delivery error, as reported by\n\
+            the leader.\n\n\
+            With ACLs enabled, this requires operator:read. An alert is listed only if the token can\n\
+            also read its node and service.",
+        examples: &["notify status", "notify status -format=json"],
+        http: Http::Servers,
+        flags: &[FlagSpec::value("format", "string", "Output format: pretty or json. The default is pretty.")],
+        run: Some(status),
+        ..BASE
+    },
+    Command {
+        name: "notify test",
+        synopsis: "Send a test message",
+        arguments: "[options] [NAME]",
+        about: "Sends a sample message with the notifier NAME, or with every notifier, and prints the\n\
+            results. The server that receives the request sends the sample once, without using the\n\
+            queue. Exits with 1 if a sample was not delivered.\n\n\
+            With ACLs enabled, this requires operator:write.",
+        examples: &["notify test", "notify test ops"],
+        http: Http::Servers,
+        run: Some(test),
+        ..BASE
+    },
+];
+
+fn request<T: DeserializeOwned>(run: &Invocation, call: Call, action: &str) -> Result<T, Failure> {
+    let failure = |cause: String| Failure::new(format!("Error {action}: {cause}"));
+    let response = run.client()?.send(call).map_err(failure)?;
+    if response.status == 404 && response.body.is_empty() {
+        return Err(failure("the agent does not support notifiers. Upgrade it to lictor 0.7 or later.".to_owned()));
+    }
+    response.json().map_err(|error| failure(error.to_string()))
+}
+
+fn status(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let is_json = match run.flags.last("format").unwrap_or("pretty") {
+        "pretty" => false,
+        "json" => true,
+        other => return Err(Failure::new(format!("Invalid format {other:?}: expected pretty or json"))),
+    };
+    let statuses: Vec<NotifierStatus> = request(run, Call::get("/v1/notify/status"), "reading the notifier status")?;
+    let output = match is_json {
+        true => serde_json::to_string_pretty(&statuses).map_err(|error| Failure::new(error.to_string()))?,
+        false if statuses.is_empty() => NO_NOTIFIERS.to_owned(),
+        false => pretty(&statuses),
+    };
+    run.line(&output);
+    Ok(())
+}
+
+fn pretty(statuses: &[NotifierStatus]) -> String {
+    let row = |cells: &[&str]| cells.iter().map(|cell| printable(cell)).collect::<Vec<_>>();
+    let mut notifiers = vec![row(&["Notifier", "Plugin", "Alerts", "Queued", "Dropped", "Last error"])];
+    let mut alerts = vec![row(&["Notifier", "Severity", "Since", "Alert"])];
+    for status in statuses {
+        let error = match status.last_error.as_str() {
+            _ if status.plugin.is_none() => "the leader has no notify block with this name",
+            "" => "-",
+            error => error,
+        };
+        let counts = [status.open_alerts as u64, status.queued, status.dropped].map(|count| count.to_string());
+        let plugin = status.plugin.as_deref().unwrap_or("-");
+        notifiers.push(row(&[&status.name, plugin, &counts[0], &counts[1], &counts[2], error]));
+        for alert in &status.alerts {
+            let severity = if alert.severity == Severity::Critical { "critical" } else { "warning" };
+            let since = format_time(alert.started_at_ms.cast_signed(), "2006-01-02T15:04:05Z07:00");
+            alerts.push(row(&[&status.name, severity, &since, &alert.subject]));
+        }
+    }
+    match alerts.len() {
+        1 => table::columns(&notifiers),
+        _ => format!("{}\n\n{}", table::columns(&notifiers), table::columns(&alerts)),
+    }
+}
+
+fn test(run: &mut Invocation) -> Result<(), Failure> {
+    let call = match run.args() {
+        [] => Call::new("PUT", "/v1/notify/test"),
+        [name] => Call::new("PUT", "/v1/notify/test").with("name", name),
+        more => return Err(too_many(1, more.len())),
+    };
+    let results: Vec<TestResult> = request(run, call, "sending the test message")?;
+    if results.is_empty() {
+        return Err(Failure::new(NO_NOTIFIERS));
+    }
+    for TestResult { name, server, error } in &results {
+        run.line(&printable(&match error {
+            None => format!("{name}: server {server} delivered the test message"),
+            Some(error) => format!("{name}: server {server} could not deliver the test message: {error}"),
+        }));
+    }
+    if results.iter().all(|result| result.error.is_none()) { Ok(()) } else { Err(Failure::new("")) }
+}
+
+/// Check names and plugin errors must not be able to control the terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}

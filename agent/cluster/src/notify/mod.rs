@@ -1,0 +1,106 @@
+//! Runs the `notify` blocks of a server. The rules are in [`agent_core::alert`].
+//!
+//! Every server records the names of its blocks in the replicated state. The leader runs one task for each block, so a
+//! failing notifier does not delay another, and deletes the state of blocks that no server has.
+
+mod runner;
+mod supervisor;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use agent_core::alert::settings::{NotifierDeclarations, NotifierSettings};
+use agent_core::alert::status::{NotifierStatus, Progress, statuses};
+use agent_core::plugin::notification::Notification;
+use agent_core::state::State;
+use agent_runtime::env::BoxFuture;
+use tokio::sync::watch;
+
+pub use supervisor::{Deps, run};
+
+/// Delivers notifications. The agent's plugins implement it, and the simulator replaces it.
+pub trait NotificationSender: Send + Sync {
+    /// Makes one delivery attempt of bounded duration for the notifier `name`. An error contains no secrets.
+    fn send<'a>(
+        &'a self,
+        name: &'a str,
+        settings: &'a NotifierSettings,
+        notification: &'a Notification,
+    ) -> BoxFuture<'a, Result<(), String>>;
+}
+
+/// The delivery attempts of one notifier since this server started.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Attempts {
+    /// The receiver accepted the message.
+    pub delivered: u64,
+    /// The attempt failed.
+    pub failed: u64,
+}
+
+#[derive(Default)]
+struct Activity {
+    /// Empty on a follower.
+    progress: BTreeMap<String, Progress>,
+    attempts: BTreeMap<String, Attempts>,
+    /// Why no notifier can run yet.
+    blocked: Option<String>,
+}
+
+/// The notifiers of one server.
+#[derive(Default)]
+pub struct Notifiers {
+    declared: watch::Sender<Arc<NotifierDeclarations>>,
+    sender: Option<Arc<dyn NotificationSender>>,
+    activity: Mutex<Activity>,
+}
+
+impl Notifiers {
+    /// Creates the notifiers. [`run`] runs them. Without a sender, every delivery fails.
+    pub fn new(declared: NotifierDeclarations, sender: Option<Arc<dyn NotificationSender>>) -> Notifiers {
+        Notifiers { declared: watch::Sender::new(Arc::new(declared)), sender, activity: Mutex::default() }
+    }
+
+    /// Applies a reloaded configuration. Failed deliveries are retried at once, even if no block has changed.
+    pub fn declare(&self, declared: NotifierDeclarations) {
+        self.activity().attempts.retain(|name, _| declared.contains_key(name));
+        self.declared.send_replace(Arc::new(declared));
+    }
+
+    /// This server's `notify` blocks.
+    pub fn declared(&self) -> Arc<NotifierDeclarations> {
+        Arc::clone(&self.declared.borrow())
+    }
+
+    /// Makes one delivery attempt with the notifier `name`, without using its queue.
+    ///
+    /// # Errors
+    /// The notifier does not exist on this server, or the attempt failed.
+    pub async fn send(&self, name: &str, notification: &Notification) -> Result<(), String> {
+        match (self.declared().get(name), &self.sender) {
+            (Some(settings), Some(sender)) => sender.send(name, settings, notification).await,
+            (None, _) => Err(format!("this server has no notify block named {name:?}")),
+            (_, None) => Err("this server cannot run plugins".to_owned()),
+        }
+    }
+
+    /// The status of every notifier, without the lists of open alerts. Only the leader knows the delivery errors.
+    pub fn statuses(&self, state: &State) -> Vec<NotifierStatus> {
+        statuses(state, &self.declared(), |name| {
+            let activity = self.activity();
+            match &activity.blocked {
+                Some(reason) => Progress { last_error: reason.clone(), ..Progress::default() },
+                None => activity.progress.get(name).cloned().unwrap_or_default(),
+            }
+        })
+    }
+
+    /// The totals of the notifier `name`.
+    pub fn attempts(&self, name: &str) -> Attempts {
+        self.activity().attempts.get(name).copied().unwrap_or_default()
+    }
+
+    fn activity(&self) -> MutexGuard<'_, Activity> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,78 @@
+//! The leader's task for one notifier: feeds the state machine, proposes its writes and performs its deliveries.
+//!
+//! A delivery runs in its own task, so failures are queued while a receiver hangs.
+
+use std::sync::Arc;
+
+use agent_core::alert::Notifier;
+use agent_core::alert::settings::NotifierSettings;
+use agent_core::plugin::notification::Notification;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use agent_raft::{Leadership, ReadMode};
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{sleep, sleep_until};
+
+use super::supervisor::{Deps, RETRY_AFTER};
+
+/// Runs until the task is aborted. `leadership` is the term in which this server is the leader.
+pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSettings, leadership: Leadership) {
+    let mut reloaded = deps.notifiers.declared.subscribe();
+    // A reload may have happened since this task was spawned.
+    let settings = reloaded.borrow_and_update().get(&name).cloned().unwrap_or(settings);
+    let mut machine = Notifier::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
+    let mut changed = deps.store.watch(&[Topic::Checks, Topic::documents(Collection::Alert)]);
+    let mut delivery = JoinSet::new();
+    loop {
+        let (now, state) = (deps.env.now(), deps.store.snapshot());
+        let ops = machine.plan(now, deps.env.clock.wall_ms(), &state);
+        if let Some(message) = machine.start_delivery(now, &state) {
+            delivery.spawn(deliver(Arc::clone(&deps), name.clone(), leadership.clone(), message));
+        }
+        drop(state);
+        deps.notifiers.activity().progress.insert(name.clone(), machine.progress());
+        let mut deadline = machine.deadline();
+        if !ops.is_empty() {
+            if let Err(error) = deps.server().write_documents(ops).await {
+                tracing::warn!(notifier = %name, %error, "could not update the notification queue; retrying");
+                sleep(RETRY_AFTER).await;
+            }
+            deadline = Some(now);
+        }
+        tokio::select! {
+            biased;
+            Some(result) = delivery.join_next() => finish(&deps, &name, &mut machine, result),
+            Ok(()) = reloaded.changed() => {
+                if let Some(settings) = reloaded.borrow_and_update().get(&name) {
+                    machine.configure(settings);
+                }
+            }
+            () = &mut changed => {}
+            () = sleep_until(deps.env.deadline(deadline.unwrap_or(now))), if deadline.is_some() => {}
+        }
+    }
+}
+
+async fn deliver(deps: Arc<Deps>, name: String, leadership: Leadership, message: Notification) -> Result<(), String> {
+    // A former leader could otherwise send a failure after the new leader has sent its recovery.
+    if deps.consensus.barrier(ReadMode::Quorum).await.is_err() || deps.consensus.leadership() != leadership {
+        return Err("this server could not confirm that it is still the leader".to_owned());
+    }
+    deps.notifiers.send(&name, &message).await?;
+    tracing::info!(notifier = %name, id = %message.id, title = ?message.title, "delivered a notification");
+    Ok(())
+}
+
+fn finish(deps: &Deps, name: &str, machine: &mut Notifier, result: Result<Result<(), String>, JoinError>) {
+    let result = result.unwrap_or_else(|_| Err("the delivery ended with an internal error".to_owned()));
+    if let Err(error) = &result
+        && *error != machine.progress().last_error
+    {
+        tracing::warn!(notifier = %name, %error, "could not deliver a notification; it stays queued and is retried");
+    }
+    let mut activity = deps.notifiers.activity();
+    let attempts = activity.attempts.entry(name.to_owned()).or_default();
+    attempts.delivered += u64::from(result.is_ok());
+    attempts.failed += u64::from(result.is_err());
+    machine.finish_delivery(deps.env.now(), result);
+}

@@ -1,0 +1,157 @@
+//! Records this server's `notify` blocks. On the leader, also starts and stops their tasks, and deletes unused state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::alert::declarations::{self, Cleanup};
+use agent_core::alert::settings::NotifierDeclarations;
+use agent_core::level::ALERTS;
+use agent_core::state::tables::{Collection, DocumentOp};
+use agent_core::store::Store;
+use agent_core::watch::Topic;
+use agent_raft::{Consensus, Leadership};
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::Metrics;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::{Notifiers, runner};
+use crate::leader::levels::FeatureLevels;
+use crate::{Server, ServerError};
+
+/// The delay after a failed read or write of the replicated state.
+pub(super) const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// How often the leader looks for recorded servers that have left Raft.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The dependencies of a server's notifiers.
+pub struct Deps {
+    /// The notifiers.
+    pub notifiers: Arc<Notifiers>,
+    /// This server's node ID.
+    pub node_id: String,
+    /// This server's node name.
+    pub node_name: String,
+    /// The local datacenter.
+    pub datacenter: String,
+    /// The clock and the source of randomness.
+    pub env: Env,
+    /// This server's copy of the state.
+    pub store: Arc<Store>,
+    /// The Raft node.
+    pub consensus: Consensus,
+    /// The feature level.
+    pub levels: Arc<FeatureLevels>,
+    /// Counts and times writes.
+    pub metrics: Arc<Metrics>,
+}
+
+impl Deps {
+    pub(super) fn server(&self) -> Server<'_> {
+        let Deps { datacenter, env, store, consensus, levels, metrics, .. } = self;
+        Server { datacenter, env, store, consensus, levels, metrics }
+    }
+}
+
+/// The state of one leadership term. Dropping it stops its tasks.
+#[derive(Default)]
+struct Term {
+    leadership: Leadership,
+    runners: BTreeMap<String, JoinSet<()>>,
+    cleanup: Cleanup,
+}
+
+/// Runs until the future is dropped.
+pub async fn run(deps: Deps) {
+    let deps = Arc::new(deps);
+    let mut reloaded = deps.notifiers.declared.subscribe();
+    let mut recorded = deps.store.watch(&[Topic::document(Collection::Alert, declarations::DOCUMENT_ID)]);
+    let mut term = Term::default();
+    loop {
+        let declared = Arc::clone(&reloaded.borrow_and_update());
+        let leadership = deps.consensus.leadership();
+        if term.leadership != leadership {
+            term = Term { leadership: leadership.clone(), ..Term::default() };
+        }
+        term.runners.retain(|name, _| declared.contains_key(name));
+        deps.notifiers.activity().progress.retain(|name, _| term.runners.contains_key(name));
+        deps.notifiers.activity().blocked = None;
+        let work = async {
+            while let Err(error) = term.reconcile(&deps, &declared).await {
+                tracing::debug!(%error, "could not update the replicated list of notifiers; retrying");
+                sleep(RETRY_AFTER).await;
+            }
+            let has_state =
+                !declared.is_empty() || deps.store.read(|state| state.documents_changed(Collection::Alert) > 0);
+            tokio::select! {
+                biased;
+                () = &mut recorded => {}
+                () = sleep(CLEANUP_INTERVAL), if leadership.is_self && has_state => {}
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = deps.consensus.leadership_changed(&leadership) => {}
+            _ = reloaded.changed() => {}
+            () = work => {}
+        }
+    }
+}
+
+impl Term {
+    /// Cancelling this is safe, because every write is a check-and-set.
+    async fn reconcile(&mut self, deps: &Arc<Deps>, declared: &NotifierDeclarations) -> Result<(), ServerError> {
+        if !deps.levels.reached(ALERTS) {
+            if declared.is_empty() {
+                return Ok(());
+            }
+            wait_for_level(deps).await;
+        }
+        if declared.is_empty() && deps.store.read(|state| state.documents_changed(Collection::Alert) == 0) {
+            return Ok(());
+        }
+        deps.server().barrier().await?;
+        let names = || declared.keys().cloned().collect();
+        // The record comes first. Otherwise the next leader could delete the messages that this one queues.
+        while let Some(op) =
+            deps.store.read(|state| declarations::declare(state, &deps.node_id, &deps.node_name, names()))
+        {
+            deps.server().write_documents(vec![op]).await?;
+        }
+        if !self.leadership.is_self {
+            return Ok(());
+        }
+        for (name, settings) in declared {
+            self.runners.entry(name.clone()).or_insert_with(|| {
+                let mut task = JoinSet::new();
+                task.spawn(runner::run(Arc::clone(deps), name.clone(), settings.clone(), self.leadership.clone()));
+                task
+            });
+        }
+        loop {
+            let members = deps.consensus.servers().into_iter().map(|server| server.id).collect();
+            let ops: Vec<DocumentOp> = self.cleanup.plan(deps.env.now(), &deps.store.snapshot(), &members);
+            if ops.is_empty() {
+                return Ok(());
+            }
+            deps.server().write_documents(ops).await?;
+        }
+    }
+}
+
+async fn wait_for_level(deps: &Deps) {
+    while let Err(older) = deps.levels.reach(ALERTS).await {
+        let reason = format!(
+            "notifiers start when every server runs lictor 0.7 and every client agent runs 0.6 or later; waiting for {}",
+            older.agents.join(", ")
+        );
+        if deps.notifiers.activity().blocked.replace(reason.clone()).as_ref() != Some(&reason) {
+            tracing::warn!("{reason}");
+        }
+        // After the timeout, the list of agents is updated.
+        let _ = tokio::time::timeout(CLEANUP_INTERVAL, deps.levels.until(ALERTS)).await;
+    }
+    deps.notifiers.activity().blocked = None;
+}

@@ -1,0 +1,168 @@
+//! The alert source for health checks: one subject for each check in the catalog.
+//!
+//! An unreachable node is one cause. Its `serfHealth` check stands for all selected checks of the node, which are
+//! silenced because their results are stale. Maintenance mode silences the checks of a node or a service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+
+use super::settings::CheckFilter;
+use super::tracker::{Condition, Observation};
+use super::truncated;
+use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
+use crate::plugin::digest::Digest;
+use crate::plugin::notification::{AffectedCheck, Severity};
+use crate::state::State;
+use crate::state::catalog::SERF_HEALTH;
+use crate::state::tables::{Check, CheckId, NodeName, Status};
+
+/// The longest name or ID in a message, in bytes.
+const NAME_BYTES_MAX: usize = 256;
+
+/// The longest check output in a message, in bytes.
+const OUTPUT_BYTES_MAX: usize = 2048;
+
+/// The most services that the alert of an unreachable node lists.
+const SERVICES_MAX: usize = 20;
+
+type Key = (NodeName, CheckId);
+
+/// Reports the checks whose condition may have changed.
+pub struct CheckSource {
+    datacenter: String,
+    filter: CheckFilter,
+    /// The checks at the last report.
+    known: OrdMap<Key, Arc<Check>>,
+    needs_rescan: bool,
+}
+
+impl CheckSource {
+    /// Creates a source whose first report covers all checks.
+    pub fn new(datacenter: &str, filter: CheckFilter) -> CheckSource {
+        CheckSource { datacenter: datacenter.to_owned(), filter, known: OrdMap::new(), needs_rescan: false }
+    }
+
+    /// Replaces the filter.
+    pub fn set_filter(&mut self, filter: CheckFilter) {
+        self.needs_rescan |= self.filter != filter;
+        self.filter = filter;
+    }
+
+    /// Makes the next report cover all checks.
+    pub fn rescan(&mut self) {
+        self.needs_rescan = true;
+    }
+
+    /// Reports the subjects that the changes since the last call affect. The cost is proportional to those changes.
+    pub fn observe(&mut self, state: &State, mut report: impl FnMut(String, Observation)) {
+        let before = std::mem::replace(&mut self.known, state.checks.clone());
+        let mut affected: BTreeSet<&Key> = BTreeSet::new();
+        let mut whole_nodes = BTreeSet::new();
+        for DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } in
+            before.diff(&state.checks)
+        {
+            let (node, id) = key;
+            affected.insert(key);
+            if id == SERF_HEALTH || is_maintenance(id) || is_unreachable(state, node) {
+                whole_nodes.insert(node);
+            }
+        }
+        affected.extend(whole_nodes.into_iter().flat_map(|node| checks_of(state, node)).map(|(key, _)| key));
+        if std::mem::take(&mut self.needs_rescan) {
+            affected.extend(state.checks.keys());
+        }
+        for key @ (node, id) in affected.into_iter().filter(|(_, id)| !is_maintenance(id)) {
+            let check = state.checks.get(key);
+            let observation = check.map_or_else(Observation::removed, |check| self.observation(state, node, check));
+            // Names are unbounded, but document IDs are not.
+            let digest = Digest::of(format!("{}/{node}/{id}", node.len()).as_bytes());
+            report(format!("check/{}", digest.hex()), observation);
+        }
+    }
+
+    fn observation(&self, state: &State, node: &str, check: &Check) -> Observation {
+        let mut output = check.output.clone();
+        let condition = if is_in_maintenance(state, node, check) {
+            Condition::Silenced
+        } else if !is_unreachable(state, node) {
+            match check.status {
+                Status::Warning if self.filter.matches(check) => Condition::Failing(Severity::Warning),
+                Status::Critical if self.filter.matches(check) => Condition::Failing(Severity::Critical),
+                _ => Condition::Clear,
+            }
+        } else if check.id == SERF_HEALTH {
+            self.unreachable_node(state, node, &mut output)
+        } else {
+            Condition::Silenced
+        };
+        let [node, id, name, service] =
+            [&check.node, &check.id, &check.name, &check.service_name].map(|name| truncated(name, NAME_BYTES_MAX));
+        let shown = if name.is_empty() { &id } else { &name };
+        let subject = match service.as_str() {
+            _ if check.id == SERF_HEALTH => format!("node {node} is unreachable"),
+            "" => format!("check \"{shown}\" on node {node}"),
+            _ => format!("check \"{shown}\" of service {service} on node {node}"),
+        };
+        let labels = [("datacenter", &self.datacenter), ("node", &node), ("check", &id), ("service", &service)];
+        let labels = labels.into_iter().filter(|(_, value)| !value.is_empty());
+        let labels: BTreeMap<_, _> = labels.map(|(label, value)| (label.to_owned(), value.clone())).collect();
+        let is_deselected = condition == Condition::Clear && check.status != Status::Passing;
+        let (status, output) = (check.status.as_str().to_owned(), truncated(&output, OUTPUT_BYTES_MAX));
+        Observation {
+            condition,
+            subject: subject.replace(char::is_control, " "),
+            remark: is_deselected.then_some("no longer matches the filter"),
+            labels,
+            checks: vec![AffectedCheck { id, name, service, status, output }],
+        }
+    }
+
+    /// An unreachable node is failing if the filter would select any of its checks in the critical state. Appends the
+    /// services of those checks to `output`.
+    fn unreachable_node(&self, state: &State, node: &str, output: &mut String) -> Condition {
+        let is_selected = |check: &&Check| {
+            !is_maintenance(&check.id)
+                && self.filter.matches(&Check { status: Status::Critical, ..Check::clone(check) })
+        };
+        let selected = checks_of(state, node).map(|(_, check)| &**check).filter(is_selected);
+        let (silenced, failing): (Vec<_>, Vec<_>) = selected.partition(|check| is_in_maintenance(state, node, check));
+        if failing.is_empty() {
+            return if silenced.is_empty() { Condition::Clear } else { Condition::Silenced };
+        }
+        let services: BTreeSet<&str> =
+            failing.iter().map(|check| check.service_name.as_str()).filter(|name| !name.is_empty()).collect();
+        if !services.is_empty() {
+            let listed: Vec<&str> = services.iter().copied().take(SERVICES_MAX).collect();
+            output.push_str(&format!("\nAffected services: {}", listed.join(", ")));
+        }
+        if services.len() > SERVICES_MAX {
+            output.push_str(&format!(" and {} more", services.len() - SERVICES_MAX));
+        }
+        Condition::Failing(Severity::Critical)
+    }
+}
+
+fn checks_of<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key, &'a Arc<Check>)> {
+    state.checks.range((node.to_owned(), String::new())..).take_while(move |((of, _), _)| of == node)
+}
+
+fn is_critical(state: &State, node: &str, id: &str) -> bool {
+    state.checks.get(&(node.to_owned(), id.to_owned())).is_some_and(|check| check.status == Status::Critical)
+}
+
+fn is_unreachable(state: &State, node: &str) -> bool {
+    is_critical(state, node, SERF_HEALTH)
+}
+
+fn is_maintenance(id: &str) -> bool {
+    id == NODE_MAINTENANCE_ID || id.starts_with(SERVICE_MAINTENANCE_PREFIX)
+}
+
+fn is_in_maintenance(state: &State, node: &str, check: &Check) -> bool {
+    let service = &check.service_id;
+    is_critical(state, node, NODE_MAINTENANCE_ID)
+        || !service.is_empty() && is_critical(state, node, &format!("{SERVICE_MAINTENANCE_PREFIX}{service}"))
+}

@@ -1,0 +1,118 @@
+//! Records which servers declare which notifiers, and deletes the state of a notifier that no server declares.
+//!
+//! The leader's own configuration cannot decide this, because the servers differ during a rolling change. Each server
+//! therefore writes the names of its `notify` blocks to one document when they change. A server that is down keeps its
+//! entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::queue::{self, Queue};
+use crate::Instant;
+use crate::state::State;
+use crate::state::document::{Content, OPS_MAX};
+use crate::state::tables::{Collection, Document, DocumentOp, Index};
+
+/// The ID of the document.
+pub const DOCUMENT_ID: &str = "servers";
+
+/// How long the entry of a server outlives its Raft membership. The server may rejoin, or be replaced.
+pub const DEPARTED_GRACE: Duration = Duration::from_secs(3600);
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Servers {
+    /// By node ID.
+    servers: BTreeMap<String, Content<Server>>,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Server {
+    node: String,
+    notifiers: BTreeSet<String>,
+}
+
+fn read(state: &State) -> (Content<Servers>, Index) {
+    let document = state.document(Collection::Alert, DOCUMENT_ID).value;
+    let content = document.as_deref().and_then(queue::parse).unwrap_or_default();
+    (content, document.map_or(0, |document| document.modify_index))
+}
+
+fn write(content: &Content<Servers>, index: Index) -> DocumentOp {
+    match content.known.servers.is_empty() {
+        true => DocumentOp::Delete { collection: Collection::Alert, id: DOCUMENT_ID.to_owned(), cas: Some(index) },
+        false => DocumentOp::Put { document: Box::new(queue::document(DOCUMENT_ID, content)), cas: Some(index) },
+    }
+}
+
+/// The names of the servers that declare each notifier.
+pub fn servers_by_notifier(state: &State) -> BTreeMap<String, Vec<String>> {
+    let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for Content { known: Server { node, notifiers }, .. } in read(state).0.known.servers.into_values() {
+        notifiers.into_iter().for_each(|name| found.entry(name).or_default().push(node.clone()));
+    }
+    found.values_mut().for_each(|servers| servers.sort());
+    found
+}
+
+/// The write that records a server's notifiers; `None` if they are recorded already.
+pub fn declare(state: &State, id: &str, node: &str, notifiers: BTreeSet<String>) -> Option<DocumentOp> {
+    let (mut content, index) = read(state);
+    if notifiers.is_empty() {
+        content.known.servers.remove(id)?;
+    } else {
+        let (stored, wanted) =
+            (content.known.servers.entry(id.to_owned()).or_default(), Server { node: node.to_owned(), notifiers });
+        if stored.known == wanted {
+            return None;
+        }
+        stored.known = wanted;
+    }
+    Some(write(&content, index))
+}
+
+/// The alert documents after a restore of `saved` over `live`.
+///
+/// Receivers have seen the messages of the running cluster, so a notifier that has state there keeps it. Any other
+/// notifier continues from the backup, as on a replacement cluster.
+pub(crate) fn after_restore(saved: &State, live: &State) -> Vec<Arc<Document>> {
+    let mut documents = live.document_list(Collection::Alert).value;
+    for name in Queue::names(saved).difference(&Queue::names(live)) {
+        documents.extend(Queue::new(saved, name).documents());
+    }
+    if live.document(Collection::Alert, DOCUMENT_ID).value.is_none() {
+        documents.extend(saved.document(Collection::Alert, DOCUMENT_ID).value);
+    }
+    documents
+}
+
+/// The leader's state machine that deletes unused state.
+#[derive(Default)]
+pub struct Cleanup {
+    /// When each recorded server was first found missing from Raft.
+    departed: BTreeMap<String, Instant>,
+}
+
+impl Cleanup {
+    /// Returns the next write, which may be empty. `members` are the node IDs of the Raft members.
+    pub fn plan(&mut self, now: Instant, state: &State, members: &BTreeSet<String>) -> Vec<DocumentOp> {
+        let (mut content, index) = read(state);
+        let servers = &mut content.known.servers;
+        let departed = servers.keys().filter(|id| !members.contains(*id));
+        self.departed = departed.map(|id| (id.clone(), self.departed.get(id).copied().unwrap_or(now))).collect();
+        let recorded = servers.len();
+        servers.retain(|id, _| self.departed.get(id).is_none_or(|since| now < *since + DEPARTED_GRACE));
+        if servers.len() < recorded {
+            return vec![write(&content, index)];
+        }
+        let is_declared = |name: &str| servers.values().any(|server| server.known.notifiers.contains(name));
+        let Some(name) = Queue::names(state).into_iter().find(|name| !is_declared(name)) else { return Vec::new() };
+        let unchanged = DocumentOp::Expect { collection: Collection::Alert, id: DOCUMENT_ID.to_owned(), index };
+        let unused = Queue::new(state, name);
+        std::iter::once(unchanged).chain(unused.documents().map(|found| queue::delete(&found))).take(OPS_MAX).collect()
+    }
+}

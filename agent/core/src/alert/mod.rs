@@ -1,0 +1,106 @@
+//! Alerts: decides when a notifier sends a message, and keeps the message until it is delivered.
+//!
+//! The leader runs one [`Notifier`] for each `notify` block. It has three stages:
+//!
+//! 1. A source turns changes of the state into [`tracker::Observation`]s. [`checks`] is the source for health checks.
+//!    The later stages do not depend on it.
+//! 2. The [`tracker`] applies the `for` delay and flap suppression, and decides which messages to add to the [`queue`].
+//! 3. [`delivery`] sends the oldest message, retries it, and then removes it from the queue.
+//!
+//! Open alerts and queued messages are replicated, and change together in one write. Timers are monotonic and exist
+//! only in the leader's memory: a clock step does not affect them, a flapping check causes no writes, and a new leader
+//! restarts them. [`declarations`] decides when the state of a removed notifier is deleted.
+
+pub mod checks;
+pub mod declarations;
+pub mod delivery;
+pub mod queue;
+pub mod settings;
+pub mod status;
+#[cfg(test)]
+mod tests;
+pub mod tracker;
+
+use crate::Instant;
+use crate::plugin::notification::Notification;
+use crate::state::State;
+use crate::state::tables::{DocumentOp, UnixMs};
+use checks::CheckSource;
+use delivery::Delivery;
+use queue::Queue;
+use settings::NotifierSettings;
+use status::Progress;
+use tracker::Tracker;
+
+/// The leader's state machine for one notifier.
+pub struct Notifier {
+    name: String,
+    checks: CheckSource,
+    tracker: Tracker,
+    delivery: Delivery,
+}
+
+impl Notifier {
+    /// Creates the machine of a new leader. `seed` must be random, because message IDs derive from it.
+    pub fn new(name: &str, datacenter: &str, settings: &NotifierSettings, seed: u64) -> Notifier {
+        Notifier {
+            name: name.to_owned(),
+            checks: CheckSource::new(datacenter, settings.filter.clone()),
+            tracker: Tracker::new(settings.policy, seed),
+            delivery: Delivery::default(),
+        }
+    }
+
+    /// Applies reloaded settings. Running timers continue, and a failed delivery is retried at once.
+    pub fn configure(&mut self, settings: &NotifierSettings) {
+        self.checks.set_filter(settings.filter.clone());
+        self.tracker.set_policy(settings.policy);
+        self.delivery.retry_now();
+    }
+
+    /// Reads the changes since the last call, and returns the next write, which may be empty.
+    ///
+    /// Call it again after the write, whatever the outcome: the machine learns the outcome only from the state.
+    pub fn plan(&mut self, now: Instant, wall_ms: UnixMs, state: &State) -> Vec<DocumentOp> {
+        let queue = Queue::new(state, &self.name);
+        if self.tracker.read_alerts(now, &queue) {
+            self.checks.rescan();
+        }
+        self.checks.observe(state, |key, observation| self.tracker.observe(now, key, observation));
+        let mut ops = self.tracker.plan(now, wall_ms, &queue);
+        ops.extend(self.delivery.acknowledgment(&queue));
+        ops
+    }
+
+    /// Returns the message to send now, if any. Report the result to [`Notifier::finish_delivery`].
+    pub fn start_delivery(&mut self, now: Instant, state: &State) -> Option<Notification> {
+        self.delivery.start(now, &Queue::new(state, &self.name))
+    }
+
+    /// Records the result of the delivery attempt in flight.
+    pub fn finish_delivery(&mut self, now: Instant, result: Result<(), String>) {
+        self.delivery.finish(now, result);
+    }
+
+    /// When to call [`Notifier::plan`] and [`Notifier::start_delivery`] again if the state does not change.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.tracker.deadline().into_iter().chain(self.delivery.deadline()).min()
+    }
+
+    /// The part of the status that is not replicated.
+    pub fn progress(&self) -> Progress {
+        Progress {
+            failed_attempts: self.delivery.failed_attempts(),
+            last_error: self.delivery.last_error().to_owned(),
+            unsaved_drops: self.tracker.unsaved_drops(),
+        }
+    }
+}
+
+/// Shortens `text` to about `bytes_max` bytes, and marks the cut.
+fn truncated(text: &str, bytes_max: usize) -> String {
+    match text.len() <= bytes_max {
+        true => text.to_owned(),
+        false => format!("{}...", &text[..text.floor_char_boundary(bytes_max)]),
+    }
+}

@@ -1,0 +1,216 @@
+//! The replicated state of one notifier: its open alerts and its queue of messages.
+//!
+//! | Document ID | Contents |
+//! |---|---|
+//! | `queue/NAME` | The next sequence number, and the count of dropped failures |
+//! | `alert/NAME/KEY` | An [`OpenAlert`] |
+//! | `message/NAME/SEQUENCE` | A [`QueuedMessage`] |
+//!
+//! Every [`Batch`] is a check-and-set on the first document. A write of a former leader, or the repetition of a write
+//! with an unknown outcome, therefore cannot queue a message twice. Messages are removed only from the front.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::plugin::notification::{Event, Notification, Severity};
+use crate::state::State;
+use crate::state::document::{Content, OPS_MAX, TEXT_BYTES_MAX};
+use crate::state::tables::{Collection, Document, DocumentOp, Documents, UnixMs};
+
+const HEADER_PREFIX: &str = "queue/";
+
+/// An alert whose failure is queued or delivered, and whose recovery is not queued yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct OpenAlert {
+    /// The alert ID in its messages.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// What is failing, such as `node n1 is unreachable`.
+    pub subject: String,
+    /// The severity in its latest message.
+    pub severity: Severity,
+    /// The labels in its messages.
+    pub labels: BTreeMap<String, String>,
+    /// When the failure started.
+    pub started_at_ms: UnixMs,
+}
+
+/// A message that has not been delivered yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct QueuedMessage {
+    /// When it was queued.
+    pub queued_at_ms: UnixMs,
+    /// The input of the plugin.
+    pub notification: Notification,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Header {
+    next_sequence: u64,
+    dropped: u64,
+}
+
+/// A read-only view of one notifier's state.
+#[derive(Clone, Copy)]
+pub struct Queue<'a> {
+    state: &'a State,
+    name: &'a str,
+}
+
+impl<'a> Queue<'a> {
+    /// The state of the notifier `name`; empty if it has never queued a message.
+    pub fn new(state: &'a State, name: &'a str) -> Queue<'a> {
+        Queue { state, name }
+    }
+
+    /// The names of the notifiers that have state.
+    pub fn names(state: &State) -> BTreeSet<&str> {
+        state.documents_below(Collection::Alert, HEADER_PREFIX).map(|(name, _)| name).collect()
+    }
+
+    /// The number of queued messages.
+    pub fn length(&self) -> u64 {
+        let first = self.messages().next().and_then(|(sequence, _)| sequence.parse().ok());
+        first.map_or(0, |first| self.header().known.next_sequence.saturating_sub(first))
+    }
+
+    /// The number of failures that were never reported because the queue was full.
+    pub fn dropped(&self) -> u64 {
+        self.header().known.dropped
+    }
+
+    /// The oldest message.
+    pub fn oldest(&self) -> Option<QueuedMessage> {
+        Some(parse(self.front()?)?.known)
+    }
+
+    /// The open alerts.
+    pub fn alerts(&self) -> impl Iterator<Item = OpenAlert> {
+        self.alert_documents().filter_map(|(_, document)| Some(parse(document)?.known))
+    }
+
+    /// The number of open alerts.
+    pub fn alert_count(&self) -> usize {
+        self.alert_documents().count()
+    }
+
+    /// The document of the oldest message.
+    pub(super) fn front(&self) -> Option<&'a Arc<Document>> {
+        self.messages().next().map(|(_, document)| document)
+    }
+
+    pub(super) fn alert(&self, key: &str) -> Option<Content<OpenAlert>> {
+        parse(&*self.state.document(Collection::Alert, &self.alert_id(key)).value?)
+    }
+
+    /// The keys of the alerts that differ from those in `known`. Replaces `known` with the current documents.
+    pub(super) fn changed_alerts(&self, known: &mut Documents) -> Vec<String> {
+        let (prefix, before) = (self.alert_id(""), std::mem::replace(known, self.state.documents.clone()));
+        let changed = before.changed_ids(&self.state.documents, Collection::Alert);
+        changed.filter_map(|id| Some(id.strip_prefix(&prefix)?.to_owned())).collect()
+    }
+
+    /// All documents, in an order in which they can be deleted.
+    pub(crate) fn documents(&self) -> impl Iterator<Item = Arc<Document>> {
+        let records = self.alert_documents().chain(self.messages()).map(|(_, document)| Arc::clone(document));
+        records.chain(self.header_document())
+    }
+
+    fn alert_id(&self, key: &str) -> String {
+        format!("alert/{}/{key}", self.name)
+    }
+
+    fn alert_documents(&self) -> impl Iterator<Item = (&'a str, &'a Arc<Document>)> + use<'a> {
+        self.state.documents_below(Collection::Alert, self.alert_id(""))
+    }
+
+    fn messages(&self) -> impl Iterator<Item = (&'a str, &'a Arc<Document>)> + use<'a> {
+        self.state.documents_below(Collection::Alert, format!("message/{}/", self.name))
+    }
+
+    fn header_id(&self) -> String {
+        format!("{HEADER_PREFIX}{}", self.name)
+    }
+
+    fn header_document(&self) -> Option<Arc<Document>> {
+        self.state.document(Collection::Alert, &self.header_id()).value
+    }
+
+    fn header(&self) -> Content<Header> {
+        self.header_document().and_then(|document| parse(&document)).unwrap_or_default()
+    }
+}
+
+/// One atomic write that opens, updates or closes alerts, and queues their messages.
+pub(super) struct Batch<'a> {
+    queue: Queue<'a>,
+    header: Content<Header>,
+    length: u64,
+    text_bytes: usize,
+    ops: Vec<DocumentOp>,
+}
+
+impl<'a> Batch<'a> {
+    pub(super) fn new(queue: Queue<'a>) -> Batch<'a> {
+        Batch { queue, header: queue.header(), length: queue.length(), text_bytes: 0, ops: Vec::new() }
+    }
+
+    /// The length of the queue after this write.
+    pub(super) fn length(&self) -> u64 {
+        self.length
+    }
+
+    /// Whether another message fits, together with its alert, the header and an acknowledgment.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.ops.len() + 4 <= OPS_MAX && self.text_bytes < TEXT_BYTES_MAX / 2
+    }
+
+    /// Queues a message. A recovery deletes the alert, and any other message stores it.
+    pub(super) fn push(&mut self, key: &str, alert: &Content<OpenAlert>, message: &QueuedMessage) {
+        let id = self.queue.alert_id(key);
+        match message.notification.event {
+            Event::Recovery => self.ops.push(DocumentOp::Delete { collection: Collection::Alert, id, cas: None }),
+            Event::Failure | Event::Test => self.put(&id, alert),
+        }
+        self.put(&format!("message/{}/{:020}", self.queue.name, self.header.known.next_sequence), message);
+        self.header.known.next_sequence += 1;
+        self.length += 1;
+    }
+
+    /// The operations, with `dropped` as the new count. Empty if there is no message, unless `saves_count` is set.
+    pub(super) fn finish(mut self, dropped: u64, saves_count: bool) -> Vec<DocumentOp> {
+        if !self.ops.is_empty() || saves_count {
+            self.header.known.dropped = dropped;
+            let cas = self.queue.header_document().map_or(0, |document| document.modify_index);
+            let document = Box::new(document(&self.queue.header_id(), &self.header));
+            self.ops.push(DocumentOp::Put { document, cas: Some(cas) });
+        }
+        self.ops
+    }
+
+    fn put(&mut self, id: &str, content: &impl Serialize) {
+        let document = Box::new(document(id, content));
+        self.text_bytes += document.text.len();
+        self.ops.push(DocumentOp::Put { document, cas: None });
+    }
+}
+
+pub(super) fn parse<T: DeserializeOwned>(document: &Document) -> Option<Content<T>> {
+    Content::parse(&document.text).ok()
+}
+
+pub(super) fn document(id: &str, content: &impl Serialize) -> Document {
+    let text = serde_json::to_string(content).expect("strings and numbers can be serialized");
+    Document::new(Collection::Alert, id, text.into())
+}
+
+/// Deletes a document unless it has changed.
+pub(super) fn delete(document: &Document) -> DocumentOp {
+    DocumentOp::Delete { collection: Collection::Alert, id: document.id.clone(), cas: Some(document.modify_index) }
+}

@@ -1,0 +1,189 @@
+//! The validated contents of a `notify` block, and the removal of its secrets from error messages.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use crate::filter::{Family, Filter, FilterError};
+use crate::state::tables::Check;
+
+/// Replaces a secret in an error message.
+const HIDDEN: &str = "<hidden>";
+
+/// Shorter values occur in ordinary words, so they are hidden only if their key marks them as credentials.
+const SECRET_BYTES_MIN: usize = 6;
+
+/// The notifiers of one server, by name.
+pub type NotifierDeclarations = BTreeMap<String, NotifierSettings>;
+
+/// One `notify` block.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NotifierSettings {
+    /// The name of the plugin that delivers the messages.
+    pub plugin: String,
+    /// The plugin's config.
+    pub config: SecretConfig,
+    /// Selects the checks.
+    pub filter: CheckFilter,
+    /// The delays and the queue size.
+    pub policy: Policy,
+}
+
+/// When messages are queued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Policy {
+    /// How long a failure must last before it is reported (`for`).
+    pub delay: Duration,
+    /// How long an improvement must last before it is reported.
+    pub flap_window: Duration,
+    /// The queue length at which only recoveries are still added.
+    pub queue_size: u64,
+}
+
+impl Default for Policy {
+    fn default() -> Policy {
+        Policy { delay: Duration::from_secs(30), flap_window: Duration::from_secs(120), queue_size: 1000 }
+    }
+}
+
+/// A compiled filter for health checks. Filters with the same text are equal.
+#[derive(Clone, Debug)]
+pub struct CheckFilter {
+    text: String,
+    filter: Filter,
+}
+
+impl CheckFilter {
+    /// Compiles a filter. An empty one selects every check.
+    ///
+    /// # Errors
+    /// The expression is invalid.
+    pub fn compile(text: &str) -> Result<CheckFilter, FilterError> {
+        Ok(CheckFilter { text: text.to_owned(), filter: Filter::compile(Family::Checks, text)? })
+    }
+
+    /// Whether the filter selects `check`.
+    pub fn matches(&self, check: &Check) -> bool {
+        self.filter.matches(check)
+    }
+}
+
+impl PartialEq for CheckFilter {
+    fn eq(&self, other: &CheckFilter) -> bool {
+        self.text == other.text
+    }
+}
+
+/// A plugin config that may contain secrets. `Debug` does not show it.
+#[derive(Clone, Default, PartialEq)]
+pub struct SecretConfig(Map<String, Value>);
+
+impl fmt::Debug for SecretConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(HIDDEN)
+    }
+}
+
+impl SecretConfig {
+    /// Wraps the fields of a config.
+    pub fn new(fields: Map<String, Value>) -> SecretConfig {
+        SecretConfig(fields)
+    }
+
+    /// The config as JSON, for the plugin.
+    pub fn expose(&self) -> String {
+        Value::Object(self.0.clone()).to_string()
+    }
+
+    /// Makes a plugin's error safe to show: one line, without config values, the values of the plugin's environment
+    /// variables, or any part of a URL except its scheme and host.
+    pub fn redact(&self, error: &str, environment: &[(String, String)]) -> String {
+        let mut secrets = Vec::new();
+        self.0.iter().for_each(|(key, value)| collect_values(key, value, &mut secrets));
+        environment.iter().for_each(|(name, value)| collect_secrets(name, value, &mut secrets));
+        // A secret may contain a shorter one.
+        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+        let error = secrets.iter().fold(error.to_owned(), |error, secret| error.replace(secret, HIDDEN));
+        let words: Vec<String> = error.split_whitespace().map(without_url_secrets).collect();
+        super::truncated(&words.join(" ").replace(char::is_control, " "), 1024)
+    }
+}
+
+fn collect_values<'a>(key: &str, value: &'a Value, secrets: &mut Vec<&'a str>) {
+    match value {
+        // An operator needs these values to understand an error.
+        Value::String(_) if matches!(key, "address" | "format") || key.ends_with("_env") => {}
+        Value::String(text) => collect_secrets(key, text, secrets),
+        Value::Array(items) => items.iter().for_each(|item| collect_values(key, item, secrets)),
+        Value::Object(fields) => fields.iter().for_each(|(key, value)| collect_values(key, value, secrets)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+fn collect_secrets<'a>(key: &str, text: &'a str, secrets: &mut Vec<&'a str>) {
+    if let Some((_, rest)) = text.split_once("://") {
+        // A receiver may quote any part of the URL in its response.
+        let (authority, path) = split_authority(rest);
+        let credentials = authority.rsplit_once('@').map_or("", |(credentials, _)| credentials);
+        let parts = credentials.split(':').chain(path.split(['/', '?', '&', '=', '#'])).chain([path]);
+        secrets.extend(parts.filter(|part| part.len() >= SECRET_BYTES_MIN));
+        return;
+    }
+    let key = key.to_ascii_lowercase();
+    let is_credential = ["password", "token", "secret", "key"].iter().any(|word| key.contains(word));
+    if text.len() >= SECRET_BYTES_MIN || is_credential && !text.is_empty() {
+        secrets.push(text);
+    }
+}
+
+fn split_authority(url_without_scheme: &str) -> (&str, &str) {
+    url_without_scheme.split_at(url_without_scheme.find(['/', '?', '#', '<']).unwrap_or(url_without_scheme.len()))
+}
+
+fn without_url_secrets(word: &str) -> String {
+    let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
+    let before_path = &rest[..rest.find(['/', '?', '#']).unwrap_or(rest.len())];
+    let (host, path) = split_authority(&rest[before_path.rfind('@').map_or(0, |at| at + 1)..]);
+    let punctuation = &path[path.trim_end_matches([':', ',', ';', '"']).len()..];
+    match path.is_empty() {
+        true => format!("{scheme}://{host}"),
+        false => format!("{scheme}://{host}/{HIDDEN}{punctuation}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn errors_keep_their_cause_and_lose_their_secrets() {
+        let config = json!({
+            "url": "https://user:hunter22@hooks.example.com/services/T01/XXSECRETXX?sig=abcdefgh",
+            "password": "pw1",
+            "token_env": "NTFY_TOKEN",
+            "address": "10.0.0.1:1883",
+            "headers": [{"x-auth": "long-value"}],
+        });
+        let config = SecretConfig::new(config.as_object().unwrap().clone());
+        let environment = [("NTFY_TOKEN".to_owned(), "tk_123".to_owned())];
+        for (error, expected) in [
+            (
+                "could not request https://user:hunter22@hooks.example.com/services/T01/XXSECRETXX?sig=abcdefgh: refused",
+                "could not request https://hooks.example.com/<hidden>: refused",
+            ),
+            ("denied https://other.example.com:443/a/b, which", "denied https://other.example.com:443/<hidden>, which"),
+            ("http://example.com: timed out", "http://example.com: timed out"),
+            ("404: no hook XXSECRETXX", "404: no hook <hidden>"),
+            ("bad pw1, tk_123 or long-value", "bad <hidden>, <hidden> or <hidden>"),
+            ("NTFY_TOKEN is not set for 10.0.0.1:1883", "NTFY_TOKEN is not set for 10.0.0.1:1883"),
+            ("two\nlines\x1b[2J", "two lines [2J"),
+        ] {
+            assert_eq!(config.redact(error, &environment), expected);
+        }
+        assert_eq!(format!("{config:?}"), "<hidden>");
+    }
+}

@@ -1,0 +1,437 @@
+//! A notifier, the replicated state and a receiver, on virtual time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::declarations::{Cleanup, DEPARTED_GRACE, after_restore, declare};
+use super::settings::{CheckFilter, Policy, SecretConfig};
+use super::*;
+use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
+use crate::plugin::notification::Event;
+use crate::state::catalog::SERF_HEALTH;
+use crate::state::tables::Status::{self, Critical, Passing, Warning};
+use crate::state::tables::{Check, Collection, Document};
+use crate::state::trial::{Trial, check, node, registration, service};
+use crate::state::{Command, Reply};
+
+const NAME: &str = "ops";
+const DELAY_S: u64 = 30;
+const WINDOW_S: u64 = 120;
+const WEB: &str = "check \"web\" of service web on node n1";
+
+struct World {
+    trial: Trial,
+    settings: NotifierSettings,
+    notifier: Notifier,
+    now: Instant,
+    wall_ms: UnixMs,
+    is_online: bool,
+    received: Vec<Notification>,
+    attempts: usize,
+    writes: usize,
+}
+
+impl World {
+    fn new(filter: &str, delay_s: u64, queue_size: u64) -> World {
+        let policy =
+            Policy { delay: Duration::from_secs(delay_s), flap_window: Duration::from_secs(WINDOW_S), queue_size };
+        let filter = CheckFilter::compile(filter).unwrap();
+        let settings = NotifierSettings { plugin: "webhook".into(), config: SecretConfig::default(), filter, policy };
+        World {
+            trial: Trial::new(),
+            notifier: Notifier::new(NAME, "dc1", &settings, 0),
+            settings,
+            now: Instant::START,
+            wall_ms: 1_800_000_000_000,
+            is_online: true,
+            received: Vec::new(),
+            attempts: 0,
+            writes: 0,
+        }
+    }
+
+    fn standard() -> World {
+        World::new("", DELAY_S, 1000)
+    }
+
+    /// Sets the check of a service on `n1`. Both have the same name.
+    fn set(&mut self, name: &str, status: Status) {
+        self.trial.add(registration(node("n1"), Some(service(name, name)), vec![check(name, name, status)]));
+        self.settle();
+    }
+
+    fn set_check(&mut self, id: &str, service: &str, status: Status) {
+        self.trial.add(registration(node("n1"), None, vec![check(id, service, status)]));
+        self.settle();
+    }
+
+    fn remove(&mut self, id: &str) {
+        self.trial.deregister("n1", None, Some(id));
+        self.settle();
+    }
+
+    fn elect(&mut self) {
+        self.notifier = Notifier::new(NAME, "dc1", &self.settings, self.trial.index << 32);
+        self.settle();
+    }
+
+    fn write(&mut self, ops: Vec<DocumentOp>) {
+        self.writes += 1;
+        assert_eq!(self.trial.apply(Command::Documents(ops)), Reply::Bool(true));
+    }
+
+    fn settle(&mut self) {
+        loop {
+            let ops = self.notifier.plan(self.now, self.wall_ms, &self.trial.state);
+            if !ops.is_empty() {
+                self.write(ops);
+                continue;
+            }
+            let Some(message) = self.notifier.start_delivery(self.now, &self.trial.state) else { return };
+            self.attempts += 1;
+            self.received.extend(self.is_online.then_some(message));
+            self.notifier.finish_delivery(self.now, if self.is_online { Ok(()) } else { Err("offline".into()) });
+        }
+    }
+
+    /// Wakes the machine only at its deadlines, as the agent does.
+    fn wait(&mut self, seconds: u64) {
+        let end = self.now + Duration::from_secs(seconds);
+        while self.now < end {
+            let next = self.notifier.deadline().map_or(end, |deadline| deadline.min(end));
+            assert!(next > self.now, "the deadline has passed, so the agent would spin");
+            self.wall_ms += next.saturating_since(self.now).as_millis() as u64;
+            self.now = next;
+            if self.notifier.deadline() == Some(next) {
+                self.settle();
+            }
+        }
+    }
+
+    fn queue(&self) -> Queue<'_> {
+        Queue::new(&self.trial.state, NAME)
+    }
+
+    fn titles(&self) -> Vec<String> {
+        self.received.iter().map(|message| message.title.replace(WEB, "web")).collect()
+    }
+}
+
+#[test]
+fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window() {
+    let mut world = World::standard();
+    let started_ms = world.wall_ms;
+    world.set("web", Critical);
+    world.wait(DELAY_S - 1);
+    assert_eq!((world.received.len(), world.writes), (0, 0));
+    world.wait(1);
+    assert_eq!(world.titles(), ["CRITICAL: web"]);
+    world.set("web", Passing);
+    world.wait(WINDOW_S - 1);
+    assert_eq!(world.received.len(), 1);
+    world.wait(1);
+    assert_eq!(world.titles(), ["CRITICAL: web", "RESOLVED: web"]);
+    let [failure, recovery] = &world.received[..] else { unreachable!() };
+    assert_eq!((&failure.alert_id, &failure.labels), (&recovery.alert_id, &recovery.labels));
+    assert_ne!(failure.id, recovery.id);
+    assert_eq!((recovery.started_at_ms, recovery.occurred_at_ms), (started_ms, started_ms + DELAY_S * 1000));
+    assert_eq!((world.queue().length(), world.queue().alert_count(), world.notifier.deadline()), (0, 0, None));
+}
+
+#[test]
+fn short_failures_and_steady_failures_write_nothing() {
+    let mut world = World::standard();
+    for status in [Critical, Passing, Warning, Passing] {
+        world.set("web", status);
+        world.wait(DELAY_S - 1);
+    }
+    assert_eq!(world.writes, 0);
+    world.set("web", Critical);
+    world.wait(DELAY_S);
+    let writes = world.writes;
+    let changed = Check { output: "another error".into(), ..check("web", "web", Critical) };
+    world.trial.add(registration(node("n1"), None, vec![changed]));
+    world.elect();
+    world.wait(86_400);
+    assert_eq!((world.writes, world.received.len(), world.notifier.deadline()), (writes, 1, None));
+}
+
+#[test]
+fn a_change_of_severity_updates_the_alert() {
+    let mut world = World::standard();
+    for status in [Warning, Critical, Warning] {
+        world.set("web", status);
+        world.wait(WINDOW_S);
+    }
+    assert_eq!(world.titles(), ["WARNING: web", "CRITICAL: web", "WARNING: web"]);
+    for pair in world.received.windows(2) {
+        assert_eq!((&pair[1].alert_id, pair[1].previous_severity), (&pair[0].alert_id, Some(pair[0].severity)));
+    }
+}
+
+#[test]
+fn an_unreachable_node_is_one_alert_if_the_filter_selects_any_of_its_checks() {
+    for (filter, count) in [("", 2), (r#"ServiceName == web and Status == critical"#, 2), ("ServiceName == other", 0)] {
+        let mut world = World::new(filter, DELAY_S, 1000);
+        world.set("web", Passing);
+        world.set("db", Critical);
+        world.set_check(SERF_HEALTH, "", Critical);
+        world.wait(3600);
+        world.set("db", Passing);
+        world.set_check(SERF_HEALTH, "", Passing);
+        world.wait(3600);
+        let expected = ["CRITICAL: node n1 is unreachable", "RESOLVED: node n1 is unreachable"];
+        assert_eq!(world.titles(), expected[..count], "{filter}");
+        assert!(world.received.iter().take(1).all(|failure| failure.checks[0].output.ends_with("web")));
+    }
+}
+
+#[test]
+fn maintenance_postpones_failures_and_recoveries() {
+    for (id, service) in [(NODE_MAINTENANCE_ID.to_owned(), ""), (format!("{SERVICE_MAINTENANCE_PREFIX}web"), "web")] {
+        let mut world = World::standard();
+        world.set("web", Passing);
+        for (status, count) in [(Critical, 0), (Passing, 1)] {
+            world.set_check(&id, service, Critical);
+            world.set("web", status);
+            world.wait(3600);
+            world.elect();
+            world.wait(3600);
+            assert_eq!(world.received.len(), count, "{id}");
+            world.remove(&id);
+            world.wait(WINDOW_S);
+        }
+        assert_eq!(world.titles(), ["CRITICAL: web", "RESOLVED: web"], "{id}");
+    }
+}
+
+#[test]
+fn service_maintenance_does_not_silence_other_services() {
+    let mut world = World::standard();
+    world.set("db", Critical);
+    world.set_check(&format!("{SERVICE_MAINTENANCE_PREFIX}db"), "db", Critical);
+    world.set("web", Critical);
+    world.wait(3600);
+    assert_eq!(world.titles(), ["CRITICAL: web"]);
+}
+
+#[test]
+fn an_alert_ends_when_its_check_is_deregistered_or_deselected() {
+    let mut world = World::new("", 0, 1000);
+    world.set("web", Critical);
+    world.remove("web");
+    world.elect();
+    world.wait(WINDOW_S);
+    world.set("web", Critical);
+    world.settings.filter = CheckFilter::compile("ServiceName == db").unwrap();
+    world.notifier.configure(&world.settings);
+    world.settle();
+    world.wait(WINDOW_S);
+    let recoveries: Vec<_> = world.titles().into_iter().skip(1).step_by(2).collect();
+    assert_eq!(recoveries, ["RESOLVED: web (deregistered)", "RESOLVED: web (no longer matches the filter)"]);
+}
+
+#[test]
+fn an_outage_backs_off_and_a_new_leader_delivers_the_same_messages_in_order() {
+    let mut world = World::new("", 0, 1000);
+    world.is_online = false;
+    world.set("web", Critical);
+    let queued = world.queue().oldest().unwrap().notification;
+    world.set("web", Passing);
+    world.wait(86_400);
+    assert!((300..400).contains(&world.attempts), "{}", world.attempts);
+    assert_eq!((world.writes, world.notifier.progress().last_error.as_str()), (2, "offline"));
+    world.is_online = true;
+    world.elect();
+    assert_eq!(world.titles(), ["CRITICAL: web", "RESOLVED: web"]);
+    assert_eq!(world.received[0], queued);
+}
+
+#[test]
+fn a_repeated_write_queues_nothing_twice() {
+    let mut world = World::new("", 0, 1000);
+    world.trial.add(registration(node("n1"), None, vec![check("disk", "", Critical)]));
+    let late = world.notifier.plan(world.now, world.wall_ms, &world.trial.state);
+    world.elect();
+    assert_eq!(world.trial.apply(Command::Documents(late)), Reply::Bool(false));
+    world.wait(3600);
+    assert_eq!(world.titles(), ["CRITICAL: check \"disk\" on node n1"]);
+}
+
+#[test]
+fn a_full_queue_accepts_recoveries_and_counts_the_failures_that_end_while_waiting() {
+    let mut world = World::new("", 0, 1);
+    world.set("web", Critical);
+    world.is_online = false;
+    world.set("queued", Critical);
+    world.set("waiting", Critical);
+    let writes = world.writes;
+    for _ in 0..50 {
+        world.set("dropped", Critical);
+        world.wait(1);
+        world.set("dropped", Passing);
+    }
+    world.set("web", Passing);
+    world.wait(WINDOW_S);
+    assert_eq!((world.queue().length(), world.queue().dropped(), world.writes - writes), (2, 50, 2));
+    assert_eq!(world.notifier.progress().unsaved_drops, 0);
+    world.is_online = true;
+    world.wait(60);
+    let order: Vec<_> = world.received.iter().map(|message| (message.event, &*message.labels["check"])).collect();
+    let failure = |name| (Event::Failure, name);
+    assert_eq!(order, [failure("web"), failure("queued"), (Event::Recovery, "web"), failure("waiting")]);
+}
+
+#[test]
+fn a_clock_step_changes_no_timer_and_no_recovery_precedes_its_failure() {
+    let mut world = World::standard();
+    world.set("web", Critical);
+    world.wall_ms += 86_400_000;
+    world.settle();
+    assert_eq!(world.received.len(), 0);
+    world.wait(DELAY_S);
+    world.set("web", Passing);
+    world.wall_ms = 0;
+    world.wait(WINDOW_S);
+    assert_eq!(world.received[1].occurred_at_ms, world.received[0].started_at_ms);
+}
+
+#[test]
+fn many_failures_with_huge_fields_fit_into_several_writes() {
+    let mut world = World::new("", 0, 1000);
+    let huge = "\u{1}".repeat(5000);
+    let large = |number| Check { output: huge.clone(), ..check(&format!("{number}{huge}"), "", Critical) };
+    let small = |number: u32| check(&number.to_string(), "", Critical);
+    world.trial.add(registration(node("n1"), None, (0..40).map(large).chain((0..100).map(small)).collect()));
+    world.settle();
+    assert_eq!((world.received.len(), world.queue().alert_count()), (140, 140));
+}
+
+#[test]
+fn one_change_among_many_checks_is_one_observation() {
+    let mut trial = Trial::new();
+    trial.add(registration(node("n1"), None, (0..500).map(|id| check(&id.to_string(), "", Passing)).collect()));
+    let mut source = CheckSource::new("dc1", CheckFilter::compile("").unwrap());
+    let mut count = |state: &State| {
+        let mut count = 0;
+        source.observe(state, |_, _| count += 1);
+        count
+    };
+    assert_eq!((count(&trial.state), count(&trial.state)), (500, 0));
+    trial.add(registration(node("n1"), None, vec![check("7", "", Critical)]));
+    assert_eq!(count(&trial.state), 1);
+}
+
+/// A world with one open alert and one queued message, whose notifier the servers `s1` and `s2` declare.
+fn declared_world() -> World {
+    let mut world = World::new("", 0, 1000);
+    for id in ["s1", "s2"] {
+        let op = declare(&world.trial.state, id, id, [NAME.to_owned()].into()).unwrap();
+        world.write(vec![op]);
+        assert_eq!(declare(&world.trial.state, id, id, [NAME.to_owned()].into()), None);
+    }
+    world.is_online = false;
+    world.set("web", Critical);
+    world
+}
+
+#[test]
+fn state_is_deleted_only_when_no_server_declares_the_notifier() {
+    let (mut world, mut cleanup) = (declared_world(), Cleanup::default());
+    let mut clean = |world: &mut World, after: Duration, members: &[&str]| {
+        let members: BTreeSet<String> = members.iter().map(|id| (*id).to_owned()).collect();
+        while let ops @ [_, ..] = &cleanup.plan(Instant::from_start(after), &world.trial.state, &members)[..] {
+            world.write(ops.to_vec());
+        }
+        world.queue().length()
+    };
+    let op = declare(&world.trial.state, "s1", "s1", BTreeSet::new()).unwrap();
+    world.write(vec![op]);
+    assert_eq!(clean(&mut world, Duration::ZERO, &["s1", "s2"]), 1);
+    assert_eq!(clean(&mut world, DEPARTED_GRACE * 5, &["s1", "s2"]), 1);
+    assert_eq!(clean(&mut world, DEPARTED_GRACE * 6, &["s1"]), 1);
+    assert_eq!(clean(&mut world, DEPARTED_GRACE * 7, &["s1"]), 0);
+    assert_eq!(world.trial.state.document_list(Collection::Alert).value, []);
+}
+
+#[test]
+fn a_restore_keeps_the_running_queue_and_fills_a_new_cluster_from_the_backup() {
+    let mut world = declared_world();
+    let saved = world.trial.state.clone();
+    world.is_online = true;
+    world.wait(60);
+    let ids = |documents: Vec<Arc<Document>>| -> BTreeSet<String> {
+        documents.iter().map(|document| document.id.clone()).collect()
+    };
+    let all = |state: &State| ids(state.document_list(Collection::Alert).value);
+    assert_ne!(all(&saved), all(&world.trial.state));
+    assert_eq!(ids(after_restore(&saved, &world.trial.state)), all(&world.trial.state));
+    assert_eq!(ids(after_restore(&saved, &State::default())), all(&saved));
+}
+
+fn status() -> impl Strategy<Value = Status> {
+    prop_oneof![Just(Passing), Just(Warning), Just(Critical)]
+}
+
+/// The status that a receiver infers from the messages about each check. Panics if they are inconsistent.
+fn inferred(received: &[Notification]) -> BTreeMap<&str, &str> {
+    let mut open: BTreeMap<&str, &Notification> = BTreeMap::new();
+    for message in received {
+        let before = open.remove(&*message.labels["check"]);
+        assert_eq!(before.map(|before| before.severity), message.previous_severity);
+        assert!(before.map_or(message.event == Event::Failure, |before| before.alert_id == message.alert_id));
+        open.extend((message.event == Event::Failure).then_some((&*message.labels["check"], message)));
+    }
+    open.into_iter().map(|(check, message)| (check, &*message.checks[0].status)).collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn flapping_at_any_rate_sends_at_most_3_messages_and_the_final_status(
+        delay_s in prop_oneof![Just(0), 0..2 * WINDOW_S],
+        changes in prop::collection::vec((1..3_usize, 0..WINDOW_S, 0..40_u8), 400),
+    ) {
+        let mut world = World::new("", delay_s, 1000);
+        let (statuses, mut position) = ([Passing, Warning, Critical], 0);
+        for (step, seconds, election) in changes {
+            position = (position + step) % statuses.len();
+            world.set("web", statuses[position]);
+            world.wait(seconds);
+            if election == 0 {
+                world.elect();
+            }
+        }
+        world.wait(2 * WINDOW_S);
+        prop_assert!(world.received.len() <= 3 && world.writes <= 6, "{:?}", world.titles());
+        let reported = inferred(&world.received).get("web").copied().unwrap_or("passing");
+        prop_assert_eq!(reported, statuses[position].as_str());
+    }
+
+    #[test]
+    fn the_receiver_ends_with_the_true_status_after_outages_overflows_and_elections(
+        steps in prop::collection::vec((0..5_u8, status(), 0..200_u64, 0..10_u8), 1..80),
+    ) {
+        let mut world = World::new("", 10, 2);
+        for (name, status, seconds, fault) in steps {
+            world.set(&name.to_string(), status);
+            match fault {
+                0 => world.elect(),
+                1 => world.is_online = !world.is_online,
+                2 => world.remove(&name.to_string()),
+                _ => {}
+            }
+            world.wait(seconds);
+            prop_assert!(world.queue().length() <= 2 + 5);
+        }
+        world.is_online = true;
+        world.wait(3600);
+        let failing = world.trial.state.checks.values().filter(|check| check.status != Passing);
+        let failing: BTreeMap<&str, &str> = failing.map(|check| (&*check.id, check.status.as_str())).collect();
+        prop_assert_eq!(inferred(&world.received), failing);
+    }
+}

@@ -1,0 +1,42 @@
+//! Checks of a server's notifiers: stuck queues, and `notify` blocks that only other servers have.
+
+use super::Severity::{Critical, Warning};
+use super::{Facts, Findings, approximately, list};
+use crate::alert::status::NotifierStatus;
+
+/// A queue is stuck if its oldest message is older than this.
+const STUCK_AFTER_MS: u64 = 10 * 60_000;
+
+pub(super) fn notifiers(facts: &Facts, findings: &mut Findings<'_>) {
+    for status in &facts.notifiers {
+        let NotifierStatus { name, queued, last_error, servers, .. } = status;
+        if status.plugin.is_none() && !servers.is_empty() {
+            findings.add(
+                Warning,
+                format!("Notifier {name} is configured on {}, but not on this server.", list(servers)),
+                "Give all servers the same notify blocks, and run `lictor reload`. A leader without the block sends \
+                 no messages for it.",
+            );
+        }
+        let age_ms = status.oldest_queued_at_ms.map_or(0, |at_ms| facts.now_ms.saturating_sub(at_ms));
+        let (severity, problem) = if status.is_full {
+            (Critical, format!("The queue of notifier {name} is full ({queued} messages)"))
+        } else if age_ms > STUCK_AFTER_MS {
+            let age = approximately(age_ms);
+            (Critical, format!("The queue of notifier {name} is stuck: its oldest message has waited for {age}"))
+        } else if !last_error.is_empty() {
+            (Warning, format!("Notifier {name} cannot deliver messages ({queued} queued)"))
+        } else {
+            continue;
+        };
+        let cause = if last_error.is_empty() { String::new() } else { format!(" Last error: {last_error}") };
+        findings.add(
+            severity,
+            format!("{problem}.{cause}"),
+            format!(
+                "Run `lictor notify status`. Check the leader's connection to the receiver, the plugin's allow block \
+                 and its config. Then run `lictor notify test {name}`."
+            ),
+        );
+    }
+}

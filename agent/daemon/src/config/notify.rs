@@ -1,0 +1,141 @@
+//! The `notify` blocks. No error quotes a value from `config`, which may contain secrets.
+
+use std::time::Duration;
+
+use agent_api::definition::{DecodeError, Fields, Source};
+use agent_compat::duration;
+use agent_core::alert::settings::{CheckFilter, NotifierDeclarations, NotifierSettings, Policy, SecretConfig};
+use agent_core::state::plugin::check_name;
+use agent_local::plugin::PluginDeclarations;
+use serde_json::Value;
+
+use super::build::Reader;
+
+const KEYS: [&str; 6] = ["plugin", "config", "filter", "for", "flap_window", "queue_size"];
+const NOTIFIERS_MAX: usize = 64;
+const QUEUE_SIZE_MAX: u64 = 100_000;
+
+const NEEDS_NAME: &str = "a notify block needs a name, such as notify \"ops\" { plugin = \"webhook\" }";
+
+/// Reads the blocks. Errors go to the reader.
+pub(super) fn config(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> NotifierDeclarations {
+    let blocks = reader.document.definitions("notify");
+    if !blocks.is_empty() && reader.document.bool("server") != Some(true) {
+        reader.mistakes.push("notify requires server = true: move the notify blocks to the servers".to_owned());
+    }
+    declarations(&blocks, plugins).unwrap_or_else(|error| {
+        reader.mistakes.push(error);
+        NotifierDeclarations::new()
+    })
+}
+
+fn declarations(blocks: &[Value], plugins: &PluginDeclarations) -> Result<NotifierDeclarations, String> {
+    let mut declared = NotifierDeclarations::new();
+    for block in blocks {
+        let named = block.as_object().filter(|named| !named.is_empty()).ok_or(NEEDS_NAME)?;
+        if named.values().any(|body| !body.is_object() && !body.is_array()) {
+            return Err(NEEDS_NAME.to_owned());
+        }
+        for (name, body) in named {
+            let explain = |reason: &str| format!("notify {name:?}: {reason}");
+            check_name(name).map_err(|reason| explain(&reason.replace("plugin name", "notifier name")))?;
+            let is_repeated = body.as_array().is_some_and(|bodies| bodies.len() > 1);
+            if is_repeated || declared.contains_key(name) {
+                return Err(explain("declared twice: give each notify block its own name"));
+            }
+            declared.insert(name.clone(), settings(body, plugins).map_err(|reason| explain(&reason))?);
+        }
+    }
+    if declared.len() > NOTIFIERS_MAX {
+        return Err(format!("more than {NOTIFIERS_MAX} notifiers are declared: remove some notify blocks"));
+    }
+    Ok(declared)
+}
+
+fn settings(body: &Value, plugins: &PluginDeclarations) -> Result<NotifierSettings, String> {
+    let describe = |error| match error {
+        DecodeError::UnknownKey(key) => format!("unknown key {key}; valid keys are {}", KEYS.join(", ")),
+        other => other.to_string(),
+    };
+    let fields = Fields::open(body, &KEYS, Source::File, "object").map_err(describe)?;
+    let plugin = fields.string("plugin").map_err(describe)?;
+    if plugin.is_empty() {
+        return Err("plugin is required: set it to the name of a plugin block".to_owned());
+    }
+    if !plugins.contains_key(&plugin) {
+        return Err(format!("plugin {plugin:?} is not declared: add a plugin block with that name"));
+    }
+    let config = fields.map("config", "object").map_err(describe)?.map(|(key, value)| (key.clone(), value.clone()));
+    let filter = fields.string("filter").map_err(describe)?;
+    let default = Policy::default();
+    let queue_size = fields.get("queue_size").map_or(Some(default.queue_size), Value::as_u64);
+    let policy = Policy {
+        delay: delay(&fields, "for", default.delay)?,
+        flap_window: delay(&fields, "flap_window", default.flap_window)?,
+        queue_size: queue_size
+            .filter(|size| (1..=QUEUE_SIZE_MAX).contains(size))
+            .ok_or_else(|| format!("queue_size must be a number from 1 to {QUEUE_SIZE_MAX}"))?,
+    };
+    let filter = CheckFilter::compile(&filter).map_err(|error| format!("filter: {error}"))?;
+    Ok(NotifierSettings { plugin, config: SecretConfig::new(config.collect()), filter, policy })
+}
+
+fn delay(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, String> {
+    let Some(value) = fields.get(key) else { return Ok(default) };
+    let nanoseconds = value.as_str().and_then(|text| u64::try_from(duration::parse(text).ok()?).ok());
+    nanoseconds
+        .map(Duration::from_nanos)
+        .ok_or_else(|| format!("{key} must be a duration with a unit, such as \"0s\", \"30s\" or \"5m\", not {value}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Format, LoadedConfig, decode, finish};
+    use super::*;
+
+    fn load(text: &str) -> Result<LoadedConfig, String> {
+        let text = format!("data_dir = \"/x\"\nbind_addr = \"127.0.0.1\"\nplugin \"hook\" {{}}\n{text}");
+        let document = decode("test.hcl", &text, Format::Hcl).map_err(|error| error.to_string())?;
+        finish(&document, false, &[], Vec::new()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn blocks_are_read_with_defaults_and_debug_hides_their_config() {
+        let loaded = load(
+            r#"server = true
+            notify "a" { plugin = "hook" }
+            notify "b" {
+              plugin = "hook" for = "0s" flap_window = "5m" queue_size = 7
+              config = { url = "https://example.com/secret", labels = { team = "ops" } }
+            }"#,
+        )
+        .unwrap();
+        let (a, b) = (&loaded.config.notifiers["a"], &loaded.config.notifiers["b"]);
+        assert_eq!((a.policy, a.config.expose().as_str()), (Policy::default(), "{}"));
+        assert_eq!(b.policy, Policy { delay: Duration::ZERO, flap_window: Duration::from_secs(300), queue_size: 7 });
+        let config: Value = serde_json::from_str(&b.config.expose()).unwrap();
+        assert_eq!(config, serde_json::json!({"url": "https://example.com/secret", "labels": {"team": "ops"}}));
+        assert!(!format!("{loaded:?}").contains("example.com"));
+    }
+
+    #[test]
+    fn errors_name_the_block_and_the_key() {
+        for (block, expected) in [
+            (r#"notify { plugin = "hook" }"#, "a notify block needs a name"),
+            (r#"notify "Ops" { plugin = "hook" }"#, r#""Ops" is not a notifier name"#),
+            (r#"notify "a" {}"#, r#"notify "a": plugin is required"#),
+            (r#"notify "a" { plugin = "other" }"#, r#"plugin "other" is not declared"#),
+            (r#"notify "a" { plugin = "hook" after = "1s" }"#, "unknown key after; valid keys are plugin, config"),
+            (r#"notify "a" { plugin = "hook" for = 30 }"#, "for must be a duration with a unit"),
+            (r#"notify "a" { plugin = "hook" flap_window = "-1s" }"#, "flap_window must be a duration"),
+            (r#"notify "a" { plugin = "hook" queue_size = 0 }"#, "queue_size must be a number from 1 to"),
+            (r#"notify "a" { plugin = "hook" filter = "Service == x" }"#, r#"Selector "Service" is not valid"#),
+            (r#"notify "a" { plugin = "hook" config = "https://x/hunter2" }"#, "'config' expected type 'object'"),
+            (r#"notify "a" { plugin = "hook" } notify "a" { plugin = "hook" }"#, "declared twice"),
+        ] {
+            let error = load(&format!("server = true\n{block}")).unwrap_err();
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{block}: {error}");
+        }
+        assert!(load(r#"notify "a" { plugin = "hook" }"#).unwrap_err().contains("notify requires server = true"));
+    }
+}

@@ -1,0 +1,46 @@
+//! Delivers notifications with the agent's plugins.
+
+use agent_cluster::notify::NotificationSender;
+use agent_core::alert::settings::NotifierSettings;
+use agent_core::plugin::notification::Notification;
+use agent_runtime::env::BoxFuture;
+use agent_wasm::World;
+
+use super::{LoadedVersion, Plugins, Slot};
+
+impl LoadedVersion {
+    /// Makes one delivery attempt with the grants of `slot`. `subject` names the notifier in log lines.
+    ///
+    /// # Errors
+    /// Why the notification was not delivered. The message may quote the config.
+    pub async fn notify(
+        &self,
+        slot: &Slot,
+        subject: &str,
+        config: &str,
+        notification: &Notification,
+    ) -> Result<(), String> {
+        self.can_run(slot, World::Notifier, config)?;
+        let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
+        let ran = self.plugin.notify(grants, limits, subject, config, notification).await;
+        ran.result.map_err(|failure| failure.to_string())
+    }
+}
+
+impl NotificationSender for Plugins {
+    fn send<'a>(
+        &'a self,
+        name: &'a str,
+        settings: &'a NotifierSettings,
+        notification: &'a Notification,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let (slot, version) = self.serving(&settings.plugin)?;
+            version.notify(&slot, name, &settings.config.expose(), notification).await.map_err(|error| {
+                let granted = slot.settings.grants.environment.iter();
+                let environment = granted.filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
+                settings.config.redact(&error, &environment.collect::<Vec<_>>())
+            })
+        })
+    }
+}

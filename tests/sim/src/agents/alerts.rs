@@ -1,0 +1,254 @@
+//! Notifiers on three servers, with uplink outages, crashes, partitions, clock steps, a restore and a rolling change.
+//!
+//! The receiver is in memory and replaces the plugin. It sometimes accepts a message without acknowledging it.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_cluster::notify::NotificationSender;
+use agent_core::alert::queue::Queue;
+use agent_core::alert::settings::{CheckFilter, NotifierDeclarations, NotifierSettings, Policy, SecretConfig};
+use agent_core::plugin::notification::{Event, Notification};
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_runtime::env::BoxFuture;
+use bytes::Bytes;
+use serde_json::json;
+
+use super::life::Life;
+use super::{Plan, World};
+use crate::outside::SimRandom;
+use crate::world::Report;
+
+const SERVERS: usize = 3;
+
+/// The notifier under test.
+const OPS: &str = "ops";
+
+/// A notifier whose receiver never responds. It must not delay the other one.
+const HANGING: &str = "hanging";
+
+/// Longer than an election, so that a failover is not a pause in the flapping.
+const FLAP_WINDOW: Duration = Duration::from_secs(15);
+
+/// Covers an election and the longest backoff.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Default)]
+struct Inbox {
+    is_offline: bool,
+    /// The ID in every attempt, including the failed ones.
+    attempted: BTreeSet<String>,
+    received: Vec<Notification>,
+}
+
+struct Receiver {
+    inbox: Mutex<Inbox>,
+    random: SimRandom,
+}
+
+impl Receiver {
+    fn inbox(&self) -> MutexGuard<'_, Inbox> {
+        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The events of one check in the order of arrival. Only immediate repetitions of a message are left out.
+    fn events(&self, check: &str) -> Vec<Event> {
+        let mut received = self.inbox().received.clone();
+        received.dedup();
+        received.iter().filter(|message| message.labels["check"] == check).map(|message| message.event).collect()
+    }
+}
+
+impl NotificationSender for Receiver {
+    fn send<'a>(
+        &'a self,
+        name: &'a str,
+        _: &'a NotifierSettings,
+        notification: &'a Notification,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            if name == HANGING {
+                tokio::time::sleep(TIMEOUT * 10).await;
+                return Err("timed out".to_owned());
+            }
+            {
+                let mut inbox = self.inbox();
+                inbox.attempted.insert(notification.id.clone());
+                if inbox.is_offline {
+                    return Err("the uplink is down".to_owned());
+                }
+                inbox.received.push(notification.clone());
+            }
+            tokio::time::sleep(Duration::from_millis(self.random.below(300))).await;
+            if self.random.below(5) == 0 { Err("the response was lost".to_owned()) } else { Ok(()) }
+        })
+    }
+}
+
+fn declarations() -> NotifierDeclarations {
+    let settings = NotifierSettings {
+        plugin: "simulated".to_owned(),
+        config: SecretConfig::default(),
+        filter: CheckFilter::compile("Node == device").expect("a valid filter"),
+        policy: Policy { delay: Duration::ZERO, flap_window: FLAP_WINDOW, ..Policy::default() },
+    };
+    [OPS, HANGING].map(|name| (name.to_owned(), settings.clone())).into()
+}
+
+/// Runs all scenarios in one cluster. Call outside a runtime.
+///
+/// # Panics
+/// When a client panics.
+pub fn run(seed: u64) -> Report {
+    agent_raft::runtime::seed(seed);
+    let mut world = World::new(seed, Plan { servers: SERVERS, clients: 0, ..Plan::of(seed) });
+    let receiver = Arc::new(Receiver { inbox: Mutex::default(), random: SimRandom::new(!seed) });
+    world.hosts.iter_mut().for_each(|host| host.set_notifiers(declarations(), receiver.clone()));
+    if world.gather() {
+        let verdict = Scenarios { world: &mut world, receiver }.run();
+        world.scene.judge(verdict);
+    }
+    world.report()
+}
+
+struct Scenarios<'a> {
+    world: &'a mut World,
+    receiver: Arc<Receiver>,
+}
+
+impl Scenarios<'_> {
+    fn run(&mut self) -> Result<(), String> {
+        self.outage_and_leader_loss()?;
+        self.flapping()?;
+        self.restore()?;
+        self.rolling_removal()?;
+        let inbox = self.receiver.inbox();
+        let received: BTreeSet<String> = inbox.received.iter().map(|message| message.id.clone()).collect();
+        match received == inbox.attempted {
+            true => Ok(()),
+            false => Err(format!("alerts: attempted the IDs {:?}, but delivered {received:?}", inbox.attempted)),
+        }
+    }
+
+    fn outage_and_leader_loss(&mut self) -> Result<(), String> {
+        self.receiver.inbox().is_offline = true;
+        self.set("pump", "critical")?;
+        self.until("the failure is queued", |this| this.queued() == Some(1))?;
+        let leader = self.leader().ok_or("alerts: there is no leader")?;
+        let power_failed = self.world.random.below(2) == 0;
+        self.world.crash(leader, power_failed);
+        self.set("pump", "passing")?;
+        self.until("the recovery is queued", |this| this.queued() == Some(2))?;
+        self.world.boot(leader);
+        self.receiver.inbox().is_offline = false;
+        self.until("a message arrives", |this| !this.receiver.events("pump").is_empty())?;
+        self.disturb_leader();
+        self.expect("pump", &[Event::Failure, Event::Recovery])
+    }
+
+    fn flapping(&mut self) -> Result<(), String> {
+        self.set("link", "critical")?;
+        self.until("the first failure arrives", |this| !this.receiver.events("link").is_empty())?;
+        let fault_at = self.world.random.below(200);
+        for flap in 0..200 {
+            for status in ["passing", "critical"] {
+                self.set("link", status)?;
+            }
+            if flap == fault_at {
+                self.disturb_leader();
+            }
+        }
+        self.expect("link", &[Event::Failure])?;
+        // Neither a steady failure nor a clock step writes anything.
+        let index = |this: &Self| this.read(|state| state.documents_changed(Collection::Alert));
+        let before = index(self);
+        self.world.hosts.iter().for_each(|host| host.wall.set(-86_400_000));
+        self.world.run_for(FLAP_WINDOW + Duration::from_secs(2));
+        if index(self) != before {
+            return Err("alerts: a steady failure changed the replicated state".to_owned());
+        }
+        self.set("link", "passing")?;
+        self.expect("link", &[Event::Failure, Event::Recovery])
+    }
+
+    /// The backup has neither the check nor its alert, but the receiver still gets the recovery.
+    fn restore(&mut self) -> Result<(), String> {
+        let backup = self.world.done("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
+        self.set("fan", "critical")?;
+        self.expect("fan", &[Event::Failure])?;
+        self.world.done("PUT", "/v1/snapshot".to_owned(), backup)?;
+        self.expect("fan", &[Event::Failure, Event::Recovery])
+    }
+
+    fn rolling_removal(&mut self) -> Result<(), String> {
+        self.receiver.inbox().is_offline = true;
+        self.set("door", "critical")?;
+        self.until("the failure is queued", |this| this.queued() == Some(1))?;
+        let leader = self.leader().ok_or("alerts: there is no leader")?;
+        self.world.hosts[leader].set_notifiers(NotifierDeclarations::new(), self.receiver.clone());
+        self.world.run_for(Duration::from_secs(3));
+        self.receiver.inbox().is_offline = false;
+        self.world.crash(leader, false);
+        self.expect("door", &[Event::Failure])?;
+        self.world.boot(leader);
+        for host in &mut self.world.hosts {
+            host.set_notifiers(NotifierDeclarations::new(), self.receiver.clone());
+        }
+        let is_empty = |state: &State| state.document_list(Collection::Alert).value.is_empty();
+        self.until("the state of the removed notifiers is deleted", |this| this.read(is_empty) == Some(true))
+    }
+
+    /// Crashes or isolates the leader until there is another one.
+    fn disturb_leader(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        let ip = self.world.hosts[leader].ip;
+        match self.world.random.below(2) {
+            0 => self.world.crash(leader, true),
+            _ => self.world.ground.net.cut(&self.world.ips(), |from, to| from == ip || to == ip),
+        }
+        self.world.run_until(TIMEOUT, |world| (0..SERVERS).any(|other| other != leader && world.scene.leads(other)));
+        self.world.heal();
+    }
+
+    fn set(&mut self, check: &str, status: &str) -> Result<(), String> {
+        let body = json!({"Node": "device", "Address": "10.8.0.1", "Check": {"Name": check, "Status": status}});
+        self.world.done("PUT", "/v1/catalog/register".to_owned(), body.to_string().into()).map(drop)
+    }
+
+    /// The leader with the highest term.
+    fn leader(&self) -> Option<usize> {
+        let leadership = |place: usize| Some(self.world.hosts[place].life.as_ref()?.consensus()?.leadership());
+        let terms =
+            (0..SERVERS).filter_map(|place| Some((leadership(place).filter(|found| found.is_self)?.term, place)));
+        terms.max().map(|(_, place)| place)
+    }
+
+    fn read<T>(&self, query: impl FnOnce(&State) -> T) -> Option<T> {
+        Some(self.world.hosts[self.leader()?].life.as_ref().and_then(Life::store)?.read(query))
+    }
+
+    fn queued(&self) -> Option<u64> {
+        self.read(|state| Queue::new(state, OPS).length())
+    }
+
+    fn until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), String> {
+        let deadline = self.world.ground.clock.after(TIMEOUT);
+        while !is_done(self) {
+            if self.world.ground.clock.us() > deadline {
+                return Err(format!("alerts: timed out before {what}"));
+            }
+            self.world.run_for(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
+    /// Waits until the queue is empty and the receiver has exactly these events of `check`.
+    fn expect(&mut self, check: &str, expected: &[Event]) -> Result<(), String> {
+        let waited = self.until(&format!("{check} has the events {expected:?}"), |this| {
+            this.queued() == Some(0) && this.receiver.events(check) == expected
+        });
+        waited.map_err(|error| format!("{error}; it has {:?}", self.receiver.events(check)))
+    }
+}
