@@ -1,5 +1,8 @@
 //! A check that connects to an MQTT 3.1.1 broker and, if there is a topic, sends itself a message through it.
 //! Packets are those of the OASIS standard, quality of service 0; of what the broker sends, nothing larger than 64 KiB is read.
+//! The same component is a notifier: see [`notify`].
+
+mod notify;
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant, SystemTime};
@@ -27,15 +30,22 @@ struct Config {
 }
 
 lictor_plugin::check! {
-    summary: "Connects to an MQTT broker and optionally checks that a test message is delivered.",
+    summary: "Checks an MQTT broker, or publishes alerts to it.",
     schema: include_str!("../config.schema.json"),
     wants: { network: ["the broker's address and port"], environment: ["the variable that holds the password, if `password_env` is set"] },
     run: run,
 }
 
+lictor_plugin::notifier! { notify: notify::publish }
+
+/// A string that differs in each run.
+fn stamp() -> String {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos().to_string()
+}
+
 fn run(config: Config) -> Result<Outcome> {
     let began = Instant::now();
-    let stamp = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos().to_string();
+    let stamp = stamp();
     let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_MAX);
     sign_in(&mut broker, &config, &stamp)?;
     if let Some(topic) = &config.topic {

@@ -1,3 +1,38 @@
 //! The input of a notifier. See [`notifier!`](crate::notifier).
 
+use serde_json::{Map, Value, json};
+
 pub use crate::bindings::notifier::exports::lictor::plugin::notifier::{AffectedCheck, Event, Notification, Severity};
+
+/// `warning` or `critical`.
+pub fn severity_name(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Warning => "warning",
+        Severity::Critical => "critical",
+    }
+}
+
+/// The notification as a JSON object. The field names are those of the record, and `labels` is an object.
+pub fn to_json(notification: &Notification) -> Value {
+    let event = match notification.event {
+        Event::Failure => "failure",
+        Event::Recovery => "recovery",
+        Event::Test => "test",
+    };
+    let labels: Map<_, _> = notification.labels.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
+    let checks = notification.checks.iter().map(|AffectedCheck { id, name, service, status, output }| {
+        json!({"id": id, "name": name, "service": service, "status": status, "output": output})
+    });
+    json!({
+        "id": notification.id,
+        "alert_id": notification.alert_id,
+        "event": event,
+        "severity": severity_name(notification.severity),
+        "previous_severity": notification.previous_severity.map(severity_name),
+        "title": notification.title,
+        "labels": labels,
+        "started_at_ms": notification.started_at_ms,
+        "occurred_at_ms": notification.occurred_at_ms,
+        "checks": checks.collect::<Vec<_>>(),
+    })
+}

@@ -29,6 +29,7 @@ mod mesh;
 mod mesh_ca;
 mod moving;
 mod mutual_tls;
+mod notify;
 mod peering;
 mod plugin_store;
 mod plugin_trust;

@@ -35,6 +35,7 @@ macro_rules! pages {
 pages! {
     readme: "README.md", "prebuilt_checkout";
     access: "docs/access.md", "agent_with_acls; signed_jwt";
+    alerts: "docs/alerts.md", "";
     backup: "docs/backup.md", "running_agent -dev";
     certificates: "docs/certificates.md", "";
     clusters: "docs/clusters.md", "";

@@ -1,0 +1,34 @@
+//! The notifier: publishes each notification as JSON with QoS 1, and waits for the broker's acknowledgment.
+
+use std::io::Write;
+use std::time::Duration;
+
+use lictor_plugin::notify::{Notification, to_json};
+use lictor_plugin::{Context, Result, ensure, tcp};
+
+use crate::{Config, DISCONNECT, PUBLISH, READ_MAX, packet, sign_in, stamp, text, wait_for};
+
+const QOS_1: u8 = 0x02;
+const PUBACK: u8 = 0x40;
+
+/// Each connection publishes one message.
+const PACKET_ID: [u8; 2] = [0, 1];
+
+pub fn publish(config: Config, notification: Notification) -> Result<()> {
+    let topic = config.topic.as_deref().context("config: a notifier needs a topic")?;
+    ensure!(!topic.contains(['+', '#']), "config: the topic must not contain the wildcards + or #");
+    ensure!(config.warning_seconds.is_none(), "config: warning_seconds applies only to checks: remove it");
+    let mut body = Vec::new();
+    text(&mut body, topic.as_bytes())?;
+    body.extend(PACKET_ID);
+    body.extend(to_json(&notification).to_string().into_bytes());
+
+    let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_MAX);
+    sign_in(&mut broker, &config, &stamp())?;
+    broker.write_all(&packet(PUBLISH | QOS_1, &body)).context("could not send the message")?;
+    wait_for(&mut broker, |kind, body| (kind == PUBACK && body == PACKET_ID).then_some(()))
+        .context("the broker did not acknowledge the message")?;
+    // The message is delivered even if the broker has already closed the connection.
+    let _ = broker.write_all(&packet(DISCONNECT, &[]));
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! Alertmanager's API v2. An alert is identified by its labels, and fires until its end time.
+//!
+//! The agent sends a failure only once, so the failure ends in the far future. The recovery moves the end to the past.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use lictor_plugin::Result;
+use lictor_plugin::http::{Request, Response};
+use lictor_plugin::notify::{Event, Notification, Severity, severity_name};
+use serde_json::{Value, json};
+
+use crate::{details, send_json};
+
+/// The year 2200.
+const FAR_FUTURE_MS: u64 = 7_258_118_400_000;
+
+pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
+    let end_ms = notification.occurred_at_ms;
+    let response = send_json(request.clone(), &alerts(notification, end_ms))?;
+    // If the end is in Alertmanager's future, it keeps the later of the two ends, and the alert would fire forever.
+    if let Some(receiver_ms) = receiver_time_ms(&response).filter(|receiver_ms| *receiver_ms < end_ms)
+        && ended_severity(notification).is_some()
+    {
+        send_json(request.clone(), &alerts(notification, receiver_ms))?;
+    }
+    Ok(())
+}
+
+/// The severity is a label, so a change of severity ends one of Alertmanager's alerts and starts another.
+fn ended_severity(notification: &Notification) -> Option<Severity> {
+    match notification.event {
+        Event::Recovery => Some(notification.severity),
+        Event::Failure => notification.previous_severity.filter(|previous| *previous != notification.severity),
+        Event::Test => None,
+    }
+}
+
+fn alerts(notification: &Notification, end_ms: u64) -> Value {
+    let with_times = |severity, end_ms: u64| {
+        let mut alert = alert(notification, severity);
+        alert["startsAt"] = timestamp(notification.started_at_ms.min(end_ms)).into();
+        alert["endsAt"] = timestamp(end_ms).into();
+        alert
+    };
+    let firing = match notification.event {
+        Event::Failure => Some(with_times(notification.severity, FAR_FUTURE_MS)),
+        // An alert without times ends after Alertmanager's resolve_timeout.
+        Event::Test => Some(alert(notification, notification.severity)),
+        Event::Recovery => None,
+    };
+    firing.into_iter().chain(ended_severity(notification).map(|severity| with_times(severity, end_ms))).collect()
+}
+
+fn alert(notification: &Notification, severity: Severity) -> Value {
+    let name = if notification.event == Event::Test { "LictorTest" } else { "LictorAlert" };
+    let mut labels = json!({"alertname": name, "severity": severity_name(severity)});
+    // A configured label may replace the name, but a fixed severity would make an update end its own alert.
+    for (name, value) in notification.labels.iter().filter(|(name, _)| name != "severity") {
+        labels[name] = value.as_str().into();
+    }
+    let annotations =
+        json!({"summary": notification.title, "description": details(notification), "alert_id": notification.alert_id});
+    json!({"labels": labels, "annotations": annotations})
+}
+
+fn receiver_time_ms(response: &Response) -> Option<u64> {
+    let (_, date) = response.headers.iter().find(|(name, _)| name == "date")?;
+    let time = httpdate::parse_http_date(str::from_utf8(date).ok()?).ok()?;
+    u64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
+}
+
+/// Formats a time as in RFC 3339.
+pub fn timestamp(unix_ms: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(FAR_FUTURE_MS))).to_string()
+}

@@ -1,0 +1,78 @@
+//! The payloads for Slack and ntfy. Titles and check output are untrusted, and must not become markup or headers.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use lictor_plugin::http::Request;
+use lictor_plugin::notify::{Event, Notification, Severity};
+use serde_json::{Value, json};
+
+use crate::details;
+
+/// Slack rejects a section of more than 3,000 characters.
+const SLACK_BYTES_MAX: usize = 2900;
+
+/// ntfy turns a body of more than 4,096 bytes into an attachment.
+const NTFY_BYTES_MAX: usize = 3000;
+
+/// Slack shows the blocks, which are plain text. It uses `text` for push notifications.
+pub fn slack(notification: &Notification) -> Value {
+    let plain = |text: &str| json!({"type": "plain_text", "text": slack_escaped(text), "emoji": false});
+    let parts = [notification.title.clone(), details(notification)];
+    let sections =
+        parts.iter().filter(|text| !text.is_empty()).map(|text| json!({"type": "section", "text": plain(text)}));
+    let footer = json!({"type": "context", "elements": [plain(&footer(notification))]});
+    json!({
+        "text": slack_escaped(&notification.title),
+        "mrkdwn": false,
+        "parse": "none",
+        "unfurl_links": false,
+        "unfurl_media": false,
+        "blocks": sections.chain([footer]).collect::<Vec<_>>(),
+    })
+}
+
+fn slack_escaped(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        match character {
+            _ if escaped.len() >= SLACK_BYTES_MAX => return escaped + "...",
+            '&' => escaped.push_str("&amp;"),
+            '<' => escaped.push_str("&lt;"),
+            '>' => escaped.push_str("&gt;"),
+            other => escaped.push(other),
+        }
+    }
+    escaped
+}
+
+pub fn ntfy_headers(request: Request, notification: &Notification) -> Request {
+    let (priority, tag) = match (notification.event, notification.severity) {
+        (Event::Failure, Severity::Critical) => ("high", "rotating_light"),
+        (Event::Failure, Severity::Warning) => ("default", "warning"),
+        (Event::Recovery, _) => ("default", "white_check_mark"),
+        (Event::Test, _) => ("default", "test_tube"),
+    };
+    let request = request.header("content-type", "text/plain; charset=utf-8");
+    request.header("title", &header_value(&notification.title)).header("priority", priority).header("tags", tag)
+}
+
+pub fn ntfy_body(notification: &Notification) -> String {
+    let details = details(notification);
+    let details = &details[..details.floor_char_boundary(NTFY_BYTES_MAX)];
+    format!("{details}\n\n{}", footer(notification)).trim_start().to_owned()
+}
+
+/// Encodes anything except printable ASCII as in RFC 2047. Text that looks encoded is encoded too, so it stays literal.
+fn header_value(text: &str) -> String {
+    match text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && !text.contains("=?") {
+        true => text.to_owned(),
+        false => format!("=?UTF-8?B?{}?=", STANDARD.encode(text)),
+    }
+}
+
+/// A message may arrive late or twice, so it shows its datacenter, time and ID.
+fn footer(notification: &Notification) -> String {
+    let datacenter = notification.labels.iter().find(|(name, _)| name == "datacenter");
+    let place = datacenter.map(|(_, datacenter)| format!("{datacenter}, ")).unwrap_or_default();
+    format!("{place}{}, message {}", crate::alertmanager::timestamp(notification.occurred_at_ms), notification.id)
+}

@@ -1,0 +1,78 @@
+//! Three servers: an uplink outage, the loss of the leader, and a flapping check.
+
+use real::address::own_address;
+use real::agent::{Agent, config_file};
+use real::http::request;
+use real::pool::until;
+
+use super::receiver::Receiver;
+use super::{TIMEOUT, plugin_block, status, try_set};
+
+fn set(agent: &Agent, status: &str) {
+    until(TIMEOUT, "accepted registration", || try_set(agent, "pressure", status, "").then_some(()));
+}
+
+fn leader(servers: &[Agent]) -> usize {
+    until(TIMEOUT, "leader", || {
+        let leader = request(servers[0].address, "GET", "/v1/status/leader", b"").text();
+        servers.iter().position(|server| leader.contains(&format!("\"{}:", server.address)))
+    })
+}
+
+#[test]
+fn messages_survive_an_outage_and_a_killed_leader_and_200_flaps_send_at_most_3() {
+    let (receiver, directory) = (Receiver::start(), tempfile::tempdir().unwrap());
+    let url = format!("http://{}/hook", receiver.address);
+    let block = |name: &str, filter: &str| {
+        format!(
+            "notify {name:?} {{ plugin = \"webhook\" filter = {filter:?} for = \"0s\" flap_window = \"10s\" \
+             config = {{ url = \"{url}/{name}\" }} }}\n"
+        )
+    };
+    let plugin = plugin_block("webhook", &format!("urls = [{url:?}]"));
+    let config = [plugin, block("ops", "ServiceName == pump"), block("nodes", "Node != device")].concat();
+    let config = format!("-config-file={}", config_file(directory.path(), "notify.hcl", &config));
+    let addresses = [(); 3].map(|()| own_address());
+    let start = |number: usize| {
+        let flags = ["-server", "-bootstrap-expect=3", &config];
+        Agent::start_member(directory.path(), &format!("s{number}"), addresses[number], &addresses, &flags)
+    };
+    let mut servers: Vec<Agent> = (0..3).map(start).collect();
+    for server in &mut servers {
+        until(TIMEOUT, "loaded plugin", || {
+            server.said().iter().any(|line| line.contains("activated a plugin")).then_some(())
+        });
+    }
+
+    receiver.set_offline(true);
+    set(&servers[0], "critical");
+    until(TIMEOUT, "failed delivery", || (status(&servers[0], "ops")["FailedAttempts"].as_u64()? > 0).then_some(()));
+    let killed = servers.remove(leader(&servers));
+    let killed_name = format!("s{}", addresses.iter().position(|address| *address == killed.address).unwrap());
+    killed.kill();
+    set(&servers[0], "passing");
+    until(TIMEOUT, "queued recovery", || (status(&servers[0], "ops")["Queued"] == 2).then_some(()));
+    assert!(receiver.requests("/hook/ops").is_empty());
+    receiver.set_offline(false);
+    let delivered: Vec<_> = receiver.wait_for("/hook/ops", 2).iter().map(|posted| posted.json()).collect();
+    assert_eq!([&delivered[0]["event"], &delivered[1]["event"]], ["failure", "recovery"]);
+    assert_eq!(delivered[0]["alert_id"], delivered[1]["alert_id"]);
+
+    for _ in 0..200 {
+        set(&servers[0], "critical");
+        set(&servers[0], "passing");
+    }
+    receiver.wait_for("/hook/ops", 4);
+    until(TIMEOUT, "closed alert", || {
+        let status = status(&servers[0], "ops");
+        (status["OpenAlerts"] == 0 && status["Queued"] == 0).then_some(())
+    });
+    let events: Vec<_> =
+        receiver.requests("/hook/ops")[2..].iter().map(|posted| posted.json()["event"].clone()).collect();
+    assert_eq!(events, ["failure", "recovery"]);
+
+    let title = format!("CRITICAL: node {killed_name} is unreachable");
+    until(TIMEOUT, "alert for the killed server", || {
+        receiver.requests("/hook/nodes").iter().find(|posted| posted.json()["title"] == title).map(drop)
+    });
+}

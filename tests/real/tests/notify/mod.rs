@@ -1,0 +1,75 @@
+//! Notifiers on real agents: the bundled plugins against their receivers, and delivery through failures.
+
+mod failover;
+mod operations;
+mod peers;
+mod receiver;
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use real::agent::{Agent, Binary, config_file};
+use real::http::request;
+use real::plugins::component;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// Covers an election and a backoff on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Check output that is markup or syntax in every payload format.
+const MARKUP: &str = "<!channel> <https://example.com|link> &amp; \"quoted\" {{ .X }}\r\nX-Injected: 1\n\u{1b}[2J é";
+
+fn plugin_block(name: &str, allow: &str) -> String {
+    format!("plugin {name:?} {{ path = {:?} allow {{ {allow} }} limits {{ cpu = \"2s\" }} }}\n", component(name))
+}
+
+/// A block without delays that selects the checks of the node `device`.
+fn notify_block(name: &str, plugin: &str, config: impl Display) -> String {
+    format!(
+        "notify {name:?} {{ plugin = {plugin:?} filter = \"Node == device\" for = \"0s\" flap_window = \"0s\" \
+         config = {{ {config} }} }}\n"
+    )
+}
+
+/// Registers a check of the service `pump` on the node `device`, which has no agent. Returns whether that succeeded.
+fn try_set(agent: &Agent, name: &str, status: &str, output: &str) -> bool {
+    let check = json!({"CheckID": "pressure", "Name": name, "ServiceID": "pump", "Status": status, "Output": output});
+    let body = json!({"Node": "device", "Address": "192.0.2.1", "Service": {"Service": "pump"}, "Check": check});
+    request(agent.address, "PUT", "/v1/catalog/register", body.to_string().as_bytes()).status == 200
+}
+
+fn set(agent: &Agent, status: &str, output: &str) {
+    assert!(try_set(agent, "pressure", status, output));
+}
+
+/// The status of one notifier; null while there is no leader.
+fn status(agent: &Agent, name: &str) -> Value {
+    let response = request(agent.address, "GET", "/v1/notify/status", b"");
+    let all: Vec<Value> = serde_json::from_str(&response.text()).unwrap_or_default();
+    all.into_iter().find(|status| status["Name"] == name).unwrap_or_default()
+}
+
+/// A development server whose plugin is loaded.
+struct Server {
+    agent: Agent,
+    directory: TempDir,
+}
+
+impl Server {
+    fn start(config: &str, environment: &[(&str, String)]) -> Server {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let file = config_file(directory.path(), "notify.hcl", config);
+        let mut agent = Agent::start_with(Binary::Lictor, environment, &["-dev", &format!("-config-file={file}")]);
+        real::pool::until(TIMEOUT, "loaded plugin", || {
+            agent.said().iter().any(|line| line.contains("activated a plugin version")).then_some(())
+        });
+        Server { agent, directory }
+    }
+
+    fn reload(&self, config: &str) {
+        config_file(self.directory.path(), "notify.hcl", config);
+        let (is_ok, output) = self.agent.command(&["reload"]);
+        assert!(is_ok, "{output}");
+    }
+}

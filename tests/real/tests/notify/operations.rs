@@ -1,0 +1,150 @@
+//! What an operator sees: payloads, `notify test`, `notify status`, metrics, `doctor` and reloads.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use real::http::request;
+use real::pool::until;
+use serde_json::{Value, json};
+
+use super::receiver::Receiver;
+use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set, status, try_set};
+
+#[test]
+fn check_output_stays_text_in_every_webhook_format() {
+    let receiver = Receiver::start();
+    let base = format!("http://{}", receiver.address);
+    let config = [
+        plugin_block("webhook", &format!(r#"urls = ["{base}/"] environment = ["TOKEN", "PASSWORD", "URL"]"#)),
+        notify_block(
+            "generic",
+            "webhook",
+            format!(r#"url = "{base}/generic" token_env = "TOKEN" labels = {{ team = "ops" }}"#),
+        ),
+        notify_block("slack", "webhook", r#"url_env = "URL" format = "slack""#),
+        notify_block(
+            "ntfy",
+            "webhook",
+            format!(r#"url = "{base}/ntfy" format = "ntfy" username = "a" password_env = "PASSWORD""#),
+        ),
+    ];
+    let environment = [("TOKEN", "t0ken".to_owned()), ("PASSWORD", "b".to_owned()), ("URL", format!("{base}/slack"))];
+    let server = Server::start(&config.concat(), &environment);
+    assert!(try_set(&server.agent, MARKUP, "critical", MARKUP));
+
+    let generic = receiver.wait_for("/generic", 1).remove(0);
+    let body = generic.json();
+    assert_eq!((&body["checks"][0]["output"], &body["severity"]), (&json!(MARKUP), &json!("critical")));
+    let labels = json!({"datacenter": "dc1", "node": "device", "service": "pump", "check": "pressure", "team": "ops"});
+    assert_eq!((&body["labels"], &body["id"]), (&labels, &json!(generic.headers["idempotency-key"])));
+    assert_eq!(generic.headers["authorization"], "Bearer t0ken");
+
+    let slack = receiver.wait_for("/slack", 1).remove(0);
+    assert!(!slack.body.contains(['<', '>']) && !slack.body.contains(":\"mrkdwn\""), "{}", slack.body);
+    let output = &slack.json()["blocks"][1]["text"];
+    assert_eq!(output["type"], "plain_text");
+    assert_eq!(output["text"], MARKUP.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"));
+
+    let ntfy = receiver.wait_for("/ntfy", 1).remove(0);
+    assert!(ntfy.body.starts_with(MARKUP) && !ntfy.headers.contains_key("x-injected"), "{ntfy:?}");
+    let title = ntfy.headers["title"].strip_prefix("=?UTF-8?B?").unwrap().strip_suffix("?=").unwrap();
+    assert_eq!(body["title"], String::from_utf8(STANDARD.decode(title).unwrap()).unwrap());
+    assert_eq!([&ntfy.headers["authorization"], &ntfy.headers["priority"]], ["Basic YTpi", "high"]);
+}
+
+#[test]
+fn failing_notifiers_are_reported_without_secrets_and_block_no_other() {
+    const SECRET: &str = "XXSECRETXX";
+    let receiver = Receiver::start();
+    let base = format!("http://{}", receiver.address);
+    let plugin = plugin_block("webhook", &format!(r#"urls = ["{base}/ok", "{base}/missing"]"#));
+    let block = |name: &str, path: &str| notify_block(name, "webhook", format!("url = \"{base}{path}\""));
+    let (rejected, denied) = (block("rejected", &format!("/missing/{SECRET}")), block("denied", &format!("/{SECRET}")));
+    let mut server = Server::start(&[plugin.clone(), block("ok", "/ok"), rejected, denied].concat(), &[]);
+    let agent = &server.agent;
+    set(agent, "critical", "");
+    receiver.wait_for("/ok", 1);
+    let error = |name| {
+        until(TIMEOUT, "error", || {
+            Some(status(agent, name)["LastError"].as_str()?.to_owned()).filter(|text| !text.is_empty())
+        })
+    };
+    assert!(error("rejected").contains("status 404") && error("denied").contains("allow.urls"));
+
+    let (is_ok, tested) = agent.command(&["notify", "test"]);
+    assert!(!is_ok && tested.contains("could not deliver the test message") && tested.lines().count() == 3, "{tested}");
+    assert!(agent.command(&["notify", "test", "ok"]).0);
+    assert_eq!(receiver.wait_for("/ok", 2)[1].json()["event"], "test");
+    assert!(agent.command(&["notify", "test", "other"]).1.contains("no notify block named \"other\""));
+    let (_, shown) = agent.command(&["notify", "status"]);
+    assert!(
+        shown.contains("check \"pressure\" of service pump on node device") && shown.contains("status 404"),
+        "{shown}"
+    );
+    let (_, diagnosis) = agent.command(&["doctor"]);
+    assert!(diagnosis.contains("Notifier rejected cannot deliver messages (1 queued)"), "{diagnosis}");
+    let metrics = request(agent.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
+    assert!(metrics.contains("notify_queued{notifier=\"rejected\"} 1"), "{metrics}");
+    let own = request(agent.address, "GET", "/v1/agent/self", b"").text();
+    for text in [tested, shown, diagnosis, metrics, own, server.agent.said().join("\n")] {
+        assert!(!text.contains(SECRET), "{text}");
+    }
+
+    // A corrected block delivers its queue, and a removed block loses its state.
+    server.reload(&[plugin, block("rejected", "/ok/fixed")].concat());
+    assert_eq!(receiver.wait_for("/ok/fixed", 1)[0].json()["event"], "failure");
+    until(TIMEOUT, "deleted state", || (status(&server.agent, "denied") == Value::Null).then_some(()));
+}
+
+#[test]
+fn maintenance_mode_silences_a_local_check() {
+    let receiver = Receiver::start();
+    let url = format!("http://{}/hook", receiver.address);
+    let notify = format!("notify \"ops\" {{ plugin = \"webhook\" for = \"0s\" config = {{ url = {url:?} }} }}\n");
+    let service = |name| format!("service {{ name = {name:?} check {{ ttl = \"1h\" status = \"passing\" }} }}\n");
+    let config = [plugin_block("webhook", &format!("urls = [{url:?}]")), notify, service("db"), service("web")];
+    let server = Server::start(&config.concat(), &[]);
+    let put = |path: &str| assert_eq!(request(server.agent.address, "PUT", path, b"").status, 200, "{path}");
+    let wait_for_critical = |id: &str| {
+        real::http::get_until(server.agent.address, "/v1/health/state/critical", |all| all.to_string().contains(id))
+    };
+    put("/v1/agent/service/maintenance/db?enable=true");
+    wait_for_critical("_service_maintenance:db");
+    put("/v1/agent/check/fail/service:db");
+    wait_for_critical("\"service:db");
+    put("/v1/agent/check/fail/service:web");
+    assert_eq!(receiver.wait_for("/hook", 1)[0].json()["labels"]["service"], "web");
+    put("/v1/agent/service/maintenance/db?enable=false");
+    assert_eq!(receiver.wait_for("/hook", 2)[1].json()["labels"]["service"], "db");
+}
+
+#[test]
+fn alerts_are_sent_with_default_deny_acls_and_listed_only_for_readable_services() {
+    const ROOT: &str = "0c5bd3a4-56f1-4d0a-9d2e-7b1f3a9c8e42";
+    let receiver = Receiver::start();
+    let url = format!("http://{}/hook", receiver.address);
+    let config = [
+        format!("acl {{ enabled = true default_policy = \"deny\" tokens {{ initial_management = {ROOT:?} }} }}\n"),
+        plugin_block("webhook", &format!("urls = [{url:?}]")),
+        notify_block("ops", "webhook", format!("url = {url:?}")),
+    ];
+    let server = Server::start(&config.concat(), &[]);
+    let call = |method: &str, path: &str, token: &str, body: Value| -> Value {
+        until(TIMEOUT, path, || {
+            let response =
+                request(server.agent.address, method, &format!("{path}?token={token}"), body.to_string().as_bytes());
+            (response.status == 200).then(|| serde_json::from_str(&response.text()).unwrap())
+        })
+    };
+    let check = json!({"Name": "pressure", "ServiceID": "pump", "Status": "critical"});
+    let node = json!({"Node": "device", "Address": "192.0.2.1", "Service": {"Service": "pump"}, "Check": check});
+    call("PUT", "/v1/catalog/register", ROOT, node);
+    receiver.wait_for("/hook", 1);
+    let (node, service) = (r#"node "device" { policy = "read" }"#, r#"service "pump" { policy = "read" }"#);
+    for (name, rules, listed) in [("node", &[node][..], 0), ("service", &[service], 0), ("both", &[node, service], 1)] {
+        let rules = format!("operator = \"read\"\n{}", rules.join("\n"));
+        call("PUT", "/v1/acl/policy", ROOT, json!({"Name": name, "Rules": rules}));
+        let token = call("PUT", "/v1/acl/token", ROOT, json!({"Policies": [{"Name": name}]}));
+        let status = &call("GET", "/v1/notify/status", token["SecretID"].as_str().unwrap(), Value::Null)[0];
+        assert_eq!((&status["OpenAlerts"], status["Alerts"].as_array().unwrap().len()), (&json!(1), listed), "{name}");
+    }
+}

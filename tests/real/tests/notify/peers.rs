@@ -1,0 +1,118 @@
+//! The bundled notifiers against Alertmanager and Mosquitto.
+
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::process::Output;
+
+use real::http::Connection;
+use real::pool::until;
+use real::servers::{self, Server as Peer};
+use real::tools::{installed, succeeded};
+use serde_json::{Value, json};
+
+use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set, status};
+
+/// An Alertmanager without clustering, in which an alert without an end time expires after 2 seconds.
+fn alertmanager() -> Peer {
+    Peer::start(|directory, address| {
+        let config = directory.join("alertmanager.yml");
+        fs::write(&config, "global: {resolve_timeout: 2s}\nroute: {receiver: none}\nreceivers: [{name: none}]\n")
+            .expect("the directory is writable");
+        let mut command = installed("prometheus-alertmanager");
+        command.arg("--config.file").arg(config).arg("--storage.path").arg(directory);
+        command.args([&format!("--web.listen-address={address}"), "--cluster.listen-address="]);
+        command
+    })
+}
+
+/// Waits until exactly the alerts with these values of `alertname` and `severity` are firing.
+fn wait_for_firing(address: SocketAddr, expected: &[[&str; 2]]) -> Vec<Value> {
+    until(TIMEOUT, &format!("firing alerts {expected:?}"), || {
+        let mut connection = Connection::over(TcpStream::connect(address).ok()?).ok()?;
+        let alerts: Vec<Value> =
+            serde_json::from_str(&connection.request("GET", "/api/v2/alerts", b"").ok()?.text()).ok()?;
+        let found: Vec<_> =
+            alerts.iter().map(|alert| [&alert["labels"]["alertname"], &alert["labels"]["severity"]]).collect();
+        (json!(found) == json!(expected)).then_some(alerts)
+    })
+}
+
+fn alertmanager_config(peer: &Peer) -> String {
+    let url = format!("http://{}/api/v2/alerts", peer.address);
+    let plugin = plugin_block("webhook", &format!("urls = [{url:?}]"));
+    plugin + &notify_block("am", "webhook", format!("url = {url:?} format = \"alertmanager\""))
+}
+
+#[test]
+fn an_alertmanager_alert_fires_until_its_recovery() {
+    let peer = alertmanager();
+    let server = Server::start(&alertmanager_config(&peer), &[]);
+    set(&server.agent, "warning", "low");
+    wait_for_firing(peer.address, &[["LictorAlert", "warning"]]);
+    set(&server.agent, "critical", MARKUP);
+    let alert = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    assert_eq!((&alert["annotations"]["description"], &alert["labels"]["service"]), (&json!(MARKUP), &json!("pump")));
+
+    // The sample is newer than the alert. When it has expired, the alert has outlived resolve_timeout too.
+    until(TIMEOUT, "empty queue", || (status(&server.agent, "am")["Queued"] == 0).then_some(()));
+    let (is_ok, output) = server.agent.command(&["notify", "test"]);
+    assert!(is_ok, "{output}");
+    let later = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    assert!(later["endsAt"].as_str().unwrap().starts_with("2200-"), "{later}");
+
+    set(&server.agent, "passing", "");
+    wait_for_firing(peer.address, &[]);
+}
+
+#[test]
+fn an_alertmanager_alert_is_resolved_although_the_agents_clock_is_ahead() {
+    let peer = alertmanager();
+    let preload = installed("faketime").args(["-m", "now", "printenv", "LD_PRELOAD"]).output().unwrap();
+    let environment = [
+        ("LD_PRELOAD", succeeded(preload).trim().to_owned()),
+        ("FAKETIME", "+1h".to_owned()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+    ];
+    let server = Server::start(&alertmanager_config(&peer), &environment);
+    set(&server.agent, "critical", "");
+    let alert = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    assert!(alert["startsAt"].as_str() > alert["updatedAt"].as_str(), "the clock is not ahead: {alert}");
+    set(&server.agent, "passing", "");
+    wait_for_firing(peer.address, &[]);
+}
+
+/// Runs a subscriber with a persistent session, for which the broker keeps only messages of QoS 1 or higher.
+fn subscribe(broker: &Peer, arguments: &[&str]) -> Output {
+    let mut command = installed("mosquitto_sub");
+    command.args(["-h", &broker.address.ip().to_string(), "-p", &broker.address.port().to_string()]);
+    command.args(["-u", "edge", "-P", "secret", "-c", "-i", "test", "-q", "1", "-t", "alerts/dc1", "-W", "60"]);
+    command.args(arguments).output().expect("mosquitto_sub is installed")
+}
+
+#[test]
+fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
+    let broker = servers::mosquitto();
+    succeeded(subscribe(&broker, &["-E"]));
+    let login = format!("address = \"{}\" username = \"edge\"", broker.address);
+    let config = [
+        plugin_block("mqtt", &format!("network = [\"{}\"] environment = [\"MQTT_PASSWORD\"]", broker.address)),
+        notify_block("bus", "mqtt", format!("{login} password_env = \"MQTT_PASSWORD\" topic = \"alerts/dc1\"")),
+        notify_block("wrong", "mqtt", format!("{login} password = \"wrong\" topic = \"alerts/dc1\"")),
+        notify_block("incomplete", "mqtt", &login),
+    ];
+    let server = Server::start(&config.concat(), &[("MQTT_PASSWORD", "secret".to_owned())]);
+    for (status_now, open_alerts) in [("critical", 1), ("passing", 0)] {
+        set(&server.agent, status_now, MARKUP);
+        until(TIMEOUT, "delivery", || {
+            let status = status(&server.agent, "bus");
+            (status["OpenAlerts"] == open_alerts && status["Queued"] == 0).then_some(())
+        });
+    }
+    let received = succeeded(subscribe(&broker, &["-C", "2", "-F", "%q %p"]));
+    let messages: Vec<Value> =
+        received.lines().map(|line| serde_json::from_str(line.strip_prefix("1 ").unwrap()).unwrap()).collect();
+    assert_eq!([&messages[0]["event"], &messages[1]["event"]], ["failure", "recovery"]);
+    assert_eq!(messages[0]["checks"][0]["output"], MARKUP);
+    assert!(server.agent.command(&["notify", "test", "wrong"]).1.contains("not authorized"));
+    assert!(server.agent.command(&["notify", "test", "incomplete"]).1.contains("a notifier needs a topic"));
+}
