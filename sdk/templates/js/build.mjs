@@ -1,11 +1,11 @@
-// Makes the component: `node build.mjs`. Random numbers and clocks stay; what this check does not use is left out.
+// Makes the component: `node build.mjs`. Random numbers and clocks stay; what this plugin does not use is left out.
 import { componentize } from '@bytecodealliance/componentize-js'
 import { writeFile } from 'node:fs/promises'
 
 const { component } = await componentize({
-  sourcePath: 'check.js',
+  sourcePath: '{{kind}}.js',
   witPath: 'wit',
-  worldName: 'health-check',
+  worldName: '{{world}}',
   disableFeatures: ['http', 'fetch-event'],
 })
 await writeFile('{{name}}.wasm', component)

@@ -4,14 +4,19 @@ use std::collections::hash_map::DefaultHasher;
 use std::ffi::OsStr;
 use std::fs;
 use std::hash::Hasher;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::mpsc;
 use std::thread;
 
+use real::agent::{Agent, Binary, PATIENCE};
+use real::http::get_until;
 use real::plugins::{PluginAgent, lictor};
 use real::readme::{Block, blocks};
-use real::servers::{free_address, http};
+use real::servers::{free_address, http, ours};
 use real::tools::{programs_folder, succeeded, target_folder, tools_folder};
 use serde_json::{Value, json};
 
@@ -104,8 +109,89 @@ fn examples_in_rust_python_and_javascript_run_on_one_agent() {
     }
 }
 
+#[test]
+fn the_renderer_example_lists_a_service_of_a_running_agent() {
+    let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
+    agent.wait_for_leadership();
+    get_until(agent.address, "/v1/health/service/consul?passing", |found| found[0].is_object());
+    let output = Example { kind: "renderer", ..RUST }
+        .run(|command| format!("CONSUL_HTTP_ADDR={}:8500 {command}", agent.address));
+    assert!(output.starts_with(&format!("{}:8300\n", agent.address)), "{output}");
+}
+
+#[test]
+fn the_notifier_example_posts_a_notification() {
+    let (sender, requests) = mpsc::channel();
+    let server = ours(move |mut stream| {
+        let mut reader = BufReader::new(stream.try_clone().unwrap());
+        let head: Vec<String> =
+            reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+        stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").unwrap();
+        let body: Vec<String> = reader.lines().map_while(Result::ok).collect();
+        sender.send((head, body)).unwrap();
+    });
+    let output = Example { kind: "notifier", ..RUST }.run(|command| at(server, command));
+    assert!(output.contains("Delivered a test notification."), "{output}");
+    let (head, body) = requests.recv_timeout(PATIENCE).unwrap();
+    assert!(head[0].starts_with("POST / ") && body.iter().any(|line| line.starts_with("TEST: ")), "{head:?} {body:?}");
+}
+
+#[test]
+fn the_discoverer_example_in_rust_finds_a_device() {
+    finds_a_device(Example { kind: "discoverer", ..RUST });
+}
+
+#[test]
+fn the_discoverer_example_in_python_finds_a_device() {
+    finds_a_device(Example { kind: "discoverer", ..PYTHON });
+}
+
+#[test]
+fn the_discoverer_example_in_javascript_finds_a_device() {
+    finds_a_device(Example { kind: "discoverer", ..JAVASCRIPT });
+}
+
+fn finds_a_device(example: Example) {
+    let device = UdpSocket::bind("127.0.0.1:0").expect("a UDP socket");
+    let address = device.local_addr().expect("a UDP socket");
+    let echo = device.try_clone().expect("a UDP socket");
+    thread::spawn(move || echo.send_to(b"here", echo.recv_from(&mut [0; 64]).expect("a UDP socket").1));
+    let output = example.run(|command| at(address, command));
+    let service: Value = serde_json::from_str(output.lines().next().expect("a line of output")).expect(&output);
+    assert_eq!([&service["Name"], &service["Address"]], ["example", "127.0.0.1"]);
+    assert_eq!(service["Port"], address.port());
+
+    // The device replies only once.
+    let output = example.run(|command| at(address, command));
+    assert!(output.contains("The plugin found no services."), "{output}");
+    let output =
+        example.run(|command| format!("! {}", at(address, command.split(" -allow-").next().expect("a command"))));
+    assert!(output.contains("allow.network") && !output.contains("trap"), "{output}");
+}
+
+/// Replaces the peer's address in the command of a project's README.
+fn at(peer: SocketAddr, command: &str) -> String {
+    command.replace("127.0.0.1:9999", &peer.to_string())
+}
+
+#[test]
+fn an_unsupported_kind_or_combination_creates_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    for (kind, language, expected) in [
+        ("probe", "rust", "use check, renderer, notifier or discoverer"),
+        ("notifier", "python", "-kind notifier is not available with -lang python: use -lang rust"),
+        ("renderer", "js", "-kind renderer is not available with -lang js: use -lang rust"),
+    ] {
+        let done =
+            lictor(&["plugin", "new", "-kind", kind, "-lang", language, "x"]).current_dir(&folder).output().unwrap();
+        assert!(!done.status.success() && String::from_utf8_lossy(&done.stderr).contains(expected), "{done:?}");
+        assert!(!folder.path().join("x").exists());
+    }
+}
+
 /// A template of the SDK.
 struct Example {
+    kind: &'static str,
     language: &'static str,
     /// What its page has readers install, which tests/setup did.
     install: &'static str,
@@ -118,6 +204,7 @@ struct Example {
 }
 
 const RUST: Example = Example {
+    kind: "check",
     language: "rust",
     install: "rustup target add wasm32-wasip2\n",
     installed: None,
@@ -126,6 +213,7 @@ const RUST: Example = Example {
 };
 
 const PYTHON: Example = Example {
+    kind: "check",
     language: "python",
     install: "python3 -m venv venv && venv/bin/pip install -r requirements.txt\n",
     installed: Some(("venv", "python")),
@@ -134,6 +222,7 @@ const PYTHON: Example = Example {
 };
 
 const JAVASCRIPT: Example = Example {
+    kind: "check",
     language: "js",
     install: "npm install\n",
     installed: Some(("node_modules", "componentize-js/node_modules")),
@@ -142,15 +231,40 @@ const JAVASCRIPT: Example = Example {
 };
 
 impl Example {
-    /// What its page's commands make of what `plugin new` writes; kept in the target folder until that changes.
+    /// Runs `plugin new` in a temporary directory, and returns the project's directory.
+    fn create(&self, parent: &Path) -> PathBuf {
+        let mut command = lictor(&["plugin", "new", "-kind", self.kind, "-lang", self.language, "example"]);
+        succeeded(command.current_dir(parent).output().expect("the agent runs"));
+        parent.join("example")
+    }
+
+    /// Runs the `lictor plugin run` command of the project's README, as changed by `adapt`, and returns its output.
+    fn run(&self, adapt: impl Fn(&str) -> String) -> String {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let page = fs::read_to_string(self.create(folder.path()).join("README.md")).expect("a page");
+        let prefix = format!("lictor plugin run {} ", self.component);
+        let flags = page.lines().find_map(|line| line.strip_prefix(&prefix)).expect(&page);
+        // The default CPU limit is too low for a debug build on a busy host.
+        let command = adapt(&format!(r#""$0" plugin run "$1" -cpu=2s {flags}"#));
+        let mut shell = Command::new("bash");
+        succeeded(
+            shell.args(["-c", &command]).arg(Binary::Lictor.path()).arg(self.component()).output().expect("bash runs"),
+        )
+    }
+
+    /// Builds the project with the commands of its README. The result is cached until the project's files change.
     fn component(&self) -> PathBuf {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let made = lictor(&["plugin", "new", "-lang", self.language, "example"]).current_dir(&folder).output();
-        succeeded(made.expect("the agent runs"));
-        let written = folder.path().join("example");
-        let folder = target_folder().join("examples").join(self.language);
+        let written = self.create(folder.path());
+        let folder = target_folder().join("examples").join(format!("{}-{}", self.language, self.kind));
         let kept = folder.join(format!("{:016x}.wasm", fingerprint(&written)));
         if !kept.exists() {
+            // Rust projects share a build directory, in which all of them have the same output file.
+            let lock =
+                fs::File::create(cargo_folder().join("examples.lock")).expect("the target folder can be written");
+            if self.language == "rust" {
+                lock.lock().expect("a file lock");
+            }
             self.build(&written);
             // What is there belongs to an older template, and need not be.
             let _ = fs::remove_dir_all(&folder);
@@ -180,8 +294,9 @@ impl Example {
 /// The component compiled ahead, kept beside it while this agent takes it.
 fn compiled(component: &Path) -> PathBuf {
     let kept = component.with_extension("cwasm");
-    let taken = lictor(&["plugin", "run"]).arg(&kept).output().expect("the agent runs");
-    if !taken.status.success() {
+    // The config is validated after the component is loaded, and no kind of plugin accepts this one.
+    let taken = lictor(&["plugin", "run", "-config=1"]).arg(&kept).output().expect("the agent runs");
+    if !String::from_utf8_lossy(&taken.stderr).contains("-config: ") {
         let draft = component.with_extension("draft");
         let mut compile = lictor(&["plugin", "compile", "-target", std::env::consts::ARCH]);
         succeeded(compile.arg("-out").arg(&draft).arg(component).output().expect("the agent runs"));

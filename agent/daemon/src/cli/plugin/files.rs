@@ -4,14 +4,12 @@
 /// A file: its name in the new folder, and in the sources.
 pub type File = (&'static str, &'static str);
 
-/// A check in Rust.
+/// The files of every Rust project.
 pub const RUST: &[File] = &[
     ("Cargo.lock", "sdk/templates/rust/Cargo.lock"),
     // Cargo reads every Cargo.toml of a repository that it installs from, and would complain about the name in this one.
     ("Cargo.toml", "sdk/templates/rust/manifest.toml"),
     ("README.md", "sdk/templates/rust/README.md"),
-    ("config.schema.json", "sdk/templates/rust/config.schema.json"),
-    ("src/lib.rs", "sdk/templates/rust/src/lib.rs"),
     (".gitignore", "sdk/templates/rust/gitignore"),
 ];
 
@@ -41,18 +39,30 @@ pub const RUST_SDK: &[File] = &[
     ("lictor-plugin/src/word.rs", "sdk/rust/src/word.rs"),
 ];
 
-/// A check in Python.
-pub const PYTHON: &[File] = &[
-    ("README.md", "sdk/templates/python/README.md"),
-    ("app.py", "sdk/templates/python/app.py"),
-    ("requirements.txt", "sdk/templates/python/requirements.txt"),
+/// The source files of each language and kind. Their paths start with `sdk/templates/LANGUAGE/KIND.`.
+pub const EXAMPLES: &[File] = &[
+    ("src/lib.rs", "sdk/templates/rust/check.rs"),
+    ("config.schema.json", "sdk/templates/rust/check.schema.json"),
+    ("src/lib.rs", "sdk/templates/rust/renderer.rs"),
+    ("config.schema.json", "sdk/templates/rust/renderer.schema.json"),
+    ("src/lib.rs", "sdk/templates/rust/notifier.rs"),
+    ("config.schema.json", "sdk/templates/rust/notifier.schema.json"),
+    ("src/lib.rs", "sdk/templates/rust/discoverer.rs"),
+    ("config.schema.json", "sdk/templates/rust/discoverer.schema.json"),
+    ("app.py", "sdk/templates/python/check.py"),
+    ("check.js", "sdk/templates/js/check.js"),
+    ("app.py", "sdk/templates/python/discoverer.py"),
+    ("discoverer.js", "sdk/templates/js/discoverer.js"),
 ];
 
-/// A check in JavaScript.
+/// The files of every Python project.
+pub const PYTHON: &[File] =
+    &[("README.md", "sdk/templates/python/README.md"), ("requirements.txt", "sdk/templates/python/requirements.txt")];
+
+/// The files of every JavaScript project.
 pub const JS: &[File] = &[
     ("README.md", "sdk/templates/js/README.md"),
     ("build.mjs", "sdk/templates/js/build.mjs"),
-    ("check.js", "sdk/templates/js/check.js"),
     ("package-lock.json", "sdk/templates/js/package-lock.json"),
     ("package.json", "sdk/templates/js/package.json"),
 ];
@@ -68,4 +78,4 @@ pub const WIT: &[File] = &[
 ];
 
 /// All of them.
-pub const ALL: [&[File]; 5] = [RUST, RUST_SDK, PYTHON, JS, WIT];
+pub const ALL: [&[File]; 6] = [RUST, RUST_SDK, EXAMPLES, PYTHON, JS, WIT];

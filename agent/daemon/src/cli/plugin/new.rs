@@ -1,7 +1,7 @@
-//! `plugin new`: creates a project with a working health check plugin.
+//! `plugin new`: creates a project with a working plugin.
 //!
-//! The files come from `sdk/` and are embedded in the binary, so a plugin author needs no checkout. `{{name}}` in a
-//! file becomes the plugin's name, and `{{wasm}}` the name that Cargo gives its component.
+//! The files come from `sdk/` and are embedded in the binary, so a plugin author needs no checkout. Placeholders such as
+//! `{{name}}` are replaced in every file.
 
 use std::fs;
 use std::io::Read;
@@ -13,12 +13,56 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::state::plugin::check_name;
 use flate2::read::DeflateDecoder;
 
-use super::files::{ALL, File, JS, PYTHON, RUST, RUST_SDK, WIT};
+use super::files::{ALL, EXAMPLES, File, JS, PYTHON, RUST, RUST_SDK, WIT};
 use super::only_word;
 
 /// Its flags.
-pub const FLAGS: &[FlagSpec] =
-    &[FlagSpec::value("lang", "language", "Language of the project: rust, python or js. (default \"rust\")")];
+pub const FLAGS: &[FlagSpec] = &[
+    FlagSpec::value("kind", "kind", "Kind of plugin: check, renderer, notifier or discoverer. (default \"check\")"),
+    FlagSpec::value(
+        "lang",
+        "language",
+        "Language of the project: rust, python or js. Renderers and notifiers require rust. (default \"rust\")",
+    ),
+];
+
+/// A kind of plugin, with the text that differs in its project files.
+struct Kind {
+    name: &'static str,
+    /// The WIT world.
+    world: &'static str,
+    /// The flags of `plugin run` for the example.
+    flags: &'static str,
+    /// What must be running for that command.
+    peer: &'static str,
+}
+
+const KINDS: [Kind; 4] = [
+    Kind {
+        name: "check",
+        world: "health-check",
+        flags: r#"-config '{"address": "127.0.0.1:8500"}' -allow-network 127.0.0.1:8500"#,
+        peer: "a local agent",
+    },
+    Kind {
+        name: "renderer",
+        world: "template-renderer",
+        flags: r#"-config '{"service": "consul"}'"#,
+        peer: "a local agent",
+    },
+    Kind {
+        name: "notifier",
+        world: "alert-notifier",
+        flags: r#"-config '{"url": "http://127.0.0.1:9999/"}' -allow-url http://127.0.0.1:9999/"#,
+        peer: "an HTTP server on port 9999",
+    },
+    Kind {
+        name: "discoverer",
+        world: "service-discoverer",
+        flags: r#"-config '{"addresses": ["127.0.0.1:9999"]}' -allow-network 127.0.0.1:9999"#,
+        peer: "a UDP echo server on port 9999",
+    },
+];
 
 /// The texts of [`ALL`] in its order, as `build.rs` has joined and compressed them.
 const TEXTS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin.deflate"));
@@ -27,12 +71,26 @@ const TEXTS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin.deflate"))
 pub fn new(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_word(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
-    let (sdk, parts): (&str, &[&[File]]) = match run.flags.last("lang").unwrap_or("rust") {
+    let (language, kind) = (run.flags.last("lang").unwrap_or("rust"), run.flags.last("kind").unwrap_or("check"));
+    let (sdk, parts): (&str, &[&[File]]) = match language {
         "rust" => ("lictor-plugin", &[RUST, RUST_SDK]),
         "python" => ("", &[PYTHON]),
         "js" => ("", &[JS]),
         other => return Err(Failure::new(format!("-lang {other:?} is not supported: use rust, python or js"))),
     };
+    let (kind, example) = example(language, kind)?;
+    let placeholders = [
+        ("{{name}}", name.as_str()),
+        ("{{wasm}}", &name.replace('-', "_")),
+        ("{{kind}}", kind.name),
+        ("{{world}}", kind.world),
+        ("{{peer}}", kind.peer),
+        // The checks in Python and JavaScript compare a value instead of opening a connection.
+        (
+            "{{flags}}",
+            if kind.name == "check" && language != "rust" { r#"-config '{"value": 1}'"# } else { kind.flags },
+        ),
+    ];
     let folder = Path::new(&name);
     let failed =
         |path: &Path, error| Failure::new(format!("could not write {}: {}", path.display(), go::io_error(&error)));
@@ -42,16 +100,31 @@ pub fn new(run: &mut Invocation) -> Result<(), Failure> {
     // What is there may be somebody's work.
     fs::create_dir(folder).map_err(|error| failed(folder, error))?;
     let wit = WIT.iter().map(|file| (folder.join(sdk).join(file.0), file));
-    let files = parts.iter().copied().flatten().map(|file| (folder.join(file.0), file));
+    let files = parts.iter().copied().flatten().chain(example).map(|file| (folder.join(file.0), file));
     for (path, file) in files.chain(wit) {
         let (_, text) =
             texts.iter().find(|(known, _)| *known == file).expect("the embedded archive contains every project file");
-        let text = text.replace("{{name}}", &name).replace("{{wasm}}", &name.replace('-', "_"));
+        let text = placeholders.iter().fold((*text).to_owned(), |text, (from, to)| text.replace(from, to));
         let parent = path.parent().unwrap_or(folder);
         fs::create_dir_all(parent).and_then(|()| fs::write(&path, text)).map_err(|error| failed(&path, error))?;
     }
-    run.line(&format!("Created a check plugin in {name}/. See {name}/README.md for how to build it."));
+    run.line(&format!("Created a {} plugin in {name}/. See {name}/README.md for how to build it.", kind.name));
     Ok(())
+}
+
+/// The kind with this name, and its source files in a language.
+fn example(language: &str, kind: &str) -> Result<(&'static Kind, Vec<&'static File>), Failure> {
+    let unknown = || format!("-kind {kind:?} is not supported: use check, renderer, notifier or discoverer");
+    let kind = KINDS.iter().find(|known| known.name == kind).ok_or_else(|| Failure::new(unknown()))?;
+    let prefix = format!("sdk/templates/{language}/{}.", kind.name);
+    let files: Vec<_> = EXAMPLES.iter().filter(|(_, source)| source.starts_with(&prefix)).collect();
+    if files.is_empty() {
+        return Err(Failure::new(format!(
+            "-kind {} is not available with -lang {language}: use -lang rust",
+            kind.name
+        )));
+    }
+    Ok((kind, files))
 }
 
 #[cfg(test)]
@@ -63,19 +136,12 @@ mod tests {
     #[test]
     fn every_file_of_the_sdk_goes_along() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        for (folder, prefix, files) in [
-            ("sdk/rust/src", "lictor-plugin/src/", RUST_SDK),
-            ("sdk/templates/python", "", PYTHON),
-            ("sdk/templates/js", "", JS),
-        ] {
+        for folder in ["sdk/rust/src", "sdk/templates/rust", "sdk/templates/python", "sdk/templates/js"] {
             let there = fs::read_dir(root.join(folder)).unwrap();
             let there: BTreeSet<String> =
-                there.map(|entry| format!("{prefix}{}", entry.unwrap().file_name().display())).collect();
-            let ours = files
-                .iter()
-                .map(|(to, _)| (*to).to_owned())
-                .filter(|to| to.starts_with(prefix) && !to.ends_with("plugin/Cargo.toml"));
-            assert_eq!(ours.collect::<BTreeSet<_>>(), there, "{folder}");
+                there.map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display())).collect();
+            let embedded = ALL.iter().copied().flatten().map(|(_, source)| (*source).to_owned());
+            assert_eq!(embedded.filter(|source| source.starts_with(folder)).collect::<BTreeSet<_>>(), there);
         }
         let wit = fs::read_dir(root.join("wit")).unwrap().map(|entry| entry.unwrap().file_name());
         assert_eq!(wit.filter(|name| name.display().to_string().ends_with(".wit")).count(), WIT.len());

@@ -65,9 +65,9 @@ const NEW: Command = Command {
     name: "plugin new",
     synopsis: "Create a plugin project",
     arguments: "[options] NAME",
-    about: "Creates the directory NAME with a working health check plugin in Rust, Python or\n\
-        JavaScript, including the SDK files that it needs.",
-    examples: &["plugin new doorbell", "plugin new doorbell -lang python"],
+    about: "Creates the directory NAME with a working health check, renderer, notifier or\n\
+        discoverer plugin, including the SDK files that it needs.",
+    examples: &["plugin new doorbell", "plugin new doorbell -lang python", "plugin new pager -kind notifier"],
     http: Http::No,
     flags: new::FLAGS,
     run: Some(new::new),

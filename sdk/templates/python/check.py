@@ -1,5 +1,8 @@
 """A health check: compares a value with a limit."""
 
+# componentize-py generates wit_world during the build, so a type checker cannot see it.
+# mypy: disable-error-code="import-not-found,misc"
+
 import json
 
 from wit_world import exports
@@ -31,11 +34,11 @@ class Check(exports.Check):
     def run(self, config: str) -> Outcome:
         try:
             return check(json.loads(config))
-        except Exception as error:  # A trap would say less.
+        except Exception as error:  # noqa: BLE001 (an uncaught exception gives no useful message)
             return Outcome(Status.CRITICAL, f"{type(error).__name__}: {error}", [])
 
 
-def check(config: dict) -> Outcome:
+def check(config: dict[str, float]) -> Outcome:
     value = float(config.get("value", 1))
     limit = float(config.get("critical_above", 10))
     status = Status.CRITICAL if value > limit else Status.PASSING
