@@ -36,7 +36,7 @@ fmt:
     cargo fmt --all --check --manifest-path plugins/Cargo.toml
     cargo fmt --all --check --manifest-path tests/guests/Cargo.toml
     cargo fmt --all --check --manifest-path tests/fuzz/Cargo.toml
-    rustfmt --check --edition 2024 sdk/templates/rust/src/lib.rs
+    rustfmt --check --edition 2024 sdk/templates/rust/*.rs
 
 # Run the linters and type checkers, including clippy without the plugin compiler.
 lint:
@@ -139,7 +139,7 @@ sim-asserts:
     cargo nextest run -p sim --test cluster --config 'profile.dev.package.openraft.debug-assertions=false'
 
 # Test the web UI in a browser. Runs all workflows unless you name some.
-ui *FLOWS:
+ui *FLOWS: plugins
     #!/usr/bin/env bash
     set -euo pipefail
     if [ "$EUID" -ne 0 ] && ! hash node chromium chromedriver; then

@@ -9,11 +9,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-/// The metadata by which a service is known to be a container's: the first digits of its id.
-const MARK: &str = "docker-container";
-
-/// Where a service comes from, as Consul's own tools say it.
-const SOURCE: (&str, &str) = ("external-source", "docker");
+use crate::local::ExternalSource;
 
 /// How many digits of a container's id are shown.
 const SHOWN_DIGITS: usize = 12;
@@ -179,8 +175,7 @@ impl Container {
         if let Some(check) = self.check(&said, port) {
             service["Check"] = check;
         }
-        said.insert(MARK.to_owned(), self.mark().to_owned());
-        said.insert(SOURCE.0.to_owned(), SOURCE.1.to_owned());
+        ExternalSource::CONTAINERS.mark(&mut said, self.mark());
         service["Meta"] = said.into_iter().map(|(key, value)| (key, Value::from(value))).collect::<Map<_, _>>().into();
         Some(service)
     }
@@ -251,12 +246,6 @@ impl Container {
         }
         Some(check)
     }
-}
-
-/// The mark of the container that a service with this metadata belongs to, if this is how it came here.
-pub fn container_of(meta: &BTreeMap<String, String>) -> Option<&str> {
-    let comes_from_here = meta.get(SOURCE.0).is_some_and(|source| source == SOURCE.1);
-    meta.get(MARK).filter(|_| comes_from_here).map(String::as_str)
 }
 
 /// The digits of a container's id that are shown.

@@ -9,7 +9,7 @@
 //! | Area | Modules |
 //! |---|---|
 //! | Queries | [`filter`], [`query`], [`dns`], [`overview`], [`history`] |
-//! | Local agent | [`local`], [`health`], [`container`], [`plugin`], [`pressure`] |
+//! | Local agent | [`local`], [`health`], [`container`], [`discovery`], [`plugin`], [`pressure`] |
 //! | Cluster | [`gossip`], [`coordinate`], [`leader`], [`client`], [`level`], [`alert`] |
 //! | Security | [`acl`], [`ca`] |
 //! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`] |
@@ -46,6 +46,7 @@ pub mod client;
 pub mod consul_snapshot;
 pub mod container;
 pub mod coordinate;
+pub mod discovery;
 pub mod dns;
 pub mod doctor;
 pub mod filter;

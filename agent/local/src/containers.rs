@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use agent_api::definition::{Defaults, decode_meta, decode_service};
 use agent_cluster::acl::Secret;
-use agent_core::container::{Rules, container_of, mark};
+use agent_core::container::{Rules, mark};
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::{self, Input, Refusal};
-use agent_core::state::tables::{Service, ServiceId, Status};
+use agent_core::local::{self, ExternalSource, Input, Refusal};
+use agent_core::state::tables::{ServiceId, Status};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -113,11 +113,8 @@ impl Source {
     /// The services of containers that are registered, with the mark of each one's container.
     fn registered(&self) -> Vec<(ServiceId, String)> {
         let view = self.local.view();
-        let marked = view
-            .services
-            .iter()
-            .filter_map(|(id, local)| Some((id.clone(), container_of(&local.service.meta)?.to_owned())));
-        marked.collect()
+        let services = ExternalSource::CONTAINERS.services(&view);
+        services.map(|(local, container)| (local.service.id.clone(), container.to_owned())).collect()
     }
 
     async fn remove(&self, id: ServiceId) {
@@ -127,13 +124,7 @@ impl Source {
 
     async fn register(&self, spec: ServiceSpec) {
         // What has not changed is not written to disk again.
-        if self
-            .local
-            .view()
-            .services
-            .get(&spec.service.id)
-            .is_some_and(|known| known.token == spec.token && is_same(&known.service, &spec.service))
-        {
+        if self.local.view().has_service(&spec) {
             return;
         }
         let add = |spec: ServiceSpec| {
@@ -161,13 +152,6 @@ fn leave_out_odd_meta(service: &mut Value) {
         let pair = |key: &str, value: &Value| (key.to_owned(), value.as_str().unwrap_or_default().to_owned());
         meta.retain(|key, value| decode_meta([pair(key, value)].into()).is_ok());
     }
-}
-
-/// Whether a definition says what is registered already.
-fn is_same(known: &Service, defined: &Service) -> bool {
-    let Service { node, create_index, modify_index, .. } = known;
-    *known
-        == Service { node: node.clone(), create_index: *create_index, modify_index: *modify_index, ..defined.clone() }
 }
 
 /// A check that may not run, in its place one that says why: nobody knows that the service is well.

@@ -27,10 +27,15 @@
 //!
 //! [`containers`] watches the [`container_engine`], and registers services derived from ports, labels and environment
 //! variables. Metadata links each service to its container, so it is removed with it, even after an agent restart.
+//!
+//! # Discoverers
+//!
+//! [`discovery`] runs plugins that find devices, and registers their services in the same way.
 
 pub mod checks;
 pub mod container_engine;
 pub mod containers;
+pub mod discovery;
 pub mod persist;
 pub mod plugin;
 pub mod sync;

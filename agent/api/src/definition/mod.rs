@@ -14,11 +14,12 @@ mod warnings;
 
 use agent_http::message::ApiError;
 
+pub use agent_core::health::fields::{decode_meta, tag_own_address};
 pub use check::decode_check;
 pub use duration::{lacks_unit, milliseconds};
 pub use fields::Fields;
 pub use proxy::{MeshGateway, Proxy, Upstream};
-pub use service::{decode_meta, decode_service, tag_own_address, tagged_addresses, validate_proxy};
+pub use service::{decode_service, tagged_addresses, validate_proxy};
 pub use sidecar::decode_services;
 pub use warnings::warnings_of;
 

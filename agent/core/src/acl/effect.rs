@@ -123,6 +123,7 @@ impl<'a> Writer<'a> {
             Input::NodeMaintenance { .. } => self.node(node),
             Input::Restricted { input, .. } => self.local(view, node, input),
             Input::Load { .. }
+            | Input::Discovered { .. }
             | Input::Reload(_)
             | Input::ProbeDone { .. }
             | Input::AliasNode { .. }

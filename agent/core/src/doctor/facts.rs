@@ -39,6 +39,8 @@ pub struct Facts {
     pub failed_templates: Vec<Failure>,
     /// The templates that have never been rendered, each with the data that it waits for.
     pub waiting_templates: Vec<Failure>,
+    /// The `discover` blocks.
+    pub discoverers: Vec<Discoverer>,
     /// The declared plugins.
     pub plugins: Vec<Plugin>,
     /// The notifiers. Empty on a client agent.
@@ -189,6 +191,21 @@ pub struct Backup {
     pub age: Duration,
     /// The number of consecutive failed runs.
     pub failures: u32,
+}
+
+/// A `discover` block.
+#[derive(Clone, Debug)]
+pub struct Discoverer {
+    /// The block's name.
+    pub name: String,
+    /// Why the last run failed, if it did.
+    pub error: Option<String>,
+    /// The number of services that ACLs keep out of the catalog.
+    pub blocked: usize,
+    /// The number of results that were not registered.
+    pub rejected: usize,
+    /// The first of those results.
+    pub first_rejection: Option<Failure>,
 }
 
 /// A declared plugin.

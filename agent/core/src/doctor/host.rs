@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Severity::{Critical, Warning};
-use super::{Backup, Disk, Facts, Failure, Findings, Plugin, approximately, list};
+use super::{Backup, Discoverer, Disk, Facts, Failure, Findings, Plugin, approximately, list};
 
 /// Time for a backup to complete, so that a short interval causes no false alarm.
 const BACKUP_GRACE: Duration = Duration::from_secs(60);
@@ -54,6 +54,31 @@ pub(super) fn backups(facts: &Facts, findings: &mut Findings<'_>) {
         findings.add(Critical, format!("No scheduled backup has succeeded for {age}."), remedy);
     } else if failures > 0 {
         findings.add(Warning, "The last scheduled backup failed.", remedy);
+    }
+}
+
+pub(super) fn discovery(facts: &Facts, findings: &mut Findings<'_>) {
+    for Discoverer { name, error, blocked, rejected, first_rejection } in &facts.discoverers {
+        if *blocked > 0 {
+            findings.add(
+                Warning,
+                format!("ACLs prevent discoverer {name} from writing {blocked} of its services to the catalog."),
+                "Set token in the discover block to a token that has service:write on these services.",
+            );
+        }
+        if let Some(cause) = error {
+            findings.add(
+                Warning,
+                format!("Discoverer {name} failed, so its services are not being updated: {cause}"),
+                "Check the config in the discover block and the grants in the plugin block, and run `lictor reload`.",
+            );
+        } else if let Some(Failure { subject, cause }) = first_rejection {
+            findings.add(
+                Warning,
+                format!("Discoverer {name} did not register {rejected} of its results, such as {subject:?}: {cause}"),
+                "Change the discover block or the device. /v1/agent/discovery lists the rejected results.",
+            );
+        }
     }
 }
 

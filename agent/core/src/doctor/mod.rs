@@ -14,8 +14,8 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 pub use facts::{
-    AclState, Backup, Certificate, CertificateSource, ConfigSummary, Disk, Facts, Failure, Federation, Gossip, Plugin,
-    ServerProbe, ServerStatus,
+    AclState, Backup, Certificate, CertificateSource, ConfigSummary, Discoverer, Disk, Facts, Failure, Federation,
+    Gossip, Plugin, ServerProbe, ServerStatus,
 };
 
 /// The most names that one message lists.
@@ -24,7 +24,7 @@ const NAMES_MAX: usize = 10;
 type Rule = fn(&Facts, &mut Findings<'_>);
 
 /// Every check, by the name that reports and `-skip` use.
-const CHECKS: [(&str, Rule); 16] = [
+const CHECKS: [(&str, Rule); 17] = [
     ("quorum", cluster::quorum),
     ("failure-tolerance", cluster::failure_tolerance),
     ("rpc", cluster::rpc),
@@ -38,6 +38,7 @@ const CHECKS: [(&str, Rule); 16] = [
     ("settings", host::settings),
     ("disk", host::disk),
     ("backups", host::backups),
+    ("discovery", host::discovery),
     ("templates", host::templates),
     ("plugins", host::plugins),
     ("notifiers", alerts::notifiers),

@@ -66,6 +66,13 @@ pub enum Input {
         /// An input that replies.
         input: Box<Input>,
     },
+    /// A change on behalf of a discoverer. It is rejected if it affects a record that the discoverer does not own. *Replies.*
+    Discovered {
+        /// The name of the `discover` block.
+        discoverer: String,
+        /// [`Input::AddService`], [`Input::RemoveService`] or [`Input::RemoveCheck`].
+        input: Box<Input>,
+    },
     /// The agent starts: definitions from files, and what was persisted. The files win over persisted records of the same id.
     /// *Replies* with the first refusal; what was not refused is registered.
     Load {
@@ -302,6 +309,9 @@ pub enum Refusal {
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),
+    /// A discoverer tried to change a service or check that it did not register.
+    #[error("the ID {0:?} belongs to a service or check that this discoverer did not register")]
+    NotOwned(String),
     /// No check of this id, or not a TTL check.
     #[error("CheckID {0:?} does not have associated TTL")]
     NoTtl(CheckId),

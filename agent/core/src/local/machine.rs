@@ -10,6 +10,7 @@ use super::timers::Timers;
 use super::view::LocalView;
 use crate::Instant;
 use crate::acl::effect::Writer;
+use crate::discovery::verify_ownership;
 use crate::health::schedule::Schedule;
 use crate::health::streak::Streak;
 use crate::health::text::OUTPUT_BYTES_MAX;
@@ -154,6 +155,10 @@ impl Local {
                     Err(missing) => self.reply(Err(Refusal::Denied(missing))),
                 }
             }
+            Input::Discovered { discoverer, input } => match verify_ownership(&self.view, &discoverer, &input) {
+                Ok(()) => return self.step(now, *input),
+                Err(refusal) => self.reply(Err(refusal)),
+            },
             Input::Load { config, persisted } => {
                 let result = self.load(now, config, persisted);
                 self.reply(result);

@@ -9,6 +9,7 @@
 
 pub mod anti_entropy;
 mod cadence;
+mod external;
 mod input;
 mod machine;
 mod mirror;
@@ -21,6 +22,7 @@ mod tests;
 mod timers;
 mod view;
 
+pub use external::ExternalSource;
 pub use input::{
     Definitions, Input, LogLine, Output, PersistedState, Plugins, Record, Refusal, RunId, SyncId, SyncResult, TtlState,
     Weight,

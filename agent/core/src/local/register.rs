@@ -329,6 +329,7 @@ impl Local {
         if service.source == Source::Api {
             self.emit(Output::ForgetService(id.to_owned()));
         }
+        self.view.blocked.remove(id);
         self.pending.services.remove(id);
         self.pending.gone_services.insert(id.to_owned());
         if !service.token.is_empty() {

@@ -118,6 +118,12 @@ impl Local {
         self.pending.gone_services.extend(services);
         let checks = before.gone_checks.into_iter().filter(|(id, _)| self.parting_checks.contains_key(id));
         self.pending.gone_checks.extend(checks);
+        // A blocked change may have been reverted, so that the catalog matches again.
+        let resolved = self.view.blocked.iter().filter(|id| !self.pending.services.contains(*id));
+        for id in resolved.cloned().collect::<Vec<_>>() {
+            self.view.blocked.remove(&id);
+            self.changed();
+        }
         for (id, tags) in tags {
             if let Some(local) = self.view.services.get_mut(&id) {
                 Arc::make_mut(local).service.tags = tags;
@@ -134,6 +140,7 @@ impl Local {
             match result {
                 SyncResult::Done => {
                     self.log_synced(&covered);
+                    self.note_blocked(&covered, false);
                     covered.into_iter().for_each(|c| self.settled(c));
                 }
                 SyncResult::Blocked(why) => self.give_up(covered, &why),
@@ -147,8 +154,24 @@ impl Local {
         }
     }
 
+    /// Records whether ACLs denied the registration of the services among these records.
+    fn note_blocked(&mut self, covered: &[SyncedRecords], is_blocked: bool) {
+        for covered in covered {
+            let SyncedRecords::Service(sent) = covered else { continue };
+            let id = &sent.service.id;
+            let has_changed = match is_blocked && self.view.services.contains_key(id) {
+                true => self.view.blocked.insert(id.clone()).is_none(),
+                false => self.view.blocked.remove(id).is_some(),
+            };
+            if has_changed {
+                self.changed();
+            }
+        }
+    }
+
     /// Leaves what a token may not write until the next comparison.
     fn give_up(&mut self, covered: Vec<SyncedRecords>, why: &str) {
+        self.note_blocked(&covered, true);
         let line = |message| LogLine::new(Weight::Warn, message).error(why);
         for covered in covered {
             self.log(match &covered {

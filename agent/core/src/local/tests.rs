@@ -13,6 +13,7 @@ use crate::state::{Command, Proposal, Reply, apply};
 
 use Status::{Critical, Passing, Warning};
 
+mod discovering;
 mod log;
 mod registering;
 mod running;

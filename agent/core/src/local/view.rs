@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 
 use crate::health::spec::CheckSpec;
 use crate::state::tables::{Check, CheckId, Service, ServiceId};
@@ -49,6 +49,8 @@ pub struct LocalView {
     pub services: OrdMap<ServiceId, Arc<LocalService>>,
     /// Checks by id.
     pub checks: OrdMap<CheckId, Arc<LocalCheck>>,
+    /// The services whose last registration in the catalog was denied by ACLs.
+    pub blocked: OrdSet<ServiceId>,
 }
 
 impl LocalView {

@@ -64,6 +64,9 @@ pub struct CheckDetail {
     pub id: String,
     /// Its name.
     pub name: String,
+    /// Its type, such as `http` or `plugin`.
+    #[serde(rename = "Type")]
+    pub kind: String,
     /// How it is.
     pub condition: Condition,
     /// Since when; zero for unknown.
@@ -120,6 +123,7 @@ fn check_detail(history: &History, check: &Check) -> CheckDetail {
     CheckDetail {
         id: check.id.clone(),
         name: check.name.clone(),
+        kind: check.kind.clone(),
         condition: Condition::of_check(check, Some(check.status)),
         since: history.status_changed_ms(check).unwrap_or(0),
         output: check.output.clone(),

@@ -4,6 +4,7 @@
 
 pub mod digest;
 pub mod discovery;
+pub mod history;
 pub mod notification;
 pub mod render;
 pub mod rollout;

@@ -150,6 +150,7 @@ async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &L
     let parts =
         Parts { disks, prober: Arc::new(prober), plugins: Some(plugins), notification_sender, log: Some(log.clone()) };
     let mut agent = Agent::start(settings, env, parts).await.map_err(|error| error.to_string())?;
+    agent.discover(config.discover.clone()).await;
     let pid_file = PidFile::write(config.pid_file.as_deref())?;
     announce(&agent);
     if !start_join.is_empty() {

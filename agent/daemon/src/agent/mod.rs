@@ -42,6 +42,7 @@ use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::plugin::fetch::Fetcher;
 use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions};
 use agent_local::checks::Prober;
+use agent_local::discovery::{DiscoverDeclarations, Discovery};
 use agent_local::persist::RecordStore;
 use agent_local::plugin::{PluginDeclarations, Plugins};
 use agent_local::sync::{self, LocalHandle};
@@ -89,6 +90,7 @@ pub struct Agent {
     dns: DnsServer,
     api: Arc<Api>,
     prober: Arc<dyn Prober>,
+    discovery: Discovery,
     watches: JoinSet<()>,
     templates: Option<Templates>,
     /// Where versions of plugins come from.
@@ -247,6 +249,7 @@ impl Agent {
             dns,
             api,
             prober: parts.prober,
+            discovery: Discovery::default(),
             watches: JoinSet::new(),
             templates: None,
             fetcher: Arc::new(fetcher),
@@ -295,6 +298,13 @@ impl Agent {
         match self.server().map(|server| server.consensus.clone()) {
             Some(consensus) => Box::pin(async move { consensus.stopped().await }),
             None => Box::pin(std::future::pending()),
+        }
+    }
+
+    /// Replaces the running discoverers.
+    pub async fn discover(&mut self, declared: DiscoverDeclarations) {
+        if let Some(plugins) = &self.api.plugins {
+            self.discovery.configure(declared, plugins, &self.api.local, &self.api.env).await;
         }
     }
 
@@ -359,6 +369,7 @@ impl Agent {
             https: _,
             dns,
             api,
+            discovery,
             watches,
             templates,
             fetcher,
@@ -371,7 +382,7 @@ impl Agent {
             templates.stop().await;
         }
         // Handlers that run are killed with their watches.
-        drop((watches, plugin_loops, fetcher, api));
+        drop((discovery, watches, plugin_loops, fetcher, api));
         if let Some(consensus) = &consensus {
             // Whoever can't hand over in time is missed for an election's time.
             let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, consensus.step_down()).await;

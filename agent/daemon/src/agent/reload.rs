@@ -44,6 +44,7 @@ impl Agent {
             metrics_allow,
             metrics_block,
             http_conns_per_client_max,
+            discover,
             dns,
             plugins,
             https_tls,
@@ -78,6 +79,7 @@ impl Agent {
         if let Some(server) = self.server() {
             server.notifiers.declare(notifiers);
         }
+        self.discover(discover).await;
         Ok(())
     }
 }

@@ -46,6 +46,10 @@ impl Running {
         self.enforce_limit(settings.memory_bytes_max, api, dns);
         self.send_metrics(settings.collectors.clone(), api);
         self.follow_containers(&settings.containers, &api.local);
+        if let Some(plugins) = api.plugins.clone() {
+            let local = api.local.clone();
+            self.spawn_until_stopped(async move { plugins.histories.prune(&local).await });
+        }
         if let (Some(backup), Api::Server(server)) = (&settings.backup, &**api) {
             self.spawn_until_stopped(crate::backup::run(Arc::clone(server), backup.clone()));
         }

@@ -26,7 +26,7 @@ use super::checked::{
 };
 use super::raw::Document;
 use super::resources::Resources;
-use super::{ConfigError, access, address, backup, containers, gossip, mesh, network, rates, tls, wan};
+use super::{ConfigError, access, address, backup, containers, discover, gossip, mesh, network, rates, tls, wan};
 
 /// What `-dev` sets before any file is read.
 pub(super) fn dev_document() -> Document {
@@ -78,6 +78,7 @@ pub(super) fn config(
     let notifiers = super::notify::config(&mut reader, &plugins.declared);
     let backup = backup::config(&mut reader);
     let containers = containers::config(&mut reader);
+    let discover = discover::config(&mut reader, &plugins.declared);
     let log = log(&mut reader)?;
     let leave = leave(&mut reader, server_enabled);
     let telemetry = telemetry(&mut reader, warnings);
@@ -121,6 +122,7 @@ pub(super) fn config(
         notifiers,
         backup,
         containers,
+        discover,
         runs_sidecars: document.bool("connect.sidecars").unwrap_or(false),
         mesh_authority: mesh::authority(document, dev, warnings)?,
         mesh_entries: mesh::entries(document, warnings)?,

@@ -25,6 +25,7 @@ use crate::backup::BackupSettings;
 pub use agent_cluster::gossip::RetryJoin;
 use agent_cluster::load_shedding::rate::RateLimits;
 use agent_endpoints::MeshSwitches;
+use agent_local::discovery::DiscoverDeclarations;
 use agent_local::plugin::PluginDeclarations;
 use agent_runtime::telemetry::{Level, SyslogOptions};
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
@@ -74,6 +75,8 @@ pub struct Config {
     pub notifiers: NotifierDeclarations,
     /// Registration of containers as services.
     pub containers: Containers,
+    /// The `discover` blocks, by name.
+    pub discover: DiscoverDeclarations,
     /// Scheduled backups, if enabled.
     pub backup: Option<BackupSettings>,
     /// Whether the agent runs the proxies of its own services (`connect.sidecars`).

@@ -10,6 +10,7 @@ mod backup;
 mod build;
 pub mod checked;
 mod containers;
+mod discover;
 mod fallback;
 mod files;
 mod flags;

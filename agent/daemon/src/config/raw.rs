@@ -44,6 +44,7 @@ impl Document {
         move_definition(&mut members, "check", "checks");
         move_definition(&mut members, "plugin", "plugins");
         move_definition(&mut members, "notify", "notify");
+        move_definition(&mut members, "discover", "discover");
         move_definition(&mut members, "template", "templates");
         move_definition(&mut members, "replicate", "replicate");
         mistakes.into_result(source)?;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use agent_cluster::acl::AgentTokens;
 use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::dns::DnsConfig;
+use agent_local::discovery::DiscoverDeclarations;
 use agent_local::plugin::PluginDeclarations;
 use agent_runtime::telemetry::Level;
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
@@ -32,6 +33,8 @@ pub struct Reloadable {
     pub http_conns_per_client_max: usize,
     /// DNS policy, domains and recursors.
     pub dns: DnsConfig,
+    /// The `discover` blocks.
+    pub discover: DiscoverDeclarations,
     /// Plugins by name.
     pub plugins: PluginDeclarations,
     /// Certificates of the HTTPS port. Their files are read again with every reload.
@@ -55,6 +58,7 @@ impl Reloadable {
             metrics_allow: config.telemetry.allow.clone(),
             metrics_block: config.telemetry.block.clone(),
             http_conns_per_client_max: config.limits.http_conns_per_client_max,
+            discover: config.discover.clone(),
             dns: config.dns.clone(),
             plugins: config.plugins.declared.clone(),
             https_tls: config.https_tls.clone(),
@@ -72,6 +76,7 @@ impl Reloadable {
             metrics_allow,
             metrics_block,
             http_conns_per_client_max,
+            discover,
             dns,
             plugins,
             https_tls,
@@ -85,6 +90,7 @@ impl Reloadable {
         config.telemetry.allow = metrics_allow;
         config.telemetry.block = metrics_block;
         config.limits.http_conns_per_client_max = http_conns_per_client_max;
+        config.discover = discover;
         config.dns = dns;
         config.plugins.declared = plugins;
         config.https_tls = https_tls;
@@ -138,6 +144,7 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         checks,
         plugins,
         containers,
+        discover: _,
         backup,
         notifiers: _,
         runs_sidecars,

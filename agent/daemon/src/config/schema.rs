@@ -149,6 +149,8 @@ static ROWS: &[Row] = &[
     Row("containers", Text, Used, &["socket", "address", "token"]),
     Row("containers", Bool, Used, &["internal", "explicit"]),
     Row("containers", List, Used, &["tags"]),
+    // Services that plugins find.
+    Row("", Any, Used, &["discover"]),
     // Files that are rendered, in the words of consul-template. The others count beside a template; the agent needs neither an
     // address of itself nor to share what it asks.
     Row("", Any, Used, &["template", "templates"]),

@@ -66,6 +66,12 @@ fn a_server_file_becomes_values() {
 }
 
 #[test]
+fn a_discover_block_is_loaded() {
+    let lan = &loaded_file("accepted/discover.hcl").config.discover["lan"];
+    assert_eq!((lan.config.as_str(), lan.policy.checks.len()), (r#"{"services":[{"type":"_ipp._tcp"}]}"#, 1));
+}
+
+#[test]
 fn files_of_client_test_suites_load() {
     for name in ["accepted/go_client.json", "accepted/python_client.json", "accepted/nested_lists.json"] {
         let loaded = loaded_file(name);

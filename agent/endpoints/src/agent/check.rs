@@ -9,10 +9,10 @@ use agent_http::message::decode::request_body;
 use agent_http::message::{ApiError, Request, Response};
 
 use super::service::{restricted, token};
-use crate::Api;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 use crate::view::{ById, CheckView};
+use crate::{AgentApi, Api};
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/checks" => checks),
@@ -25,7 +25,7 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 /// The resource that a token must be able to read to see a check.
-pub(super) fn resource<'a>(api: &'a Api, check: &'a Check) -> Resource<'a> {
+pub(super) fn resource<'a>(api: &'a AgentApi, check: &'a Check) -> Resource<'a> {
     match check.service_id.is_empty() {
         true => Resource::Node(&api.identity.node_name),
         false => Resource::Service(&check.service_name),

@@ -69,6 +69,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
     }
     found.extend(gauges::of_certificates(api));
     found.extend(api.backup.load().iter().flat_map(|status| status.gauges()));
+    found.extend(super::discovery::gauges(api));
     if let Some(plugins) = &api.plugins {
         let view = api.local.view();
         found.extend(gauges::of_plugins(plugins, |check| view.checks.contains_key(check)));

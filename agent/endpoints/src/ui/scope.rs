@@ -9,8 +9,10 @@ use hyper::{Method, StatusCode};
 use serde_json::{Map, Value};
 
 /// Path prefixes that a session may read.
-const READ: [&str; 16] = [
+const READ: [&str; 18] = [
     "/v1/agent/checks",
+    "/v1/agent/discovery",
+    "/v1/agent/measurements",
     "/v1/agent/members",
     "/v1/agent/metrics",
     "/v1/agent/monitor",

@@ -3,6 +3,8 @@
 //! The daemon's `plugin_updates` module supplies new versions, and `agent-wasm` runs the components.
 
 mod catalog;
+mod discover;
+mod history;
 mod metrics;
 mod notify;
 pub mod settings;
@@ -24,10 +26,12 @@ use arc_swap::ArcSwap;
 use tokio::sync::OnceCell;
 
 pub use catalog::AgentCatalog;
+pub use history::Histories;
 pub use metrics::PluginMetric;
 pub use settings::PluginDeclarations;
 pub use slot::{LoadedVersion, Slot, State};
 
+use crate::discovery::Discoverers;
 use agent_tls::TlsConnector;
 use metrics::Measurements;
 use tracing_log::Tracing;
@@ -57,6 +61,10 @@ pub struct Plugins {
     host: OnceCell<Host>,
     slots: ArcSwap<BTreeMap<String, Arc<Slot>>>,
     measured: Measurements,
+    /// The recent values of each check.
+    pub histories: Histories,
+    /// The `discover` blocks that use these plugins. [`crate::discovery::Discovery`] replaces them.
+    pub discoverers: ArcSwap<Discoverers>,
 }
 
 /// A check that a plugin is to run.
@@ -92,7 +100,14 @@ impl Plugins {
     pub fn new(options: HostOptions, declared: PluginDeclarations) -> Arc<Plugins> {
         let slots = declared.into_iter().map(|(name, settings)| (name.clone(), Slot::new(name, settings))).collect();
         let slots = ArcSwap::from_pointee(slots);
-        Arc::new(Plugins { options, host: OnceCell::new(), slots, measured: Measurements::default() })
+        Arc::new(Plugins {
+            options,
+            host: OnceCell::new(),
+            slots,
+            measured: Measurements::default(),
+            histories: Histories::default(),
+            discoverers: ArcSwap::default(),
+        })
     }
 
     /// Replaces the declarations. A plugin with the same name keeps its active version. Restart the update loops afterwards.
@@ -127,6 +142,7 @@ impl Plugins {
             Err(reason) => return critical(reason),
         };
         let (result, metrics) = serving.run(&slot, run).await;
+        self.histories.record(run, &metrics);
         self.measured.take(run.plugin, run.check, metrics);
         match result {
             Ok(outcome) => outcome,

@@ -1,0 +1,110 @@
+//! The checks that the operator attaches to every discovered service.
+
+use serde_json::Value;
+
+use crate::health::spec::{CheckKind, CheckSpec};
+use crate::interpolation::{Fault, fill};
+use crate::local::{LocalCheck, Source};
+use crate::state::tables::Service;
+
+/// Separates a service's ID from the number of an attached check.
+const ID_INFIX: &str = ":check:";
+
+/// A check whose target contains `${address}` and `${port}`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckTemplate(CheckSpec);
+
+impl CheckTemplate {
+    /// Validates a check definition.
+    ///
+    /// # Errors
+    /// The type of check is not supported, or a variable is unknown.
+    pub fn new(spec: CheckSpec) -> Result<CheckTemplate, String> {
+        substitute(&spec.kind, "192.0.2.1", 1)?;
+        Ok(CheckTemplate(spec))
+    }
+
+    /// The plugin that runs the check, if any.
+    pub fn plugin(&self) -> Option<&str> {
+        match &self.0.kind {
+            CheckKind::Plugin { plugin, .. } => Some(plugin),
+            _ => None,
+        }
+    }
+
+    /// The check of one service. `number` counts the block's checks from 1.
+    pub(super) fn attach(&self, service: &Service, number: usize) -> CheckSpec {
+        let CheckTemplate(spec) = self;
+        CheckSpec {
+            id: format!("{}{ID_INFIX}{number}", service.id),
+            name: if spec.name.is_empty() { format!("Service '{}' check", service.name) } else { spec.name.clone() },
+            service_id: service.id.clone(),
+            kind: substitute(&spec.kind, &service.address, service.port).expect("`new` validated the template"),
+            ..spec.clone()
+        }
+    }
+}
+
+/// Whether a check comes from a template. The operator can register other checks for a discovered service.
+pub(super) fn is_attached(local: &LocalCheck) -> bool {
+    let suffix = local.check.id.strip_prefix(&local.check.service_id);
+    local.source == Source::Api && suffix.is_some_and(|suffix| suffix.starts_with(ID_INFIX))
+}
+
+/// Whether a registered check matches its definition, except in the fields that the agent sets.
+pub(super) fn is_unchanged(known: &CheckSpec, wanted: &CheckSpec) -> bool {
+    let output_bytes_max = if wanted.output_bytes_max == 0 { known.output_bytes_max } else { wanted.output_bytes_max };
+    *known == CheckSpec { initial_status: known.initial_status, output_bytes_max, ..wanted.clone() }
+}
+
+fn substitute(kind: &CheckKind, address: &str, port: u16) -> Result<CheckKind, String> {
+    let mut kind = kind.clone();
+    match &mut kind {
+        CheckKind::Http { url: target, .. }
+        | CheckKind::Tcp { address: target, .. }
+        | CheckKind::Udp { address: target }
+        | CheckKind::H2ping { address: target, .. }
+        | CheckKind::Grpc { target, .. } => *target = substitute_text(target, address, port)?,
+        CheckKind::Plugin { config, .. } => {
+            let mut value = serde_json::from_str(config).map_err(|error| format!("invalid config: {error}"))?;
+            substitute_json(&mut value, address, port)?;
+            *config = value.to_string();
+        }
+        // A command must never receive a device's text, and the other types have no target.
+        CheckKind::Script { .. }
+        | CheckKind::Docker { .. }
+        | CheckKind::Ttl { .. }
+        | CheckKind::Alias { .. }
+        | CheckKind::Fixed => return Err("set one of http, tcp, udp, grpc, h2ping or plugin".to_owned()),
+    }
+    Ok(kind)
+}
+
+fn substitute_json(value: &mut Value, address: &str, port: u16) -> Result<(), String> {
+    match value {
+        Value::String(text) if text == "${port}" => *value = port.into(),
+        Value::String(text) => *text = substitute_text(text, address, port)?,
+        Value::Array(items) => items.iter_mut().try_for_each(|item| substitute_json(item, address, port))?,
+        Value::Object(fields) => fields.values_mut().try_for_each(|field| substitute_json(field, address, port))?,
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+    Ok(())
+}
+
+fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, String> {
+    // An IPv6 address needs brackets before a port and in a URL.
+    let template = match address.contains(':') {
+        true => template.replace("${address}:", "[${address}]:").replace("//${address}", "//[${address}]"),
+        false => template.to_owned(),
+    };
+    let port = port.to_string();
+    let value = |variable: &str| match variable {
+        "address" => Some(address),
+        "port" => Some(port.as_str()),
+        _ => None,
+    };
+    fill(&template, value).map_err(|fault| match fault {
+        Fault::Open { .. } => "a variable has no closing brace: write ${address} or ${port}".to_owned(),
+        Fault::Unknown { variable, .. } => format!("unknown variable ${{{variable}}}: use ${{address}} or ${{port}}"),
+    })
+}

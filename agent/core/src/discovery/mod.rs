@@ -1,0 +1,60 @@
+//! Turns the results of discoverer plugins into changes of the local state.
+//!
+//! Results come from unauthenticated devices. A [`Policy`] validates them and attaches the operator's checks, and a
+//! [`Reconciler`] compares them with the registered services. Each change is an [`Input::Discovered`], whose ownership is
+//! verified in the same step that applies it.
+
+mod check;
+mod policy;
+mod reconcile;
+
+pub use check::CheckTemplate;
+pub use policy::{AddressRule, Policy, Rejection};
+pub use reconcile::{Plan, Reconciler, remove_undeclared};
+
+use crate::local::{ExternalSource, Input, LocalService, LocalView, Refusal, Source};
+
+/// The start of the IDs of a discoverer's services and checks.
+fn id_prefix(discoverer: &str) -> String {
+    format!("discover:{discoverer}:")
+}
+
+/// The discoverer that registered a service. A copy of its metadata under another ID or in a file has no owner.
+fn owner(local: &LocalService) -> Option<&str> {
+    let name = ExternalSource::DISCOVERERS.owner(&local.service)?;
+    (local.source == Source::Api && local.service.id.starts_with(&id_prefix(name))).then_some(name)
+}
+
+/// The services that a discoverer has registered, sorted by ID.
+pub fn services<'a>(view: &'a LocalView, discoverer: &'a str) -> impl Iterator<Item = &'a LocalService> {
+    view.services.values().map(|local| &**local).filter(move |local| owner(local) == Some(discoverer))
+}
+
+/// Rejects a change that would replace or remove a record that the discoverer does not own.
+pub(crate) fn verify_ownership(view: &LocalView, discoverer: &str, input: &Input) -> Result<(), Refusal> {
+    // The catalog ignores letter case in IDs.
+    let service = |id: &str| {
+        let mut existing = view.services.iter().filter(|(known, _)| known.eq_ignore_ascii_case(id));
+        existing
+            .all(|(_, local)| owner(local) == Some(discoverer))
+            .then_some(())
+            .ok_or(Refusal::NotOwned(id.to_owned()))
+    };
+    let check = |id: &str| {
+        let mut existing = view.checks.iter().filter(|(known, _)| known.eq_ignore_ascii_case(id));
+        let is_owned = existing.all(|(_, local)| {
+            let service = view.services.get(&local.check.service_id);
+            check::is_attached(local) && service.is_some_and(|service| owner(service) == Some(discoverer))
+        });
+        is_owned.then_some(()).ok_or(Refusal::NotOwned(id.to_owned()))
+    };
+    match input {
+        Input::AddService { spec, replace_existing_checks: false, .. } => {
+            service(&spec.service.id)?;
+            spec.checks.iter().try_for_each(|spec| check(&spec.id))
+        }
+        Input::RemoveService { id } => service(id),
+        Input::RemoveCheck { id } => check(id),
+        _ => Err(Refusal::NotOwned(String::new())),
+    }
+}

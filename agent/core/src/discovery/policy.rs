@@ -1,0 +1,227 @@
+//! Validates one discovered service against the operator's `discover` block.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use agent_compat::cidr::Cidr;
+use agent_compat::go;
+
+use super::{CheckTemplate, id_prefix};
+use crate::health::fields::{META_PAIRS_MAX, decode_meta, tag_own_address};
+use crate::local::ExternalSource;
+use crate::plugin::digest::Digest;
+use crate::plugin::discovery::DiscoveredService;
+use crate::state::tables::{Service, ServiceId};
+
+const ID_BYTES_MAX: usize = 512;
+const TAGS_MAX: usize = 64;
+const TAG_BYTES_MAX: usize = 256;
+
+/// The most bytes of a device's metadata, keys included.
+const META_BYTES_MAX: usize = 4096;
+
+/// The most characters of a device's text that appear in an ID or a message.
+const SHOWN_CHARS_MAX: usize = 64;
+
+/// The rules of one `discover` block.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Policy {
+    /// The block's name.
+    pub name: String,
+    /// Patterns of the allowed service names, in lowercase. `None` allows all names.
+    pub services: Option<Vec<String>>,
+    /// The allowed addresses. `None` allows private IP addresses.
+    pub addresses: Option<Vec<AddressRule>>,
+    /// Tags for every service.
+    pub tags: Vec<String>,
+    /// Checks for every service.
+    pub checks: Vec<CheckTemplate>,
+    /// How long a missing service stays registered.
+    pub grace_period: Duration,
+    /// The most registered services, including those in their grace period.
+    pub services_max: usize,
+}
+
+/// An entry of `allow.addresses`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AddressRule {
+    /// The IP addresses in a range.
+    Range(Cidr),
+    /// One host name.
+    Host(String),
+    /// The host names with this suffix, which starts with a dot.
+    Domain(String),
+}
+
+impl AddressRule {
+    /// Parses an IP address, a CIDR range, a host name or `*.DOMAIN`.
+    pub fn parse(text: &str) -> Option<AddressRule> {
+        let text = text.to_ascii_lowercase();
+        if let Ok(ip) = text.parse::<IpAddr>() {
+            return Cidr::new(ip, if ip.is_ipv4() { 32 } else { 128 }).map(AddressRule::Range);
+        }
+        match text.strip_prefix("*.") {
+            Some(domain) => is_host_name(domain).then(|| AddressRule::Domain(format!(".{domain}"))),
+            None if is_host_name(&text) => Some(AddressRule::Host(text)),
+            None => Cidr::parse(&text).map(AddressRule::Range),
+        }
+    }
+
+    fn allows(&self, address: &str) -> bool {
+        match self {
+            AddressRule::Range(range) => address.parse().is_ok_and(|ip| range.contains(ip)),
+            AddressRule::Host(host) => address == host,
+            AddressRule::Domain(suffix) => is_host_name(address) && address.ends_with(suffix),
+        }
+    }
+}
+
+/// Why a discovered service is not registered. Text from a device is truncated and quoted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    /// The ID is empty or too long.
+    #[error("the ID must have 1 to {ID_BYTES_MAX} bytes")]
+    Id,
+    /// The name is not a DNS label.
+    #[error("the service name {0:?} must have 1 to 63 letters, digits and hyphens")]
+    InvalidName(String),
+    /// The name is that of the servers' own service.
+    #[error("the service name \"consul\" is reserved")]
+    ReservedName,
+    /// `allow.services` excludes the name.
+    #[error("the service name {0:?} is not in allow.services")]
+    ForbiddenName(String),
+    /// The operator has registered a service with this name.
+    #[error("the service name {0:?} is in use on this agent: list it in allow.services to add instances to it")]
+    NameInUse(String),
+    /// The address is malformed, or cannot be that of one host.
+    #[error("the address {0:?} is not a unicast IP address or a host name")]
+    InvalidAddress(String),
+    /// `allow.addresses` excludes the address.
+    #[error("the address {0:?} is not in allow.addresses, which defaults to the private IP ranges")]
+    ForbiddenAddress(String),
+    /// An earlier result of the same run has this ID.
+    #[error("the plugin returned this ID more than once")]
+    Duplicate,
+    /// `max_services` is reached.
+    #[error("the limit of {0} services is reached: raise max_services")]
+    TooMany(usize),
+}
+
+impl Policy {
+    /// Converts a plugin's result to a service. Invalid tags and metadata are dropped.
+    ///
+    /// # Errors
+    /// The ID, name or address is invalid or not allowed.
+    pub fn admit(&self, found: &DiscoveredService) -> Result<Service, Rejection> {
+        if found.id.is_empty() || found.id.len() > ID_BYTES_MAX {
+            return Err(Rejection::Id);
+        }
+        let address = match found.address.parse::<IpAddr>() {
+            Ok(ip) => ip.to_canonical().to_string(),
+            Err(_) => found.address.strip_suffix('.').unwrap_or(&found.address).to_ascii_lowercase(),
+        };
+        let mut service = Service {
+            id: self.service_id(&found.id),
+            name: found.name.to_ascii_lowercase(),
+            address,
+            port: found.port,
+            tags: self.tags(&found.tags),
+            meta: meta(&found.meta),
+            ..Service::default()
+        };
+        self.verify(&service)?;
+        ExternalSource::DISCOVERERS.mark(&mut service.meta, &self.name);
+        tag_own_address(&mut service);
+        Ok(service)
+    }
+
+    /// Checks the restrictions on a service's name and address.
+    pub(super) fn verify(&self, Service { name, address, .. }: &Service) -> Result<(), Rejection> {
+        if !is_label(name) {
+            return Err(Rejection::InvalidName(truncate(name)));
+        }
+        if name == "consul" {
+            return Err(Rejection::ReservedName);
+        }
+        if self.services.as_ref().is_some_and(|patterns| !patterns.iter().any(|pattern| go::matches(pattern, name))) {
+            return Err(Rejection::ForbiddenName(name.clone()));
+        }
+        let ip = address.parse::<IpAddr>().ok();
+        if !ip.map_or_else(|| is_host_name(address), is_unicast) {
+            return Err(Rejection::InvalidAddress(truncate(address)));
+        }
+        let is_allowed = match &self.addresses {
+            Some(rules) => rules.iter().any(|rule| rule.allows(address)),
+            None => ip.is_some_and(is_private),
+        };
+        if is_allowed { Ok(()) } else { Err(Rejection::ForbiddenAddress(truncate(address))) }
+    }
+
+    /// An ID that is safe in URLs and commands. A digest keeps IDs distinct that differ only in replaced characters.
+    fn service_id(&self, id: &str) -> ServiceId {
+        let safe = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c.to_ascii_lowercase() } else { '-' };
+        let readable: String = id.chars().take(SHOWN_CHARS_MAX).map(safe).collect();
+        let prefix = id_prefix(&self.name);
+        if readable == id {
+            return format!("{prefix}{id}");
+        }
+        let digest = Digest::of(id.as_bytes()).to_string();
+        format!("{prefix}{readable}-{}", &digest[digest.len() - 8..])
+    }
+
+    /// Sorted, so that a different order is not a change.
+    fn tags(&self, found: &[String]) -> Vec<String> {
+        let is_valid = |tag: &&String| (1..=TAG_BYTES_MAX).contains(&tag.len()) && !tag.contains(char::is_control);
+        let mut tags: Vec<String> = found.iter().filter(is_valid).take(TAGS_MAX).chain(&self.tags).cloned().collect();
+        tags.sort();
+        tags.dedup();
+        tags
+    }
+}
+
+/// The valid pairs that fit the limits, with capacity left for the owner's two.
+fn meta(found: &[(String, String)]) -> BTreeMap<String, String> {
+    let (mut meta, mut bytes) = (BTreeMap::new(), 0);
+    for (key, value) in found {
+        let size = key.len() + value.len();
+        if meta.len() < META_PAIRS_MAX - 2
+            && bytes + size <= META_BYTES_MAX
+            && !meta.contains_key(key)
+            && !value.contains(char::is_control)
+            && let Ok(pair) = decode_meta([(key.clone(), value.clone())].into())
+        {
+            meta.extend(pair);
+            bytes += size;
+        }
+    }
+    meta
+}
+
+pub(super) fn truncate(text: &str) -> String {
+    text.chars().take(SHOWN_CHARS_MAX).collect()
+}
+
+fn is_label(text: &str) -> bool {
+    (1..=63).contains(&text.len())
+        && !text.starts_with('-')
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+/// The last label must start with a letter, because resolvers read names such as `0x7f.1` as IP addresses.
+fn is_host_name(text: &str) -> bool {
+    let last = text.rsplit('.').next().unwrap_or_default();
+    text.len() <= 253 && text.split('.').all(is_label) && last.starts_with(|c: char| c.is_ascii_alphabetic())
+}
+
+fn is_unicast(ip: IpAddr) -> bool {
+    !ip.is_unspecified() && !ip.is_multicast() && !matches!(ip, IpAddr::V4(ip) if ip.is_broadcast())
+}
+
+fn is_private(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_private(),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}

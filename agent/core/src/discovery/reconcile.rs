@@ -1,0 +1,141 @@
+//! Compares a discoverer's results with its registered services, and applies the grace period.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::policy::truncate;
+use super::{Policy, Rejection, check, owner, services};
+use crate::Instant;
+use crate::health::spec::ServiceSpec;
+use crate::local::{Input, LocalView, Source};
+use crate::plugin::discovery::DiscoveredService;
+use crate::state::tables::{Service, ServiceId, fold};
+
+/// The state of one discoverer between runs. It is not persisted, so a restart begins each grace period again.
+#[derive(Clone, Debug, Default)]
+pub struct Reconciler {
+    /// For each missing service, the time of the first successful run that did not return it.
+    missing_since: BTreeMap<ServiceId, Instant>,
+}
+
+/// The changes that a run requires.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// Inputs for the local state, each with the ID of its service. Removals come first.
+    pub changes: Vec<(ServiceId, Input)>,
+    /// The results that are not registered, each with the start of the ID that the plugin returned.
+    pub rejected: Vec<(String, Rejection)>,
+}
+
+impl Reconciler {
+    /// The number of services that are in their grace period.
+    pub fn missing(&self) -> usize {
+        self.missing_since.len()
+    }
+
+    /// Applies a new policy and token to the registered services, without waiting for a successful run.
+    pub fn configure(&mut self, policy: &Policy, token: &str, view: &LocalView) -> Plan {
+        let allowed = services(view, &policy.name).filter(|local| policy.verify(&local.service).is_ok());
+        let wanted = allowed.take(policy.services_max).map(|local| (local.service.id.clone(), local.service.clone()));
+        let wanted: BTreeMap<_, _> = wanted.collect();
+        self.missing_since.retain(|id, _| wanted.contains_key(id));
+        Plan { changes: changes(policy, token, view, wanted), rejected: Vec::new() }
+    }
+
+    /// Processes the results of a successful run. A failed run changes nothing, so it has no method.
+    pub fn found(
+        &mut self,
+        now: Instant,
+        policy: &Policy,
+        token: &str,
+        view: &LocalView,
+        results: &[DiscoveredService],
+    ) -> Plan {
+        let (mut admitted, mut rejected) = admit(policy, view, results);
+        // Registered services come first, so that a flood of new IDs cannot displace them.
+        let (mut wanted, mut missing_since) = (BTreeMap::new(), BTreeMap::new());
+        for known in services(view, &policy.name).map(|local| &local.service) {
+            let since = self.missing_since.get(&known.id).copied().unwrap_or(now);
+            if let Some((_, service)) = admitted.remove(&known.id) {
+                wanted.insert(known.id.clone(), service);
+            } else if now.saturating_since(since) < policy.grace_period {
+                missing_since.insert(known.id.clone(), since);
+                wanted.insert(known.id.clone(), known.clone());
+            }
+        }
+        self.missing_since = missing_since;
+        for (id, (reported_id, service)) in admitted {
+            if wanted.len() < policy.services_max {
+                wanted.insert(id, service);
+            } else {
+                rejected.push((reported_id, Rejection::TooMany(policy.services_max)));
+            }
+        }
+        Plan { changes: changes(policy, token, view, wanted), rejected }
+    }
+}
+
+/// The valid results by service ID, each with the ID that the plugin returned.
+type Admitted = BTreeMap<ServiceId, (String, Service)>;
+
+fn admit(policy: &Policy, view: &LocalView, results: &[DiscoveredService]) -> (Admitted, Vec<(String, Rejection)>) {
+    // An instance under the name of the operator's service would receive part of its traffic.
+    let undiscovered = view.services.values().filter(|local| owner(local).is_none());
+    let mut in_use: BTreeSet<String> = undiscovered.map(|local| fold(&local.service.name)).collect();
+    in_use.retain(|name| !policy.services.iter().flatten().any(|listed| listed == name));
+    let (mut admitted, mut rejected) = (Admitted::new(), Vec::new());
+    for found in results {
+        let id = truncate(&found.id);
+        match policy.admit(found) {
+            Ok(service) if in_use.contains(&service.name) => rejected.push((id, Rejection::NameInUse(service.name))),
+            Ok(service) if admitted.contains_key(&service.id) => rejected.push((id, Rejection::Duplicate)),
+            Ok(service) => _ = admitted.insert(service.id.clone(), (id, service)),
+            Err(rejection) => rejected.push((id, rejection)),
+        }
+    }
+    (admitted, rejected)
+}
+
+/// The inputs after which exactly the `wanted` services are registered. Unchanged services need none.
+fn changes(
+    policy: &Policy,
+    token: &str,
+    view: &LocalView,
+    wanted: BTreeMap<ServiceId, Service>,
+) -> Vec<(ServiceId, Input)> {
+    let change = |id: &ServiceId, input| (id.clone(), on_behalf_of(&policy.name, input));
+    let removed = services(view, &policy.name).map(|local| &local.service.id).filter(|id| !wanted.contains_key(*id));
+    let mut changes: Vec<_> = removed.map(|id| change(id, Input::RemoveService { id: id.clone() })).collect();
+    let mut attached: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
+    for (id, local) in view.checks.iter().filter(|(_, local)| check::is_attached(local)) {
+        attached.entry(&local.check.service_id).or_default().push(id);
+    }
+    for (id, service) in wanted {
+        let checks = policy.checks.iter().zip(1..).map(|(template, number)| template.attach(&service, number));
+        let spec = ServiceSpec { checks: checks.collect(), service, token: token.to_owned() };
+        let mut stale = attached.remove(id.as_str()).unwrap_or_default();
+        stale.retain(|known| spec.checks.iter().all(|check| check.id != **known));
+        changes.extend(stale.into_iter().map(|check| change(&id, Input::RemoveCheck { id: check.clone() })));
+        let has_checks = spec
+            .checks
+            .iter()
+            .all(|wanted| view.checks.get(&wanted.id).is_some_and(|known| check::is_unchanged(&known.spec, wanted)));
+        if !has_checks || !view.has_service(&spec) {
+            let add = Input::AddService { spec: Box::new(spec), source: Source::Api, replace_existing_checks: false };
+            changes.push(change(&id, add));
+        }
+    }
+    changes
+}
+
+/// The inputs that remove the services of discoverers whose block no longer exists.
+pub fn remove_undeclared(view: &LocalView, is_declared: impl Fn(&str) -> bool) -> Vec<Input> {
+    let removals = view.services.iter().filter_map(|(id, local)| {
+        let discoverer = owner(local).filter(|name| !is_declared(name))?;
+        Some(on_behalf_of(discoverer, Input::RemoveService { id: id.clone() }))
+    });
+    removals.collect()
+}
+
+fn on_behalf_of(discoverer: &str, input: Input) -> Input {
+    Input::Discovered { discoverer: discoverer.to_owned(), input: Box::new(input) }
+}

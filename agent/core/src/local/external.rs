@@ -1,0 +1,57 @@
+//! Services that the agent registers for an external source: a container engine or a discoverer.
+//!
+//! They are persisted like API registrations. Their metadata names their owner, so the source finds them after a restart.
+
+use std::collections::BTreeMap;
+
+use super::view::{LocalService, LocalView};
+use crate::health::spec::ServiceSpec;
+use crate::state::tables::Service;
+
+/// The metadata key that Consul's tools use for the origin of a service.
+const SOURCE_KEY: &str = "external-source";
+
+/// A kind of external source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExternalSource {
+    /// The value of `external-source`.
+    name: &'static str,
+    /// The metadata key that identifies the owner.
+    owner_key: &'static str,
+}
+
+impl ExternalSource {
+    /// The owner is a container, identified by the first digits of its ID.
+    pub const CONTAINERS: ExternalSource = ExternalSource { name: "docker", owner_key: "docker-container" };
+
+    /// The owner is a `discover` block, identified by its name.
+    pub const DISCOVERERS: ExternalSource = ExternalSource { name: "discover", owner_key: "discoverer" };
+
+    /// Records the owner in a service's metadata.
+    pub fn mark(self, meta: &mut BTreeMap<String, String>, owner: &str) {
+        meta.insert(SOURCE_KEY.to_owned(), self.name.to_owned());
+        meta.insert(self.owner_key.to_owned(), owner.to_owned());
+    }
+
+    /// The owner of a service, if it comes from this kind of source.
+    pub fn owner(self, service: &Service) -> Option<&str> {
+        service.meta.get(SOURCE_KEY).filter(|source| *source == self.name)?;
+        service.meta.get(self.owner_key).map(String::as_str)
+    }
+
+    /// The registered services from this kind of source, each with its owner.
+    pub fn services(self, view: &LocalView) -> impl Iterator<Item = (&LocalService, &str)> {
+        view.services.values().filter_map(move |local| Some((&**local, self.owner(&local.service)?)))
+    }
+}
+
+impl LocalView {
+    /// Whether the service is already registered with the same fields and token. Checks are not compared.
+    pub fn has_service(&self, spec: &ServiceSpec) -> bool {
+        self.services.get(&spec.service.id).is_some_and(|known| {
+            let Service { node, create_index, modify_index, .. } = known.service.clone();
+            known.token == spec.token
+                && known.service == Service { node, create_index, modify_index, ..spec.service.clone() }
+        })
+    }
+}

@@ -1,0 +1,221 @@
+//! Discoverers against the local state machine and a catalog.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::discovery::{self, AddressRule, CheckTemplate, Plan, Policy, Reconciler, Rejection};
+use crate::plugin::discovery::DiscoveredService;
+
+/// One `discover` block.
+struct Discoverer {
+    policy: Policy,
+    reconciler: Reconciler,
+}
+
+impl Discoverer {
+    fn new(name: &str) -> Discoverer {
+        let checks = vec![template(tcp_to("${address}:${port}"))];
+        let policy =
+            Policy { name: name.into(), checks, grace_period: 60 * SECOND, services_max: 3, ..Policy::default() };
+        Discoverer { policy, reconciler: Reconciler::default() }
+    }
+
+    /// Returns the reasons for all results that were not registered.
+    fn run(&mut self, world: &mut World, results: &[DiscoveredService]) -> Vec<String> {
+        let plan = self.reconciler.found(world.now, &self.policy, "token", world.local.view(), results);
+        perform(world, plan)
+    }
+
+    fn configure(&mut self, world: &mut World) {
+        let plan = self.reconciler.configure(&self.policy, "token", world.local.view());
+        assert_eq!(perform(world, plan), [""; 0]);
+    }
+}
+
+fn perform(world: &mut World, plan: Plan) -> Vec<String> {
+    let mut reasons: Vec<String> = plan.rejected.iter().map(|(_, reason)| reason.to_string()).collect();
+    for (_, input) in plan.changes {
+        reasons.extend(world.step(input).expect("a change has a reply").err().map(|refusal| refusal.to_string()));
+    }
+    reasons
+}
+
+fn tcp_to(address: &str) -> CheckKind {
+    CheckKind::Tcp { address: address.into(), use_tls: false, tls: Default::default() }
+}
+
+fn template(kind: CheckKind) -> CheckTemplate {
+    CheckTemplate::new(CheckSpec { kind, interval_ms: 10_000, ..CheckSpec::default() }).unwrap()
+}
+
+fn device(id: &str) -> DiscoveredService {
+    DiscoveredService {
+        id: id.into(),
+        name: "printer".into(),
+        address: "10.0.0.7".into(),
+        port: 631,
+        ..Default::default()
+    }
+}
+
+fn started() -> World {
+    let mut world = World::with(|settings| settings.plugins = [("probe".to_owned(), None)].into());
+    world.step(Input::Load { config: Definitions::default(), persisted: PersistedState::default() });
+    world
+}
+
+fn ids(world: &World) -> Vec<&str> {
+    world.local.view().services.keys().map(String::as_str).collect()
+}
+
+#[test]
+fn unchanged_results_write_nothing() {
+    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    let tagged = |tags: [&str; 2]| DiscoveredService { tags: tags.map(String::from).into(), ..device("a") };
+    lan.run(&mut world, &[tagged(["x", "y"]), device("b")]);
+    world.pass(10 * SECOND);
+    assert_eq!(world.catalog_services(), ["discover:lan:a", "discover:lan:b"]);
+    assert_eq!(world.local.view().checks["discover:lan:a:check:1"].spec.kind, tcp_to("10.0.0.7:631"));
+    assert_eq!(world.local.view().services["discover:lan:a"].token, "token");
+    let before = (world.persisted.len(), world.writes.len());
+    lan.run(&mut world, &[device("b"), tagged(["y", "x"])]);
+    lan.run(&mut world, &[device("b")]);
+    lan.configure(&mut world);
+    world.pass(10 * SECOND);
+    assert_eq!((world.persisted.len(), world.writes.len()), before);
+}
+
+#[test]
+fn a_missing_device_stays_for_the_grace_period() {
+    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    lan.run(&mut world, &[device("a"), device("b")]);
+    // Failed runs do not start the grace period.
+    world.pass(600 * SECOND);
+    lan.run(&mut world, &[]);
+    world.pass(59 * SECOND);
+    lan.run(&mut world, &[device("b")]);
+    assert_eq!((ids(&world).len(), lan.reconciler.missing()), (2, 1));
+    world.pass(SECOND);
+    lan.run(&mut world, &[]);
+    assert_eq!(ids(&world), ["discover:lan:b"]);
+    lan.policy.grace_period = Duration::ZERO;
+    lan.run(&mut world, &[]);
+    assert!(ids(&world).is_empty() && world.local.view().checks.is_empty());
+}
+
+#[test]
+fn new_ids_cannot_displace_registered_services() {
+    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    lan.run(&mut world, &[device("y"), device("z")]);
+    let reasons = lan.run(&mut world, &[device("a"), device("a"), device("b"), device("z")]);
+    assert_eq!(ids(&world), ["discover:lan:a", "discover:lan:y", "discover:lan:z"]);
+    assert_eq!(reasons, [Rejection::Duplicate.to_string(), Rejection::TooMany(3).to_string()]);
+}
+
+#[test]
+fn records_of_the_operator_and_of_other_discoverers_are_protected() {
+    let (mut world, mut lan, mut lab) = (started(), Discoverer::new("lan"), Discoverer::new("lab"));
+    lab.run(&mut world, &[device("a")]);
+    world.add_service("discover:lan:A", Vec::new());
+    world.add_service("web", vec![ttl("discover:lan:b:check:1", 9)]);
+    let web = DiscoveredService { name: "WEB".into(), ..device("c") };
+    let reasons = lan.run(&mut world, &[device("a"), device("b"), web.clone()]);
+    assert_eq!(ids(&world), ["discover:lab:a", "discover:lan:A", "web"]);
+    assert_eq!(reasons.len(), 3, "{reasons:?}");
+
+    lan.policy.services = Some(vec!["web".into()]);
+    assert_eq!(lan.run(&mut world, &[web]), [""; 0]);
+    // The operator registers the same ID after the removal was planned.
+    let removals = discovery::remove_undeclared(world.local.view(), |name| name == "lab");
+    world.add_service("discover:lan:c", Vec::new());
+    let replies: Vec<_> = removals.into_iter().map(|input| world.step(input)).collect();
+    assert_eq!(replies, [Some(Err(Refusal::NotOwned("discover:lan:c".into())))]);
+    assert_eq!(ids(&world).len(), 4);
+}
+
+#[test]
+fn a_new_policy_applies_without_a_run_and_keeps_the_operators_checks() {
+    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    lan.run(&mut world, &[device("a"), DiscoveredService { address: "10.1.0.7".into(), ..device("b") }]);
+    world.add_check(CheckSpec { service_id: "discover:lan:a".into(), ..ttl("toner", 9) });
+    lan.policy.addresses = Some(vec![AddressRule::parse("10.0.0.0/24").unwrap()]);
+    lan.policy.checks.clear();
+    lan.configure(&mut world);
+    assert_eq!(ids(&world), ["discover:lan:a"]);
+    assert_eq!(world.local.view().checks.keys().collect::<Vec<_>>(), ["toner"]);
+}
+
+#[test]
+fn check_targets_get_the_address_and_port() {
+    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    let plugin = |config: &str| CheckKind::Plugin { plugin: "probe".into(), config: config.into() };
+    let config = r#"{"a":"${address}","b":["http://${address}/","http://${address}:${port}"],"c":"${port}"}"#;
+    lan.policy.checks = vec![template(plugin(config))];
+    lan.run(&mut world, &[DiscoveredService { address: "FD00:0::7".into(), ..device("a") }]);
+    let expected = r#"{"a":"fd00::7","b":["http://[fd00::7]/","http://[fd00::7]:631"],"c":631}"#;
+    assert_eq!(world.local.view().checks["discover:lan:a:check:1"].spec.kind, plugin(expected));
+    for kind in [tcp_to("${host}"), tcp_to("${address"), CheckKind::Script { args: vec!["${address}".into()] }] {
+        assert!(CheckTemplate::new(CheckSpec::new("", kind)).is_err());
+    }
+}
+
+#[test]
+fn names_and_addresses_are_restricted() {
+    let mut policy = Discoverer::new("lan").policy;
+    let admits = |policy: &Policy, name: &str, address: &str| {
+        policy.admit(&DiscoveredService { name: name.into(), address: address.into(), ..device("a") }).is_ok()
+    };
+    for name in ["", "consul", "Consul", "a.b", "a b", "-a", &"a".repeat(64)] {
+        assert!(!admits(&policy, name, "10.0.0.7"), "{name}");
+    }
+    for address in ["", "127.0.0.1", "::ffff:127.0.0.1", "::1", "169.254.0.7", "192.0.2.1", "localhost", "10.0.0.7/x"] {
+        assert!(!admits(&policy, "printer", address), "{address}");
+    }
+    policy.services = Some(vec!["c*".into()]);
+    policy.addresses = Some(["0.0.0.0/0", "*.plant.test"].map(|rule| AddressRule::parse(rule).unwrap()).into());
+    assert!(admits(&policy, "cam", "192.0.2.1") && admits(&policy, "cam", "Cam.plant.test."));
+    assert!(!admits(&policy, "consul", "192.0.2.1") && !admits(&policy, "printer", "192.0.2.1"));
+    for address in ["0.0.0.0", "224.0.0.1", "255.255.255.255", "fd00::1", "xplant.test", "x/.plant.test", "0x7f.1"] {
+        assert!(!admits(&policy, "cam", address), "{address}");
+    }
+    policy.services = Some(Vec::new());
+    assert!(!admits(&policy, "cam", "192.0.2.1"));
+}
+
+#[test]
+fn invalid_tags_and_metadata_are_dropped_and_the_owner_cannot_be_forged() {
+    let pairs = [("discoverer", "lab"), ("external-source", "docker"), ("a b", "x"), ("consul-x", "x"), ("n", "a\nb")];
+    let mut meta: Vec<(String, String)> = pairs.map(|(key, value)| (key.into(), value.into())).into();
+    meta.extend((0..100).map(|number| (format!("key{number}"), "x".into())));
+    let tags = vec!["ok".into(), "a\nb".into(), "x".repeat(257)];
+    let service = Discoverer::new("lan").policy.admit(&DiscoveredService { meta, tags, ..device("Büro 1") }).unwrap();
+    assert_eq!(ExternalSource::DISCOVERERS.owner(&service), Some("lan"));
+    assert_eq!((service.tags, service.meta.len()), (vec!["ok".to_owned()], 62));
+    assert!(["a b", "consul-x", "n"].iter().all(|key| !service.meta.contains_key(*key)));
+    assert!(service.id.starts_with("discover:lan:b-ro-1-"), "{}", service.id);
+}
+
+proptest! {
+    #[test]
+    fn any_results_stay_bounded_and_settle(
+        runs in prop::collection::vec(
+            (prop::collection::vec(("[aAb: ]{0,2}", "web|cam|consul|\\PC{0,2}", "10\\.0\\.0\\.[12]|\\PC{0,3}"), 0..6), 0..50_u32),
+            1..6,
+        ),
+    ) {
+        let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+        world.add_service("web", vec![ttl("web", 900)]);
+        let web = world.local.view().services["web"].clone();
+        for (results, seconds) in runs {
+            let result = |(id, name, address)| DiscoveredService { id, name, address, ..Default::default() };
+            let results: Vec<_> = results.into_iter().map(result).collect();
+            world.pass(seconds * SECOND);
+            lan.run(&mut world, &results);
+            let view = world.local.view();
+            prop_assert!(view.services["web"] == web && view.services.len() <= 4);
+            prop_assert_eq!(view.checks.len(), view.services.len());
+            prop_assert!(discovery::services(view, "lan").all(|local| !["web", "consul"].contains(&&*local.service.name)));
+            prop_assert!(lan.reconciler.found(world.now, &lan.policy, "token", view, &results).changes.is_empty());
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The recent values that one plugin check has measured, for the web UI's plots.
+//!
+//! A series takes 4 bytes per run, so 500 checks with 3 series each need about 1 MB.
+
+use std::collections::VecDeque;
+
+use serde::Serialize;
+
+use crate::Instant;
+
+/// The number of runs that are kept.
+pub const RUNS_MAX: usize = 120;
+
+/// The number of series that are kept for one check. A run can report this many values.
+pub const SERIES_MAX: usize = 32;
+
+/// One value of a run.
+#[derive(Clone, Copy, Debug)]
+pub struct Sample<'a> {
+    /// The metric's name.
+    pub name: &'a str,
+    /// The metric's labels.
+    pub labels: &'a [(String, String)],
+    /// Whether the value is the increase since the previous run.
+    pub is_counter: bool,
+    /// The value.
+    pub value: f64,
+}
+
+/// The values of the last [`RUNS_MAX`] runs of a check.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    /// The time of each run in seconds since the agent started, oldest first.
+    times: VecDeque<u32>,
+    series: Vec<Series>,
+}
+
+#[derive(Clone, Debug)]
+struct Series {
+    name: String,
+    labels: Vec<(String, String)>,
+    is_counter: bool,
+    /// One value for each entry of `times`; NaN if that run did not report it.
+    values: VecDeque<f32>,
+    /// The last run's value at full precision.
+    current: Option<f64>,
+}
+
+/// A check's history in an API response.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Measurements {
+    /// The age of each run, oldest first. Ages do not depend on the wall clock.
+    pub ages_seconds: Vec<u32>,
+    /// The series, in the order in which they were first reported.
+    pub series: Vec<MeasuredSeries>,
+}
+
+/// One series in an API response.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct MeasuredSeries {
+    /// The metric's name.
+    pub name: String,
+    /// The metric's labels.
+    pub labels: std::collections::BTreeMap<String, String>,
+    /// `gauge`, or `counter` if each value is the increase since the previous run.
+    pub kind: &'static str,
+    /// The last run's value, if it reported one.
+    pub current: Option<f64>,
+    /// One value for each run, if it reported one.
+    pub values: Vec<Option<f32>>,
+}
+
+impl History {
+    /// The number of series.
+    pub fn series(&self) -> usize {
+        self.series.len()
+    }
+
+    /// Adds a run, which may create up to `new_series_max` series. A run without a value leaves a gap in that series.
+    pub fn record<'a>(&mut self, now: Instant, samples: impl Iterator<Item = Sample<'a>>, new_series_max: usize) {
+        push(&mut self.times, seconds(now));
+        for series in &mut self.series {
+            push(&mut series.values, f32::NAN);
+            series.current = None;
+        }
+        let series_max = SERIES_MAX.min(self.series.len().saturating_add(new_series_max));
+        for Sample { name, labels, is_counter, value } in samples {
+            let known = self.series.iter().position(|series| series.name == name && series.labels == labels);
+            if known.is_none() && self.series.len() < series_max {
+                let mut values = VecDeque::with_capacity(RUNS_MAX);
+                values.resize(self.times.len(), f32::NAN);
+                self.series.reserve_exact(1);
+                self.series.push(Series {
+                    name: name.into(),
+                    labels: labels.into(),
+                    is_counter,
+                    values,
+                    current: None,
+                });
+            } else if known.is_none() {
+                continue;
+            }
+            let position = known.unwrap_or(self.series.len() - 1);
+            let series = &mut self.series[position];
+            series.current = Some(value);
+            series.values[self.times.len() - 1] = (value as f32).clamp(f32::MIN, f32::MAX);
+        }
+        self.series.retain(|series| series.values.iter().rev().any(|value| !value.is_nan()));
+    }
+
+    /// The history at the time `now`.
+    pub fn measurements(&self, now: Instant) -> Measurements {
+        let series = self.series.iter().map(|series| MeasuredSeries {
+            name: series.name.clone(),
+            labels: series.labels.iter().cloned().collect(),
+            kind: if series.is_counter { "counter" } else { "gauge" },
+            current: series.current,
+            values: series.values.iter().map(|value| Some(*value).filter(|value| !value.is_nan())).collect(),
+        });
+        let ages = self.times.iter().map(|time| seconds(now).saturating_sub(*time));
+        Measurements { ages_seconds: ages.collect(), series: series.collect() }
+    }
+}
+
+fn push<T>(ring: &mut VecDeque<T>, value: T) {
+    if ring.len() == RUNS_MAX {
+        ring.pop_front();
+    }
+    ring.push_back(value);
+}
+
+fn seconds(time: Instant) -> u32 {
+    u32::try_from(time.since_start().as_secs()).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn at(seconds: usize) -> Instant {
+        Instant::from_start(Duration::from_secs(seconds as u64))
+    }
+
+    fn gauge(name: &str, value: f64) -> Sample<'_> {
+        Sample { name, labels: &[], is_counter: false, value }
+    }
+
+    #[test]
+    fn a_run_without_a_value_leaves_a_gap() {
+        let mut history = History::default();
+        history.record(at(10), [gauge("rtt", 1.5)].into_iter(), 9);
+        history.record(at(20), [].into_iter(), 9);
+        history.record(at(30), [gauge("bytes", 16_777_217.0), gauge("huge", 1e300)].into_iter(), 9);
+        let Measurements { ages_seconds, series } = history.measurements(at(35));
+        assert_eq!(ages_seconds, [25, 15, 5]);
+        assert_eq!((&series[0].values[..], series[0].current), (&[Some(1.5), None, None][..], None));
+        assert_eq!((series[1].values[1], series[1].current), (None, Some(16_777_217.0)));
+        assert_eq!(series[2].values[2], Some(f32::MAX));
+    }
+
+    #[test]
+    fn old_runs_and_series_that_ended_are_dropped() {
+        let mut history = History::default();
+        history.record(at(0), [gauge("once", 1.0)].into_iter(), 9);
+        for run in 1..=RUNS_MAX {
+            history.record(at(run), [gauge("run", run as f64)].into_iter(), 9);
+        }
+        let Measurements { ages_seconds, series } = history.measurements(at(RUNS_MAX));
+        assert_eq!((ages_seconds.len(), series.len()), (RUNS_MAX, 1));
+        assert_eq!((series[0].values[0], series[0].values.len()), (Some(1.0), RUNS_MAX));
+        assert_eq!(history.series[0].values.capacity(), RUNS_MAX);
+    }
+
+    #[test]
+    fn labels_that_never_repeat_stay_within_the_limits() {
+        let mut history = History::default();
+        for run in 0..3 * RUNS_MAX {
+            let labels = [("run".to_owned(), run.to_string())];
+            history.record(at(run), [Sample { labels: &labels, ..gauge("value", 1.0) }].into_iter(), usize::MAX);
+            assert!(history.series() <= SERIES_MAX);
+        }
+        let mut history = History::default();
+        history.record(at(0), [gauge("a", 1.0), gauge("b", 2.0)].into_iter(), 1);
+        assert_eq!(history.series(), 1);
+    }
+}

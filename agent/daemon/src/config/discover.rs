@@ -1,0 +1,14 @@
+//! The `discover` blocks, which register the services that plugins find.
+
+use agent_local::discovery::{DiscoverDeclarations, settings};
+use agent_local::plugin::PluginDeclarations;
+
+use super::build::Reader;
+
+/// Parses the blocks, and adds errors to the reader.
+pub(super) fn config(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> DiscoverDeclarations {
+    settings::declared(&reader.document.definitions("discover"), plugins).unwrap_or_else(|error| {
+        reader.mistakes.push(error);
+        DiscoverDeclarations::new()
+    })
+}

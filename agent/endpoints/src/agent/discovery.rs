@@ -1,0 +1,95 @@
+//! `/v1/agent/discovery`: the status of this agent's `discover` blocks, and its metrics.
+
+use std::sync::Arc;
+
+use agent_core::discovery::services;
+use agent_core::doctor;
+use agent_http::message::authorize::Access;
+use agent_http::message::{ApiError, Request, Response};
+use agent_local::discovery::{Discoverers, Status};
+use agent_runtime::telemetry::exposition::Gauge;
+use serde::Serialize;
+
+use crate::Api;
+use crate::read::check_namespace;
+use crate::routes::{Route, route};
+
+pub(crate) const ROUTES: &[Route] = &[route!(here GET "/v1/agent/discovery" => list).needs_agent(Access::Read)];
+
+/// Omits the block's config and token, which may be secret.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct DiscovererView {
+    name: String,
+    plugin: String,
+    services: usize,
+    missing: usize,
+    blocked: usize,
+    last_success_ms: Option<u64>,
+    failures: u64,
+    error: Option<String>,
+    rejected: usize,
+    rejections: Vec<RejectionView>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct RejectionView {
+    #[serde(rename = "ID")]
+    id: String,
+    reason: String,
+}
+
+async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    Ok(Response::json(request, api.limits.pretty, &views(api)))
+}
+
+fn discoverers(api: &Api) -> Arc<Discoverers> {
+    api.plugins.as_ref().map(|plugins| plugins.discoverers.load_full()).unwrap_or_default()
+}
+
+fn views(api: &Api) -> Vec<DiscovererView> {
+    let (discoverers, local) = (discoverers(api), api.local.view());
+    let views = discoverers.iter().map(|(name, discoverer)| {
+        let Status { last_success_ms, error, failures, missing, rejected, rejections } = discoverer.status();
+        DiscovererView {
+            name: name.clone(),
+            plugin: discoverer.settings.plugin.clone(),
+            services: services(&local, name).count(),
+            missing,
+            blocked: services(&local, name).filter(|found| local.blocked.contains(&found.service.id)).count(),
+            last_success_ms,
+            failures,
+            error,
+            rejected,
+            rejections: rejections.into_iter().map(|(id, reason)| RejectionView { id, reason }).collect(),
+        }
+    });
+    views.collect()
+}
+
+pub(super) fn gauges(api: &Api) -> Vec<Gauge> {
+    let gauges = views(api).into_iter().flat_map(|view| {
+        let values = [
+            ("discovery.services", view.services as f64),
+            ("discovery.missing", view.missing as f64),
+            ("discovery.blocked", view.blocked as f64),
+            ("discovery.rejected", view.rejected as f64),
+            ("discovery.failures", view.failures as f64),
+        ];
+        let labels = || vec![("discoverer".into(), view.name.clone())];
+        values.map(|(name, value)| Gauge { name: name.into(), labels: labels(), value })
+    });
+    gauges.collect()
+}
+
+/// The facts for `lictor doctor`.
+pub(super) fn facts(api: &Api) -> Vec<doctor::Discoverer> {
+    let facts = views(api).into_iter().map(|DiscovererView { name, error, blocked, rejected, rejections, .. }| {
+        let first = rejections.into_iter().next();
+        let first_rejection = first.map(|RejectionView { id, reason }| doctor::Failure { subject: id, cause: reason });
+        doctor::Discoverer { name, error, blocked, rejected, first_rejection }
+    });
+    facts.collect()
+}

@@ -1,0 +1,80 @@
+//! The recent values that a plugin check has measured, for the web UI's plots.
+//!
+//! Only the agent that runs a check has its values. Servers accept RPC, so any agent can get those of a server. Client
+//! agents accept no RPC, so their values are available only from their own HTTP API.
+
+use std::time::Duration;
+
+use agent_cluster::gossip::roster;
+use agent_cluster::rpc::{Head, HttpHead};
+use agent_compat::go::escape_query;
+use agent_core::leader::reconcile::Presence;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use agent_local::plugin::Run;
+use bytes::Bytes;
+use hyper::StatusCode;
+use tokio::time::timeout;
+
+use super::check::resource;
+use crate::read::check_namespace;
+use crate::routes::{Route, elsewhere, route};
+use crate::{AgentApi, Api, ServerApi};
+
+pub(crate) const ROUTES: &[Route] =
+    &[route!(here GET "/v1/agent/measurements" => of_agent), route!(GET "/v1/internal/ui/measurements" => of_server)];
+
+/// The deadline for another server's response.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// With `?node=` and `?dc=`, a caller that may not read `/v1/agent/self` can make sure that it reaches the right agent.
+async fn of_agent(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    if let Some(node) = request.parameter("node") {
+        request.require(Access::Read, Resource::Node(node))?;
+        if node != api.identity.node_name || elsewhere(api, request).is_some() {
+            return Err(ApiError::not_found(format!("this agent is not node {node:?} of the requested datacenter")));
+        }
+    }
+    local(api, request)
+}
+
+/// A check that the token may not read gets the same response as one that does not exist.
+fn local(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
+    let id = required(request, "check")?;
+    let view = api.local.view();
+    let check =
+        view.checks.get(id).filter(|local| request.authorizer.allows(Access::Read, resource(api, &local.check)));
+    let check = check.ok_or_else(|| ApiError::not_found(format!("Unknown check ID {id:?}")))?;
+    let measured = Run::of(&check.spec).zip(api.plugins.as_ref()).map(|(run, plugins)| plugins.histories.of(&run));
+    Ok(Response::json(request, api.limits.pretty, &measured.unwrap_or_default()))
+}
+
+async fn of_server(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (node, check) = (required(request, "node")?, required(request, "check")?);
+    request.require(Access::Read, Resource::Node(node))?;
+    if node == api.identity.node_name {
+        return local(api, request);
+    }
+    let servers = roster::servers(&api.gossip.roster(), &api.identity.datacenter).into_iter().map(|found| found.server);
+    let mut reachable = servers.filter(|server| server.name == node && server.presence == Presence::Alive);
+    // A request is forwarded at most once, even if another server has taken over the address.
+    let Some(server) = reachable.next().filter(|_| !request.has("forwarded")) else {
+        let reason = format!("node {node:?} is not a reachable server: request /v1/agent/measurements from its agent");
+        return Err(ApiError::not_found(reason));
+    };
+    let uri = format!("{}?forwarded&node={}&check={}", request.path, escape_query(node), escape_query(check));
+    let (token, agent) = (request.authorizer.token(), request.agent_name(&api.identity.node_name));
+    let head = Head::Http(HttpHead { method: "GET", uri: uri.into(), token, agent, peer: request.peer });
+    let cause = match timeout(TIMEOUT, api.servers.forward_http(server.address, &head, Bytes::new())).await {
+        Ok(Ok(response)) => return Ok(response),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "timed out".to_owned(),
+    };
+    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("could not reach server {node:?}: {cause}")))
+}
+
+fn required<'a>(request: &'a Request, parameter: &str) -> Result<&'a str, ApiError> {
+    let value = request.parameter(parameter).filter(|value| !value.is_empty());
+    value.ok_or_else(|| ApiError::bad_request(format!("Missing ?{parameter}= parameter")))
+}

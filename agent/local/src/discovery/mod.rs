@@ -1,0 +1,105 @@
+//! Runs the discoverer plugins of `discover` blocks, and registers their results.
+//!
+//! The rules are in [`agent_core::discovery`]. The services are persisted like API registrations, so they survive a restart
+//! even if the plugin fails afterwards.
+
+pub mod settings;
+mod task;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use agent_core::discovery::{Reconciler, remove_undeclared};
+use agent_core::local::Input;
+use agent_core::state::tables::UnixMs;
+use agent_runtime::env::Env;
+use tokio::task::JoinSet;
+
+pub use settings::{DiscoverDeclarations, DiscoverSettings};
+
+use crate::plugin::Plugins;
+use crate::sync::LocalHandle;
+use task::Task;
+
+/// The discoverers of an agent, by name.
+pub type Discoverers = BTreeMap<String, Arc<Discoverer>>;
+
+/// One `discover` block and its state.
+pub struct Discoverer {
+    /// The block.
+    pub settings: DiscoverSettings,
+    /// A reload keeps the state of a block with the same name.
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    reconciler: Reconciler,
+    status: Status,
+}
+
+/// The outcome of a discoverer's recent runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    /// The end of the last successful run.
+    pub last_success_ms: Option<UnixMs>,
+    /// Why the last run failed, if it did.
+    pub error: Option<String>,
+    /// The number of consecutive failed runs.
+    pub failures: u64,
+    /// The number of services in their grace period.
+    pub missing: usize,
+    /// The number of results of the last successful run that were not registered.
+    pub rejected: usize,
+    /// The first of those results, each as its ID and the reason.
+    pub rejections: Vec<(String, String)>,
+}
+
+impl Discoverer {
+    /// The outcome of the recent runs.
+    pub fn status(&self) -> Status {
+        let state = self.state();
+        Status { missing: state.reconciler.missing(), ..state.status.clone() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The running discoverers. Dropping this stops them and leaves their services registered.
+#[derive(Default)]
+pub struct Discovery {
+    tasks: JoinSet<()>,
+}
+
+impl Discovery {
+    /// Replaces the discoverers, and removes the services of blocks that no longer exist. Each discoverer runs at once.
+    pub async fn configure(
+        &mut self,
+        declared: DiscoverDeclarations,
+        plugins: &Arc<Plugins>,
+        local: &LocalHandle,
+        env: &Env,
+    ) {
+        self.tasks.shutdown().await;
+        // Inputs are applied in order, so the view now includes every change that a stopped task had queued.
+        let _ = local.send(Input::Tick).await;
+        for removal in remove_undeclared(&local.view(), |name| declared.contains_key(name)) {
+            if let Err(error) = local.send(removal).await {
+                tracing::warn!(%error, "could not deregister a service of a removed discover block");
+            }
+        }
+        let previous = plugins.discoverers.load_full();
+        let mut discoverers = Discoverers::new();
+        for (name, settings) in declared {
+            let state = previous.get(&name).map(|old| Arc::clone(&old.state)).unwrap_or_default();
+            let discoverer = Arc::new(Discoverer { settings, state });
+            discoverers.insert(name, Arc::clone(&discoverer));
+            let task = Task { discoverer, plugins: Arc::clone(plugins), local: local.clone(), env: env.clone() };
+            task.apply_settings().await;
+            self.tasks.spawn(task.run());
+        }
+        plugins.discoverers.store(Arc::new(discoverers));
+    }
+}

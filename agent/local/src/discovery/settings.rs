@@ -1,0 +1,245 @@
+//! Parses and validates `discover` blocks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use agent_api::definition::{DecodeError, Defaults, Fields, Source, decode_check, lacks_unit};
+use agent_cluster::acl::Secret;
+use agent_core::discovery::{AddressRule, CheckTemplate, Policy};
+use agent_core::health::spec::{CheckKind, CheckSpec};
+use agent_core::state::plugin::check_name;
+use serde_json::Value;
+
+use crate::plugin::PluginDeclarations;
+
+const KEYS: &[&str] =
+    &["plugin", "config", "interval", "grace_period", "max_services", "allow", "tags", "token", "check", "checks"];
+
+/// Check fields that belong to the discoverer: it names the checks, and it decides when a service is removed.
+const RESERVED_CHECK_KEYS: [&str; 5] = ["id", "check_id", "service_id", "token", "deregister_critical_service_after"];
+
+const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const GRACE_PERIOD: Duration = Duration::from_secs(300);
+const SERVICES_DEFAULT: i64 = 256;
+
+/// A run cannot return more services than this.
+const SERVICES_MAX: i64 = 1024;
+const CHECKS_MAX: usize = 8;
+const DISCOVERERS_MAX: usize = 64;
+
+/// One `discover` block.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiscoverSettings {
+    /// The plugin's name.
+    pub plugin: String,
+    /// The plugin's config, as a JSON object.
+    pub config: String,
+    /// The time between the end of a run and the start of the next.
+    pub interval: Duration,
+    /// The ACL token for the registrations; empty for the default token.
+    pub token: Secret,
+    /// The rules for the results.
+    pub policy: Policy,
+}
+
+/// The `discover` blocks of an agent, by name.
+pub type DiscoverDeclarations = BTreeMap<String, DiscoverSettings>;
+
+/// Parses the `discover` blocks. Each is an object that maps names to settings.
+///
+/// # Errors
+/// The first invalid setting, with the names of its block and key.
+pub fn declared(blocks: &[Value], plugins: &PluginDeclarations) -> Result<DiscoverDeclarations, String> {
+    let mut declared = DiscoverDeclarations::new();
+    for block in blocks {
+        let is_named = |named: &&serde_json::Map<String, Value>| {
+            !named.is_empty() && named.values().all(|body| body.is_object() || body.is_array())
+        };
+        let named = block.as_object().filter(is_named);
+        let named = named.ok_or("a discover block needs a name, such as discover \"lan\" { plugin = \"mdns\" }")?;
+        for (name, body) in named {
+            let explain = |reason: &str| format!("discover {name:?}: {reason}");
+            if check_name(name).is_err() {
+                return Err(explain("the name must have 1 to 64 lowercase letters, digits and hyphens"));
+            }
+            let settings = settings(name, body, plugins).map_err(|error| explain(&error.to_string()))?;
+            if declared.insert(name.clone(), settings).is_some() {
+                return Err(explain("declared twice"));
+            }
+        }
+    }
+    if declared.len() > DISCOVERERS_MAX {
+        return Err(format!("an agent can have at most {DISCOVERERS_MAX} discover blocks"));
+    }
+    Ok(declared)
+}
+
+fn settings(name: &str, body: &Value, plugins: &PluginDeclarations) -> Result<DiscoverSettings, DecodeError> {
+    let fields = open(body, KEYS, "")?;
+    let plugin = fields.string("plugin")?;
+    if plugin.is_empty() {
+        return Err(invalid("plugin is required: set it to the name of a plugin block"));
+    }
+    let policy = policy(name, &fields)?;
+    let used = policy.checks.iter().filter_map(CheckTemplate::plugin).chain([plugin.as_str()]);
+    if let Some(missing) = used.into_iter().find(|plugin| !plugins.contains_key(*plugin)) {
+        return Err(invalid(format!("plugin {missing:?} is not declared: add a plugin block for it")));
+    }
+    let interval = duration(&fields, "interval", INTERVAL)?;
+    if interval < INTERVAL_MIN {
+        return Err(invalid("interval must be at least 1s"));
+    }
+    let config = fields.map("config", "object")?.map(|(key, value)| (key.clone(), value.clone())).collect();
+    let token = Secret(fields.string("token")?);
+    Ok(DiscoverSettings { plugin, config: Value::Object(config).to_string(), interval, token, policy })
+}
+
+fn policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {
+    let allow = open(fields.get("allow").unwrap_or(&Value::Null), &["services", "addresses"], "allow.")?;
+    let services_max = fields.get("max_services").map_or(Ok(SERVICES_DEFAULT), |_| fields.integer("max_services"))?;
+    if !(1..=SERVICES_MAX).contains(&services_max) {
+        return Err(invalid(format!("max_services must be 1 to {SERVICES_MAX}")));
+    }
+    let checks = fields.list("checks", "[]check")?.iter().chain(fields.list("check", "[]check")?);
+    let checks = checks.map(|block| check(block).map_err(|error| invalid(format!("check: {error}"))));
+    let checks = checks.collect::<Result<Vec<_>, _>>()?;
+    if checks.len() > CHECKS_MAX {
+        return Err(invalid(format!("at most {CHECKS_MAX} checks are allowed")));
+    }
+    Ok(Policy {
+        name: name.to_owned(),
+        services: rules(&allow, "services", name_pattern, "a service name or a pattern such as \"camera-*\"")?,
+        addresses: rules(&allow, "addresses", AddressRule::parse, "an IP address, CIDR range, host name or *.DOMAIN")?,
+        tags: fields.strings("tags")?,
+        checks,
+        grace_period: duration(fields, "grace_period", GRACE_PERIOD)?,
+        services_max: services_max as usize,
+    })
+}
+
+/// A list in the `allow` block. An empty list allows nothing, unlike a missing one.
+fn rules<T>(
+    allow: &Fields<'_>,
+    key: &str,
+    parse: fn(&str) -> Option<T>,
+    expected: &str,
+) -> Result<Option<Vec<T>>, DecodeError> {
+    let rule = |text: &String| parse(text).ok_or_else(|| invalid(format!("allow.{key}: {text:?} is not {expected}")));
+    allow.get(key).map(|_| allow.strings(key)?.iter().map(rule).collect()).transpose()
+}
+
+fn name_pattern(text: &str) -> Option<String> {
+    let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-*".contains(&byte));
+    is_valid.then(|| text.to_ascii_lowercase())
+}
+
+fn check(block: &Value) -> Result<CheckTemplate, DecodeError> {
+    let fields = Fields::open_any(block, Source::File, "object")?;
+    if let Some(key) = RESERVED_CHECK_KEYS.iter().find(|key| fields.get(key).is_some()) {
+        return Err(invalid(format!("{key} is not supported in a discover block: remove it")));
+    }
+    // The decoder requires an ID or a name. Each service's copy gets its own ID.
+    let mut named = block.as_object().cloned().unwrap_or_default();
+    named.insert("id".to_owned(), "template".into());
+    let mut spec: CheckSpec = decode_check(&Value::Object(named), &Defaults::file())?;
+    // A device could redirect the agent to an address that the block does not allow.
+    if let CheckKind::Http { disable_redirects, .. } = &mut spec.kind {
+        *disable_redirects = fields.flag("disable_redirects")?.unwrap_or(true);
+    }
+    CheckTemplate::new(spec).map_err(invalid)
+}
+
+fn duration(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, DecodeError> {
+    let Some(value) = fields.get(key) else { return Ok(default) };
+    if lacks_unit(value) {
+        return Err(invalid(format!("{key}: {value} has no unit: write \"{value}s\"")));
+    }
+    let nanoseconds =
+        u64::try_from(fields.duration(key)?).map_err(|_| invalid(format!("{key} must not be negative")))?;
+    Ok(Duration::from_nanos(nanoseconds))
+}
+
+fn open<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, DecodeError> {
+    Fields::open(block, known, Source::File, "object").map_err(|error| match error {
+        DecodeError::UnknownKey(key) => {
+            invalid(format!("unknown key {prefix}{key}; valid keys are {}", known.join(", ")))
+        }
+        _ => invalid(format!("expected one block with the keys {prefix}{}", known.join(&format!(", {prefix}")))),
+    })
+}
+
+fn invalid(reason: impl Into<String>) -> DecodeError {
+    DecodeError::Invalid(reason.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use agent_compat::hcl;
+    use serde_json::json;
+
+    use super::*;
+
+    fn read(text: &str) -> Result<DiscoverDeclarations, String> {
+        let plugins = crate::plugin::settings::declared(&[json!({"p": {}})]).unwrap();
+        match &hcl::parse(text).unwrap()["discover"] {
+            Value::Array(blocks) => declared(blocks, &plugins),
+            block => declared(std::slice::from_ref(block), &plugins),
+        }
+    }
+
+    #[test]
+    fn an_empty_allow_list_differs_from_a_missing_one() {
+        let declared = read(
+            r#"discover "a" { plugin = "p" }
+            discover "b" { plugin = "p" grace_period = "0s" allow { services = [] addresses = [] } token = "s3cret" }"#,
+        )
+        .unwrap();
+        let (a, b) = (&declared["a"], &declared["b"]);
+        assert_eq!((a.interval, a.policy.grace_period, a.config.as_str()), (INTERVAL, GRACE_PERIOD, "{}"));
+        assert_eq!((&a.policy.services, &a.policy.addresses), (&None, &None));
+        assert_eq!((&b.policy.services, &b.policy.addresses), (&Some(vec![]), &Some(vec![])));
+        assert_eq!(b.policy.grace_period, Duration::ZERO);
+        assert!(!format!("{b:?}").contains("s3cret"));
+    }
+
+    #[test]
+    fn http_checks_follow_redirects_only_on_request() {
+        for (setting, expected) in [("", "disable_redirects: true"), ("disable_redirects = false", "redirects: false")]
+        {
+            let check = format!(r#"check {{ http = "http://${{address}}/" interval = "5s" {setting} }}"#);
+            let declared = read(&format!(r#"discover "a" {{ plugin = "p" {check} }}"#)).unwrap();
+            assert!(format!("{:?}", declared["a"].policy.checks).contains(expected), "{setting}");
+        }
+    }
+
+    #[test]
+    fn errors_name_the_block_and_the_key() {
+        for (body, expected) in [
+            ("intervall = 1", "unknown key intervall; valid keys are plugin, config"),
+            ("interval = 30", r#"interval: 30 has no unit: write "30s""#),
+            (r#"interval = "10ms""#, "interval must be at least 1s"),
+            (r#"grace_period = "-1s""#, "grace_period must not be negative"),
+            ("max_services = 0", "max_services must be 1 to 1024"),
+            (r#"allow { network = [] }"#, "unknown key allow.network"),
+            (r#"allow { services = [] } allow { addresses = [] }"#, "expected one block with the keys allow.services"),
+            (r#"allow { addresses = ["10.0.0.0/33"] }"#, r#"allow.addresses: "10.0.0.0/33" is not an IP address"#),
+            (r#"allow { services = ["a b"] }"#, r#"allow.services: "a b" is not a service name"#),
+            (r#"check { args = ["x"] interval = "1s" }"#, "check: set one of http, tcp"),
+            (r#"check { tcp = "${ip}" interval = "1s" }"#, "check: unknown variable ${ip}"),
+            (r#"check { tcp = "x" interval = "1s" service_id = "web" }"#, "check: service_id is not supported"),
+            (r#"check { plugin = "ping" interval = "1s" }"#, r#"plugin "ping" is not declared"#),
+        ] {
+            let error = read(&format!(r#"discover "a" {{ plugin = "p" {body} }}"#)).unwrap_err();
+            assert!(error.starts_with(r#"discover "a": "#) && error.contains(expected), "{body}: {error}");
+        }
+        for (text, expected) in [
+            (r#"discover { plugin = "p" }"#, "a discover block needs a name"),
+            (r#"discover "a:b" { plugin = "p" }"#, "the name must have"),
+            (r#"discover "a" {}"#, "plugin is required"),
+            (r#"discover "a" { plugin = "p" } discover "a" { plugin = "p" }"#, "declared twice"),
+        ] {
+            assert!(read(text).unwrap_err().contains(expected), "{text}");
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! Runs a plugin version as a discoverer.
+
+use agent_core::plugin::discovery::DiscoveredService;
+
+use super::{LoadedVersion, Slot};
+use crate::discovery::DiscoverSettings;
+
+impl LoadedVersion {
+    /// Runs the discoverer of a `discover` block once, with the grants and limits of `slot`.
+    ///
+    /// # Errors
+    /// The plugin is not a discoverer, its config is invalid, or the run failed.
+    pub async fn discover(&self, slot: &Slot, block: &DiscoverSettings) -> Result<Vec<DiscoveredService>, String> {
+        self.accepts(&block.config)?;
+        let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
+        let subject = format!("discover:{}", block.policy.name);
+        let ran = self.plugin.discover(grants, limits, &subject, &block.config).await;
+        ran.result.map_err(|failure| match &ran.denied[..] {
+            [] => failure.to_string(),
+            denied => format!("{failure}; the plugin {}", denied.join(", and ")),
+        })
+    }
+}

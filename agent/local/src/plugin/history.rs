@@ -1,0 +1,142 @@
+//! Stores the recent values of all plugin checks in memory, within a fixed budget.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use agent_core::Instant;
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::history::{History, Measurements, Sample};
+use agent_wasm::{Metric, MetricKind};
+
+use super::Run;
+use crate::sync::LocalHandle;
+
+/// The shortest time between two passes over all histories. Every check result can change the local state.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The most series of all checks together. With typical names and labels, they take 3 to 5 MB.
+const SERIES_MAX: usize = 4096;
+
+/// The histories by check ID.
+pub struct Histories {
+    started: tokio::time::Instant,
+    store: Mutex<Store>,
+}
+
+#[derive(Default)]
+struct Store {
+    checks: BTreeMap<String, Entry>,
+    /// The number of series in `checks`.
+    series: usize,
+}
+
+struct Entry {
+    /// Another owner can reuse a check's ID, and must not see the values of the previous definition.
+    definition: Digest,
+    history: History,
+}
+
+impl Default for Histories {
+    fn default() -> Histories {
+        Histories { started: tokio::time::Instant::now(), store: Mutex::default() }
+    }
+}
+
+impl Histories {
+    /// Adds the values of one run.
+    pub(super) fn record(&self, run: &Run<'_>, metrics: &[Metric]) {
+        let Store { checks, series } = &mut *self.store.lock().unwrap_or_else(PoisonError::into_inner);
+        let definition = definition(run);
+        let previous = checks.remove(run.check);
+        *series -= previous.as_ref().map_or(0, |entry| entry.history.series());
+        let previous = previous.filter(|entry| entry.definition == definition);
+        let mut history = previous.map(|entry| entry.history).unwrap_or_default();
+        let samples = metrics.iter().map(|Metric { name, kind, value, labels }| Sample {
+            name,
+            labels,
+            is_counter: *kind == MetricKind::Counter,
+            value: *value,
+        });
+        history.record(self.now(), samples, SERIES_MAX.saturating_sub(*series + history.series()));
+        if history.series() > 0 {
+            *series += history.series();
+            checks.insert(run.check.to_owned(), Entry { definition, history });
+        }
+    }
+
+    /// The values that a check has measured with its current plugin and config.
+    pub fn of(&self, run: &Run<'_>) -> Measurements {
+        let store = self.store.lock().unwrap_or_else(PoisonError::into_inner);
+        let entry = store.checks.get(run.check).filter(|entry| entry.definition == definition(run));
+        entry.map(|entry| entry.history.measurements(self.now())).unwrap_or_default()
+    }
+
+    /// Drops the histories of deregistered checks, for as long as it is polled.
+    pub async fn prune(&self, local: &LocalHandle) {
+        let mut version = 0;
+        loop {
+            let view = local.changed(version).await;
+            version = view.version;
+            self.retain(|check| view.checks.contains_key(check));
+            drop(view);
+            tokio::time::sleep(PRUNE_INTERVAL).await;
+        }
+    }
+
+    fn retain(&self, is_registered: impl Fn(&str) -> bool) {
+        let Store { checks, series } = &mut *self.store.lock().unwrap_or_else(PoisonError::into_inner);
+        checks.retain(|check, _| is_registered(check));
+        *series = checks.values().map(|entry| entry.history.series()).sum();
+    }
+
+    fn now(&self) -> Instant {
+        Instant::from_start(self.started.elapsed())
+    }
+}
+
+fn definition(run: &Run<'_>) -> Digest {
+    Digest::of_chunks([run.plugin.as_bytes(), b"\0", run.config.as_bytes()])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run<'a>(check: &'a str, config: &'a str) -> Run<'a> {
+        Run { plugin: "ping", check, config, timeout: None, output_bytes_max: None }
+    }
+
+    fn metrics() -> [Metric; 2] {
+        ["rtt", "loss"].map(|name| Metric {
+            name: name.into(),
+            kind: MetricKind::Gauge,
+            value: 1.0,
+            labels: Vec::new(),
+        })
+    }
+
+    #[test]
+    fn a_new_definition_starts_with_an_empty_history() {
+        let histories = Histories::default();
+        histories.record(&run("a", "old"), &metrics());
+        assert_eq!(histories.of(&run("a", "new")), Measurements::default());
+        histories.record(&run("a", "new"), &metrics());
+        assert_eq!(histories.of(&run("a", "new")).ages_seconds.len(), 1);
+    }
+
+    #[test]
+    fn the_budget_limits_new_series_until_checks_are_removed() {
+        let histories = Histories::default();
+        for number in 0..SERIES_MAX / 2 {
+            histories.record(&run(&number.to_string(), ""), &metrics());
+        }
+        histories.record(&run("late", ""), &metrics());
+        histories.record(&run("0", ""), &metrics());
+        assert_eq!(histories.of(&run("late", "")).series.len(), 0);
+        assert_eq!(histories.of(&run("0", "")).series[1].values.len(), 2);
+        histories.retain(|check| check != "0");
+        histories.record(&run("late", ""), &metrics());
+        assert_eq!(histories.of(&run("late", "")).series.len(), 2);
+    }
+}

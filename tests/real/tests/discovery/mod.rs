@@ -1,0 +1,238 @@
+//! `discover` blocks on a real agent. The `inventory` guest returns whatever the test writes to a file.
+
+mod mdns;
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
+
+use real::address::own_address;
+use real::agent::{Agent, PATIENCE, config_file};
+use real::guests::{guest, write};
+use real::http::{Connection, get, request};
+use real::plugins::component;
+use real::pool::until;
+use real::servers::http;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+const LOOPBACK: &str = r#"allow { addresses = ["127.0.0.1"] }"#;
+
+/// The files of a single server.
+struct Lab {
+    folder: TempDir,
+    address: Ipv4Addr,
+}
+
+impl Lab {
+    fn new() -> Lab {
+        let lab = Lab { folder: tempfile::tempdir().expect("a temporary directory"), address: own_address() };
+        write(lab.folder.path(), "inventory.wasm", &guest("inventory"));
+        lab
+    }
+
+    /// Writes the configuration. `block` is the rest of the `discover` block, or `None` for no block.
+    fn configure(&self, block: Option<&str>, more: &str) {
+        let folder = self.folder.path().display();
+        let block = block.map(|block| {
+            let config = format!(r#"config = {{ file = "{folder}/devices.json" password = "s3cret" }}"#);
+            format!(r#"discover "lan" {{ plugin = "inventory" interval = "1s" {config} {block} }}"#)
+        });
+        let plugin = format!(
+            r#"plugin "inventory" {{
+              path = "{folder}/inventory.wasm"
+              allow {{ directories = ["{folder}"] }}
+              limits {{ cpu = "2s" }}
+            }}"#
+        );
+        config_file(self.folder.path(), "agent.hcl", &format!("{plugin}\n{}\n{more}", block.unwrap_or_default()));
+    }
+
+    fn start(&self) -> Agent {
+        let config = format!("-config-file={}/agent.hcl", self.folder.path().display());
+        let agent =
+            Agent::start_member(self.folder.path(), "n1", self.address, &[], &["-server", "-bootstrap", &config]);
+        until(PATIENCE, "HTTP listener", || Connection::open(self.address).ok());
+        agent
+    }
+
+    /// Replaces the plugin's results: ID, name, address and port of each.
+    fn report(&self, devices: &Value) {
+        let draft = write(self.folder.path(), "draft", devices.to_string().as_bytes());
+        fs::rename(draft, self.folder.path().join("devices.json")).expect("the directory is writable");
+    }
+
+    fn break_plugin(&self) {
+        fs::remove_file(self.folder.path().join("devices.json")).expect("the directory is writable");
+    }
+
+    /// Polls a route until its response is as wanted.
+    fn wait(&self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+        until(PATIENCE, &format!("expected response from {path}"), || {
+            serde_json::from_str(&request(self.address, "GET", path, b"").text()).ok().filter(&is_wanted)
+        })
+    }
+
+    fn wait_for_status(&self, is_wanted: impl Fn(&Value) -> bool) -> Value {
+        self.wait("/v1/agent/discovery", |all| is_wanted(&all[0]))[0].take()
+    }
+
+    /// Waits until a successful run has started and ended.
+    fn wait_for_run(&self) {
+        for _ in 0..2 {
+            let last = get(self.address, "/v1/agent/discovery")[0]["LastSuccessMs"].take();
+            self.wait_for_status(|status| status["LastSuccessMs"] != last);
+        }
+    }
+
+    fn local_ids(&self) -> Vec<String> {
+        get(self.address, "/v1/agent/services").as_object().expect("an object").keys().cloned().collect()
+    }
+}
+
+fn reload(agent: &Agent) {
+    let (succeeded, output) = agent.command(&["reload"]);
+    assert!(succeeded, "{output}");
+}
+
+fn camera(id: &str, at: SocketAddr) -> Value {
+    json!([id, "camera", at.ip().to_string(), at.port()])
+}
+
+fn count(list: &Value) -> usize {
+    list.as_array().map_or(0, Vec::len)
+}
+
+#[test]
+fn devices_are_registered_checked_and_removed_after_the_grace_period() {
+    let (lab, device) = (Lab::new(), http("200 OK", r#"{"ok": 1}"#));
+    let checks = r#"
+        check { tcp = "${address}:${port}" interval = "1s" }
+        check { http = "http://${address}:${port}/" interval = "1s" }
+        check { plugin = "json" interval = "1s" config = { url = "http://${address}:${port}/" pointer = "/ok" } }"#;
+    let json = component("http-json");
+    let plugin = format!(
+        r#"plugin "json" {{ path = {json:?} allow {{ urls = ["http://{device}/"] }} limits {{ cpu = "2s" }} }}"#
+    );
+    lab.configure(Some(&format!(r#"{LOOPBACK} {checks} tags = ["lan"] grace_period = "1h""#)), &plugin);
+    lab.report(&json!([camera("a", device), camera("b", device)]));
+    let agent = lab.start();
+    let healthy =
+        lab.wait("/v1/health/service/camera?passing", |found| count(found) == 2 && count(&found[0]["Checks"]) == 4);
+    let service = &healthy[0]["Service"];
+    assert_eq!([&service["ID"], &service["Tags"][0], &service["Meta"]["discoverer"]], ["discover:lan:a", "lan", "lan"]);
+
+    // Neither unchanged results nor a missing device cause a write.
+    let written = || {
+        let files = ["services", "checks"].map(|kind| fs::read_dir(lab.folder.path().join("n1").join(kind)).unwrap());
+        let files = files.into_iter().flatten().map(|file| file.unwrap().metadata().unwrap());
+        let index = get(lab.address, "/v1/catalog/service/camera")[0]["ModifyIndex"].take();
+        (files.map(|file| (file.ino(), file.modified().unwrap())).collect::<Vec<_>>(), index)
+    };
+    let before = written();
+    lab.report(&json!([camera("a", device)]));
+    lab.wait_for_run();
+    reload(&agent);
+    lab.wait_for_run();
+    assert_eq!(written(), before);
+    lab.wait_for_status(|status| status["Services"] == 2 && status["Missing"] == 1);
+
+    lab.configure(Some(&format!(r#"{LOOPBACK} grace_period = "1s""#)), &plugin);
+    reload(&agent);
+    lab.wait("/v1/health/service/camera", |found| count(found) == 1 && count(&found[0]["Checks"]) == 1);
+
+    lab.configure(None, "");
+    reload(&agent);
+    assert_eq!(lab.local_ids(), [""; 0]);
+    lab.wait("/v1/catalog/service/camera", |found| *found == json!([]));
+}
+
+#[test]
+fn failed_runs_are_reported_and_remove_nothing_even_after_a_restart() {
+    let (lab, block) = (Lab::new(), format!(r#"{LOOPBACK} grace_period = "0s""#));
+    lab.configure(Some(&block), "");
+    lab.report(&json!([["a", "camera", "127.0.0.1", 554]]));
+    let agent = lab.start();
+    lab.wait_for_status(|status| status["LastSuccessMs"].is_number());
+    lab.break_plugin();
+    let is_failing = |status: &Value| status["Failures"].as_u64() >= Some(2);
+    lab.wait_for_status(is_failing);
+    reload(&agent);
+    agent.kill();
+
+    let agent = lab.start();
+    let status =
+        lab.wait_for_status(|status| is_failing(status) && status["Error"].to_string().contains("no inventory"));
+    assert!(!status.to_string().contains("s3cret"), "{status}");
+    assert_eq!(lab.local_ids(), ["discover:lan:a"]);
+    let metrics = request(lab.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
+    let failures = metrics.lines().find_map(|line| line.split_once(r#"discovery_failures{discoverer="lan"} "#));
+    assert!(failures.is_some_and(|(_, value)| value.parse::<f64>().unwrap() >= 2.0), "{metrics}");
+    let (_, report) = agent.command(&["doctor"]);
+    assert!(report.contains("Discoverer lan failed") && report.contains("no inventory file"), "{report}");
+
+    lab.report(&json!([["b", "camera", "127.0.0.1", 554]]));
+    lab.wait_for_status(|status| status["Failures"] == 0);
+    assert_eq!(lab.local_ids(), ["discover:lan:b"]);
+    assert!(!agent.command(&["doctor"]).1.contains("Discoverer"));
+
+    // The block is removed while the agent is down.
+    agent.kill();
+    lab.configure(None, "");
+    let _agent = lab.start();
+    lab.wait("/v1/agent/services", |services| *services == json!({}));
+}
+
+#[test]
+fn results_outside_the_rules_are_rejected_and_listed() {
+    let lab = Lab::new();
+    let operator = r#"service { id = "discover:lan:taken" name = "db" port = 5432 }"#;
+    lab.configure(Some(r#"allow { services = ["c*", "d*"] addresses = ["127.0.0.1"] } grace_period = "0s""#), operator);
+    lab.report(&json!([
+        ["good", "camera", "127.0.0.1", 1],
+        ["taken", "camera", "127.0.0.1", 1],
+        ["server", "Consul", "127.0.0.1", 1],
+        ["impostor", "db", "127.0.0.1", 1],
+        ["name", "web", "127.0.0.1", 1],
+        ["address", "camera", "127.0.0.2", 1],
+    ]));
+    let agent = lab.start();
+    let status = lab.wait_for_status(|status| status["Rejected"] == 5);
+    let reasons =
+        ["did not register", "reserved", "in use on this agent", "not in allow.services", "not in allow.addresses"];
+    for (rejection, reason) in status["Rejections"].as_array().unwrap().iter().zip(reasons) {
+        assert!(rejection["Reason"].as_str().unwrap().contains(reason), "{rejection}");
+    }
+    assert_eq!(lab.local_ids(), ["discover:lan:good", "discover:lan:taken"]);
+    assert!(agent.command(&["doctor"]).1.contains("Discoverer lan did not register 5 of its results"));
+
+    // A narrower rule applies even while the plugin fails.
+    lab.break_plugin();
+    lab.configure(Some(r#"allow { services = ["door"] addresses = ["127.0.0.1"] }"#), operator);
+    reload(&agent);
+    assert_eq!(lab.local_ids(), ["discover:lan:taken"]);
+    assert_eq!(get(lab.address, "/v1/agent/service/discover:lan:taken")["Port"], 5432);
+}
+
+#[test]
+fn services_are_registered_with_the_blocks_token_and_not_the_agents() {
+    const TOKEN: &str = "7c0f6a52-3b1e-4d0a-9a55-2f8e6c1d4b90";
+    let lab = Lab::new();
+    let acl = r#"acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" } }"#;
+    lab.configure(Some(LOOPBACK), acl);
+    lab.report(&json!([["a", "camera", "127.0.0.1", 1], ["b", "door", "127.0.0.1", 1]]));
+    let agent = lab.start();
+    let wait_for_blocked = |count: u32| lab.wait("/v1/agent/discovery?token=root", |all| all[0]["Blocked"] == count);
+    wait_for_blocked(2);
+    assert!(agent.command(&["doctor", "-token=root"]).1.contains("ACLs prevent discoverer lan from writing 2"));
+    let services = || lab.wait("/v1/catalog/services?token=root", |found| found["consul"].is_array());
+    assert_eq!(services(), json!({"consul": []}));
+
+    let token = json!({"SecretID": TOKEN, "ServiceIdentities": [{"ServiceName": "camera"}]}).to_string();
+    assert_eq!(request(lab.address, "PUT", "/v1/acl/token?token=root", token.as_bytes()).status, 200);
+    lab.configure(Some(&format!(r#"{LOOPBACK} token = "{TOKEN}""#)), acl);
+    assert!(agent.command(&["reload", "-token=root"]).0);
+    lab.wait("/v1/catalog/service/camera?token=root", |found| count(found) == 1);
+    wait_for_blocked(1);
+    assert_eq!(services(), json!({"camera": [], "consul": []}));
+}
