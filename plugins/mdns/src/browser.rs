@@ -1,0 +1,232 @@
+//! Collects the records of mDNS responses, and resolves them to services. It does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use lictor_plugin::discover::Service;
+use lictor_plugin::{Result, anyhow, ensure};
+use serde::Deserialize;
+use simple_dns::rdata::{RData, TXT};
+use simple_dns::{CLASS, Label, Name, Packet, PacketFlag, Question, ResourceRecord, TYPE};
+
+/// A run fails beyond these limits. A partial result would make the agent remove devices that still exist.
+const INSTANCES_MAX: usize = 1024;
+const HOSTS_MAX: usize = 4096;
+
+const ADDRESSES_PER_HOST_MAX: usize = 16;
+const TXT_KEYS_MAX: usize = 32;
+
+/// Keeps a query of typical names within one Ethernet frame.
+const QUESTIONS_PER_PACKET: usize = 12;
+const PACKETS_PER_ROUND: usize = 24;
+
+/// A service type to browse.
+#[derive(Deserialize)]
+pub struct Wanted {
+    #[serde(rename = "type")]
+    service_type: String,
+    name: Option<String>,
+    #[serde(default)]
+    tags: Vec<String>,
+    txt: Option<Vec<String>>,
+}
+
+/// The labels of a DNS name in lowercase. An instance's label may contain dots.
+type Key = Vec<Vec<u8>>;
+
+/// The records of one service instance.
+#[derive(Default)]
+struct Instance {
+    /// The first label, in the device's letter case.
+    label: String,
+    /// The positions of the wanted types whose PTR records name this instance.
+    types: BTreeSet<usize>,
+    location: Option<Location>,
+    txt: Option<BTreeMap<String, String>>,
+}
+
+/// An SRV record.
+struct Location {
+    host: Key,
+    port: u16,
+    sender: IpAddr,
+}
+
+/// The state of one run.
+pub struct Browser {
+    wanted: Vec<(Key, Wanted)>,
+    instances: BTreeMap<Key, Instance>,
+    hosts: BTreeMap<Key, BTreeSet<IpAddr>>,
+}
+
+impl Browser {
+    /// Fails if a service type is malformed.
+    pub fn new(wanted: Vec<Wanted>) -> Result<Browser> {
+        let wanted = wanted.into_iter().map(|wanted| Ok((type_key(&wanted.service_type)?, wanted)));
+        Ok(Browser { wanted: wanted.collect::<Result<_>>()?, instances: BTreeMap::new(), hosts: BTreeMap::new() })
+    }
+
+    /// The packets that request missing records, and with `browse` also the instances of each type.
+    pub fn queries(&self, browse: bool) -> Result<Vec<Vec<u8>>> {
+        let mut questions: Vec<_> = self.wanted.iter().filter(|_| browse).map(|(key, _)| (key, TYPE::PTR)).collect();
+        for (key, instance) in self.instances.iter().filter(|(_, instance)| !instance.types.is_empty()) {
+            match &instance.location {
+                None => questions.push((key, TYPE::SRV)),
+                Some(Location { host, .. }) if !self.hosts.contains_key(host) => {
+                    questions.extend([(host, TYPE::A), (host, TYPE::AAAA)]);
+                }
+                Some(_) => {}
+            }
+            questions.extend(instance.txt.is_none().then_some((key, TYPE::TXT)));
+        }
+        let packets = questions.chunks(QUESTIONS_PER_PACKET).take(PACKETS_PER_ROUND).map(|questions| {
+            let mut packet = Packet::new_query(0);
+            for (key, kind) in questions {
+                let labels: Vec<Label> = key.iter().map(|label| Label::new_unchecked(label.as_slice())).collect();
+                let name = Name::new_with_labels(&labels);
+                packet.questions.push(Question::new(name, (*kind).into(), CLASS::IN.into(), false));
+            }
+            packet.build_bytes_vec_compressed().map_err(|error| anyhow!("could not encode an mDNS query: {error}"))
+        });
+        packets.collect()
+    }
+
+    /// Adds the records of a response. Queries and malformed packets are ignored.
+    pub fn receive(&mut self, bytes: &[u8], sender: IpAddr) -> Result<()> {
+        let packet = Packet::parse(bytes).ok().filter(|packet| packet.has_flags(PacketFlag::RESPONSE));
+        for record in packet.iter().flat_map(|packet| packet.answers.iter().chain(&packet.additional_records)) {
+            self.add(record, sender);
+        }
+        ensure!(self.instances.len() <= INSTANCES_MAX, "more than {INSTANCES_MAX} service instances responded");
+        ensure!(self.hosts.len() <= HOSTS_MAX, "more than {HOSTS_MAX} hosts responded");
+        Ok(())
+    }
+
+    /// A record with a TTL of 0 withdraws an earlier one.
+    fn add(&mut self, record: &ResourceRecord<'_>, sender: IpAddr) {
+        let (name, is_valid) = (key(&record.name), record.ttl > 0);
+        match &record.rdata {
+            RData::PTR(pointer) => {
+                let positions: Vec<usize> = (0..self.wanted.len()).filter(|at| self.wanted[*at].0 == name).collect();
+                // A subtype's instances are named after the main type.
+                let is_of_type = |target: &Key| target.len() == 4 && name.ends_with(&target[1..]);
+                if is_of_type(&key(&pointer.0))
+                    && let Some(instance) = self.instance(&pointer.0)
+                {
+                    instance.types.retain(|position| !positions.contains(position));
+                    instance.types.extend(positions.into_iter().filter(|_| is_valid));
+                }
+            }
+            RData::SRV(srv) => {
+                if let Some(instance) = self.instance(&record.name) {
+                    instance.location = is_valid.then(|| Location { host: key(&srv.target), port: srv.port, sender });
+                }
+            }
+            RData::TXT(txt) => {
+                if let Some(instance) = self.instance(&record.name) {
+                    instance.txt = is_valid.then(|| attributes(txt));
+                }
+            }
+            RData::A(a) => self.add_address(name, Ipv4Addr::from(a.address).into(), is_valid),
+            RData::AAAA(aaaa) => self.add_address(name, Ipv6Addr::from(aaaa.address).into(), is_valid),
+            _ => {}
+        }
+    }
+
+    /// The entry of an instance, unless it is of a type that is not wanted.
+    fn instance(&mut self, name: &Name<'_>) -> Option<&mut Instance> {
+        let key = key(name);
+        let is_wanted = key.len() == 4 && self.wanted.iter().any(|(wanted, _)| wanted.ends_with(&key[1..]));
+        let label = String::from_utf8_lossy(name.as_bytes().next()?).into_owned();
+        is_wanted.then(|| self.instances.entry(key).or_insert_with(|| Instance { label, ..Instance::default() }))
+    }
+
+    fn add_address(&mut self, host: Key, address: IpAddr, is_valid: bool) {
+        // A link-local IPv6 address is unusable without its interface, which the catalog cannot store.
+        if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
+            return;
+        }
+        let addresses = self.hosts.entry(host).or_default();
+        if !is_valid {
+            addresses.remove(&address);
+        } else if addresses.len() < ADDRESSES_PER_HOST_MAX {
+            addresses.insert(address);
+        }
+    }
+
+    /// The instances whose port and address are known.
+    pub fn services(&self) -> Vec<Service> {
+        let mut services = Vec::new();
+        for instance in self.instances.values() {
+            let Some(Location { host, port, sender }) = &instance.location else { continue };
+            // A device also lists the addresses of its other networks. The one that it sent from is reachable from here.
+            let rank =
+                |address: &&IpAddr| (*address != sender, matches!(address, IpAddr::V4(ip) if ip.is_link_local()));
+            let Some(address) = self.hosts.get(host).and_then(|all| all.iter().min_by_key(rank)) else { continue };
+            for (key, wanted) in instance.types.iter().map(|position| &self.wanted[*position]) {
+                let service_type = dotted(&key[..key.len() - 1]);
+                let mut meta = vec![
+                    ("mdns-instance".to_owned(), instance.label.clone()),
+                    ("mdns-type".to_owned(), service_type.clone()),
+                    ("mdns-host".to_owned(), dotted(host)),
+                ];
+                let is_copied = |key: &str| {
+                    wanted.txt.as_ref().is_none_or(|keys| keys.iter().any(|wanted| wanted.eq_ignore_ascii_case(key)))
+                };
+                let txt = instance.txt.iter().flatten().filter(|(key, _)| is_copied(key));
+                meta.extend(txt.map(|(key, value)| (meta_key(key), value.clone())));
+                let protocol = String::from_utf8_lossy(&key[key.len() - 3][1..]).replace('_', "-");
+                services.push(Service {
+                    id: format!("{}.{service_type}", instance.label.to_ascii_lowercase()),
+                    name: wanted.name.clone().unwrap_or(protocol),
+                    address: address.to_string(),
+                    port: *port,
+                    tags: wanted.tags.clone(),
+                    meta,
+                });
+            }
+        }
+        services
+    }
+}
+
+/// Parses `_ipp._tcp` or `_color._sub._ipp._tcp`, with or without the domain `local`.
+fn type_key(text: &str) -> Result<Key> {
+    let lowercase = text.trim_end_matches('.').to_ascii_lowercase();
+    let labels: Vec<&str> = lowercase.strip_suffix(".local").unwrap_or(&lowercase).split('.').collect();
+    let is_valid = match labels[..] {
+        [service, "_tcp" | "_udp"] | [_, "_sub", service, "_tcp" | "_udp"] => {
+            service.len() > 1 && service.starts_with('_') && labels.iter().all(|label| (1..64).contains(&label.len()))
+        }
+        _ => false,
+    };
+    ensure!(is_valid, "config.services: {text:?} is not a DNS-SD service type such as \"_ipp._tcp\"");
+    Ok(labels.into_iter().chain(["local"]).map(Vec::from).collect())
+}
+
+fn key(name: &Name<'_>) -> Key {
+    name.as_bytes().map(<[u8]>::to_ascii_lowercase).collect()
+}
+
+fn dotted(labels: &[Vec<u8>]) -> String {
+    String::from_utf8_lossy(&labels.join(&b'.')).into_owned()
+}
+
+/// The text attributes of a TXT record. Of several with the same key, the first applies.
+fn attributes(txt: &TXT<'_>) -> BTreeMap<String, String> {
+    let mut attributes = BTreeMap::new();
+    for (key, value) in txt.iter_raw().take(TXT_KEYS_MAX) {
+        if let (Ok(key), Ok(value)) = (str::from_utf8(key), str::from_utf8(value.unwrap_or_default())) {
+            attributes.entry(key.to_ascii_lowercase()).or_insert_with(|| value.to_owned());
+        }
+    }
+    attributes
+}
+
+/// The prefix keeps a device from setting metadata that has a meaning for other tools.
+fn meta_key(key: &str) -> String {
+    format!("txt-{}", key.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,57 @@
+//! A discoverer that browses DNS-SD service types with multicast DNS (RFC 6762 and RFC 6763).
+//!
+//! It queries from port 5353, so devices respond by multicast. A response to any other port is limited to one packet, and
+//! host firewalls usually drop it.
+
+mod browser;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use lictor_plugin::discover::Service;
+use lictor_plugin::{Context, Result, udp};
+use serde::Deserialize;
+
+use browser::{Browser, Wanted};
+
+const GROUP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 251)), 5353);
+
+/// The time between queries. A device multicasts each record at most once per second.
+const ROUND: Duration = Duration::from_secs(1);
+
+/// Enough for a device that sends its PTR, SRV and address records only one at a time.
+const ROUNDS_DEFAULT: u32 = 3;
+
+#[derive(Deserialize)]
+struct Config {
+    services: Vec<Wanted>,
+    interface: Option<String>,
+    wait_seconds: Option<u32>,
+}
+
+lictor_plugin::discoverer! {
+    summary: "Discovers DNS-SD services with multicast DNS. Requires allow.multicast = [\"224.0.0.251:5353\"].",
+    schema: include_str!("../config.schema.json"),
+    discover: discover,
+}
+
+fn discover(config: Config) -> Result<Vec<Service>> {
+    let mut browser = Browser::new(config.services)?;
+    let socket = udp::Socket::join(GROUP, config.interface.as_deref())
+        .context("could not join the mDNS group (without a default route, set config.interface)")?;
+    for round in 0..config.wait_seconds.unwrap_or(ROUNDS_DEFAULT) {
+        // The browse query is repeated after 1, 2, 4... seconds, in case a packet was lost.
+        for query in browser.queries((round + 1).is_power_of_two())? {
+            socket.send(&query).context("could not send an mDNS query")?;
+        }
+        let end = Instant::now() + ROUND;
+        while let Some(timeout) = end.checked_duration_since(Instant::now())
+            && let Some((packet, sender)) = socket.receive(timeout)?
+        {
+            if sender.port() == GROUP.port() {
+                browser.receive(&packet, sender.ip())?;
+            }
+        }
+    }
+    Ok(browser.services())
+}
