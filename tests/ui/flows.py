@@ -12,6 +12,7 @@ import urllib.request
 
 from browser import Browser, until
 from agent_site import DENY, MASTER, Site
+from plots import measured_values_are_plotted
 
 FROM_CHANGE_TO_SCREEN_S = 1.5
 MANY_NODES_OPEN_S = 2
@@ -373,7 +374,7 @@ def files_are_small(site, browser):
 OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests_for_a_reason, text_stays_text, key_is_made_changed_and_brought_back,
         nobody_is_overwritten, folder_is_copied_and_deleted_alone, browsers_follow_keys, rules_of_the_mesh_are_written, cluster_and_agent_are_shown, lost_agent_is_said_and_found_again, keyboard_is_enough,
         fits_small_screens, words_can_be_read, many_nodes_open_quickly, idle_page_is_quiet, files_are_small]
-WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy]
+WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted]
 
 
 def run(flow, lictor, browser, folder):

@@ -1,6 +1,7 @@
 // The rules of the pages that need no page: `node --test tests/ui/`
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
+import { formatValue, plot } from '../../agent/endpoints/ui/plot.js';
 import { duration, spanOf, storyBetween } from '../../agent/endpoints/ui/time.js';
 import { changedLines, kindOf, readValue, writeValue } from '../../agent/endpoints/ui/value.js';
 
@@ -32,4 +33,15 @@ test('only what differs is shown', () => {
 test('one number says how long', () => {
   assert.deepEqual([4e3, 99e3, 100e3, 3.6e6 * 5, 8.64e7 * 9].map(duration), ['4 s', '99 s', '2 min', '5 h', '9 days']);
   assert.equal(kindOf('{"a":1}').name, 'JSON');
+});
+
+test('a plot places values by time and breaks at gaps', () => {
+  assert.deepEqual(plot([40, 30, 20, 0], [1, 3, null, 2]), { path: 'M3.0 37.0h0L61.5 3.0M237.0 20.0h0', min: 1, max: 3 });
+  assert.deepEqual(plot([5], [7]), { path: 'M237.0 20.0h0', min: 7, max: 7 });
+});
+
+test('a value is shown with the unit in its name', () => {
+  const cases = [['rtt_seconds', 0.001234], ['seconds', 0], ['free_bytes', 3 * 2 ** 29], ['loss_percent', 33.333], ['celsius', -4], ['n', 12345.6], ['n', 2.5e7], ['n', 1e30]];
+  const expected = ['1.23 ms', '0 s', '1.5 GiB', '33.3%', '-4 °C', '12,346', '25M', '1.00e+30'];
+  assert.deepEqual(cases.map(([name, value]) => formatValue(name, value)), expected);
 });

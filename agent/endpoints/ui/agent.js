@@ -1,7 +1,8 @@
-/** The Agent page: the local agent's checks, plugins, templates, memory and live log. */
+/** The Agent page: the local agent's checks, plugins, discoverers, templates, memory and live log. */
 import { open } from './api.js';
 import { html, useEffect, useRef, useState } from './html.js';
 import { useAnswer, useEvery } from './live.js';
+import { Measurements } from './measurements.js';
 import { Bar, contains, Copy, Instead, many, Search, State } from './parts.js';
 
 const LINES_KEPT = 1000;
@@ -12,6 +13,7 @@ export function Agent({ route }) {
   const answer = useAnswer('/v1/agent/self');
   const checks = useEvery('/v1/agent/checks').data ?? {};
   const plugins = useEvery('/v1/agent/plugins').data ?? [];
+  const discoverers = useEvery('/v1/agent/discovery').data ?? [];
   const templates = useEvery('/v1/agent/templates').data ?? [];
   if (!answer.data) return html`<${Instead} answer=${answer} />`;
   const { Config: config, DebugConfig: more, Member: member } = answer.data;
@@ -22,10 +24,14 @@ export function Agent({ route }) {
     </div>
     <${Memory} limit=${more.MemoryLimit} />
     <${List} title="Checks" rows=${Object.values(checks)} none="This agent runs no checks." show=${check => html`
-      <${State} of=${CONDITION_OF[check.Status]} /><b>${check.Name}</b><span class="said">${check.Output.trim() || check.ServiceName}</span>`} />
+      <${State} of=${CONDITION_OF[check.Status]} /><b>${check.Name}</b><span class="said">${check.Output.trim() || check.ServiceName}</span>
+      ${check.Type === 'plugin' && html`<${Measurements} key=${check.CheckID} check=${check.CheckID} />`}`} />
     <${List} title="Plugins" rows=${plugins} show=${({ Name, Serving, Refused, SourceError }) => html`
       <${State} of=${Refused || SourceError ? 'warning' : Serving ? 'passing' : 'failing'} /><b>${Name}</b>
       <span class="said">${Serving ? `${Serving.Name} ${Serving.Version} is active` : 'no active version'}${Refused && `; update rejected: ${Refused.Reason}`}${SourceError && `; ${SourceError}`}</span>`} />
+    <${List} title="Discovery" rows=${discoverers} show=${({ Name, Services, Error: error, LastSuccessMs, Blocked, Rejected, Rejections }) => html`
+      <${State} of=${error ? 'failing' : Rejected + Blocked > 0 ? 'warning' : LastSuccessMs === null ? 'unknown' : 'passing'} /><b>${Name}</b>
+      <span class="said">${many(Services, 'service')}${Blocked > 0 && `; ${Blocked} blocked by ACLs`}${error && `; the last run failed: ${error}`}${Rejected > 0 && `; ${Rejected} rejected, such as ${Rejections[0].ID}: ${Rejections[0].Reason}`}</span>`} />
     <${List} title="Templates" rows=${templates} show=${({ Destination, Source, Error: error, WaitsFor }) => html`
       <${State} of=${error ? 'failing' : WaitsFor.length > 0 ? 'warning' : 'passing'} /><b>${Destination}</b>
       <span class="said">${error || (WaitsFor.length > 0 ? `waiting for ${WaitsFor.join(', ')}` : `from ${Source}`)}</span>`} />

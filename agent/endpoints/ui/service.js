@@ -2,6 +2,7 @@
 import { ask, there } from './api.js';
 import { html, useState } from './html.js';
 import { useAnswer, useLive } from './live.js';
+import { Measurements } from './measurements.js';
 import { byCondition, Columns, Copy, Icon, Instead, many, Refused, State, Strip, Sure, useNow, useOrder, WORDS } from './parts.js';
 import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
@@ -53,6 +54,7 @@ function Instance({ one, at, span, mayWrite, isOwn }) {
   const [open, setOpen] = useState(false);
   const host = one.Address.includes(':') ? `[${one.Address}]` : one.Address;
   const meta = Object.entries(one.Meta);
+  const showCheck = check => html`<${Check} key=${check.ID} check=${check} at=${at} node=${one.Node} />`;
   return html`<article class=${`instance ${one.Condition}`}>
     <header>
       <${State} of=${one.Condition} />
@@ -63,19 +65,20 @@ function Instance({ one, at, span, mayWrite, isOwn }) {
         ${many(quiet.length, 'check')} passing<${Icon} of="back" />
       </button>
     </header>
-    ${loud.map(check => html`<${Check} check=${check} at=${at} />`)}
-    ${open && quiet.map(check => html`<${Check} check=${check} at=${at} />`)}
+    ${loud.map(showCheck)}
+    ${open && quiet.map(showCheck)}
     ${open && meta.length > 0 && html`<dl>${meta.map(([key, value]) => html`<div><dt>${key}</dt><dd>${value}</dd></div>`)}</dl>`}
     ${open && mayWrite && html`<${Actions} one=${one} isOwn=${isOwn} />`}
   </article>`;
 }
 
-function Check({ check: { Name, Condition, Since, Output, Notes, IsOfNode }, at }) {
+function Check({ check: { ID, Name, Type, Condition, Since, Output, Notes, IsOfNode }, at, node }) {
   return html`<div class=${`check ${Condition}`}>
     <h3><${State} of=${Condition} />${Name}${IsOfNode && html` <small>node check</small>`}</h3>
     ${Since > 0 && html`<time>${WORDS[Condition]} for ${duration(at - Since)}</time>`}
     ${Output.trim() && html`<pre>${Output.trim()}</pre>`}
     ${Notes && html`<p>${Notes}</p>`}
+    ${Type === 'plugin' && html`<${Measurements} check=${ID} node=${node} />`}
   </div>`;
 }
 
