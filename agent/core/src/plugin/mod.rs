@@ -6,8 +6,12 @@ pub mod digest;
 pub mod discovery;
 pub mod history;
 pub mod notification;
+pub mod oci;
+pub mod release;
 pub mod render;
+pub mod report;
 pub mod rollout;
+pub mod saved;
 pub mod schema;
 pub mod signature;
 

@@ -26,6 +26,11 @@ pub enum Input<V> {
         /// What speaks against it.
         fault: Option<String>,
     },
+    /// The operator cleared the rejection, so the version is loaded again when it is next wanted.
+    Retry {
+        /// Whether to activate the version without comparing it with the active one.
+        force: bool,
+    },
 }
 
 /// An action for the driver to perform.
@@ -60,13 +65,26 @@ pub struct Rollout<V> {
     serving: Option<V>,
     candidate: Option<Candidate<V>>,
     refused: Option<(V, String)>,
+    /// The version that skips its trials.
+    forced: Option<V>,
 }
 
 impl<V: Clone + PartialEq> Rollout<V> {
     /// Begins with the version that serves already, if any. One that comes to replace another passes `trials` trials
     /// first; the first of all needs none.
     pub fn new(serving: Option<V>, trials: u32) -> Self {
-        Rollout { trials, serving, candidate: None, refused: None }
+        Rollout { trials, serving, candidate: None, refused: None, forced: None }
+    }
+
+    /// Restores a rejection from before a restart.
+    #[must_use]
+    pub fn with_rejection(self, refused: Option<(V, String)>) -> Self {
+        Rollout { refused, ..self }
+    }
+
+    /// Whether `version` must be compared with an active version before it is activated.
+    pub fn must_compare(&self, version: &V) -> bool {
+        self.serving.is_some() && self.forced.as_ref() != Some(version)
     }
 
     /// The version that serves.
@@ -90,10 +108,14 @@ impl<V: Clone + PartialEq> Rollout<V> {
             Input::Wanted(version) => self.want(version),
             Input::Loaded(version) => {
                 self.candidate_is(&version).then_some(())?;
-                match self.serving {
-                    Some(_) if self.trials > 0 => Some(Output::Try(version)),
-                    _ => self.serve(),
+                match self.must_compare(&version) && self.trials > 0 {
+                    true => Some(Output::Try(version)),
+                    false => self.serve(),
                 }
+            }
+            Input::Retry { force } => {
+                self.forced = self.refused.take().map(|(version, _)| version).filter(|_| force);
+                None
             }
             Input::Refused { version, reason } => self.refuse(&version, reason),
             Input::Tried { version, fault: Some(fault) } => self.refuse(&version, fault),
@@ -110,6 +132,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
 
     /// What was refused is not tried again before another version was wanted: it would be refused again.
     fn want(&mut self, version: V) -> Option<Output<V>> {
+        self.forced.take_if(|forced| *forced != version);
         if self.serving.as_ref() == Some(&version) {
             (self.candidate, self.refused) = (None, None);
             return None;
@@ -203,6 +226,19 @@ mod tests {
             assert_eq!(rollout.step(Input::Wanted(2)), None, "the same version would fail again");
             assert_eq!(rollout.step(Input::Wanted(3)), Some(Output::Load(3)));
             assert_eq!(rollout.refused(), None);
+        }
+    }
+
+    #[test]
+    fn a_restored_rejection_lasts_until_the_operator_retries() {
+        for (force, expected) in [(false, Output::Try(2)), (true, Output::Serve(2))] {
+            let mut rollout = Rollout::new(Some(1), 2).with_rejection(Some((2, "worse".to_owned())));
+            assert_eq!(rollout.step(Input::Wanted(2)), None);
+            rollout.step(Input::Retry { force });
+            assert_eq!(rollout.step(Input::Wanted(2)), Some(Output::Load(2)));
+            assert_eq!(rollout.step(Input::Loaded(2)), Some(expected));
+            rollout.step(Input::Wanted(3));
+            assert_eq!(rollout.step(Input::Loaded(3)), Some(Output::Try(3)), "force applies to one version");
         }
     }
 

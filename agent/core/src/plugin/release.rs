@@ -1,0 +1,326 @@
+//! Plugin releases: a component together with its precompiled variants, by engine version and CPU architecture.
+//!
+//! The component is stored under the plugin's name, as in 0.6. The release file is stored as an ordinary plugin file
+//! under a second name, [`store_name`], with the component's digest as its version. Servers of any version therefore
+//! store and prune releases by the same rules, and releases need no Raft command of their own.
+//!
+//! ```text
+//! release file: "lictor-release-1", the Manifest in postcard, then each variant's compressed code in manifest order
+//! ```
+//!
+//! The file is signed as a whole, like any plugin file. Each variant is also signed separately, so an agent can
+//! download and verify one variant, and a publisher can add variants without signing code that another key built.
+
+use std::fmt;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::digest::Digest;
+use super::signature::{self, PublicKey, Signature, SignatureError, SigningKey};
+use crate::state::plugin::{FILE_BYTES_MAX, NAME_BYTES_MAX, SUMMARY_BYTES_MAX, VERSION_BYTES_MAX};
+
+/// The first bytes of a release file. Running agents must read the releases of later versions, so this never changes.
+const MAGIC: &[u8] = b"lictor-release-1";
+
+/// The suffix of the name under which a plugin's releases are stored.
+const NAME_SUFFIX: &str = "--release";
+
+/// The manifest ends within this many bytes from the start of a release file.
+pub const MANIFEST_BYTES_MAX: u64 = 8 << 10;
+
+/// The maximum number of variants in a release.
+const VARIANTS_MAX: usize = 24;
+
+/// The number of engine versions for which a release retains variants.
+const ENGINES_MAX: usize = 4;
+
+/// The maximum length of a target name, in bytes.
+const TARGET_BYTES_MAX: usize = 32;
+
+/// The target of interpreted code, which runs on any CPU.
+pub const PORTABLE: &str = "portable";
+
+/// The name under which the releases of `plugin` are stored.
+pub fn store_name(plugin: &str) -> String {
+    if plugin.len() + NAME_SUFFIX.len() <= NAME_BYTES_MAX {
+        return format!("{plugin}{NAME_SUFFIX}");
+    }
+    let hash = &Digest::of(plugin.as_bytes()).hex()[..16];
+    let prefix: String = plugin.chars().take(NAME_BYTES_MAX - NAME_SUFFIX.len() - hash.len() - 1).collect();
+    format!("{prefix}-{hash}{NAME_SUFFIX}")
+}
+
+/// Identifies the format of precompiled code. Code runs only on an engine with the same version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EngineVersion {
+    /// The major version of wasmtime.
+    pub wasmtime: u32,
+    /// Counts changes to lictor's compiler settings within that major version.
+    pub revision: u32,
+}
+
+impl fmt::Display for EngineVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.wasmtime, self.revision)
+    }
+}
+
+/// The kinds of code that an agent can load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Platform {
+    /// The agent's engine version.
+    pub engine: EngineVersion,
+    /// The CPU architecture, such as `aarch64`.
+    pub architecture: &'static str,
+    /// Whether the agent compiles components. If not, the agent needs precompiled code.
+    pub compiles: bool,
+}
+
+/// A component, precompiled for one engine version and target.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Variant {
+    /// The engine version that compiled the code.
+    pub engine: EngineVersion,
+    /// A CPU architecture, or [`PORTABLE`].
+    pub target: String,
+    /// The digest of the compressed code.
+    pub digest: Digest,
+    /// The size of the compressed code, in bytes.
+    pub size: u64,
+    /// Covers the component's digest, the engine version, the target and the code's digest.
+    pub signature: Signature,
+}
+
+impl Variant {
+    /// Describes and signs the compressed `code` that was compiled from `component`.
+    pub fn sign(component: &Digest, engine: EngineVersion, target: &str, code: &[u8], key: &SigningKey) -> Variant {
+        let digest = Digest::of(code);
+        let signature = key.sign(&statement(component, engine, target, &digest));
+        Variant { engine, target: target.to_owned(), digest, size: code.len() as u64, signature }
+    }
+
+    /// Verifies that a trusted key signed this variant of `component`. An empty list trusts no key.
+    ///
+    /// # Errors
+    /// The signature is invalid, or its key is not in `trusted`.
+    pub fn verify(&self, component: &Digest, trusted: &[PublicKey]) -> Result<(), SignatureError> {
+        let statement = statement(component, self.engine, &self.target, &self.digest);
+        signature::check(&statement, Some(&self.signature), trusted)?;
+        if trusted.is_empty() { Err(SignatureError::Unknown(self.signature.key)) } else { Ok(()) }
+    }
+
+    /// Whether the code runs on `platform`.
+    pub fn runs_on(&self, platform: &Platform) -> bool {
+        self.engine == platform.engine && [platform.architecture, PORTABLE].contains(&self.target.as_str())
+    }
+}
+
+impl fmt::Display for Variant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.target, self.engine)
+    }
+}
+
+/// The digest that a variant's signature covers. The hashed text is not a loadable plugin file.
+fn statement(component: &Digest, engine: EngineVersion, target: &str, code: &Digest) -> Digest {
+    Digest::of(format!("lictor plugin variant v1\n{component}\n{engine}\n{code}\n{target}").as_bytes())
+}
+
+/// The table of contents of a release.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The digest of the component.
+    pub component: Digest,
+    /// The name that the component declares.
+    pub name: String,
+    /// The version that the component declares.
+    pub version: String,
+    /// The summary that the component declares.
+    pub summary: String,
+    /// The variants, in the order of their code in the file.
+    pub variants: Vec<Variant>,
+}
+
+/// Why a release has no variant that an agent can load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VariantError {
+    /// No variant matches the agent's engine version and architecture.
+    Missing,
+    /// A variant matches, but the agent does not trust its signature.
+    Untrusted(SignatureError),
+}
+
+impl Manifest {
+    /// Decodes the start of a release file. Also returns the byte range of each variant's code in the file.
+    ///
+    /// # Errors
+    /// The bytes are not the start of a release file, or the manifest exceeds a limit.
+    pub fn decode(start: &[u8]) -> Result<(Manifest, Vec<Range<u64>>), String> {
+        let start = &start[..start.len().min(MANIFEST_BYTES_MAX as usize)];
+        let encoded = start.strip_prefix(MAGIC).ok_or("the file is not a plugin release")?;
+        let (manifest, rest) = postcard::take_from_bytes::<Manifest>(encoded)
+            .map_err(|error| format!("the release manifest is damaged: {error}"))?;
+        manifest.check_limits()?;
+        let mut offset = (start.len() - rest.len()) as u64;
+        let mut range = |variant: &Variant| {
+            offset += variant.size;
+            offset - variant.size..offset
+        };
+        let ranges = manifest.variants.iter().map(&mut range).collect();
+        Ok((manifest, ranges))
+    }
+
+    fn check_limits(&self) -> Result<(), String> {
+        let is_line = |text: &str, max: usize| text.len() <= max && !text.chars().any(char::is_control);
+        let is_valid = |variant: &Variant| is_line(&variant.target, TARGET_BYTES_MAX) && variant.size <= FILE_BYTES_MAX;
+        if self.variants.len() > VARIANTS_MAX || !self.variants.iter().all(is_valid) {
+            return Err(format!(
+                "the release must have at most {VARIANTS_MAX} variants, each with a valid target name and at most \
+                 {FILE_BYTES_MAX} bytes"
+            ));
+        }
+        for (field, text, max) in [
+            ("name", &self.name, NAME_BYTES_MAX),
+            ("version", &self.version, VERSION_BYTES_MAX),
+            ("summary", &self.summary, SUMMARY_BYTES_MAX),
+        ] {
+            if !is_line(text, max) {
+                return Err(format!("the release's {field} must be one line of at most {max} bytes"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The positions of the variants that an agent downloads: first the one that it runs, then one for each newer
+    /// engine version, so that the agent can be upgraded while no server is reachable. Native code is preferred.
+    ///
+    /// # Errors
+    /// The agent cannot run any variant.
+    pub fn select(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<Vec<usize>, VariantError> {
+        let mut selected = vec![self.best(platform, trusted)?];
+        let newer = self.engines().into_iter().filter(|engine| *engine > platform.engine);
+        selected.extend(newer.filter_map(|engine| self.best(&Platform { engine, ..*platform }, trusted).ok()));
+        Ok(selected)
+    }
+
+    fn best(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<usize, VariantError> {
+        let mut matching: Vec<_> = self.variants.iter().enumerate().filter(|(_, one)| one.runs_on(platform)).collect();
+        matching.sort_by_key(|(_, variant)| variant.target == PORTABLE);
+        let mut error = VariantError::Missing;
+        for (position, variant) in matching {
+            match variant.verify(&self.component, trusted) {
+                Ok(()) => return Ok(position),
+                Err(cause) => error = VariantError::Untrusted(cause),
+            }
+        }
+        Err(error)
+    }
+
+    /// The engine versions that have variants, oldest first.
+    fn engines(&self) -> Vec<EngineVersion> {
+        let mut engines: Vec<_> = self.variants.iter().map(|variant| variant.engine).collect();
+        engines.sort();
+        engines.dedup();
+        engines
+    }
+}
+
+/// A whole release file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Release {
+    manifest: Manifest,
+    /// The compressed code of each variant in the manifest.
+    code: Vec<Vec<u8>>,
+}
+
+impl Release {
+    /// A release without variants.
+    pub fn new(component: Digest, name: &str, version: &str, summary: &str) -> Release {
+        let (name, version, summary) = (name.to_owned(), version.to_owned(), summary.to_owned());
+        Release { manifest: Manifest { component, name, version, summary, variants: Vec::new() }, code: Vec::new() }
+    }
+
+    /// The manifest.
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
+    /// Signs and adds a variant with this compressed code.
+    pub fn add(&mut self, engine: EngineVersion, target: &str, code: Vec<u8>, key: &SigningKey) {
+        let variant = Variant::sign(&self.manifest.component, engine, target, &code, key);
+        self.insert(variant, code);
+    }
+
+    /// Copies the variants of an earlier release of the same component, except those that this release replaces. If the
+    /// result would cover too many engine versions, the oldest ones are not copied.
+    pub fn inherit(&mut self, earlier: Release) {
+        if earlier.manifest.component != self.manifest.component {
+            return;
+        }
+        let mut variants: Vec<_> = earlier.manifest.variants.into_iter().zip(earlier.code).collect();
+        variants.sort_by_key(|(variant, _)| std::cmp::Reverse(variant.engine));
+        for (variant, code) in variants {
+            let engines = self.manifest.engines();
+            let has_capacity = engines.len() < ENGINES_MAX || engines.contains(&variant.engine);
+            if has_capacity && self.position(&variant).is_err() {
+                self.insert(variant, code);
+            }
+        }
+    }
+
+    fn position(&self, variant: &Variant) -> Result<usize, usize> {
+        let variants = &self.manifest.variants;
+        let key = (variant.engine, &variant.target);
+        let found = variants.iter().position(|other| (other.engine, &other.target) == key);
+        found.ok_or_else(|| variants.iter().take_while(|other| (other.engine, &other.target) < key).count())
+    }
+
+    /// Keeps the variants sorted, so that the same variants always give the same file.
+    fn insert(&mut self, variant: Variant, code: Vec<u8>) {
+        match self.position(&variant) {
+            Ok(position) => (self.manifest.variants[position], self.code[position]) = (variant, code),
+            Err(position) => {
+                self.manifest.variants.insert(position, variant);
+                self.code.insert(position, code);
+            }
+        }
+    }
+
+    /// The release file.
+    ///
+    /// # Errors
+    /// The release exceeds a limit.
+    pub fn encode(&self) -> Result<Vec<u8>, String> {
+        let code_bytes: usize = self.code.iter().map(Vec::len).sum();
+        if code_bytes as u64 + MANIFEST_BYTES_MAX > FILE_BYTES_MAX {
+            return Err(format!(
+                "the compressed variants have {code_bytes} bytes, but a release is limited to {} MiB: select fewer \
+                 variants with -target",
+                FILE_BYTES_MAX >> 20
+            ));
+        }
+        self.manifest.check_limits()?;
+        let mut file = postcard::to_extend(&self.manifest, MAGIC.to_vec()).map_err(|error| error.to_string())?;
+        self.code.iter().for_each(|code| file.extend_from_slice(code));
+        Ok(file)
+    }
+
+    /// Decodes a release file and verifies the digest of each variant. Does not verify signatures.
+    ///
+    /// # Errors
+    /// The file is not a release, or is damaged.
+    pub fn decode(file: &[u8]) -> Result<Release, String> {
+        let (manifest, ranges) = Manifest::decode(file)?;
+        let read = |(variant, range): (&Variant, Range<u64>)| {
+            let code = file.get(range.start as usize..range.end as usize);
+            let code = code.filter(|code| Digest::of(code) == variant.digest);
+            code.map(<[u8]>::to_vec).ok_or_else(|| format!("the variant {variant} in the release is damaged"))
+        };
+        let code = manifest.variants.iter().zip(ranges).map(read).collect::<Result<_, _>>()?;
+        Ok(Release { manifest, code })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,117 @@
+//! Tests of the release format and of variant selection.
+
+use super::*;
+use crate::state::plugin::check_name;
+
+fn key(seed: u8) -> SigningKey {
+    SigningKey::from_seed(&[seed; 32]).0
+}
+
+fn engine(wasmtime: u32) -> EngineVersion {
+    EngineVersion { wasmtime, revision: 1 }
+}
+
+fn release(variants: &[(u32, &str)], key: &SigningKey) -> Release {
+    let mut release = Release::new(Digest::of(b"component"), "ping", "1.0.0", "Sends pings.");
+    for (wasmtime, target) in variants {
+        release.add(engine(*wasmtime), target, format!("code for {target} on {wasmtime}").into_bytes(), key);
+    }
+    release
+}
+
+fn selected(release: &Release, wasmtime: u32, trusted: &[PublicKey]) -> Result<Vec<String>, VariantError> {
+    let platform = Platform { engine: engine(wasmtime), architecture: "aarch64", compiles: false };
+    let positions = release.manifest.select(&platform, trusted)?;
+    Ok(positions.into_iter().map(|position| release.manifest.variants[position].to_string()).collect())
+}
+
+#[test]
+fn the_manifest_locates_each_variant_in_the_file() {
+    let release = release(&[(48, "x86_64"), (48, "aarch64")], &key(1));
+    let file = release.encode().unwrap();
+    let (manifest, ranges) = Manifest::decode(&file[..file.len() - 20]).unwrap();
+    assert_eq!(manifest, release.manifest);
+    assert_eq!(&file[ranges[1].start as usize..ranges[1].end as usize], b"code for x86_64 on 48");
+    assert_eq!(Release::decode(&file), Ok(release));
+}
+
+#[test]
+fn the_encoding_never_changes() {
+    let file = release(&[(48, "aarch64")], &key(1)).encode().unwrap();
+    assert_eq!(Digest::of(&file).hex(), "GOLDEN");
+}
+
+#[test]
+fn a_truncated_or_modified_file_is_rejected() {
+    let mut file = release(&[(48, "aarch64")], &key(1)).encode().unwrap();
+    assert!((0..file.len()).all(|length| Release::decode(&file[..length]).is_err()));
+    *file.last_mut().unwrap() ^= 1;
+    assert_eq!(Release::decode(&file), Err("the variant aarch64/48.1 in the release is damaged".to_owned()));
+}
+
+#[test]
+fn the_largest_manifest_fits_its_limit() {
+    let [name, version, summary] = [NAME_BYTES_MAX, VERSION_BYTES_MAX, SUMMARY_BYTES_MAX].map(|max| "x".repeat(max));
+    let mut release = Release::new(Digest::of(b"component"), &name, &version, &summary);
+    for number in 0..VARIANTS_MAX {
+        let engine = EngineVersion { wasmtime: u32::MAX, revision: u32::MAX };
+        release.add(engine, &format!("{number:032}"), vec![0; 20_000], &key(1));
+    }
+    assert_eq!(Release::decode(&release.encode().unwrap()), Ok(release.clone()));
+    release.add(engine(1), "large", vec![0; FILE_BYTES_MAX as usize], &key(1));
+    assert!(release.encode().unwrap_err().contains("select fewer variants with -target"));
+}
+
+#[test]
+fn an_agent_selects_native_code_for_its_engine_and_for_newer_engines() {
+    let all = [(47, "aarch64"), (48, PORTABLE), (48, "aarch64"), (48, "x86_64"), (49, PORTABLE), (50, "x86_64")];
+    let (release, trusted) = (release(&all, &key(1)), [key(1).public()]);
+    assert_eq!(selected(&release, 48, &trusted).unwrap(), ["aarch64/48.1", "portable/49.1"]);
+    assert_eq!(selected(&release, 49, &trusted).unwrap(), ["portable/49.1"]);
+    assert_eq!(selected(&release, 50, &trusted), Err(VariantError::Missing));
+}
+
+#[test]
+fn every_variant_needs_a_trusted_signature() {
+    let portable = release(&[(48, PORTABLE)], &key(1));
+    let unknown = Err(VariantError::Untrusted(SignatureError::Unknown(key(1).public())));
+    assert_eq!(selected(&portable, 48, &[]), unknown);
+    assert_eq!(selected(&portable, 48, &[key(2).public()]), unknown);
+}
+
+#[test]
+fn a_signature_covers_the_component_engine_target_and_code() {
+    let changes: [fn(&mut Manifest); 4] = [
+        |manifest| manifest.component = Digest::of(b"another component"),
+        |manifest| manifest.variants[0].engine = engine(49),
+        |manifest| manifest.variants[0].target = PORTABLE.to_owned(),
+        |manifest| manifest.variants[0].digest = Digest::of(b"other code"),
+    ];
+    for change in changes {
+        let mut manifest = release(&[(48, "aarch64")], &key(1)).manifest;
+        change(&mut manifest);
+        let verified = manifest.variants[0].verify(&manifest.component, &[key(1).public()]);
+        assert_eq!(verified, Err(SignatureError::Forged));
+    }
+}
+
+#[test]
+fn inherited_variants_keep_their_own_signatures() {
+    let mut next = release(&[(49, "aarch64")], &key(2));
+    next.inherit(release(&[(45, "aarch64"), (46, "aarch64"), (47, "aarch64"), (48, "aarch64")], &key(1)));
+    assert_eq!(selected(&next, 48, &[key(1).public()]).unwrap(), ["aarch64/48.1"]);
+    assert!(matches!(selected(&next, 48, &[key(2).public()]), Err(VariantError::Untrusted(_))));
+    assert_eq!(selected(&next, 45, &[key(1).public()]), Err(VariantError::Missing), "only 4 engines are retained");
+
+    let mut resigned = release(&[(48, "aarch64")], &key(2));
+    resigned.inherit(next);
+    assert_eq!(selected(&resigned, 48, &[key(2).public()]).unwrap(), ["aarch64/48.1", "aarch64/49.1"]);
+}
+
+#[test]
+fn every_plugin_name_has_its_own_valid_store_name() {
+    assert_eq!(store_name("ping"), "ping--release");
+    let long = ["a".repeat(55), "a".repeat(56), "a".repeat(63), "a".repeat(64)].map(|name| store_name(&name));
+    assert!(long.iter().all(|name| check_name(name).is_ok()));
+    assert_eq!(long.iter().collect::<std::collections::BTreeSet<_>>().len(), long.len());
+}

@@ -1,0 +1,244 @@
+//! The plugin status that agents report to the leader, for `plugin show`.
+//!
+//! Reports are held in the leader's memory, so they cause no Raft writes. An agent sends its report when the report
+//! changes, and then holds a blocking query that returns when the leader changes. That query also shows that the report
+//! is current: an agent that restarts without plugins sends nothing, and its old report expires.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::digest::Digest;
+use crate::state::plugin::{PLUGINS_MAX, check_name};
+use crate::state::tables::UnixMs;
+
+/// The maximum length of each text in a report, in bytes.
+const TEXT_BYTES_MAX: usize = 400;
+
+/// How long a report stays current after its agent's last request.
+const GRACE_MS: u64 = 20_000;
+
+/// The status of one plugin on one agent. Fields that do not apply are empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PluginStatus {
+    /// The digest of the active version.
+    pub digest: String,
+    /// The version that the active plugin declares.
+    pub version: String,
+    /// The source of the active version: `published`, `path` or `bundled`.
+    pub source: String,
+    /// The code that runs: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
+    pub code: String,
+    /// The digest of the version that is being loaded or tested.
+    pub candidate: String,
+    /// The digest of the rejected version.
+    pub rejected: String,
+    /// Why that version was rejected.
+    pub reason: String,
+    /// Why the agent cannot get the selected version.
+    pub error: String,
+}
+
+impl PluginStatus {
+    /// Shortens each text and replaces its control characters, so that it prints as one line.
+    #[must_use]
+    pub fn sanitized(mut self) -> PluginStatus {
+        let PluginStatus { digest, version, source, code, candidate, rejected, reason, error } = &mut self;
+        for text in [digest, version, source, code, candidate, rejected, reason, error] {
+            *text = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, " ");
+        }
+        self
+    }
+}
+
+/// The status of all plugins of one agent, by plugin name.
+pub type Report = BTreeMap<String, PluginStatus>;
+
+/// The state of a plugin on a node. The states that need attention sort first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeState {
+    /// No version is active.
+    Failed,
+    /// The selected version was rejected, and an earlier one is active.
+    Rejected,
+    /// The agent cannot get the selected version, and an earlier one is active.
+    UpdateFailed,
+    /// A version is being loaded or tested.
+    Updating,
+    /// Gossip has marked the node as failed.
+    Unreachable,
+    /// The agent is older than 0.7 and sends no reports.
+    TooOld,
+    /// The selected version is active.
+    Active,
+    /// The agent has not reported the plugin.
+    NotReported,
+}
+
+impl NodeState {
+    /// The name in the API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            NodeState::Failed => "failed",
+            NodeState::Rejected => "rejected",
+            NodeState::UpdateFailed => "update-failed",
+            NodeState::Updating => "updating",
+            NodeState::Unreachable => "unreachable",
+            NodeState::TooOld => "too-old",
+            NodeState::Active => "active",
+            NodeState::NotReported => "not-reported",
+        }
+    }
+
+    fn of(status: &PluginStatus) -> NodeState {
+        let has_problem = !status.rejected.is_empty() || !status.error.is_empty();
+        match status {
+            _ if !status.candidate.is_empty() => NodeState::Updating,
+            _ if status.digest.is_empty() && has_problem => NodeState::Failed,
+            _ if status.digest.is_empty() => NodeState::Updating,
+            _ if !status.rejected.is_empty() => NodeState::Rejected,
+            _ if has_problem => NodeState::UpdateFailed,
+            _ => NodeState::Active,
+        }
+    }
+}
+
+/// A member of the datacenter, according to gossip.
+#[derive(Clone, Copy, Debug)]
+pub struct Node<'a> {
+    /// The node name.
+    pub name: &'a str,
+    /// Whether the node responds to gossip.
+    pub is_alive: bool,
+    /// Whether the agent's version sends reports.
+    pub can_report: bool,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    report: Report,
+    index: u64,
+    /// The number of blocking queries that the agent holds.
+    queries: u32,
+    last_request_ms: UnixMs,
+}
+
+/// The reports that the leader has received, by node name.
+#[derive(Debug, Default)]
+pub struct Reports(BTreeMap<String, Entry>);
+
+impl Reports {
+    /// Stores a node's report. Returns the report's index, which depends only on its content and is never zero.
+    ///
+    /// # Errors
+    /// The report has too many plugins or an invalid plugin name.
+    pub fn store(&mut self, node: &str, report: Report, now_ms: UnixMs) -> Result<u64, String> {
+        if report.len() > PLUGINS_MAX {
+            return Err(format!("a report can list at most {PLUGINS_MAX} plugins"));
+        }
+        report.keys().try_for_each(|name| check_name(name))?;
+        let report: Report = report.into_iter().map(|(name, status)| (name, status.sanitized())).collect();
+        let digest = Digest::of(&serde_json::to_vec(&report).map_err(|error| error.to_string())?);
+        let index = digest.as_bytes()[..6].iter().fold(1, |index, byte| index << 8 | u64::from(*byte));
+        let entry = self.0.entry(node.to_owned()).or_default();
+        *entry = Entry { report, index, queries: entry.queries, last_request_ms: now_ms };
+        Ok(index)
+    }
+
+    /// The index of a node's report, or zero if there is none.
+    pub fn index(&self, node: &str) -> u64 {
+        self.0.get(node).map_or(0, |entry| entry.index)
+    }
+
+    /// Records that a node's blocking query has started.
+    pub fn query_started(&mut self, node: &str) {
+        if let Some(entry) = self.0.get_mut(node) {
+            entry.queries += 1;
+        }
+    }
+
+    /// Records that a node's blocking query has ended.
+    pub fn query_ended(&mut self, node: &str, now_ms: UnixMs) {
+        if let Some(entry) = self.0.get_mut(node) {
+            (entry.queries, entry.last_request_ms) = (entry.queries.saturating_sub(1), now_ms);
+        }
+    }
+
+    /// Evicts the reports of former members once there are more reports than members.
+    pub fn evict<'a>(&mut self, members: impl ExactSizeIterator<Item = &'a str>) {
+        if self.0.len() > members.len() {
+            self.0 = members.filter_map(|name| self.0.remove_entry(name)).collect();
+        }
+    }
+
+    /// The state of a plugin on a node, and the reported status. An unreachable node has its last report, if any.
+    pub fn status(&self, node: Node<'_>, plugin: &str, now_ms: UnixMs) -> (NodeState, Option<&PluginStatus>) {
+        let entry = self.0.get(node.name);
+        let status = entry.and_then(|entry| entry.report.get(plugin));
+        let is_current = entry.is_some_and(|entry| entry.queries > 0 || now_ms < entry.last_request_ms + GRACE_MS);
+        match status {
+            _ if !node.is_alive => (NodeState::Unreachable, status),
+            _ if !node.can_report => (NodeState::TooOld, None),
+            Some(status) if is_current => (NodeState::of(status), Some(status)),
+            _ => (NodeState::NotReported, None),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: Node = Node { name: "n1", is_alive: true, can_report: true };
+
+    fn report(digest: &str, rejected: &str, error: &str) -> Report {
+        let (digest, rejected, error) = (digest.to_owned(), rejected.to_owned(), error.to_owned());
+        Report::from([("ping".to_owned(), PluginStatus { digest, rejected, error, ..PluginStatus::default() })])
+    }
+
+    #[test]
+    fn the_state_follows_from_the_report_and_from_gossip() {
+        for (report, node, expected) in [
+            (report("a", "", ""), NODE, NodeState::Active),
+            (report("a", "b", ""), NODE, NodeState::Rejected),
+            (report("a", "", "denied"), NODE, NodeState::UpdateFailed),
+            (report("", "b", ""), NODE, NodeState::Failed),
+            (report("", "", ""), NODE, NodeState::Updating),
+            (report("a", "", ""), Node { is_alive: false, ..NODE }, NodeState::Unreachable),
+            (Report::new(), Node { can_report: false, ..NODE }, NodeState::TooOld),
+            (Report::new(), NODE, NodeState::NotReported),
+        ] {
+            let mut reports = Reports::default();
+            reports.store("n1", report, 0).unwrap();
+            assert_eq!(reports.status(node, "ping", 0).0, expected);
+            assert_eq!(serde_json::to_value(expected).unwrap(), expected.as_str());
+        }
+    }
+
+    #[test]
+    fn a_report_expires_after_the_agent_stops_querying() {
+        let mut reports = Reports::default();
+        reports.store("n1", report("a", "", ""), 0).unwrap();
+        reports.query_started("n1");
+        assert_eq!(reports.status(NODE, "ping", 600_000).0, NodeState::Active);
+        reports.query_ended("n1", 600_000);
+        assert_eq!(reports.status(NODE, "ping", 600_001).0, NodeState::Active);
+        assert_eq!(reports.status(NODE, "ping", 600_000 + GRACE_MS), (NodeState::NotReported, None));
+        assert!(reports.status(Node { is_alive: false, ..NODE }, "ping", 900_000).1.is_some());
+    }
+
+    #[test]
+    fn reports_are_bounded_and_printable() {
+        let mut reports = Reports::default();
+        reports.store("n1", report("a", "", &format!("x\u{1b}\n{}", "é".repeat(1000))), 0).unwrap();
+        let error = &reports.status(NODE, "ping", 0).1.unwrap().error;
+        assert!(error.starts_with("x  é") && error.len() <= TEXT_BYTES_MAX, "{error}");
+        let many = (0..=PLUGINS_MAX).map(|number| (format!("p{number}"), PluginStatus::default()));
+        assert!(reports.store("n1", many.collect(), 0).is_err());
+        reports.store("n2", Report::new(), 0).unwrap();
+        reports.evict(["n2"].into_iter());
+        assert!(reports.index("n1") == 0 && reports.index("n2") != 0);
+    }
+}

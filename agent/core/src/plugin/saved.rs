@@ -1,0 +1,215 @@
+//! The rollout state that an agent saves for each plugin: the last good version and the last rejection.
+//!
+//! A saved file carries its signature, and is verified against the current `plugin_trust` every time it is loaded.
+
+use serde::{Deserialize, Serialize};
+
+use super::digest::Digest;
+use super::release::{Platform, Variant};
+use super::signature::{self, PublicKey, Signature, SignatureError};
+
+/// The format version of [`SavedState`].
+const FORMAT: u32 = 1;
+
+/// Where a plugin file came from, with the evidence that it may be loaded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Provenance {
+    /// The `path` of the plugin block.
+    Path,
+    /// The directory of bundled plugins. These files are not copied, because they are upgraded with the agent.
+    Bundled,
+    /// The file that was published, with its signature if it has one.
+    Published(Option<Signature>),
+    /// A variant from the release of a published component. The file is compressed.
+    Variant(Variant),
+}
+
+/// One file of a plugin version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Artifact {
+    /// The digest of the file.
+    pub digest: Digest,
+    /// Whether the file is precompiled code instead of a component.
+    pub is_precompiled: bool,
+    /// Where the file came from.
+    pub provenance: Provenance,
+}
+
+/// The settings that decide whether a file may be loaded.
+#[derive(Clone, Copy, Debug)]
+pub struct Trust<'a> {
+    /// The keys in `plugin_trust`.
+    pub keys: &'a [PublicKey],
+    /// Whether the plugin block has a `path`.
+    pub has_path: bool,
+}
+
+impl Artifact {
+    /// Decides whether this file of `version` may be loaded, and returns whether it may be loaded as native code.
+    ///
+    /// # Errors
+    /// The file needs a trusted signature and has none.
+    pub fn authorize(&self, version: &Digest, trust: Trust<'_>) -> Result<bool, SignatureError> {
+        let has_keys = !trust.keys.is_empty();
+        match &self.provenance {
+            Provenance::Bundled => Ok(true),
+            Provenance::Path if trust.has_path => Ok(true),
+            // The block no longer names the file, so the file counts as unsigned.
+            Provenance::Path => signature::check(&self.digest, None, trust.keys).map(|()| false),
+            Provenance::Published(signed) => {
+                signature::check(&self.digest, signed.as_ref(), trust.keys).map(|()| has_keys)
+            }
+            Provenance::Variant(variant) if variant.digest != self.digest => Err(SignatureError::Forged),
+            Provenance::Variant(variant) => variant.verify(version, trust.keys).map(|()| true),
+        }
+    }
+
+    /// Whether the file may run on `platform`. Only the engine can confirm this for a precompiled file outside a release.
+    pub fn suits(&self, platform: &Platform) -> bool {
+        match &self.provenance {
+            Provenance::Variant(variant) => variant.runs_on(platform),
+            _ => self.is_precompiled || platform.compiles,
+        }
+    }
+}
+
+/// A plugin version and the files that an agent has of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    /// Identifies the version. For a release, this is the digest of the component.
+    pub digest: Digest,
+    /// The file to run, followed by variants for newer engines.
+    pub artifacts: Vec<Artifact>,
+}
+
+impl Version {
+    /// Whether this is a bundled plugin.
+    pub fn is_bundled(&self) -> bool {
+        self.artifacts.iter().any(|artifact| artifact.provenance == Provenance::Bundled)
+    }
+
+    /// Whether the version came from the servers.
+    pub fn is_published(&self) -> bool {
+        let is_published = |one: &Artifact| matches!(one.provenance, Provenance::Published(_) | Provenance::Variant(_));
+        self.artifacts.iter().any(is_published)
+    }
+}
+
+/// A version that failed its trials.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rejection {
+    /// The rejected version.
+    pub version: Digest,
+    /// The reason, for operators.
+    pub reason: String,
+    /// A fingerprint of the plugin block and the agent version. With another fingerprint, the version is tested again.
+    pub conditions: Digest,
+}
+
+/// The saved state of one plugin.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedState {
+    format: u32,
+    /// The source that the plugin block names, such as its path.
+    pub origin: String,
+    /// The last good version.
+    pub active: Option<Version>,
+    /// The last rejection, while the source still offers that version.
+    pub rejection: Option<Rejection>,
+    /// Whether the plugin was removed from the servers. The active version then runs only until the agent restarts.
+    pub is_removed: bool,
+}
+
+impl SavedState {
+    /// The state of a plugin that has never run.
+    pub fn new(origin: &str) -> SavedState {
+        SavedState { format: FORMAT, origin: origin.to_owned(), active: None, rejection: None, is_removed: false }
+    }
+
+    /// Decodes a state file.
+    ///
+    /// # Errors
+    /// The file is damaged, or has a newer format.
+    pub fn decode(bytes: &[u8]) -> Result<SavedState, String> {
+        match serde_json::from_slice::<SavedState>(bytes) {
+            Ok(state) if state.format == FORMAT => Ok(state),
+            Ok(state) => Err(format!("the file has format {}, but this version reads format {FORMAT}", state.format)),
+            Err(error) => Err(format!("the file is damaged: {error}")),
+        }
+    }
+
+    /// The content of the state file.
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("the state has no maps or floats, so it always serializes")
+    }
+
+    /// The state that applies when the agent starts. A removed plugin, or one whose source was changed while the agent
+    /// was stopped, starts without a previous version.
+    pub fn at_start(self, origin: &str, conditions: &Digest) -> SavedState {
+        match self.origin == origin && !self.is_removed {
+            true => self.at_reload(origin, conditions),
+            false => SavedState::new(origin),
+        }
+    }
+
+    /// The state that applies after a reload. The active version keeps running, even if the source has changed.
+    pub fn at_reload(self, origin: &str, conditions: &Digest) -> SavedState {
+        let rejection = self.rejection.filter(|rejection| rejection.conditions == *conditions);
+        SavedState { origin: origin.to_owned(), rejection, ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plugin::release::EngineVersion;
+    use crate::plugin::signature::SigningKey;
+
+    #[test]
+    fn native_code_needs_a_configured_path_or_a_key_that_is_trusted_now() {
+        let (key, other) = (SigningKey::from_seed(&[1; 32]).0, SigningKey::from_seed(&[2; 32]).0);
+        let (version, digest) = (Digest::of(b"component"), Digest::of(b"code"));
+        let engine = EngineVersion { wasmtime: 48, revision: 1 };
+        let variant = Provenance::Variant(Variant::sign(&version, engine, "portable", b"code", &key));
+        let other_code = Provenance::Variant(Variant::sign(&version, engine, "portable", b"other", &key));
+        let signed = Provenance::Published(Some(key.sign(&digest)));
+        let (ours, theirs, revoked) = ([key.public()], [other.public()], Err(SignatureError::Unknown(key.public())));
+        for (provenance, keys, has_path, expected) in [
+            (&variant, &ours[..], false, Ok(true)),
+            (&variant, &theirs, false, revoked),
+            (&variant, &[], true, revoked),
+            (&other_code, &ours, false, Err(SignatureError::Forged)),
+            (&signed, &ours, false, Ok(true)),
+            (&signed, &theirs, false, revoked),
+            (&signed, &[], false, Ok(false)),
+            (&Provenance::Published(None), &ours, false, Err(SignatureError::Unsigned)),
+            (&Provenance::Path, &ours, true, Ok(true)),
+            (&Provenance::Path, &ours, false, Err(SignatureError::Unsigned)),
+            (&Provenance::Path, &[], false, Ok(false)),
+        ] {
+            let artifact = Artifact { digest, is_precompiled: true, provenance: provenance.clone() };
+            assert_eq!(artifact.authorize(&version, Trust { keys, has_path }), expected, "{provenance:?} {keys:?}");
+        }
+    }
+
+    #[test]
+    fn the_plugin_block_decides_what_survives_a_restart() {
+        let (block, edited) = (Digest::of(b"block"), Digest::of(b"edited block"));
+        let state = SavedState {
+            active: Some(Version { digest: Digest::of(b"good"), artifacts: Vec::new() }),
+            rejection: Some(Rejection { version: Digest::of(b"bad"), reason: "worse".to_owned(), conditions: block }),
+            ..SavedState::new("a")
+        };
+        assert_eq!(SavedState::decode(&state.encode()).unwrap().at_start("a", &block), state);
+        assert_eq!(state.clone().at_start("a", &edited), SavedState { rejection: None, ..state.clone() });
+        assert_eq!(state.clone().at_start("b", &edited), SavedState::new("b"));
+        assert_eq!(state.clone().at_reload("b", &edited).at_start("b", &edited).active, state.active);
+        assert_eq!(SavedState { is_removed: true, ..state }.at_start("a", &block), SavedState::new("a"));
+    }
+
+    #[test]
+    fn a_newer_format_is_rejected() {
+        let newer = SavedState { format: FORMAT + 1, ..SavedState::new("a") };
+        assert!(SavedState::decode(&newer.encode()).unwrap_err().contains("has format 2"));
+    }
+}
