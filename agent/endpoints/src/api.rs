@@ -147,6 +147,8 @@ pub struct ServerApi {
     pub replication: Arc<Replication>,
     /// The `notify` blocks and their delivery status.
     pub notifiers: Arc<Notifiers>,
+    /// The plugin status that agents reported to this server as the leader.
+    pub plugin_reports: crate::plugin::nodes::PluginReports,
     /// The initial configuration of the mesh CA, as JSON; `None` if the mesh is not enabled.
     pub mesh_authority: Option<Secret>,
 }

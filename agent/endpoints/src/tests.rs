@@ -304,6 +304,7 @@ async fn server(
         consensus,
         servers: agent_cluster::rpc::Pool::new(Env::real(), nobody()),
         encoded: BodyCache::default(),
+        plugin_reports: Default::default(),
         renewed,
         server_health: Arc::new(ServerHealth::new(AutopilotConfig::default(), Timing::default().heartbeat)),
         wan,

@@ -39,7 +39,6 @@ use agent_cluster::notify::NotificationSender;
 use agent_core::local::{Definitions, Input};
 use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns, WanDns};
 use agent_endpoints::own_api::OwnApi;
-use agent_endpoints::plugin::fetch::Fetcher;
 use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions};
 use agent_local::checks::Prober;
 use agent_local::discovery::{DiscoverDeclarations, Discovery};
@@ -93,8 +92,8 @@ pub struct Agent {
     discovery: Discovery,
     watches: JoinSet<()>,
     templates: Option<Templates>,
-    /// Where versions of plugins come from.
-    fetcher: Arc<Fetcher>,
+    /// The dependencies of the plugin update loops; `None` in the simulator.
+    plugin_updates: Option<plugin_updates::Deps>,
     plugin_loops: JoinSet<()>,
     running: Running,
 }
@@ -240,8 +239,7 @@ impl Agent {
         let (http, https) = (addresses(&listeners), addresses(&https_listeners));
         running.serve(listeners.into_iter().chain(https_listeners), &api);
         running.run_configured(&settings, &api, &dns);
-        let fetcher =
-            Fetcher::new(Arc::clone(&api), settings.data_dir.as_deref(), settings.limits.plugin_trust.clone());
+        let plugin_updates = plugin_updates::Deps::new(&api, settings.data_dir.as_deref());
         let mut agent = Agent {
             control,
             http,
@@ -252,7 +250,7 @@ impl Agent {
             discovery: Discovery::default(),
             watches: JoinSet::new(),
             templates: None,
-            fetcher: Arc::new(fetcher),
+            plugin_updates,
             plugin_loops: JoinSet::new(),
             running,
         };
@@ -343,14 +341,8 @@ impl Agent {
 
     fn follow_plugins(&mut self) {
         self.plugin_loops = JoinSet::new();
-        let Some(plugins) = &self.api.plugins else { return };
-        let deps = plugin_updates::Deps {
-            plugins: Arc::clone(plugins),
-            local: self.api.local.clone(),
-            fetcher: Arc::clone(&self.fetcher),
-        };
-        for slot in plugins.slots().values() {
-            self.plugin_loops.spawn(plugin_updates::follow(deps.clone(), Arc::clone(slot)));
+        if let Some(deps) = &self.plugin_updates {
+            plugin_updates::spawn(deps, &mut self.plugin_loops);
         }
     }
 
@@ -372,7 +364,7 @@ impl Agent {
             discovery,
             watches,
             templates,
-            fetcher,
+            plugin_updates,
             plugin_loops,
             prober: _,
             running,
@@ -382,7 +374,7 @@ impl Agent {
             templates.stop().await;
         }
         // Handlers that run are killed with their watches.
-        drop((discovery, watches, plugin_loops, fetcher, api));
+        drop((discovery, watches, plugin_loops, plugin_updates, api));
         if let Some(consensus) = &consensus {
             // Whoever can't hand over in time is missed for an election's time.
             let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, consensus.step_down()).await;

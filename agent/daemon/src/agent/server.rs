@@ -194,6 +194,7 @@ impl ServerParts {
             consensus: consensus.clone(),
             servers: pool,
             encoded: agent_endpoints::BodyCache::default(),
+            plugin_reports: Default::default(),
             renewed,
             server_health,
             levels,

@@ -369,6 +369,8 @@ pub fn plugin_host(config: &Config) -> HostOptions {
     HostOptions {
         cache: config.data_dir.as_ref().map(|folder| folder.join("plugins").join("compiled")),
         memory_bytes_max: config.plugins.memory_bytes_max,
+        platform: crate::plugin_updates::platform(config.plugins.compile),
+        bundled_directory: config.plugins.directory.clone(),
     }
 }
 

@@ -68,6 +68,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let config::LoadedConfig { config, mut warnings, .. } =
         config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;
     warnings.extend(missing_certificates(&config));
+    warnings.extend(crate::plugin_updates::validate::warnings(&config));
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls)).map_err(invalid)?,
     );

@@ -317,7 +317,9 @@ fn plugins(reader: &mut Reader<'_>, resources: &Resources) -> Plugins {
         }
     }
     reader.mistakes.append(&mut mistakes);
-    Plugins { declared, memory_bytes_max, trusted }
+    let directory = document.text("plugin_dir").filter(|text| !text.is_empty());
+    let directory = directory.unwrap_or(crate::plugin_updates::bundled::DEFAULT_DIRECTORY).into();
+    Plugins { declared, memory_bytes_max, trusted, directory, compile: document.bool("plugin_compile").unwrap_or(true) }
 }
 
 fn log(reader: &mut Reader<'_>) -> Result<Log, ConfigError> {

@@ -127,6 +127,10 @@ pub struct Plugins {
     pub memory_bytes_max: u64,
     /// The keys that may sign published plugins (`plugin_trust`); empty requires no signature.
     pub trusted: Vec<PublicKey>,
+    /// The directory of the bundled plugins (`plugin_dir`).
+    pub directory: PathBuf,
+    /// Whether the agent may compile components, if the binary has the compiler (`plugin_compile`).
+    pub compile: bool,
 }
 
 /// Listen and advertise addresses.

@@ -180,7 +180,7 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         ),
         ("certificate_lifetime", *certificate_lifetime != new.certificate_lifetime),
         ("check settings", *checks != new.checks),
-        ("plugins, plugin_trust and plugin_memory_max", *plugins != new.plugins),
+        ("plugin_trust, plugin_memory_max, plugin_dir and plugin_compile", *plugins != new.plugins),
         ("containers", *containers != new.containers),
         ("backup", *backup != new.backup),
         ("connect.sidecars", *runs_sidecars != new.runs_sidecars),

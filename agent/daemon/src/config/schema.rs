@@ -132,6 +132,8 @@ static ROWS: &[Row] = &[
     Row("", List, Used, &["plugin_trust"]),
     Row("", Size, Used, &["plugin_memory_max"]),
     Row("", Any, Used, &["notify"]),
+    Row("", Text, Used, &["plugin_dir"]),
+    Row("", Bool, Used, &["plugin_compile"]),
     Row("", Bool, Used, &["enable_script_checks", "enable_local_script_checks", "discard_check_output"]),
     Row("", Bool, Used, &["enable_agent_tls_for_checks"]),
     Row("", Int, Used, &["check_output_max_size"]),

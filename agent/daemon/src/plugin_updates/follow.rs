@@ -1,52 +1,26 @@
 //! The update loop of one plugin: feeds versions to the rollout state machine and executes its outputs.
 //!
-//! Compilation and trials run in separate tasks, so a newer version is noticed meanwhile. Dropping the future stops it.
+//! Compilation and trials run in separate tasks, so a newer version is noticed meanwhile. An activation or a rejection is
+//! saved before it becomes visible. Dropping the future stops the loop.
+
+mod start;
 
 use std::sync::Arc;
 
 use agent_core::local;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::rollout::{Input, Output, Rollout};
-use agent_endpoints::plugin::fetch::Fetcher;
-use agent_local::plugin::settings::Origin;
-use agent_local::plugin::{LoadedVersion, Plugins, Slot, VersionFile};
-use agent_local::sync::LocalHandle;
-use tokio::task::JoinSet;
+use agent_core::plugin::saved::{Rejection, SavedState};
+use agent_local::plugin::Slot;
+use tokio::task::{JoinError, JoinSet};
 
-use super::source::{FileSource, StoreSource};
-use super::trial;
+use super::offer::{self, Loaded, Offer};
+use super::source::{ErrorKind, Source, SourceError};
+use super::{Deps, trial};
 
-/// What a loop works with.
-#[derive(Clone)]
-pub struct Deps {
-    /// All plugins.
-    pub plugins: Arc<Plugins>,
-    /// Where checks are registered.
-    pub local: LocalHandle,
-    /// Where published plugins are had.
-    pub fetcher: Arc<Fetcher>,
-}
-
-/// Where this plugin's versions come from.
-enum Source {
-    File(FileSource),
-    Store(StoreSource),
-}
-
-impl Source {
-    /// What it tells next, and the source to ask after that. To drop this future is to lose what it has noticed so far.
-    async fn next(mut self) -> (Source, Result<VersionFile, String>) {
-        let found = match &mut self {
-            Source::File(source) => source.next().await,
-            Source::Store(source) => source.next().await,
-        };
-        (self, found)
-    }
-}
-
-/// What work beside the loop came to.
+/// The result of a background task.
 enum Done {
-    Loaded(Digest, Result<Arc<LoadedVersion>, String>),
+    Loaded(Digest, Result<Loaded, String>),
     Tried(Digest, Option<String>),
 }
 
@@ -54,130 +28,184 @@ struct Loop {
     deps: Deps,
     slot: Arc<Slot>,
     rollout: Rollout<Digest>,
-    /// What the source offered last, until it is loaded.
-    offered: Option<VersionFile>,
-    /// The version on its way, once it is loaded.
-    candidate: Option<Arc<LoadedVersion>>,
+    saved: SavedState,
+    /// The fingerprint under which rejections are saved.
+    conditions: Digest,
+    /// Whether the active version comes from the data directory and the source has not offered any version since.
+    is_restored: bool,
+    /// The files of the candidate, until it is activated or rejected.
+    offered: Option<Offer>,
+    /// The candidate, once it is loaded.
+    candidate: Option<Loaded>,
     work: JoinSet<Done>,
 }
 
-/// Follows a plugin for as long as it is polled.
-pub async fn follow(deps: Deps, slot: Arc<Slot>) {
-    let stored = |pinned| StoreSource::new(Arc::clone(&deps.fetcher), slot.name.clone(), pinned);
-    let source = match &slot.settings.origin {
-        Origin::File(path) => Source::File(FileSource::new(path.clone())),
-        Origin::Digest(digest) => Source::Store(stored(Some(*digest))),
-        Origin::Published => Source::Store(stored(None)),
-    };
-    let serving = slot.serving().map(|serving| serving.digest());
-    let rollout = Rollout::new(serving, slot.settings.trials);
-    let mut this = Loop { deps, slot, rollout, offered: None, candidate: None, work: JoinSet::new() };
-    let mut next = std::pin::pin!(source.next());
+/// Keeps a plugin up to date for as long as the future is polled.
+pub(super) async fn follow(deps: Deps, slot: Arc<Slot>) {
+    let mut retries = slot.retries();
+    let mut this = Loop::start(deps, slot).await;
+    let mut next = std::pin::pin!(Source::new(&this.deps, &this.slot).next());
     loop {
         let input = tokio::select! {
             biased;
             Some(done) = this.work.join_next() => this.done(done),
+            Ok(()) = retries.changed() => {
+                // A new source offers its current version again.
+                next.set(Source::new(&this.deps, &this.slot).next());
+                Some(Input::Retry { force: *retries.borrow_and_update() })
+            }
             (source, found) = &mut next => {
                 next.set(source.next());
-                this.found(found)
+                this.found(found).await
             }
         };
-        let output = input.and_then(|input| this.rollout.step(input));
-        this.show();
-        if let Some(output) = output {
-            this.perform(output).await;
-        }
-        this.offered = None;
+        this.step(input).await;
     }
 }
 
 impl Loop {
-    fn found(&mut self, found: Result<VersionFile, String>) -> Option<Input<Digest>> {
-        let (input, error) = match found {
-            Ok(found) => {
-                let digest = found.digest;
-                self.offered = Some(found);
-                (Some(Input::Wanted(digest)), None)
-            }
-            Err(error) => (None, Some(error)),
-        };
-        // On show first: whoever reads the line looks there.
-        self.slot.note(|state| state.source_error.clone_from(&error));
-        if let Some(error) = error {
-            tracing::warn!(plugin = %self.slot.name, %error, "could not read a plugin");
+    async fn step(&mut self, input: Option<Input<Digest>>) {
+        let is_trial = matches!(input, Some(Input::Tried { .. }));
+        let output = input.and_then(|input| self.rollout.step(input));
+        // A failure to load is not saved: it may be temporary, and otherwise it recurs with the same effect.
+        if let (true, Some(Output::Refuse { version, reason })) = (is_trial, &output) {
+            let (version, reason) = (*version, reason.clone());
+            self.saved.rejection = Some(Rejection { version, reason, conditions: self.conditions });
         }
-        input
+        let refused = self.rollout.refused().map(|(version, _)| *version);
+        self.saved.rejection.take_if(|rejection| Some(rejection.version) != refused);
+        self.save(None).await;
+        match output {
+            None => {}
+            Some(Output::Load(version)) => self.load(version),
+            Some(Output::Try(version)) => self.try_once(version),
+            Some(Output::Serve(_)) => self.activate_candidate().await,
+            Some(Output::Refuse { version, reason }) => self.reject(version, &reason),
+        }
+        if self.rollout.candidate().is_none() {
+            self.work.abort_all();
+            (self.offered, self.candidate) = (None, None);
+        }
+        self.publish_status();
     }
 
-    fn done(&mut self, done: Result<Done, tokio::task::JoinError>) -> Option<Input<Digest>> {
+    async fn found(&mut self, found: Result<Offer, SourceError>) -> Option<Input<Digest>> {
+        let found = match found {
+            Err(error) if error.kind == ErrorKind::NotPublished => self.not_published(error).await,
+            Err(error) if error.kind == ErrorKind::NoRecord => Err(self.no_record(error).await),
+            other => other,
+        };
+        self.set_source_error(found.as_ref().err());
+        let offer = found.ok()?;
+        let digest = offer.version.digest;
+        (self.is_restored, self.saved.is_removed) = (false, false);
+        if self.rollout.serving() == Some(&digest) {
+            // The same version may have a new signature, or variants for another engine.
+            self.saved.active = Some(offer.version.clone());
+            self.save(Some(&offer)).await;
+            self.slot.note(|state| state.source = offer.source());
+        }
+        self.offered = Some(offer);
+        Some(Input::Wanted(digest))
+    }
+
+    fn set_source_error(&self, error: Option<&SourceError>) {
+        let message = error.map(|error| error.message.clone());
+        let is_new = self.slot.state().source_error != message;
+        self.slot.note(|state| state.source_error.clone_from(&message));
+        self.deps.changed.notify_one();
+        if let Some(error) = message.filter(|_| is_new) {
+            tracing::warn!(plugin = %self.slot.name, %error, "could not read a plugin");
+        }
+    }
+
+    fn done(&mut self, done: Result<Done, JoinError>) -> Option<Input<Digest>> {
         match done {
-            Ok(Done::Loaded(digest, Ok(serving))) => {
-                // One that nobody wants any more comes too late.
-                self.rollout.candidate().filter(|(wanted, _)| **wanted == digest)?;
-                self.candidate = Some(serving);
-                Some(Input::Loaded(digest))
+            Ok(Done::Loaded(version, Ok(loaded))) => {
+                // A version that was superseded while it was loading is dropped.
+                self.rollout.candidate().filter(|(wanted, _)| **wanted == version)?;
+                let active = self.slot.serving().filter(|_| self.rollout.must_compare(&version));
+                let fault = active.and_then(|active| trial::lost_kind(&active, &loaded.version));
+                self.candidate = Some(loaded);
+                Some(if fault.is_some() { Input::Tried { version, fault } } else { Input::Loaded(version) })
             }
             Ok(Done::Loaded(version, Err(reason))) => Some(Input::Refused { version, reason }),
-            Ok(Done::Tried(version, fault)) => Some(Input::Tried { version, fault }),
+            Ok(Done::Tried(version, fault)) => self.candidate.is_some().then_some(Input::Tried { version, fault }),
             Err(error) if error.is_cancelled() => None,
             Err(_) => {
                 let (version, _) = self.rollout.candidate()?;
-                let reason =
-                    "internal error while loading or testing this plugin version: report it as a bug in the agent"
-                        .to_owned();
-                Some(Input::Refused { version: *version, reason })
-            }
-        }
-    }
-
-    async fn perform(&mut self, output: Output<Digest>) {
-        match output {
-            Output::Load(version) => self.load(version),
-            Output::Try(version) => self.try_once(version),
-            Output::Serve(version) => self.serve(version).await,
-            Output::Refuse { version, reason } => {
-                self.candidate = None;
-                self.slot.note(|state| state.refusals += 1);
-                let (plugin, digest) = (&self.slot.name, version);
-                tracing::warn!(%plugin, %digest, %reason, "refused a new version of a plugin: the previous one stays in use");
+                let reason = "the agent had an internal error while it loaded or tested this version: report this bug";
+                Some(Input::Refused { version: *version, reason: reason.to_owned() })
             }
         }
     }
 
     fn load(&mut self, version: Digest) {
-        self.work.abort_all();
-        self.candidate = None;
-        let found = self.offered.take().expect("a plugin version is loaded only after its source provided it");
-        let plugins = Arc::clone(&self.deps.plugins);
-        self.work.spawn(async move {
-            let loaded = plugins.load(found).await.map(|plugin| LoadedVersion::new(plugin, version));
-            Done::Loaded(version, loaded)
-        });
+        (self.work, self.candidate) = (JoinSet::new(), None);
+        let offer = self.offered.clone().expect("a plugin version is loaded only after its source offered it");
+        let (deps, slot) = (self.deps.clone(), Arc::clone(&self.slot));
+        self.work.spawn(async move { Done::Loaded(version, offer::load(&deps, &slot, &offer).await) });
     }
 
     fn try_once(&mut self, version: Digest) {
-        let serving = self.slot.serving().expect("a trial runs only while another plugin version is active");
-        let candidate = self.candidate.clone().expect("a plugin version is loaded before its trial");
-        let slot = Arc::clone(&self.slot);
-        let checks = trial::checks(&self.deps.local.view(), &slot.name);
-        self.work.spawn(async move { Done::Tried(version, trial::run(&slot, &serving, &candidate, &checks).await) });
+        let active = self.slot.serving().expect("a trial runs only while another plugin version is active");
+        let candidate = self.candidate.as_ref().expect("a plugin version is loaded before its trial");
+        let (slot, candidate) = (Arc::clone(&self.slot), Arc::clone(&candidate.version));
+        let checks = trial::checks(&self.deps.api.local.view(), &slot.name);
+        self.work.spawn(async move { Done::Tried(version, trial::run(&slot, &active, &candidate, &checks).await) });
     }
 
-    async fn serve(&mut self, version: Digest) {
+    async fn activate_candidate(&mut self) {
         let loaded = self.candidate.take().expect("a plugin version is loaded before its activation");
-        let swapped = self.slot.serving().is_some();
-        self.slot.serve(Arc::clone(&loaded));
-        self.slot.note(|state| state.swapped += u64::from(swapped));
-        // An agent that is shutting down registers nothing any more.
-        let _ = self.deps.local.send(local::Input::Plugins(self.deps.plugins.known())).await;
-        let (plugin, digest) = (&self.slot.name, version);
-        tracing::info!(%plugin, %digest, version = %loaded.plugin.description().version, "activated a plugin version");
+        let offer = self.offered.take().expect("the files of a candidate are held until its activation");
+        self.saved.active = Some(offer.version.clone());
+        self.save(Some(&offer)).await;
+        self.publish_status();
+        self.activate(loaded).await;
     }
 
-    /// Puts where the replacement stands on show.
-    fn show(&self) {
+    async fn activate(&self, Loaded { version, source, code }: Loaded) {
+        let is_swap = self.slot.serving().is_some_and(|active| active.digest() != version.digest());
+        self.slot.note(|state| {
+            (state.source, state.code) = (source, code);
+            state.swapped += u64::from(is_swap);
+        });
+        self.slot.serve(Arc::clone(&version));
+        self.publish_schemas().await;
+        let (plugin, digest) = (&self.slot.name, version.digest());
+        let version = &version.plugin.description().version;
+        tracing::info!(%plugin, %digest, %version, source, "activated a plugin version");
+    }
+
+    fn reject(&self, digest: Digest, reason: &str) {
+        self.slot.note(|state| state.refusals += 1);
+        self.publish_status();
+        let plugin = &self.slot.name;
+        tracing::warn!(%plugin, %digest, %reason, "refused a new version of a plugin: any previous version stays active");
+    }
+
+    async fn save(&self, offer: Option<&Offer>) {
+        self.deps.store.save(&self.slot.name, &self.saved, offer).await;
+    }
+
+    /// Gives the active config schemas to the validation of new checks.
+    async fn publish_schemas(&self) {
+        // Sending fails only while the agent shuts down.
+        let _ = self.deps.api.local.send(local::Input::Plugins(self.deps.plugins.known())).await;
+    }
+
+    /// Shows the rollout in `/v1/agent/plugins` and in the report to the leader.
+    fn publish_status(&self) {
         let candidate = self.rollout.candidate().map(|(version, passed)| (version.to_string(), passed));
-        let refused = self.rollout.refused().map(|(version, reason)| (version.to_string(), reason.to_owned()));
+        let mut refused = self.rollout.refused().map(|(version, reason)| (version.to_string(), reason.to_owned()));
+        if let (Some((_, reason)), Some(_), None) = (&mut refused, &self.saved.rejection, self.rollout.serving()) {
+            *reason = format!(
+                "the last good version is no longer usable, and the current version was rejected: provide another \
+                 version, or run `lictor plugin retry {}` on this agent. The rejection was: {reason}",
+                self.slot.name
+            );
+        }
         self.slot.note(|state| (state.candidate, state.refused) = (candidate, refused));
+        self.deps.changed.notify_one();
     }
 }

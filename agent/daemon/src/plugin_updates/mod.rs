@@ -1,7 +1,65 @@
-//! Plugin updates: finds new versions, tests them alongside the active version, and activates them.
+//! Plugin updates: finds new versions, tests them alongside the active version, activates them and saves the outcome.
+//!
+//! [`follow`] is the loop of one plugin. It takes versions from a `source`, and keeps the last good version and the last
+//! rejection in the `store`. The rules are in [`agent_core::plugin`].
 
+pub mod bundled;
 mod follow;
+pub mod offer;
+mod published;
 mod source;
+mod store;
 mod trial;
+pub mod validate;
 
-pub use follow::{Deps, follow};
+use std::path::Path;
+use std::sync::Arc;
+
+use agent_core::plugin::release::Platform;
+use agent_endpoints::Api;
+use agent_endpoints::plugin::fetch::Fetcher;
+use agent_endpoints::plugin::reporter;
+use agent_local::plugin::Plugins;
+use agent_wasm::PLATFORM;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+
+use store::Store;
+
+/// The platform of an agent with this value of `plugin_compile`.
+pub fn platform(may_compile: bool) -> Platform {
+    Platform { compiles: PLATFORM.compiles && may_compile, ..PLATFORM }
+}
+
+/// The dependencies of the update loops. Cheap to clone.
+#[derive(Clone)]
+pub struct Deps {
+    api: Arc<Api>,
+    plugins: Arc<Plugins>,
+    fetcher: Arc<Fetcher>,
+    store: Store,
+    /// Signals that the status of a plugin may have changed.
+    changed: Arc<Notify>,
+}
+
+impl Deps {
+    /// Returns `None` for an agent that cannot run plugins.
+    pub fn new(api: &Arc<Api>, data_dir: Option<&Path>) -> Option<Deps> {
+        let plugins = Arc::clone(api.plugins.as_ref()?);
+        let fetcher = Arc::new(Fetcher::new(Arc::clone(api), data_dir, api.limits.plugin_trust.clone()));
+        Some(Deps { api: Arc::clone(api), plugins, fetcher, store: Store::new(data_dir), changed: Arc::default() })
+    }
+}
+
+/// Starts an update loop for each declared plugin, and deletes the saved state of all other plugins.
+pub fn spawn(deps: &Deps, tasks: &mut JoinSet<()>) {
+    let slots = deps.plugins.slots();
+    tasks.spawn(deps.store.clone().retain(slots.keys().cloned().collect()));
+    for slot in slots.values() {
+        tasks.spawn(follow::follow(deps.clone(), Arc::clone(slot)));
+    }
+    if !slots.is_empty() {
+        let report = move || slots.iter().map(|(name, slot)| (name.clone(), slot.status())).collect();
+        tasks.spawn(reporter::run(Arc::clone(&deps.api), report, Arc::clone(&deps.changed)));
+    }
+}

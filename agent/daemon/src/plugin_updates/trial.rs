@@ -1,4 +1,6 @@
 //! Trial runs: compares the check results of a candidate version with the active one, without reporting them.
+//!
+//! Only checks run in trials. Notifiers and discoverers have side effects, so they are never called.
 
 use std::sync::Arc;
 
@@ -6,8 +8,9 @@ use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::LocalView;
 use agent_core::plugin::rollout;
 use agent_local::plugin::{LoadedVersion, Run, Slot};
+use agent_wasm::World;
 
-/// Checks that take part in a trial. An agent with more of one plugin tries those whose ids come first.
+/// The maximum number of checks in a trial. Checks are selected in the order of their IDs.
 const CHECKS_MAX: usize = 32;
 
 /// The checks of this agent that the plugin runs.
@@ -16,7 +19,14 @@ pub(super) fn checks(view: &LocalView, plugin: &str) -> Vec<Arc<CheckSpec>> {
     view.checks.values().map(|check| &check.spec).filter(|spec| uses(spec)).take(CHECKS_MAX).cloned().collect()
 }
 
-/// Runs every check once with both versions, one right after the other; returns what speaks against the candidate.
+/// The reason to reject a candidate that lacks one of the active version's plugin kinds.
+pub(super) fn lost_kind(active: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
+    let is_lost = |world: &World| active.plugin.supports(*world) && !candidate.plugin.supports(*world);
+    let kind = World::ALL.into_iter().find(is_lost)?.name();
+    Some(format!("the active version is a {kind}, but the new version is not"))
+}
+
+/// Runs each check with the active version and then with the candidate. Returns the reason to reject the candidate.
 pub(super) async fn run(
     slot: &Slot,
     serving: &LoadedVersion,

@@ -11,14 +11,17 @@ use crate::Api;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 
-pub(crate) const ROUTES: &[Route] = &[route!(here GET "/v1/agent/plugins" => plugins).needs_agent(Access::Read)];
+pub(crate) const ROUTES: &[Route] = &[
+    route!(here GET "/v1/agent/plugins" => plugins).needs_agent(Access::Read),
+    route!(here PUT "/v1/agent/plugin/retry/" => retry).needs_agent(Access::Write),
+];
 
 /// One plugin as clients see it.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct PluginView {
     name: String,
-    /// `file`, `digest` or `published`.
+    /// `file`, `digest`, `published` or `bundled`.
     origin: &'static str,
     /// The file's path or the digest, if the declaration names one.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -39,6 +42,10 @@ struct VersionView {
     name: String,
     version: String,
     summary: String,
+    /// `published`, `path` or `bundled`.
+    source: &'static str,
+    /// `component`, `precompiled`, or a variant such as `aarch64/48.1`.
+    code: String,
     /// What it would like to be granted.
     wants: WantsView,
     /// How long it took to load.
@@ -76,6 +83,24 @@ async fn plugins(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 
+/// Clears the rejection of a version, so that the agent loads and tests the version again.
+async fn retry(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    let name = request.rest();
+    let slot = api.plugins.as_ref().and_then(|plugins| plugins.slots().get(name).cloned());
+    let slot = slot.ok_or_else(|| ApiError::not_found(format!("plugin {name:?} is not declared on this agent")))?;
+    let force = match request.parameter("force") {
+        None | Some("false") => false,
+        Some("" | "true") => true,
+        Some(_) => return Err(ApiError::bad_request("the parameter force must be true or false")),
+    };
+    if slot.state().refused.is_none() {
+        return Err(ApiError::bad_request(format!("plugin {name:?} has no rejected version on this agent")));
+    }
+    slot.retry(force);
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
 fn wants(wants: &RequestedGrants) -> WantsView {
     let RequestedGrants { network, urls, directories, environment } = wants.clone();
     WantsView { network, urls, directories, environment }
@@ -87,6 +112,7 @@ fn view(slot: &Slot) -> PluginView {
         Origin::File(path) => ("file", path.display().to_string()),
         Origin::Digest(digest) => ("digest", digest.to_string()),
         Origin::Published => ("published", String::new()),
+        Origin::Bundled => ("bundled", String::new()),
     };
     let serving = slot.serving().map(|serving| {
         let description = serving.plugin.description();
@@ -95,6 +121,8 @@ fn view(slot: &Slot) -> PluginView {
             name: description.name.clone(),
             version: description.version.clone(),
             summary: description.summary.clone(),
+            source: state.source,
+            code: state.code.clone(),
             wants: wants(&description.wants),
             load_ms: (serving.plugin.loaded_in().as_secs_f64() * 1e6).round() / 1e3,
         }

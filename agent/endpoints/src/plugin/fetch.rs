@@ -3,13 +3,14 @@
 //! The digest and signature of a file are verified on every read, even from the disk cache. The latest record of each
 //! plugin is cached too, so an agent that starts without reachable servers runs the same version as before.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use agent_api::{BlockingQuery, Call, Client, Error, Request};
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::{self, PublicKey, SignatureError};
-use agent_core::state::plugin::FILE_BYTES_MAX;
+use agent_core::state::plugin::{CHUNK_BYTES, FILE_BYTES_MAX};
 use agent_core::state::tables::PluginVersion;
 use agent_local::plugin::trust::distrust_text;
 use agent_runtime::env::Env;
@@ -18,24 +19,23 @@ use bytes::Bytes;
 use super::files::Files;
 use crate::Api;
 use crate::own_api::OwnApi;
-use crate::plugin::SIZE_HEADER;
 use crate::plugin::view::PluginView;
 
-/// Why a plugin could not be had.
+/// Why a plugin could not be fetched.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
-    /// No server answers, or not properly; later one may.
+    /// No server responded correctly. A retry may succeed.
     #[error("could not query the servers: {0}")]
     Unavailable(#[from] Error),
     /// The servers have no such file.
     #[error("the servers have no plugin file {0}: run `lictor plugin push` again")]
     Missing(Digest),
-    /// It is not to be run.
+    /// The file has no trusted signature.
     #[error("{reason}; refusing to run {0}", reason = distrust_text(.1))]
     Distrusted(Digest, SignatureError),
 }
 
-/// What the servers say about a plugin.
+/// The record of a published plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublishedPlugin {
     /// What the key `lictor/plugins/<name>` says, for people.
@@ -49,7 +49,11 @@ pub struct PublishedPlugin {
 }
 
 impl PublishedPlugin {
-    fn read(body: Bytes) -> Result<PublishedPlugin, String> {
+    /// Decodes a response body or its cached copy.
+    ///
+    /// # Errors
+    /// The body is not a plugin record.
+    pub fn read(body: Bytes) -> Result<PublishedPlugin, String> {
         let view: PluginView = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         let versions = view.versions.iter().map(|version| version.record()).collect::<Result<Vec<_>, _>>()?;
         let digest = Digest::parse(&view.digest).ok();
@@ -57,13 +61,19 @@ impl PublishedPlugin {
         Ok(PublishedPlugin { wanted_text: view.digest.clone(), wanted, versions, body })
     }
 
-    /// The file with this digest, for who is told to run that one.
+    /// In the record of a plugin's releases: the release of this component.
+    pub fn release_of(&self, component: &Digest) -> Option<&PluginVersion> {
+        let component = component.hex();
+        self.versions.iter().find(|release| release.version == component)
+    }
+
+    /// The stored version with this digest.
     pub fn pinned(&self, digest: &Digest) -> Option<&PluginVersion> {
         self.versions.iter().find(|version| version.digest == *digest)
     }
 }
 
-/// Gets plugins from the servers. Shared by all who want some.
+/// Downloads plugins from the servers. All plugins of an agent share one fetcher.
 pub struct Fetcher {
     client: Client,
     env: Env,
@@ -83,18 +93,14 @@ impl Fetcher {
         }
     }
 
-    /// Whether every file it gives out was signed by somebody who is trusted.
-    pub fn trusts_by_signature(&self) -> bool {
-        !self.trusted.is_empty()
+    /// The keys in `plugin_trust`.
+    pub fn trusted(&self) -> &[PublicKey] {
+        &self.trusted
     }
 
     /// Reads a plugin's record. `None` if it is not published.
     pub fn published(&self, name: &str) -> Request<Option<PublishedPlugin>> {
-        self.client.request(Call::get(format!("/v1/plugin/name/{name}")), |raw| match raw.status {
-            // Without an index, it is the endpoint that is missing.
-            404 if raw.number("x-consul-index").is_some() => Ok(None),
-            _ => PublishedPlugin::read(raw.ok()?.body).map(Some).map_err(Error::Decode),
-        })
+        published(&self.client, name)
     }
 
     /// Waits for the next response to a query from [`Fetcher::published`], and caches it on disk.
@@ -136,12 +142,24 @@ impl Fetcher {
         let digest = version.digest;
         signature::check(&digest, version.signature.as_ref(), &self.trusted)
             .map_err(|distrust| FetchError::Distrusted(digest, distrust))?;
-        if let Some(files) = &self.files
-            && let Some(bytes) = files.file(digest, self.env.clock.wall_ms()).await
-        {
+        self.cached_or_download(digest, digest, 0..version.size).await
+    }
+
+    /// The file with this digest, if the disk cache has it.
+    pub async fn cached(&self, digest: Digest) -> Option<Bytes> {
+        self.files.as_ref()?.file(digest, self.env.clock.wall_ms()).await
+    }
+
+    /// The content with this digest, from the disk cache or else from `range` of the stored `file`. The caller verifies
+    /// the signature.
+    ///
+    /// # Errors
+    /// The download failed, or its digest differs.
+    pub async fn cached_or_download(&self, digest: Digest, file: Digest, range: Range<u64>) -> Result<Bytes, FetchError> {
+        if let Some(bytes) = self.cached(digest).await {
             return Ok(bytes);
         }
-        let bytes = self.download(digest).await?;
+        let bytes = download(&self.client, file, range).await?;
         let hashed = bytes.clone();
         let found = tokio::task::spawn_blocking(move || Digest::of(&hashed)).await;
         let found = found.map_err(|error| unavailable(&error.to_string()))?;
@@ -151,35 +169,54 @@ impl Fetcher {
         if let Some(files) = &self.files
             && let Err(error) = files.keep(digest, bytes.clone(), self.env.clock.wall_ms()).await
         {
-            tracing::warn!(%digest, %error, "could not cache the plugin's file: it will be fetched again");
+            tracing::warn!(%digest, %error, "could not cache a plugin file: the agent will download it again");
         }
         Ok(bytes)
     }
 
-    /// The bytes that the servers have under a digest, unchecked.
-    async fn download(&self, digest: Digest) -> Result<Bytes, FetchError> {
-        let mut bytes = Vec::new();
-        loop {
-            let call = Call::get(format!("/v1/plugin/chunk/{digest}")).with("offset", bytes.len().to_string());
-            let response = self.client.send(call).await?;
-            if response.status == 404 {
-                return Err(FetchError::Missing(digest));
-            }
-            let response = response.ok()?;
-            let size = response.number(SIZE_HEADER).filter(|size| (1..=FILE_BYTES_MAX).contains(size));
-            let size =
-                size.ok_or_else(|| unavailable("the server sent a missing or invalid size for the plugin file"))?;
-            let chunk = response.body;
-            bytes.extend_from_slice(&chunk);
-            let have = bytes.len() as u64;
-            if have == size {
-                return Ok(bytes.into());
-            }
-            if chunk.is_empty() || have > size {
-                return Err(unavailable(&format!("the plugin download returned {have} bytes instead of {size}")));
-            }
-        }
+    /// Up to `bytes_max` bytes from the start of a stored file, unverified.
+    ///
+    /// # Errors
+    /// The download failed.
+    pub async fn start_of(&self, file: &PluginVersion, bytes_max: u64) -> Result<Bytes, FetchError> {
+        download(&self.client, file.digest, 0..file.size.min(bytes_max)).await
     }
+}
+
+/// Reads a plugin's record. The result is `None` if the plugin is not published.
+pub fn published(client: &Client, name: &str) -> Request<Option<PublishedPlugin>> {
+    client.request(Call::get(format!("/v1/plugin/name/{name}")), |raw| match raw.status {
+        // A 404 without an index means that the endpoint does not exist.
+        404 if raw.number("x-consul-index").is_some() => Ok(None),
+        _ => PublishedPlugin::read(raw.ok()?.body).map(Some).map_err(Error::Decode),
+    })
+}
+
+/// Downloads a byte range of a stored file, without verifying it.
+///
+/// # Errors
+/// The servers are unreachable, or do not have the file or the range.
+pub async fn download(client: &Client, file: Digest, range: Range<u64>) -> Result<Bytes, FetchError> {
+    if range.end > FILE_BYTES_MAX {
+        return Err(unavailable(&format!("the plugin file {file} exceeds the limit of {FILE_BYTES_MAX} bytes")));
+    }
+    let (mut bytes, mut position) = (Vec::new(), range.start);
+    while position < range.end {
+        let start = position % CHUNK_BYTES;
+        let length = (CHUNK_BYTES - start).min(range.end - position);
+        let call = Call::get(format!("/v1/plugin/chunk/{file}")).with("offset", (position - start).to_string());
+        let response = client.send(call.with("start", start.to_string()).with("length", length.to_string())).await?;
+        if response.status == 404 {
+            return Err(FetchError::Missing(file));
+        }
+        let body = response.ok()?.body;
+        // Servers of 0.6 ignore `start` and `length`, and return the whole chunk.
+        let skipped = if body.len() as u64 == length { 0 } else { start as usize };
+        let part = body.get(skipped..skipped + length as usize);
+        bytes.extend_from_slice(part.ok_or_else(|| unavailable("the server sent an incomplete plugin file"))?);
+        position += length;
+    }
+    Ok(bytes.into())
 }
 
 fn unavailable(why: &str) -> FetchError {

@@ -65,7 +65,17 @@ impl Files {
         .await
     }
 
-    /// What was last kept about a plugin.
+    /// Reads a cached file without changing the cache. Returns `None` if the file is missing or damaged. Blocks.
+    pub fn inspect_file(&self, digest: &Digest) -> Option<Bytes> {
+        read(&self.path(digest), FILE_BYTES_MAX).ok().filter(|bytes| Digest::of(bytes) == *digest).map(Bytes::from)
+    }
+
+    /// Reads the cached record of a plugin without changing the cache. Blocks.
+    pub fn inspect_record(&self, name: &str) -> Option<Vec<u8>> {
+        mirrored::inspect(&self.record_path(name)).ok().map(|(_, content)| content)
+    }
+
+    /// The cached record of a plugin.
     pub async fn record(&self, name: &str) -> Option<Vec<u8>> {
         let path = self.record_path(name);
         tokio::task::spawn_blocking(move || mirrored::read(&path).ok()).await.ok().flatten()

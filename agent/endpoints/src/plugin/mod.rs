@@ -6,6 +6,8 @@
 
 pub mod fetch;
 pub mod files;
+pub mod nodes;
+pub mod reporter;
 pub mod view;
 
 use agent_cluster::leader::propose::propose;
@@ -24,7 +26,7 @@ use hyper::StatusCode;
 
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
-use super::routes::{Route, route};
+use super::routes::{Reach, Route, route};
 use view::{PluginView, Publication, UploadProgressView};
 
 pub(super) const ROUTES: &[Route] = &[
@@ -34,6 +36,9 @@ pub(super) const ROUTES: &[Route] = &[
     route!(DELETE "/v1/plugin/name/" => remove),
     route!(GET "/v1/plugin/chunk/" => chunk),
     route!(PUT "/v1/plugin/chunk/" => upload),
+    route!(GET "/v1/plugin/nodes/" => nodes::list).reaching(Reach::Leader),
+    route!(PUT "/v1/internal/plugin-report/" => nodes::receive).reaching(Reach::Leader),
+    route!(GET "/v1/internal/plugin-report/" => nodes::watch).reaching(Reach::Leader),
 ];
 
 /// The header that says how many bytes the whole file has.
@@ -102,7 +107,8 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-/// A chunk of a complete file, or with `?have`, how much of it there is.
+/// Returns a chunk of a complete file, or the part of the chunk that `?start` and `?length` select. With `?have`,
+/// returns the progress of the upload.
 async fn chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let digest = digest(request)?;
     request.require(Access::Read, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
@@ -120,10 +126,19 @@ async fn chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     }
     let (size, bytes) =
         found.ok_or_else(|| ApiError::not_found(format!("plugin file {digest} has no chunk at offset {offset}")))?;
-    let mut response = Response::text(StatusCode::OK, bytes);
+    let mut response = Response::text(StatusCode::OK, part(request, &bytes)?);
     response.set_header("content-type", "application/octet-stream");
     response.set_header(SIZE_HEADER, &size.to_string());
     Ok(response)
+}
+
+fn part(request: &Request, chunk: &Bytes) -> Result<Bytes, ApiError> {
+    let (size, start) = (chunk.len() as u64, uint(request, "start")?.unwrap_or(0));
+    let end = uint(request, "length")?.map_or(size, |length| start.saturating_add(length));
+    if start > end || end > size {
+        return Err(ApiError::bad_request(format!("start and length exceed the chunk, which has {size} bytes")));
+    }
+    Ok(chunk.slice(start as usize..end as usize))
 }
 
 fn have(state: &State, digest: &Digest) -> UploadProgressView {

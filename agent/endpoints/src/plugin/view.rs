@@ -1,6 +1,9 @@
 //! The JSON representation of plugins, shared by the API, the CLI and other agents.
 
+use std::collections::BTreeMap;
+
 use agent_core::plugin::digest::Digest;
+use agent_core::plugin::report::{NodeState, PluginStatus};
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{PluginFound, VersionSelector};
 use agent_core::state::tables::PluginVersion;
@@ -54,7 +57,29 @@ pub struct VersionView {
     pub publish_index: u64,
 }
 
-/// How much of a file there is.
+/// The status of a plugin across the datacenter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NodesView {
+    /// Up to 1,000 nodes, with problems first. Omits nodes in the state `not-reported`.
+    pub nodes: Vec<NodeView>,
+    /// The number of nodes in each state, including omitted nodes.
+    pub counts: BTreeMap<NodeState, usize>,
+}
+
+/// The status of a plugin on one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NodeView {
+    /// The node name.
+    pub node: String,
+    /// The state of the plugin.
+    pub state: NodeState,
+    /// The node's last report.
+    pub status: PluginStatus,
+}
+
+/// The progress of an upload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct UploadProgressView {

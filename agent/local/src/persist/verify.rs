@@ -17,7 +17,7 @@ use super::{Identified, RecordStore, StoredTtl, files, read_record};
 const MIRRORED_FILES: [&str; 2] = ["node-id", "acl-tokens.json"];
 
 /// The directories that hold mirrored files.
-const MIRRORED_DIRECTORIES: [&str; 3] = ["serf", "tls", "plugins/names"];
+const MIRRORED_DIRECTORIES: [&str; 4] = ["serf", "tls", "plugins/names", "plugins/state"];
 
 impl RecordStore {
     /// Checks the node ID, keys, certificates, tokens, registrations and cached plugins.

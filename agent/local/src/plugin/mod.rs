@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use agent_core::health::spec::{CheckKind, CheckSpec, Outcome};
 use agent_core::local;
-use agent_core::plugin::digest::Digest;
+use agent_core::plugin::release::Platform;
 use agent_core::state::tables::Status;
 use agent_wasm::{Host, HostSettings, Plugin, SystemLookup};
 use arc_swap::ArcSwap;
@@ -42,12 +42,14 @@ pub struct HostOptions {
     pub cache: Option<PathBuf>,
     /// What all runs may take together, in bytes.
     pub memory_bytes_max: u64,
+    /// The kinds of code that this agent loads.
+    pub platform: Platform,
+    /// The directory of the bundled plugins.
+    pub bundled_directory: PathBuf,
 }
 
 /// The file of a version, with its bytes.
 pub struct VersionFile {
-    /// Its digest.
-    pub digest: Digest,
     /// Its bytes.
     pub component: Vec<u8>,
     /// Whether precompiled native code is allowed: the file is local or has a trusted signature.
@@ -123,6 +125,11 @@ impl Plugins {
         self.slots.store(Arc::new(declared.into_iter().map(slot).collect()));
     }
 
+    /// The settings of the plugin host.
+    pub fn options(&self) -> &HostOptions {
+        &self.options
+    }
+
     /// Every plugin, by name.
     pub fn slots(&self) -> Arc<BTreeMap<String, Arc<Slot>>> {
         self.slots.load_full()
@@ -137,6 +144,9 @@ impl Plugins {
     /// Runs a check once. Whatever goes wrong is the outcome.
     pub async fn probe(&self, run: &Run<'_>) -> Outcome {
         let critical = |output| Outcome { status: Status::Critical, output };
+        if let Some(slot) = self.slots().get(run.plugin) {
+            slot.wait_until_started(run.timeout.unwrap_or(slot.settings.limits.wall)).await;
+        }
         let (slot, serving) = match self.serving(run.plugin) {
             Ok(found) => found,
             Err(reason) => return critical(reason),

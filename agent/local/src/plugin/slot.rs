@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use agent_core::health::spec::Outcome;
 use agent_core::plugin::Schema;
 use agent_core::plugin::digest::Digest;
+use agent_core::plugin::report::PluginStatus;
 use agent_core::state::tables::Status;
 use agent_wasm::catalog::{Catalog, Read};
 use agent_wasm::{File, Limits, Metric, Plugin, RenderRequest, World};
@@ -22,6 +24,10 @@ const VERDICTS_MAX: usize = 256;
 /// The rollout status of a plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
+    /// The source of the active version: `published`, `path` or `bundled`.
+    pub source: &'static str,
+    /// The code of the active version: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
+    pub code: String,
     /// The candidate version, and how many trials it has passed.
     pub candidate: Option<(String, u32)>,
     /// The version that was refused last, and why.
@@ -43,18 +49,22 @@ pub struct Slot {
     serving: Arc<ArcSwapOption<LoadedVersion>>,
     /// Tells when another version serves.
     swaps: Arc<watch::Sender<()>>,
-    state: Mutex<State>,
+    state: watch::Sender<State>,
+    /// Carries the operator's requests to retry a rejected version, with the flag `force`.
+    retries: watch::Sender<bool>,
 }
 
 impl Slot {
     pub(super) fn new(name: String, settings: PluginSettings) -> Arc<Slot> {
-        Arc::new(Slot { name, settings, serving: Arc::default(), swaps: Arc::default(), state: Mutex::default() })
+        let (state, retries) = Default::default();
+        Arc::new(Slot { name, settings, serving: Arc::default(), swaps: Arc::default(), state, retries })
     }
 
     /// The same plugin declared in another way.
     pub(super) fn with(&self, settings: PluginSettings) -> Arc<Slot> {
         let (name, serving, swaps) = (self.name.clone(), Arc::clone(&self.serving), Arc::clone(&self.swaps));
-        Arc::new(Slot { name, settings, serving, swaps, state: Mutex::new(self.state()) })
+        let (state, retries) = (watch::Sender::new(self.state()), watch::Sender::default());
+        Arc::new(Slot { name, settings, serving, swaps, state, retries })
     }
 
     /// The active version.
@@ -64,7 +74,7 @@ impl Slot {
 
     /// The rollout status.
     pub fn state(&self) -> State {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.state.borrow().clone()
     }
 
     /// Switches to `version`.
@@ -80,7 +90,56 @@ impl Slot {
 
     /// Updates the reported state.
     pub fn note(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner));
+        self.state.send_modify(change);
+    }
+
+    /// Stops using the active version.
+    pub fn unload(&self) {
+        self.serving.store(None);
+        self.swaps.send_replace(());
+    }
+
+    /// Asks the update loop to load the rejected version again. With `force`, the version skips its trials.
+    pub fn retry(&self, force: bool) {
+        self.retries.send_replace(force);
+    }
+
+    /// Receives the calls of [`Slot::retry`] from now on.
+    pub fn retries(&self) -> watch::Receiver<bool> {
+        self.retries.subscribe()
+    }
+
+    /// Waits up to `limit` while the first version is loading, so that a restart does not fail the plugin's checks.
+    pub async fn wait_until_started(&self, limit: Duration) {
+        if self.serving.load().is_some() {
+            return;
+        }
+        let (mut states, mut swaps) = (self.state.subscribe(), self.swaps());
+        let has_failed = |state: &State| state.source_error.is_some() || state.refused.is_some();
+        tokio::select! {
+            biased;
+            _ = swaps.wait_for(|()| self.serving.load().is_some()) => {}
+            _ = states.wait_for(has_failed) => {}
+            () = tokio::time::sleep(limit) => {}
+        }
+    }
+
+    /// The status that the agent reports to the leader.
+    pub fn status(&self) -> PluginStatus {
+        let state = self.state();
+        let (rejected, reason) = state.refused.unwrap_or_default();
+        let mut status = PluginStatus {
+            candidate: state.candidate.map(|(digest, _)| digest).unwrap_or_default(),
+            rejected,
+            reason,
+            error: state.source_error.unwrap_or_default(),
+            ..PluginStatus::default()
+        };
+        if let Some(active) = self.serving() {
+            (status.digest, status.version) = (active.digest.to_string(), active.plugin.description().version.clone());
+            (status.source, status.code) = (state.source.to_owned(), state.code);
+        }
+        status.sanitized()
     }
 
     pub(super) fn schema(&self) -> Option<Arc<Schema>> {

@@ -1,0 +1,52 @@
+//! Finds a bundled plugin by name in the directory that packages and images install.
+//!
+//! The directory is part of the agent's installation, so its precompiled files are trusted like a `path`.
+
+use std::io;
+use std::path::Path;
+
+use agent_core::plugin::release::{PORTABLE, Platform};
+use agent_core::plugin::saved::Provenance;
+
+use super::offer::{NO_COMPILER, Offer};
+
+/// The default of `plugin_dir`.
+pub const DEFAULT_DIRECTORY: &str = "/usr/lib/lictor/plugins";
+
+/// Reads the first of `NAME.ARCHITECTURE.cwasm`, `NAME.wasm` and `NAME.portable.cwasm` that runs on `platform`.
+/// Returns `None` if none of these files exists. `name` must be a valid plugin name. Blocks.
+///
+/// # Errors
+/// A file exists, but no file is usable.
+pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<Offer>> {
+    let extensions = [format!("{}.cwasm", platform.architecture), "wasm".to_owned(), format!("{PORTABLE}.cwasm")];
+    // Cargo names the output of the package `http-json` `http_json.wasm`.
+    let stems = [name.to_owned(), name.replace('-', "_")];
+    let mut first_error = None;
+    for (extension, stem) in extensions.iter().flat_map(|extension| stems.iter().map(move |stem| (extension, stem))) {
+        let path = directory.join(format!("{stem}.{extension}"));
+        match Offer::read(&path, Provenance::Bundled).and_then(|offer| usable(offer, platform)) {
+            Ok(offer) => return Ok(Some(offer)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => {
+                first_error.get_or_insert(format!("could not use the bundled plugin {}: {error}", path.display()));
+            }
+        }
+    }
+    first_error.map_or(Ok(None), |error| Err(io::Error::other(error)))
+}
+
+fn usable(offer: Offer, platform: &Platform) -> io::Result<Offer> {
+    if offer.version.artifacts[0].is_precompiled {
+        agent_wasm::check_precompiled(&offer.files[0]).map_err(io::Error::other)?;
+    } else if !platform.compiles || !offer.files[0].starts_with(b"\0asm") {
+        let cause = if platform.compiles { "the file is damaged" } else { NO_COMPILER };
+        return Err(io::Error::other(format!("{cause}: install the plugins of this lictor version")));
+    }
+    Ok(offer)
+}
+
+/// The error for a name that is not in the directory.
+pub fn not_found(directory: &Path, name: &str) -> String {
+    format!("there is no bundled plugin {name:?} in {}: install the plugin there, or set plugin_dir", directory.display())
+}

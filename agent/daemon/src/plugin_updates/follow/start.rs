@@ -1,0 +1,138 @@
+//! Chooses the version that a plugin starts with: the saved one, or the bundled one if none is published.
+
+use std::sync::Arc;
+
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::rollout::Rollout;
+use agent_core::plugin::saved::{SavedState, Version};
+use agent_local::plugin::Slot;
+use agent_local::plugin::settings::Origin;
+use tokio::task::JoinSet;
+
+use super::Loop;
+use crate::plugin_updates::Deps;
+use crate::plugin_updates::offer::{self, Offer};
+use crate::plugin_updates::published::StoreSource;
+use crate::plugin_updates::source::{ErrorKind, SourceError, find_bundled};
+use crate::plugin_updates::store::origin_text;
+
+impl Loop {
+    /// Activates the last good version, unless a version is already active after a reload.
+    pub(super) async fn start(deps: Deps, slot: Arc<Slot>) -> Loop {
+        let (settings, platform) = (&slot.settings, deps.plugins.options().platform);
+        let conditions = Digest::of(format!("{} {platform:?} {settings:?}", env!("CARGO_PKG_VERSION")).as_bytes());
+        let saved = deps.store.state(&slot.name, &origin_text(&settings.origin), &conditions).await;
+        let (rollout, work) = (Rollout::new(None, settings.trials), JoinSet::new());
+        let mut this =
+            Loop { deps, slot, rollout, saved, conditions, is_restored: false, offered: None, candidate: None, work };
+        if let (None, Some(version)) = (this.slot.serving(), this.saved.active.clone()) {
+            this.is_restored = this.restore(&version).await;
+        }
+        // A bundled plugin that runs only because the servers were unreachable is not saved, and is no baseline for trials.
+        let active = this.slot.serving().filter(|_| this.saved.active.is_some()).map(|active| active.digest());
+        let rejection = this.saved.rejection.clone().map(|rejection| (rejection.version, rejection.reason));
+        this.rollout = Rollout::new(active, this.slot.settings.trials).with_rejection(rejection);
+        this.step(None).await;
+        this
+    }
+
+    /// Loads the last good version from the disk, or else from the servers. Returns whether it is active.
+    async fn restore(&mut self, version: &Version) -> bool {
+        let mut restored = match self.read_saved(version).await {
+            Ok(offer) => self.resume(offer, version.is_bundled()).await,
+            Err(error) => Err(error),
+        };
+        let is_from_store = matches!(self.slot.settings.origin, Origin::Published | Origin::Digest(_));
+        if let (Err(error), true) = (&restored, is_from_store && version.is_published()) {
+            tracing::warn!(plugin = %self.slot.name, %error, "could not load the saved version of a plugin: fetching \
+                that version again");
+            restored = match self.fetch_again(version.digest).await {
+                Ok(offer) => self.resume(offer, true).await,
+                Err(error) => Err(error.message),
+            };
+        }
+        if let Err(error) = &restored {
+            tracing::warn!(plugin = %self.slot.name, digest = %version.digest, %error, "could not load the last good \
+                version of a plugin");
+            self.saved.active.take_if(|active| active.is_bundled());
+        }
+        restored.is_ok()
+    }
+
+    async fn read_saved(&self, version: &Version) -> Result<Offer, String> {
+        let name = &self.slot.name;
+        if version.is_bundled() {
+            let found = find_bundled(&self.deps, name).await.map_err(|error| error.message)?;
+            return found.ok_or_else(|| "the bundled plugin is no longer installed".to_owned());
+        }
+        let platform = self.deps.plugins.options().platform;
+        let artifact = version.artifacts.iter().find(|artifact| artifact.suits(&platform));
+        let artifact = artifact.ok_or_else(|| format!("no saved file is precompiled for engine {}", platform.engine))?;
+        let file = self.deps.store.file(name, artifact.digest).await.map_err(|error| error.to_string())?;
+        Ok(Offer { version: Version { digest: version.digest, artifacts: vec![artifact.clone()] }, files: vec![file] })
+    }
+
+    /// Retries until the servers either send the version or respond that they cannot.
+    async fn fetch_again(&self, digest: Digest) -> Result<Offer, SourceError> {
+        let mut source = StoreSource::new(&self.deps, &self.slot.name, Some(digest));
+        loop {
+            match source.next().await {
+                Err(error) if matches!(error.kind, ErrorKind::NoRecord | ErrorKind::Temporary) => {
+                    self.set_source_error(Some(&error));
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Activates a version without trials. With `replaces_saved`, the offer also becomes the saved version.
+    async fn resume(&mut self, offer: Offer, replaces_saved: bool) -> Result<(), String> {
+        let loaded = offer::load(&self.deps, &self.slot, &offer).await?;
+        if replaces_saved {
+            self.saved.active = Some(offer.version.clone());
+            self.save(Some(&offer)).await;
+        }
+        self.activate(loaded).await;
+        Ok(())
+    }
+
+    /// Handles the response that the plugin is not published. Returns the bundled plugin if that one should run.
+    pub(super) async fn not_published(&mut self, error: SourceError) -> Result<Offer, SourceError> {
+        if self.saved.active.as_ref().is_some_and(|active| !active.is_bundled()) {
+            if self.is_restored || self.slot.serving().is_none() {
+                // The plugin was removed while the agent was stopped.
+                self.slot.unload();
+                self.publish_schemas().await;
+                self.saved = SavedState::new(&self.saved.origin);
+                self.rollout = Rollout::new(None, self.slot.settings.trials);
+            } else {
+                self.saved.is_removed = true;
+            }
+        }
+        let runs_published = self.saved.active.as_ref().is_some_and(Version::is_published);
+        if self.slot.settings.origin != Origin::Published || runs_published {
+            return Err(error);
+        }
+        find_bundled(&self.deps, &self.slot.name).await?.ok_or(error)
+    }
+
+    /// Runs the bundled plugin while it is unknown whether the plugin is published. Returns the error to show.
+    pub(super) async fn no_record(&mut self, mut error: SourceError) -> SourceError {
+        let is_first_start = self.slot.serving().is_none() && self.saved.active.is_none();
+        if is_first_start && self.slot.settings.origin == Origin::Published && self.rollout.candidate().is_none() {
+            let started = match find_bundled(&self.deps, &self.slot.name).await {
+                Ok(Some(offer)) => self.resume(offer, false).await,
+                Ok(None) => Ok(()),
+                Err(cause) => Err(cause.message),
+            };
+            if let Err(cause) = started {
+                error.message = format!("{}; {cause}", error.message);
+            }
+        }
+        if self.slot.serving().is_some() && self.slot.state().source == "bundled" {
+            error.message += ". The bundled plugin is active: set `bundled = true` in the plugin block to stop looking \
+                for a published version";
+        }
+        error
+    }
+}

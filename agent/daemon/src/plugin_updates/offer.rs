@@ -1,0 +1,106 @@
+//! A plugin version together with its files, and the step that verifies and loads one of the files.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::saved::{Artifact, Provenance, Trust, Version};
+use agent_local::plugin::settings::Origin;
+use agent_local::plugin::trust::distrust_text;
+use agent_local::plugin::{LoadedVersion, Slot, VersionFile};
+use agent_wasm::{COMPILED_BYTES_MAX, Host};
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::read::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+
+use super::Deps;
+
+/// Why an agent without a compiler cannot run a component.
+pub(super) const NO_COMPILER: &str = "this agent does not compile plugins (edge binary, or plugin_compile = false)";
+
+/// A version that a source provides.
+#[derive(Clone)]
+pub struct Offer {
+    /// The version. Its first artifact is the one to run.
+    pub version: Version,
+    /// The content of each artifact.
+    pub files: Vec<Bytes>,
+}
+
+impl Offer {
+    /// A version that consists of one file with this digest.
+    pub(super) fn of_file(digest: Digest, file: Bytes, provenance: Provenance) -> Offer {
+        let artifact = Artifact { digest, is_precompiled: Host::is_compiled(&file), provenance };
+        Offer { version: Version { digest, artifacts: vec![artifact] }, files: vec![file] }
+    }
+
+    /// The source as the API names it: `published`, `path` or `bundled`.
+    pub(super) fn source(&self) -> &'static str {
+        match self.version.artifacts[0].provenance {
+            Provenance::Path => "path",
+            Provenance::Bundled => "bundled",
+            Provenance::Published(_) | Provenance::Variant(_) => "published",
+        }
+    }
+
+    /// Reads a local file. Blocks.
+    pub(super) fn read(path: &Path, provenance: Provenance) -> io::Result<Offer> {
+        let file = read_bounded(File::open(path)?)?;
+        Ok(Offer::of_file(Digest::of(&file), file.into(), provenance))
+    }
+}
+
+/// A version that is ready to run.
+pub(super) struct Loaded {
+    pub(super) version: Arc<LoadedVersion>,
+    /// `published`, `path` or `bundled`.
+    pub(super) source: &'static str,
+    /// `component`, `precompiled`, or the variant.
+    pub(super) code: String,
+}
+
+/// Verifies the first file of an offer against the current settings, and loads it. This is the only place where an
+/// agent decides to load native code.
+pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<Loaded, String> {
+    let (digest, artifact, file) = (offer.version.digest, &offer.version.artifacts[0], offer.files[0].clone());
+    let trust = Trust { keys: deps.fetcher.trusted(), has_path: matches!(slot.settings.origin, Origin::File(_)) };
+    let may_be_native = artifact.authorize(&digest, trust).map_err(|error| distrust_text(&error))?;
+    if !artifact.is_precompiled && !deps.plugins.options().platform.compiles {
+        return Err(format!("{NO_COMPILER}: use a file from `lictor plugin compile`"));
+    }
+    let (code, component) = match &artifact.provenance {
+        Provenance::Variant(variant) => {
+            let code = blocking(move || read_bounded(DeflateDecoder::new(&file[..]))).await;
+            let code = code.map_err(|error| format!("could not decompress the variant {variant}: {error}"))?;
+            (variant.to_string(), code)
+        }
+        _ if artifact.is_precompiled => ("precompiled".to_owned(), file.into()),
+        _ => ("component".to_owned(), file.into()),
+    };
+    let plugin = deps.plugins.load(VersionFile { component, may_be_native }).await?;
+    Ok(Loaded { version: LoadedVersion::new(plugin, digest), source: offer.source(), code })
+}
+
+/// Compresses precompiled code for a release.
+pub fn compress(code: &[u8]) -> Vec<u8> {
+    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(code).and_then(|()| encoder.finish()).expect("writing to memory cannot fail")
+}
+
+/// Reads up to the size limit of a plugin file.
+pub(super) fn read_bounded(reader: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    reader.take(COMPILED_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > COMPILED_BYTES_MAX {
+        return Err(io::Error::other(format!("the file is larger than {} MiB", COMPILED_BYTES_MAX >> 20)));
+    }
+    Ok(bytes)
+}
+
+/// Runs file operations off the runtime.
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}

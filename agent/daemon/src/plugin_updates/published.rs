@@ -1,0 +1,194 @@
+//! The cluster's plugin store as a source of versions.
+//!
+//! An agent that compiles plugins downloads only the published file. Any other agent also watches the plugin's releases,
+//! and downloads only its own variants.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::BlockingQuery;
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::release::{self, MANIFEST_BYTES_MAX, Manifest, Platform, VariantError};
+use agent_core::plugin::saved::{Artifact, Provenance, Version};
+use agent_core::plugin::signature::SignatureError;
+use agent_core::state::tables::PluginVersion;
+use agent_endpoints::plugin::fetch::{FetchError, Fetcher, PublishedPlugin};
+use agent_local::plugin::trust::{distrust_text, key_text};
+use agent_wasm::Host;
+
+use super::Deps;
+use super::offer::{NO_COMPILER, Offer};
+use super::source::{ErrorKind, SourceError};
+
+/// The longest backoff after the servers could not be reached.
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// The first bytes of a component.
+const COMPONENT_MAGIC: &[u8] = b"\0asm";
+
+type Query = BlockingQuery<Option<PublishedPlugin>>;
+
+/// Watches one published plugin.
+pub(super) struct StoreSource {
+    fetcher: Arc<Fetcher>,
+    platform: Platform,
+    name: String,
+    pinned: Option<Digest>,
+    query: Query,
+    /// Watches the plugin's releases, if this agent needs variants.
+    releases: Option<Query>,
+    is_first_query: bool,
+    /// Whether the latest response or its cached copy had a record.
+    has_record: bool,
+    /// The response that was processed last. `None` after a failure that is retried.
+    processed: Option<Option<PublishedPlugin>>,
+}
+
+impl StoreSource {
+    /// Watches the version that the plugin's KV key selects, or else the version with the digest `pinned`.
+    pub(super) fn new(deps: &Deps, name: &str, pinned: Option<Digest>) -> StoreSource {
+        let (fetcher, platform) = (Arc::clone(&deps.fetcher), deps.plugins.options().platform);
+        let backoff = |failures: u32| Duration::from_secs(1 << failures.min(5)).min(RETRY_MAX);
+        let watch = |name: &str| fetcher.published(name).watch().backoff(backoff);
+        let (query, releases) = (watch(name), (!platform.compiles).then(|| watch(&release::store_name(name))));
+        let name = name.to_owned();
+        let (is_first_query, has_record, processed) = (true, false, None);
+        StoreSource { fetcher, platform, name, pinned, query, releases, is_first_query, has_record, processed }
+    }
+
+    /// Returns the selected version: immediately on the first call, and after a change or a backoff on later calls.
+    pub(super) async fn next(&mut self) -> Result<Offer, SourceError> {
+        let record = self.next_record().await.inspect_err(|_| self.processed = None)?;
+        let offer = self.offer(record.as_ref()).await;
+        self.processed = Some(record);
+        if offer.as_ref().is_err_and(|error| error.kind == ErrorKind::Temporary) {
+            self.processed = None;
+            self.query.retry();
+        }
+        offer
+    }
+
+    /// Waits until the plugin's record or its releases change.
+    async fn next_record(&mut self) -> Result<Option<PublishedPlugin>, SourceError> {
+        loop {
+            let releases = self.releases.as_mut().filter(|_| matches!(self.processed, Some(Some(_))));
+            let response = tokio::select! {
+                biased;
+                response = self.fetcher.next(&self.name, &mut self.query) => response,
+                () = changed(releases) => return Ok(self.processed.take().flatten()),
+            };
+            let is_first = std::mem::take(&mut self.is_first_query);
+            let record = match response {
+                Ok(record) => record,
+                // An agent that starts without servers uses the cached record.
+                Err(_) if is_first && let Some(cached) = self.fetcher.last_published(&self.name).await => Some(cached),
+                Err(error) if self.has_record => return Err(ErrorKind::Temporary.error(error)),
+                Err(error) => return Err(ErrorKind::NoRecord.error(error)),
+            };
+            self.has_record = record.is_some();
+            if self.processed.as_ref() != Some(&record) {
+                return Ok(record);
+            }
+        }
+    }
+
+    async fn offer(&self, record: Option<&PublishedPlugin>) -> Result<Offer, SourceError> {
+        let version = self.select(record)?;
+        if !self.platform.compiles && !self.is_precompiled(version).await? {
+            return self.variants(version.digest).await;
+        }
+        let file = self.fetcher.fetch(version).await?;
+        Ok(Offer::of_file(version.digest, file, Provenance::Published(version.signature)))
+    }
+
+    fn select<'a>(&self, record: Option<&'a PublishedPlugin>) -> Result<&'a PluginVersion, SourceError> {
+        let name = &self.name;
+        let record = record.ok_or_else(|| {
+            ErrorKind::NotPublished
+                .error(format!("no plugin is published as {name:?}: run `lictor plugin push FILE -name {name}`"))
+        })?;
+        let selected = match &self.pinned {
+            Some(digest) => record.pinned(digest).ok_or_else(|| {
+                format!("no published version of {name:?} has the digest {digest}: push that version again")
+            }),
+            None => record.wanted.as_ref().ok_or_else(|| {
+                format!(
+                    "the KV key lictor/plugins/{name} contains {:?}, which is not the digest of a published version of \
+                     the plugin: run `lictor plugin show {name}` to list the versions",
+                    record.wanted_text
+                )
+            }),
+        };
+        selected.map_err(|message| ErrorKind::Permanent.error(message))
+    }
+
+    async fn is_precompiled(&self, version: &PluginVersion) -> Result<bool, FetchError> {
+        match self.fetcher.cached(version.digest).await {
+            Some(file) => Ok(Host::is_compiled(&file)),
+            None => Ok(self.fetcher.start_of(version, COMPONENT_MAGIC.len() as u64).await? != COMPONENT_MAGIC),
+        }
+    }
+
+    /// Downloads this agent's variants of a component.
+    async fn variants(&self, component: Digest) -> Result<Offer, SourceError> {
+        let unusable = |error| ErrorKind::Permanent.error(explain(error, &component, &self.platform));
+        let releases = self.fetcher.published(&release::store_name(&self.name)).await.map_err(FetchError::from)?;
+        let release = releases.as_ref().and_then(|releases| releases.release_of(&component));
+        let release = release.ok_or_else(|| unusable(VariantError::Missing))?;
+        let start = self.fetcher.start_of(release, MANIFEST_BYTES_MAX).await?;
+        let (manifest, ranges) = Manifest::decode(&start).map_err(|error| {
+            ErrorKind::Permanent.error(format!("could not read the release of {component}: {error}"))
+        })?;
+        if manifest.component != component {
+            return Err(unusable(VariantError::Missing));
+        }
+        let mut offer = Offer { version: Version { digest: component, artifacts: Vec::new() }, files: Vec::new() };
+        for position in manifest.select(&self.platform, self.fetcher.trusted()).map_err(unusable)? {
+            let (variant, range) = (manifest.variants[position].clone(), ranges[position].clone());
+            let digest = variant.digest;
+            offer.files.push(self.fetcher.cached_or_download(digest, release.digest, range).await?);
+            let provenance = Provenance::Variant(variant);
+            offer.version.artifacts.push(Artifact { digest, is_precompiled: true, provenance });
+        }
+        Ok(offer)
+    }
+}
+
+/// Waits for the next result of a query. Errors are ignored, because the query of the plugin itself reports them.
+async fn changed(query: Option<&mut Query>) {
+    let Some(query) = query else { return std::future::pending().await };
+    while query.next().await.is_err() {}
+}
+
+impl From<FetchError> for SourceError {
+    fn from(error: FetchError) -> SourceError {
+        match error {
+            FetchError::Unavailable(_) => ErrorKind::Temporary.error(error),
+            FetchError::Missing(_) | FetchError::Distrusted(..) => ErrorKind::Permanent.error(error),
+        }
+    }
+}
+
+fn explain(error: VariantError, component: &Digest, platform: &Platform) -> String {
+    match error {
+        VariantError::Missing => format!("{NO_COMPILER}, and {}", missing_variant(component, platform)),
+        VariantError::Untrusted(SignatureError::Unknown(key)) => format!(
+            "this agent needs the precompiled variant of the plugin, which is native code and must be signed by a key \
+             in plugin_trust: add the signing key {} to plugin_trust and restart the agent, or push the plugin with a \
+             trusted -key",
+            key_text(&key)
+        ),
+        VariantError::Untrusted(other) => distrust_text(&other),
+    }
+}
+
+/// Names the missing variant and the remedy.
+pub(super) fn missing_variant(component: &Digest, platform: &Platform) -> String {
+    format!(
+        "version {component} has no precompiled variant for {} and engine {}: run `lictor plugin push -variants-only \
+         -key KEY FILE` with the full binary of lictor {}",
+        platform.architecture,
+        platform.engine,
+        env!("CARGO_PKG_VERSION")
+    )
+}

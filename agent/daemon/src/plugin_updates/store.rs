@@ -1,0 +1,179 @@
+//! Saves each plugin's last good version and last rejection in the data directory.
+//!
+//! `plugins/state/NAME.json` has the state, and `plugins/active/NAME/` has the files that the state refers to, named by
+//! digest. Files are written before the state and deleted after it, so a power cut leaves one complete version. Unchanged
+//! content is not written again. Without a data directory, the state lasts until the agent stops.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::saved::SavedState;
+use agent_local::plugin::settings::Origin;
+use agent_runtime::durable_file::{named, replace_secret};
+use agent_runtime::mirrored;
+use bytes::Bytes;
+use tokio::sync::Mutex;
+
+use super::offer::{Offer, blocking, read_bounded};
+
+/// The text that identifies the source of a plugin block in its saved state.
+pub(super) fn origin_text(origin: &Origin) -> String {
+    match origin {
+        Origin::File(path) => format!("path {}", path.display()),
+        Origin::Digest(digest) => digest.to_string(),
+        Origin::Published => "published".to_owned(),
+        Origin::Bundled => "bundled".to_owned(),
+    }
+}
+
+/// The saved states of all plugins. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Store {
+    directory: Option<Directory>,
+    /// The states that were saved since the agent started. The lock is held until a write completes, even if a reload
+    /// cancels the caller, so writes never overtake each other.
+    states: Arc<Mutex<BTreeMap<String, SavedState>>>,
+}
+
+impl Store {
+    pub(super) fn new(data_dir: Option<&Path>) -> Store {
+        Store { directory: data_dir.map(Directory::new), states: Arc::default() }
+    }
+
+    /// The state that applies to a plugin block. `conditions` is the block's fingerprint.
+    pub(super) async fn state(&self, name: &str, origin: &str, conditions: &Digest) -> SavedState {
+        if let Some(state) = self.states.lock().await.get(name) {
+            return state.clone().at_reload(origin, conditions);
+        }
+        let Some(directory) = self.directory.clone() else { return SavedState::new(origin) };
+        let path = directory.state_path(name);
+        let state = blocking(move || decode(&path, mirrored::read(&path))).await.unwrap_or_else(|error| {
+            tracing::warn!(plugin = name, %error, "could not read the saved state of a plugin: the agent loads the \
+                plugin's current version without trial runs");
+            None
+        });
+        state.map_or_else(|| SavedState::new(origin), |state| state.at_start(origin, conditions))
+    }
+
+    /// Saves a state. `offer` has the files of the active version, unless those are already saved.
+    pub(super) async fn save(&self, name: &str, state: &SavedState, offer: Option<&Offer>) {
+        let mut states = Arc::clone(&self.states).lock_owned().await;
+        if states.insert(name.to_owned(), state.clone()).as_ref() == Some(state) && offer.is_none() {
+            return;
+        }
+        let Some(directory) = self.directory.clone() else { return };
+        let (plugin, state, offer) = (name.to_owned(), state.clone(), offer.cloned());
+        let saved = blocking(move || {
+            let _lock = states;
+            directory.write(&plugin, &state, offer.as_ref())
+        });
+        if let Err(error) = saved.await {
+            tracing::warn!(plugin = name, %error, "could not save the state of a plugin: the active version and the \
+                last rejection may be lost when the agent restarts");
+        }
+    }
+
+    /// Reads a saved file and verifies its digest.
+    pub(super) async fn file(&self, name: &str, digest: Digest) -> io::Result<Bytes> {
+        let directory = self.directory.clone().ok_or_else(|| io::Error::other("the agent has no data directory"))?;
+        let name = name.to_owned();
+        blocking(move || directory.file(&name, &digest)).await
+    }
+
+    /// Deletes the state and files of all plugins except these.
+    pub(super) async fn retain(self, names: BTreeSet<String>) {
+        let mut states = self.states.lock_owned().await;
+        states.retain(|name, _| names.contains(name));
+        let Some(directory) = self.directory else { return };
+        let removed = blocking(move || {
+            let _lock = states;
+            directory.retain(&names)
+        });
+        if let Err(error) = removed.await {
+            tracing::warn!(%error, "could not delete the saved files of a plugin that is no longer declared");
+        }
+    }
+}
+
+/// The `plugins` directory in the data directory. All methods block.
+#[derive(Clone)]
+pub(super) struct Directory(PathBuf);
+
+impl Directory {
+    pub(super) fn new(data_dir: &Path) -> Directory {
+        Directory(data_dir.join("plugins"))
+    }
+
+    /// Reads a state without repairing its copies, so it is safe while an agent uses the directory.
+    pub(super) fn inspect(&self, name: &str) -> io::Result<Option<SavedState>> {
+        let path = self.state_path(name);
+        decode(&path, mirrored::inspect(&path).map(|(_, content)| content))
+    }
+
+    /// Reads a saved file and verifies its digest.
+    pub(super) fn file(&self, name: &str, digest: &Digest) -> io::Result<Bytes> {
+        let path = self.files_path(name).join(digest.hex());
+        let bytes = File::open(&path).and_then(read_bounded).map_err(|error| named(&path, &error))?;
+        match Digest::of(&bytes) == *digest {
+            true => Ok(bytes.into()),
+            false => Err(named(&path, &io::Error::other("the file is damaged"))),
+        }
+    }
+
+    fn write(&self, name: &str, state: &SavedState, offer: Option<&Offer>) -> io::Result<()> {
+        let copies = offer.filter(|offer| !offer.version.is_bundled());
+        for (artifact, file) in copies.iter().flat_map(|offer| offer.version.artifacts.iter().zip(&offer.files)) {
+            if self.file(name, &artifact.digest).is_err() {
+                let path = self.files_path(name).join(artifact.digest.hex());
+                replace_secret(&path, file).map_err(|error| named(&path, &error))?;
+                // The plugin's directory may be new.
+                File::open(self.0.join("active"))?.sync_all()?;
+            }
+        }
+        let path = self.state_path(name);
+        if state.active.is_none() && state.rejection.is_none() {
+            mirrored::remove(&path)?;
+        } else if self.inspect(name).ok().flatten().as_ref() != Some(state) {
+            mirrored::write(&path, &state.encode()).map_err(|error| named(&path, &error))?;
+            File::open(&self.0)?.sync_all()?;
+        }
+        let artifacts = state.active.iter().flat_map(|version| &version.artifacts);
+        let used: BTreeSet<String> = artifacts.map(|artifact| artifact.digest.hex()).collect();
+        unlisted(&self.files_path(name), &used)?.iter().try_for_each(fs::remove_file)
+    }
+
+    fn retain(&self, names: &BTreeSet<String>) -> io::Result<()> {
+        unlisted(&self.0.join("state"), names)?.iter().try_for_each(fs::remove_file)?;
+        unlisted(&self.0.join("active"), names)?.iter().try_for_each(fs::remove_dir_all)
+    }
+
+    fn state_path(&self, name: &str) -> PathBuf {
+        self.0.join("state").join(format!("{name}.json"))
+    }
+
+    fn files_path(&self, name: &str) -> PathBuf {
+        self.0.join("active").join(name)
+    }
+}
+
+fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedState>> {
+    match content.and_then(|bytes| SavedState::decode(&bytes).map_err(io::Error::other)) {
+        Ok(state) => Ok(Some(state)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(named(path, &error)),
+    }
+}
+
+/// The entries of a directory whose names, without extensions, are not in `names`.
+fn unlisted(directory: &Path, names: &BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(|error| named(directory, &error))?,
+    };
+    let is_listed = |path: &PathBuf| path.file_prefix().is_some_and(|name| names.contains(&*name.to_string_lossy()));
+    Ok(entries.flatten().map(|entry| entry.path()).filter(|path| !is_listed(path)).collect())
+}

@@ -1,0 +1,108 @@
+//! The plugin checks of `lictor validate`: whether this binary can load the code that each plugin would start with.
+//!
+//! Run with a new binary before an upgrade, they report a missing variant for the new engine. They read only local
+//! files, write nothing and run no plugin code.
+
+use std::io;
+use std::path::Path;
+
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::release::Platform;
+use agent_core::plugin::saved::{Provenance, Trust, Version};
+use agent_endpoints::plugin::fetch::PublishedPlugin;
+use agent_endpoints::plugin::files::Files;
+use agent_local::plugin::settings::Origin;
+use agent_local::plugin::trust::distrust_text;
+
+use super::bundled;
+use super::offer::{NO_COMPILER, Offer};
+use super::published::missing_variant;
+use super::store::{Directory, origin_text};
+use crate::config::Config;
+
+/// One warning for each plugin that this binary could not start from local files.
+pub fn warnings(config: &Config) -> Vec<String> {
+    let platform = super::platform(config.plugins.compile);
+    let trust = Trust { keys: &config.plugins.trusted, has_path: false };
+    let host = Installation { data_dir: config.data_dir.as_deref(), bundled: &config.plugins.directory, platform, trust };
+    let warning = |name: &str, origin| host.check(name, origin).err().map(|error| format!("plugin {name:?}: {error}"));
+    config.plugins.declared.iter().filter_map(|(name, settings)| warning(name, &settings.origin)).collect()
+}
+
+struct Installation<'a> {
+    data_dir: Option<&'a Path>,
+    bundled: &'a Path,
+    platform: Platform,
+    trust: Trust<'a>,
+}
+
+impl Installation<'_> {
+    fn check(&self, name: &str, origin: &Origin) -> io::Result<()> {
+        let find_bundled = || bundled::find(self.bundled, name, &self.platform);
+        match origin {
+            Origin::File(path) => Offer::read(path, Provenance::Path)
+                .and_then(|offer| self.check_file(offer.version.artifacts[0].is_precompiled, &offer.files[0]))
+                .map_err(|error| io::Error::other(format!("could not load {}: {error}", path.display()))),
+            Origin::Bundled => {
+                find_bundled()?.map(drop).ok_or_else(|| io::Error::other(bundled::not_found(self.bundled, name)))
+            }
+            Origin::Published | Origin::Digest(_) => match self.check_published(name, origin)? {
+                false if *origin == Origin::Published => find_bundled().map(drop),
+                _ => Ok(()),
+            },
+        }
+    }
+
+    fn check_file(&self, is_precompiled: bool, file: &[u8]) -> io::Result<()> {
+        match is_precompiled {
+            true => agent_wasm::check_precompiled(file).map_err(io::Error::other),
+            false if self.platform.compiles => Ok(()),
+            false => Err(io::Error::other(format!("{NO_COMPILER}: use a file from `lictor plugin compile`"))),
+        }
+    }
+
+    /// Returns whether the data directory has a published version.
+    fn check_published(&self, name: &str, origin: &Origin) -> io::Result<bool> {
+        let Some(data_dir) = self.data_dir else { return Ok(false) };
+        let directory = Directory::new(data_dir);
+        let state = directory.inspect(name)?.filter(|state| state.origin == origin_text(origin) && !state.is_removed);
+        if let Some(version) = state.and_then(|state| state.active).filter(Version::is_published) {
+            return self.check_version(&version, |digest| directory.file(name, digest)).map(|()| true);
+        }
+        // An agent of 0.6, or one that could not load any version, has only its download cache.
+        let cache = Files::new(data_dir);
+        let record = cache.inspect_record(name).and_then(|body| PublishedPlugin::read(body.into()).ok());
+        let selected = record.as_ref().and_then(|record| match origin {
+            Origin::Digest(digest) => record.pinned(digest),
+            _ => record.wanted.as_ref(),
+        });
+        let Some(selected) = selected else { return Ok(false) };
+        let Some(file) = cache.inspect_file(&selected.digest) else {
+            return if self.platform.compiles { Ok(true) } else { Err(self.missing(&selected.digest)) };
+        };
+        let offer = Offer::of_file(selected.digest, file.clone(), Provenance::Published(selected.signature));
+        self.check_version(&offer.version, |_| Ok(file)).map(|()| true)
+    }
+
+    fn check_version(
+        &self,
+        version: &Version,
+        read: impl FnOnce(&Digest) -> io::Result<bytes::Bytes>,
+    ) -> io::Result<()> {
+        let artifact = version.artifacts.iter().find(|artifact| artifact.suits(&self.platform));
+        let artifact = artifact.ok_or_else(|| self.missing(&version.digest))?;
+        let may_be_native = artifact.authorize(&version.digest, self.trust).map_err(|error| {
+            io::Error::other(format!("the saved version {} is not trusted: {}", version.digest, distrust_text(&error)))
+        })?;
+        let file = read(&artifact.digest)?;
+        match artifact.provenance {
+            Provenance::Variant(_) => Ok(()),
+            _ if artifact.is_precompiled && !may_be_native => Err(io::Error::other(agent_wasm::LoadError::Precompiled)),
+            _ => self.check_file(artifact.is_precompiled, &file),
+        }
+    }
+
+    fn missing(&self, version: &Digest) -> io::Error {
+        io::Error::other(format!("in the data directory, {}", missing_variant(version, &self.platform)))
+    }
+}

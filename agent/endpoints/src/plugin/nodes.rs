@@ -1,0 +1,133 @@
+//! The plugin status of each node: the leader receives reports from agents and lists them for `plugin show`.
+//!
+//! [`agent_core::plugin::report`] has the rules, and [`super::reporter`] is the agent's side.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use agent_core::gossip::{Member, Status};
+use agent_core::level::{self, LEVEL_TAG, Level};
+use agent_core::plugin::report::{Node, NodeState, PluginStatus, Report, Reports};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::response::names;
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+
+use super::view::{NodeView, NodesView};
+use crate::ServerApi;
+use crate::read::{Consistency, ReadOptions, barrier};
+
+/// The maximum number of nodes in a response.
+const NODES_MAX: usize = 1000;
+
+/// The reports that this server received while it was the leader.
+#[derive(Debug, Default)]
+pub struct PluginReports(Mutex<Reports>);
+
+impl PluginReports {
+    fn lock(&self) -> MutexGuard<'_, Reports> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Lists the nodes that the token can read, with problems first.
+pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (name, key) = super::name(request)?;
+    request.require(Access::Read, Resource::Key(&key))?;
+    if !api.consensus.leadership().is_self {
+        // The request arrived during an election.
+        barrier(api, Consistency::Default).await?;
+        if let Some(response) = api.forward_to_leader(request).await {
+            return response;
+        }
+    }
+    let (roster, now_ms) = (api.gossip.roster(), api.env.steady_ms());
+    let is_readable = |node: &Node<'_>| request.authorizer.allows(Access::Read, Resource::Node(node.name));
+    let reports = api.plugin_reports.lock();
+    let nodes = roster.members.iter().filter_map(node).filter(is_readable);
+    let mut nodes: Vec<_> = nodes.map(|node| (reports.status(node, name, now_ms), node.name)).collect();
+    nodes.sort_by_key(|((state, _), name)| (*state, *name));
+    let mut counts = BTreeMap::new();
+    nodes.iter().for_each(|((state, _), _)| *counts.entry(*state).or_default() += 1);
+    nodes.retain(|((state, _), _)| *state != NodeState::NotReported);
+    let view = |((state, status), node): ((NodeState, Option<&PluginStatus>), &str)| {
+        let status = status.cloned().unwrap_or_default();
+        let may_read_agent = request.authorizer.allows(Access::Read, Resource::Agent(node));
+        NodeView { node: node.to_owned(), state, status: if may_read_agent { status } else { redacted(status) } }
+    };
+    let nodes = nodes.into_iter().take(NODES_MAX).map(view).collect();
+    drop(reports);
+    Ok(Response::json(request, api.limits.pretty, &NodesView { nodes, counts }))
+}
+
+/// Hides the texts that may name checks and files, which `/v1/agent/plugins` shows only with `agent:read`.
+fn redacted(mut status: PluginStatus) -> PluginStatus {
+    for text in [&mut status.reason, &mut status.error].into_iter().filter(|text| !text.is_empty()) {
+        "the reason is hidden because the token lacks agent:read on this node".clone_into(text);
+    }
+    status
+}
+
+/// Returns `None` for a member that has left.
+fn node(member: &Member) -> Option<Node<'_>> {
+    let level: Option<Level> = member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse().ok());
+    (member.status != Status::Left).then(|| Node {
+        name: &member.profile.name,
+        is_alive: member.status != Status::Failed,
+        can_report: level > Some(level::MESH),
+    })
+}
+
+/// Stores an agent's report, and returns the report's index.
+pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let node = request.rest();
+    request.require(Access::Write, Resource::Node(node))?;
+    let report: Report = serde_json::from_slice(&request.body)
+        .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
+    let roster = api.gossip.roster();
+    let members = roster.members.iter().map(|member| &*member.profile.name);
+    if !members.clone().any(|name| name == node) {
+        return Err(ApiError::bad_request(format!("node {node:?} is not a member of this datacenter")));
+    }
+    if !api.consensus.leadership().is_self {
+        return Err(ApiError::internal("No cluster leader"));
+    }
+    let mut reports = api.plugin_reports.lock();
+    let index = reports.store(node, report, api.env.steady_ms()).map_err(ApiError::bad_request)?;
+    reports.evict(members);
+    Ok(index_response(index))
+}
+
+/// Returns the index of an agent's report. While that equals `?index`, blocks until the leadership changes.
+pub(super) async fn watch(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let node = request.rest();
+    request.require(Access::Write, Resource::Node(node))?;
+    let options = ReadOptions::parse(api, request)?;
+    let leadership = api.consensus.leadership();
+    let index = || if api.consensus.leadership().is_self { api.plugin_reports.lock().index(node) } else { 0 };
+    if options.index != 0 && options.index == index() {
+        api.plugin_reports.lock().query_started(node);
+        let _query = Query { api, node };
+        // A timeout is the normal outcome.
+        let _ = tokio::time::timeout(options.wait, api.consensus.leadership_changed(&leadership)).await;
+    }
+    Ok(index_response(index()))
+}
+
+/// Records the end of a blocking query, even if the agent disconnects.
+struct Query<'a> {
+    api: &'a ServerApi,
+    node: &'a str,
+}
+
+impl Drop for Query<'_> {
+    fn drop(&mut self) {
+        self.api.plugin_reports.lock().query_ended(self.node, self.api.env.steady_ms());
+    }
+}
+
+fn index_response(index: u64) -> Response {
+    let mut response = Response::empty(StatusCode::OK);
+    response.header(&names::INDEX, index.into());
+    response
+}

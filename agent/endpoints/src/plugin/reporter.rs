@@ -1,0 +1,73 @@
+//! Reports the status of this agent's plugins to the leader, with the agent token.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::{Call, Error};
+use agent_cluster::acl::TokenUse;
+use agent_core::plugin::report::Report;
+use agent_runtime::env::Env;
+use tokio::sync::Notify;
+
+use crate::Api;
+use crate::own_api::OwnApi;
+
+/// The wait time of the blocking query that detects a new leader.
+const WAIT: Duration = Duration::from_secs(600);
+
+/// The time limit for the leader to store a report.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The longest backoff after a failure, in seconds.
+const BACKOFF_SECONDS_MAX: u64 = 60;
+
+/// Sends `report()` now, after it changes, and to each new leader. `changed` signals that the report may have changed.
+/// Runs until the future is dropped.
+pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify>) {
+    let mut failures = 0;
+    loop {
+        let current = report();
+        let outdated = async {
+            while report() == current {
+                changed.notified().await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            () = outdated => Ok(()),
+            result = deliver(&api, &current, &mut failures) => result,
+        };
+        if let Err(error) = result {
+            failures += 1;
+            if failures == 1 && error.status() == Some(403) {
+                tracing::warn!(%error, "could not report the plugin status for `lictor plugin show`: grant the agent \
+                    token write permission on this node");
+            } else {
+                tracing::debug!(%error, "could not report the plugin status to the leader");
+            }
+        }
+        tokio::time::sleep(delay(&api.env, failures)).await;
+    }
+}
+
+/// Batches rapid changes, and spreads the reports of many agents after an election or an outage.
+fn delay(env: &Env, failures: u32) -> Duration {
+    let limit_ms = 1000 * (1 << failures.min(6)).min(BACKOFF_SECONDS_MAX);
+    Duration::from_millis(limit_ms / 4 + env.random.u64() % (limit_ms * 3 / 4))
+}
+
+/// Sends the report, and returns when the leader no longer has it.
+async fn deliver(api: &Arc<Api>, report: &Report, failures: &mut u32) -> Result<(), Error> {
+    let own = OwnApi::new(Arc::clone(api));
+    let path = format!("/v1/internal/plugin-report/{}", agent_compat::go::escape_path(&api.identity.node_name));
+    let body = serde_json::to_vec(report).map_err(|error| Error::Config(error.to_string()))?;
+    let writer = own.with_token(&api.access.token(TokenUse::Agent)).client();
+    let sent = tokio::time::timeout(SEND_TIMEOUT, writer.send(Call::new("PUT", &path).body(body))).await;
+    let index = sent.map_err(|_| Error::Transport("the leader did not respond".to_owned()))??.ok()?.index();
+    let reader = own.agent_client();
+    *failures = 0;
+    while reader.send(Call::get(&path).blocking(index, WAIT)).await?.ok()?.index() == index {
+        tokio::time::sleep(delay(&api.env, 0)).await;
+    }
+    Ok(())
+}

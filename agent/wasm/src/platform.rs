@@ -1,0 +1,38 @@
+//! The kinds of code that this build can load.
+
+use agent_core::plugin::release::{EngineVersion, Platform};
+
+use crate::{LoadError, compiled, engine};
+
+/// Change this whenever precompiled code of the previous build stops loading: after an upgrade to another major version
+/// of wasmtime, or after a change to `engine::config`. A test loads a file that was compiled for this version.
+const ENGINE: EngineVersion = EngineVersion { wasmtime: 48, revision: 1 };
+
+/// The platform of this build.
+pub const PLATFORM: Platform =
+    Platform { engine: ENGINE, architecture: std::env::consts::ARCH, compiles: cfg!(feature = "compiler") };
+
+/// Checks that this build can load a precompiled file, without running any of its code. The file must come from a
+/// trusted source, as for [`crate::Host::load_trusted`]. Blocks.
+///
+/// # Errors
+/// The file is damaged, or was compiled for another CPU or engine version.
+pub fn check_precompiled(file: &[u8]) -> Result<(), LoadError> {
+    let load = |engine: wasmtime::Result<wasmtime::Engine>| compiled::trusted(&engine?, file).map(drop);
+    load(engine::native())
+        .or_else(|error| load(engine::portable()).map_err(|_| error))
+        .map_err(|error| LoadError::IncompatiblePrecompiled(error.root_cause().to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_engine_version_changes_with_the_code_format() {
+        let path = format!("{}/../../tests/cases/data/empty-{ENGINE}.cwasm", env!("CARGO_MANIFEST_DIR"));
+        let file = std::fs::read(path).expect("a precompiled file exists for ENGINE: see tests/cases/data/README.md");
+        assert_eq!(check_precompiled(&file), Ok(()), "the code format has changed: change ENGINE");
+        assert!(check_precompiled(&file[..file.len() / 2]).is_err());
+    }
+}
