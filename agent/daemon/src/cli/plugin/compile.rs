@@ -3,9 +3,10 @@
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
-use agent_wasm::{COMPONENT_BYTES_MAX, Host, Target};
+use agent_wasm::{COMPONENT_BYTES_MAX, Host};
 
 use super::only_word;
+use super::package::parse_target;
 
 /// Its flags.
 pub const FLAGS: &[FlagSpec] = &[
@@ -22,8 +23,7 @@ pub fn compile(run: &mut Invocation) -> Result<(), Failure> {
     let path = only_word(run, "FILE")?;
     let wanted =
         run.flags.last("target").ok_or_else(|| Failure::new("-target is missing: use aarch64, x86_64 or portable"))?;
-    let target = Target::parse(wanted)
-        .ok_or_else(|| Failure::new(format!("-target {wanted:?} is not supported: use aarch64, x86_64 or portable")))?;
+    let target = parse_target(wanted)?;
     let out = match run.flags.last("out") {
         Some(out) => out.to_owned(),
         None => format!("{}.{wanted}.cwasm", path.strip_suffix(".wasm").unwrap_or(&path)),

@@ -1,30 +1,38 @@
 //! `plugin`: commands for local plugin files and for the plugins stored on the servers.
 //!
-//! This module has the shared helpers. [`push`] uploads, [`sign`] handles keys and signatures, and [`show`] lists.
+//! This module has the shared helpers. [`push`] uploads, [`sign`] handles keys and signatures, [`show`] lists, and `oci`
+//! talks to registries.
 
 pub mod compile;
 mod files;
 pub mod new;
+mod oci;
+mod package;
 pub mod push;
+mod retry;
 mod rows;
 pub mod run;
 pub mod show;
 pub mod sign;
 #[cfg(test)]
 mod tests;
+mod upload;
 
 use std::fs::File;
 use std::io::Read;
+use std::path::Path;
 use std::sync::Arc;
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_core::plugin::signature::Signature;
-use agent_core::state::plugin::FILE_BYTES_MAX;
+use agent_core::state::plugin::{FILE_BYTES_MAX, check_name};
 use agent_local::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
 use agent_tls::TlsConnector;
-use agent_wasm::{Host, HostSettings, LogLine, Plugin, PluginLog, SystemLookup};
+use agent_wasm::{COMPILED_BYTES_MAX, PLATFORM, Host, HostSettings, LogLine, Plugin, PluginLog, SystemLookup};
 pub use rows::COMMANDS;
+
+use crate::plugin_updates::bundled;
 
 /// The only word of a command, which stands for `what`.
 fn only_word(run: &Invocation, what: &str) -> Result<String, Failure> {
@@ -42,6 +50,27 @@ fn read_plugin(path: &str) -> Result<Vec<u8>, Failure> {
         return Err(Failure::new(format!("{path} is empty")));
     }
     Ok(bytes)
+}
+
+/// Reads the file `word`. If there is no such file and `word` is a plugin name, reads the bundled plugin of that name.
+fn read_file_or_bundled(run: &Invocation, word: &str) -> Result<Vec<u8>, Failure> {
+    if Path::new(word).is_file() || check_name(word).is_err() {
+        return read(word, COMPILED_BYTES_MAX);
+    }
+    let directory = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_DIRECTORY));
+    match bundled::find(directory, word, &PLATFORM).map_err(|error| Failure::new(error.to_string()))? {
+        Some(mut offer) => Ok(offer.files.swap_remove(0).into()),
+        None => Err(Failure::new(format!(
+            "{word} is neither a file nor a bundled plugin in {}: specify a file, or another directory with -plugin-dir",
+            directory.display()
+        ))),
+    }
+}
+
+/// Runs a future in a command that has no API client.
+fn block_on<T>(future: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| format!("could not start the async runtime: {error}"))?.block_on(future)
 }
 
 /// A `.sig` file.

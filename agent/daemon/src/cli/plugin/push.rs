@@ -1,28 +1,32 @@
-//! `plugin push`: uploads a plugin in chunks, then publishes it under its name.
+//! `plugin push`: publishes a plugin and its release to the cluster.
 //!
-//! Every request is idempotent, so one with an unknown outcome (after a leader failure) is retried. The servers report
-//! how much they have, and the upload resumes from there, even in a later run of the command.
+//! The release is published first, so that the variants exist when agents see the new version.
 
-use std::time::Duration;
-
-use agent_api::{Error, RawResponse};
-use agent_cli::client::{Call, Client};
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::goflag::FlagSpec;
 use agent_core::plugin::digest::Digest;
-use agent_core::plugin::signature::Signature;
-use agent_core::state::plugin::{CHUNK_BYTES, check_name};
-use agent_endpoints::plugin::view::{Publication, UploadProgressView};
-use agent_local::plugin::trust::{key_text, signature_text};
-use agent_wasm::{Description, Host};
+use agent_core::plugin::release::{Release, store_name};
+use agent_core::plugin::signature::SigningKey;
+use agent_core::state::plugin::{VERSIONS_MAX, check_name};
+use agent_core::state::tables::PluginVersion;
+use agent_endpoints::plugin::fetch::{self, PublishedPlugin};
+use agent_wasm::Host;
 
-use super::{only_word, read_plugin, read_signature};
+use super::package::{self, KEY_FLAG, Package, SIG_FLAG, SignedFile, TARGET_FLAG};
+use super::upload::{Uploader, publication};
+use super::{only_word, read_plugin};
 
-/// Its flags.
+/// The flags of `plugin push`.
 pub const FLAGS: &[FlagSpec] = &[
+    KEY_FLAG,
     FlagSpec::value("name", "string", "The plugin's name. The default is the name declared in the plugin file."),
-    FlagSpec::value("sig", "file", "The signature file. The default is FILE.sig, if that exists."),
+    SIG_FLAG,
     FlagSpec::value("summary", "string", "Description of the plugin. By default, it is read from the plugin file."),
+    TARGET_FLAG,
+    FlagSpec::bool(
+        "variants-only",
+        "Add precompiled variants to a version that is already stored, without changing the selected version.",
+    ),
     FlagSpec::value(
         "version",
         "string",
@@ -30,183 +34,136 @@ pub const FLAGS: &[FlagSpec] = &[
     ),
 ];
 
-/// How often in a row the servers may fail to answer.
-const FAILURES_MAX: u32 = 30;
-
-/// The pause after a failure.
-const PAUSE: Duration = Duration::from_secs(1);
-
-/// Progress is told for files with more bytes than this.
-const QUICK_BYTES_MAX: u64 = 4 * CHUNK_BYTES;
-
 /// `plugin push`.
 pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     let path = only_word(run, "FILE")?;
     let bytes = read_plugin(&path)?;
-    if let Some(name) = run.flags.last("name") {
-        check_name(name).map_err(Failure::new)?;
+    run.flags.last("name").map(check_name).transpose().map_err(Failure::new)?;
+    let (package, key) = Package::prepare(run, &path, bytes)?;
+    let variants_only = run.flags.bool("variants-only");
+    if variants_only && package.release.is_none() {
+        return Err(Failure::new("-variants-only requires a .wasm component, and either -key or the file FILE.release"));
     }
-    let digest = Digest::of(&bytes);
-    let signature = signature(run, &path, &digest)?;
-    let client = run.client()?;
-    let said = describe(&client, &path, &bytes)?;
-    let name = run.flags.last("name").or(said.as_ref().map(|said| said.name.as_str()));
-    let name = name.ok_or_else(|| Failure::new("-name is required for a precompiled plugin"))?;
-    let name = name.to_owned();
-    let publication = publication(run, &digest, signature, said.as_ref());
-    let mut push = Push { client: &client, run, name: &name, digest, bytes: &bytes, failures: 0, told: 0 };
-    push.execute(&publication).map_err(|error| Failure::new(format!("Error pushing plugin {name}: {error}")))?;
+    let [name, version, summary] =
+        labels(run, &package).map_err(|reason| Failure::new(format!("could not push {path}: {reason}")))?;
+    if name.is_empty() {
+        return Err(Failure::new("-name is required for a precompiled plugin"));
+    }
+    check_name(&name).map_err(Failure::new)?;
+    let (client, digest) = (run.client()?, package.plugin.digest);
+    let mut uploader = Uploader::new(&client, run);
+    let failed = |error| Failure::new(format!("Error pushing plugin {name}: {error}"));
+    let lacks_variants = package.release.is_none() && !Host::is_compiled(&package.plugin.bytes);
+    if let Some(file) = package.release {
+        let release = ReleasePush { plugin: &name, component: digest, key: key.as_ref(), variants_only };
+        release.publish(&mut uploader, file).map_err(failed)?;
+    }
+    if variants_only {
+        run.line(&format!("Pushed variants of plugin {name}: {digest}"));
+        return Ok(());
+    }
+    uploader.publish(&name, &package.plugin, &version, &summary).map_err(failed)?;
     run.line(&format!("Pushed plugin {name}: {digest}"));
+    if lacks_variants {
+        run.eprint_line("No precompiled variants were pushed. If the cluster has edge agents, push again with -key.");
+    }
     Ok(())
 }
 
-/// What the plugin says of itself, unless it was compiled ahead, perhaps for another processor.
-fn describe(client: &Client, path: &str, bytes: &[u8]) -> Result<Option<Description>, Failure> {
-    if Host::is_compiled(bytes) {
-        return Ok(None);
-    }
-    let plugin = client.wait_for(super::load(bytes.to_vec()));
-    let plugin = plugin.map_err(|reason| Failure::new(format!("could not push {path}: {reason}")))?;
-    Ok(Some(plugin.description().clone()))
-}
-
-fn publication(
-    run: &Invocation,
-    digest: &Digest,
-    signature: Option<Signature>,
-    said: Option<&Description>,
-) -> Publication {
-    let text = |flag: &str, own: Option<&String>| {
-        run.flags.last(flag).map(str::to_owned).or_else(|| own.cloned()).unwrap_or_default()
+/// The name, version and summary to publish: from the flags, or else as the component declares them.
+fn labels(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
+    let mut labels = match &package.release {
+        // The manifest makes it possible to push without a compiler.
+        Some(file) => {
+            let manifest = Release::decode(&file.bytes)?.manifest().clone();
+            [manifest.name, manifest.version, manifest.summary]
+        }
+        None if Host::is_compiled(&package.plugin.bytes) => Default::default(),
+        None => package::describe(&package.plugin.bytes).map(|about| [about.name, about.version, about.summary])?,
     };
-    Publication {
-        digest: digest.to_string(),
-        version: text("version", said.map(|said| &said.version)),
-        summary: text("summary", said.map(|said| &said.summary)),
-        key: signature.map(|signature| key_text(&signature.key)).unwrap_or_default(),
-        signature: signature.map(|signature| signature_text(&signature)).unwrap_or_default(),
-    }
-}
-
-/// The signature that goes along, which must be for this file.
-fn signature(run: &Invocation, path: &str, digest: &Digest) -> Result<Option<Signature>, Failure> {
-    let beside = format!("{path}.sig");
-    let sig = match run.flags.last("sig") {
-        Some(sig) => sig.to_owned(),
-        None if std::path::Path::new(&beside).exists() => beside,
-        None => return Ok(None),
-    };
-    let signature = read_signature(&sig)?;
-    match signature.verifies(digest) {
-        true => Ok(Some(signature)),
-        false => Err(Failure::new(format!(
-            "{sig} is not a signature of {path}: sign the plugin again with `lictor plugin sign`"
-        ))),
-    }
-}
-
-/// A push under way.
-struct Push<'a, 'b> {
-    client: &'a Client,
-    run: &'a mut Invocation<'b>,
-    name: &'a str,
-    digest: Digest,
-    bytes: &'a [u8],
-    /// How often in a row the servers have failed.
-    failures: u32,
-    /// The per cent that were told last.
-    told: u64,
-}
-
-impl Push<'_, '_> {
-    /// Sends what is missing, and publishes. What is dropped meanwhile is sent again.
-    fn execute(&mut self, publication: &Publication) -> Result<(), String> {
-        let body = serde_json::to_vec(publication).map_err(|error| error.to_string())?;
-        loop {
-            self.upload()?;
-            let call = Call::new("PUT", format!("/v1/plugin/name/{}", self.name)).body(body.clone());
-            match self.attempt(call)? {
-                Some(answer) if answer.status != 409 => return answer.ok().map_err(String::from).map(drop),
-                Some(_) => self.fail(
-                    "the servers discarded the upload because other plugins were pushed at the same time".to_owned(),
-                )?,
-                None => {}
-            }
+    for (label, flag) in labels.iter_mut().zip(["name", "version", "summary"]) {
+        if let Some(text) = run.flags.last(flag) {
+            text.clone_into(label);
         }
     }
+    Ok(labels)
+}
 
-    fn upload(&mut self) -> Result<(), String> {
-        let size = self.bytes.len() as u64;
-        let mut have = self.have()?;
-        while have < size {
-            self.tell(have);
-            let end = size.min(have + CHUNK_BYTES);
-            let chunk = &self.bytes[place(have)..place(end)];
-            let path = format!("/v1/plugin/chunk/{}", self.digest);
-            let call = Call::new("PUT", path).with("offset", have.to_string()).with("size", size.to_string());
-            match self.attempt(call.body(chunk.to_vec()))? {
-                Some(answer) if answer.status != 409 => {
-                    answer.ok()?;
-                    self.failures = 0;
-                    have = end;
-                }
-                // What the servers have is not what we think.
-                Some(_) | None => have = self.have()?,
-            }
+/// The publication of one release.
+struct ReleasePush<'a> {
+    plugin: &'a str,
+    component: Digest,
+    /// With the key, the release can be extended by the variants that are already published.
+    key: Option<&'a SigningKey>,
+    variants_only: bool,
+}
+
+impl ReleasePush<'_> {
+    fn publish(&self, uploader: &mut Uploader, mut file: SignedFile) -> Result<(), String> {
+        let name = store_name(self.plugin);
+        let (plugin, releases) = (uploader.record(self.plugin)?, uploader.record(&name)?);
+        if self.variants_only && plugin.as_ref().and_then(|plugin| plugin.pinned(&self.component)).is_none() {
+            return Err(format!(
+                "the servers store no version with the digest {}: use the file of a version that `lictor plugin show \
+                 {}` lists",
+                self.component, self.plugin
+            ));
         }
-        self.tell(size);
-        Ok(())
+        if let Some(earlier) = releases.as_ref().and_then(|releases| releases.release_of(&self.component)) {
+            file = self.extend(uploader, file, earlier)?;
+        }
+        if let (Some(plugin), Some(releases)) = (&plugin, &releases) {
+            self.retain_like(uploader, plugin, releases)?;
+        }
+        let summary = format!("Precompiled variants of plugin {}", self.plugin);
+        uploader.publish(&name, &file, &self.component.hex(), &summary)
     }
 
-    /// How many bytes the servers have.
-    fn have(&mut self) -> Result<u64, String> {
-        loop {
-            let call = Call::new("GET", format!("/v1/plugin/chunk/{}", self.digest)).with("have", "");
-            if let Some(answer) = self.attempt(call)? {
-                let view: Result<UploadProgressView, _> = serde_json::from_slice(&answer.ok()?.body);
-                return view
-                    .map(|view| view.have)
-                    .map_err(|error| format!("could not decode the agent's response: {error}"));
-            }
+    /// Adds the variants of the published release that `file` lacks, such as those for another engine.
+    fn extend(&self, uploader: &mut Uploader, file: SignedFile, earlier: &PluginVersion) -> Result<SignedFile, String> {
+        if earlier.digest == file.digest {
+            return Ok(file);
         }
-    }
-
-    /// An answer, or `None` where the servers had none and may have one later.
-    fn attempt(&mut self, call: Call) -> Result<Option<RawResponse>, String> {
-        let failure = match self.client.wait_for(self.client.api().send(call)) {
-            Ok(answer) if answer.status < 500 => return Ok(Some(answer)),
-            Ok(answer) => Error::from_status(answer.status, &answer.body),
-            // Nobody listens there: that will not change while we wait.
-            Err(Error::Connect(error)) if self.failures == 0 => return Err(error),
-            Err(error) => error,
+        let client = uploader.client;
+        let bytes = client.wait_for(fetch::download(client.api(), earlier.digest, 0..earlier.size));
+        let Ok(earlier) = Release::decode(&bytes.map_err(|error| error.to_string())?) else {
+            uploader.run.eprint_line("Replacing the published release of this version, because it is damaged");
+            return Ok(file);
         };
-        self.fail(failure.to_string())?;
-        Ok(None)
+        let mut release = Release::decode(&file.bytes)?;
+        let count = release.manifest().variants.len();
+        release.inherit(earlier);
+        match self.key {
+            Some(key) => Ok(SignedFile::new(release.encode()?, Some(key))),
+            None if release.manifest().variants.len() == count => Ok(file),
+            None => Err("the published release has variants that the local release file lacks, and agents may need \
+                them: push with -key to combine both, or add them with `lictor plugin sign -release`"
+                .to_owned()),
+        }
     }
 
-    fn fail(&mut self, failure: String) -> Result<(), String> {
-        self.failures += 1;
-        if self.failures > FAILURES_MAX {
-            return Err(failure);
+    /// Makes the servers retain the releases of the same versions as they retain of the plugin.
+    ///
+    /// After a rollback, the selected version of a plugin outlives newer ones. Its release would be pruned as the oldest,
+    /// so it is published again first.
+    fn retain_like(
+        &self,
+        uploader: &mut Uploader,
+        plugin: &PublishedPlugin,
+        releases: &PublishedPlugin,
+    ) -> Result<(), String> {
+        let mut versions: Vec<_> = plugin.versions.iter().filter(|version| version.digest != self.component).collect();
+        versions.sort_by_key(|version| Some(*version) != plugin.wanted.as_ref());
+        let retained = versions.iter().take(VERSIONS_MAX - 1).filter_map(|one| releases.release_of(&one.digest));
+        let retained: Vec<_> = retained.collect();
+        if releases.versions.iter().take(retained.len()).eq(retained.iter().copied()) {
+            return Ok(());
         }
-        if self.failures == 1 {
-            self.run.eprint_line(&format!("Retrying: {failure}"));
+        for PluginVersion { digest, signature, version, summary, .. } in retained.into_iter().rev() {
+            let call = publication(&store_name(self.plugin), digest, signature.as_ref(), version, summary);
+            // The servers reject a release whose key they no longer trust. That release need not be retained.
+            uploader.send(&call)?;
         }
-        self.client.wait_for(async { tokio::time::sleep(PAUSE).await });
         Ok(())
     }
-
-    /// Tells how far it is, every ten per cent.
-    fn tell(&mut self, have: u64) {
-        let size = self.bytes.len() as u64;
-        let per_cent = have * 100 / size / 10 * 10;
-        if size > QUICK_BYTES_MAX && per_cent > self.told {
-            self.told = per_cent;
-            self.run.eprint_line(&format!("{per_cent} % of {size} bytes"));
-        }
-    }
-}
-
-fn place(offset: u64) -> usize {
-    usize::try_from(offset).expect("an offset within the file fits in usize")
 }

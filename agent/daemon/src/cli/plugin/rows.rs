@@ -4,10 +4,10 @@ use agent_cli::command::{BASE, Command, GROUP};
 use agent_cli::options::Http;
 use agent_compat::goflag::FlagSpec;
 
-use super::{compile, new, push, run, show, sign};
+use super::{compile, new, oci, package, push, retry, run, show, sign};
 
 /// The rows of the table of commands.
-pub const COMMANDS: &[Command] = &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUSH, REMOVE, RUN, SHOW, SIGN, VERIFY];
+pub const COMMANDS: &[Command] = &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUBLISH, PULL, PUSH, REMOVE, RETRY, RUN, SHOW, SIGN, VERIFY];
 
 /// `plugin`, which groups the others.
 const PLUGIN: Command = Command {
@@ -26,9 +26,9 @@ const COMPILE: Command = Command {
     name: "plugin compile",
     synopsis: "Compile a plugin ahead of time",
     arguments: "[options] FILE",
-    about: "Compiles a plugin for agents without the plugin compiler. The result is native code, so an\n\
-        agent runs it only from a path in its own configuration, or if it is signed by a key in\n\
-        plugin_trust.",
+    about: "Compiles a plugin for the path setting of agents without the plugin compiler. The result is\n\
+        native code, so an agent loads it only from a local file, or with a signature by a key in\n\
+        plugin_trust. To distribute a plugin through the servers, use `plugin push -key` instead.",
     examples: &["plugin compile redis.wasm -target aarch64"],
     http: Http::No,
     flags: compile::FLAGS,
@@ -74,15 +74,50 @@ const NEW: Command = Command {
     ..BASE
 };
 
+/// `plugin publish`.
+const PUBLISH: Command = Command {
+    name: "plugin publish",
+    synopsis: "Upload a plugin to an OCI registry",
+    arguments: "[options] FILE HOST/REPOSITORY:TAG",
+    about: "Uploads a .wasm component as a CNCF Wasm OCI artifact, with its signature and precompiled\n\
+        variants, and prints a reference that is pinned by digest. The registry password is read\n\
+        from -password-file or LICTOR_REGISTRY_PASSWORD.",
+    examples: &["plugin publish redis.wasm ghcr.io/acme/redis:1.0.0 -key release.key -username ci"],
+    http: Http::No,
+    flags: oci::PUBLISH_FLAGS,
+    run: Some(oci::publish),
+    ..BASE
+};
+
+/// `plugin pull`.
+const PULL: Command = Command {
+    name: "plugin pull",
+    synopsis: "Download a plugin from an OCI registry",
+    arguments: "[options] HOST/REPOSITORY[:TAG]@DIGEST",
+    about: "Downloads a CNCF Wasm OCI artifact and verifies all of its content against the digest. Writes\n\
+        the component, and next to it any signature and precompiled variants, for `plugin push`.\n\
+        For a reference without a digest, the command fails and prints the tag's current digest.",
+    examples: &["plugin pull ghcr.io/acme/redis:1.0.0@sha256:..."],
+    http: Http::No,
+    flags: oci::PULL_FLAGS,
+    run: Some(oci::pull),
+    ..BASE
+};
+
 /// `plugin push`.
 const PUSH: Command = Command {
     name: "plugin push",
     synopsis: "Publish a plugin to the cluster",
     arguments: "[options] FILE",
     about: "Uploads a plugin to the servers and writes its digest to the key lictor/plugins/<name>.\n\
-        Agents that run the plugin then fetch the new version. The signature FILE.sig is uploaded\n\
-        too, if it exists. Repeat an interrupted push to resume it.",
-    examples: &["plugin push redis.wasm", "plugin push -name=redis -sig=release.sig redis.wasm"],
+        Agents that run the plugin then fetch and test the new version. With -key, the command signs\n\
+        the plugin and adds precompiled variants, which edge agents need. Without -key, it uploads\n\
+        FILE.sig and FILE.release, if they exist. Repeat an interrupted push to resume it.",
+    examples: &[
+        "plugin push redis.wasm -key release.key",
+        "plugin push redis.wasm -key release.key -variants-only",
+        "plugin push -name=redis -sig=release.sig redis.wasm",
+    ],
     http: Http::Servers,
     flags: push::FLAGS,
     run: Some(push::push),
@@ -98,6 +133,19 @@ const REMOVE: Command = Command {
     examples: &["plugin remove redis"],
     http: Http::Servers,
     run: Some(show::remove),
+    ..BASE
+};
+
+/// `plugin retry`.
+const RETRY: Command = Command {
+    name: "plugin retry",
+    synopsis: "Test a rejected plugin version again",
+    arguments: "[options] NAME",
+    about: "Makes one agent load and test the version that it rejected. The command returns before the\n\
+        trial runs finish: use `plugin show` to see the result.",
+    examples: &["plugin retry redis", "plugin retry redis -force -http-addr=10.0.0.7:8500"],
+    flags: retry::FLAGS,
+    run: Some(retry::retry),
     ..BASE
 };
 
@@ -117,9 +165,10 @@ const RUN: Command = Command {
 /// `plugin show`.
 const SHOW: Command = Command {
     name: "plugin show",
-    synopsis: "Show a plugin and its files",
+    synopsis: "Show a plugin's versions and its status on each node",
     arguments: "[options] NAME",
-    about: "Shows a plugin and its stored versions, newest first.",
+    about: "Shows the stored versions of a plugin, newest first. Then lists the version that each node\n\
+        runs, and any version that the node rejected, with the reason.",
     examples: &["plugin show redis"],
     http: Http::Servers,
     run: Some(show::show),
@@ -131,12 +180,15 @@ const SIGN: Command = Command {
     name: "plugin sign",
     synopsis: "Sign a plugin",
     arguments: "[options] FILE",
-    about: "Signs a plugin file with a key from `plugin keygen`. `plugin push` uploads the signature.",
-    examples: &["plugin sign redis.wasm -key release.key"],
+    about: "Signs a plugin file with a key from `plugin keygen`. `plugin push` uploads the signature.\n\
+        With -release, also compiles signed variants, so that the push needs no key or compiler.",
+    examples: &["plugin sign redis.wasm -key release.key", "plugin sign redis.wasm -key release.key -release"],
     http: Http::No,
     flags: &[
         FlagSpec::value("key", "file", "The private key file."),
         FlagSpec::value("out", "file", "The file to write. The default is FILE.sig."),
+        FlagSpec::bool("release", "Also write precompiled variants to FILE.release and FILE.release.sig."),
+        package::TARGET_FLAG,
     ],
     run: Some(sign::sign),
     ..BASE

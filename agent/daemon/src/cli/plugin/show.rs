@@ -1,10 +1,16 @@
 //! `plugin list`, `plugin show` and `plugin remove`: manage the plugins stored on the servers.
 
+use std::collections::BTreeSet;
+
 use agent_cli::client::{Call, Client};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::table;
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::release::{MANIFEST_BYTES_MAX, Manifest, store_name};
+use agent_core::plugin::report::NodeState;
 use agent_core::state::plugin::check_name;
-use agent_endpoints::plugin::view::{PluginView, VersionView};
+use agent_endpoints::plugin::fetch::{self, PublishedPlugin};
+use agent_endpoints::plugin::view::{NodeView, NodesView, PluginView, VersionView};
 use serde::de::DeserializeOwned;
 
 use super::only_word;
@@ -16,7 +22,10 @@ const SHORT_DIGITS: usize = 12;
 pub fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let failed = |error| Failure::new(format!("Error listing plugins: {error}"));
-    let plugins: Vec<PluginView> = read(&run.client()?, "/v1/plugins").map_err(failed)?;
+    let mut plugins: Vec<PluginView> = read(&run.client()?, "/v1/plugins").map_err(failed)?;
+    // A release is listed only if its plugin is gone, so that it can be removed.
+    let releases: BTreeSet<String> = plugins.iter().map(|plugin| store_name(&plugin.name)).collect();
+    plugins.retain(|plugin| !releases.contains(&plugin.name));
     let mut rows = vec![["Name", "Version", "Digest", "Size", "Signed", "Summary"].map(str::to_owned).to_vec()];
     rows.extend(plugins.iter().map(|plugin| {
         let signed = if plugin.key.is_empty() { "no" } else { "yes" };
@@ -33,14 +42,25 @@ pub fn list(run: &mut Invocation) -> Result<(), Failure> {
 pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     let name = name(run)?;
     let client = run.client()?;
-    let answer = client.send(Call::new("GET", format!("/v1/plugin/name/{name}")));
-    let answer = answer.map_err(|error| failed_to_read(&name, error))?;
-    if answer.status == 404 {
-        return Err(Failure::new(format!("There is no plugin {name}")));
+    let plugin: Option<PluginView> =
+        read_optional(&client, &format!("/v1/plugin/name/{name}")).map_err(|error| failed_to_read(&name, error))?;
+    let nodes: Result<Option<NodesView>, String> = read_optional(&client, &format!("/v1/plugin/nodes/{name}"));
+    let has_report = |nodes: &NodesView| nodes.nodes.iter().any(|node| node.status != Default::default());
+    match (&plugin, &nodes) {
+        (Some(plugin), _) => show_versions(run, &client, plugin),
+        (None, Ok(Some(nodes))) if has_report(nodes) => run.line(&format!("Plugin {name} is not published.")),
+        (None, _) => return Err(Failure::new(format!("There is no plugin {name}"))),
     }
-    let answer = answer.ok().map_err(|error| failed_to_read(&name, error.into()))?;
-    let plugin: PluginView =
-        serde_json::from_slice(&answer.body).map_err(|error| failed_to_read(&name, error.to_string()))?;
+    match nodes {
+        Ok(Some(nodes)) => show_nodes(run, &nodes),
+        Ok(None) => run.eprint_line("The status of each node is unavailable until all servers run lictor 0.7 or later."),
+        Err(error) => run.eprint_line(&format!("Could not read the status of each node: {error}")),
+    }
+    Ok(())
+}
+
+fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
+    let name = &plugin.name;
     let pairs = [
         ("Name", plugin.name.clone()),
         ("Version", or_dash(&plugin.version)),
@@ -53,8 +73,12 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     ];
     run.line(&table::pairs(&pairs.map(|(key, value)| (key.to_owned(), value))));
     run.line("");
-    let mut rows = vec![["Version", "Size", "Published", "Runs", "Digest"].map(str::to_owned).to_vec()];
-    rows.extend(plugin.versions.iter().map(|version| row(version, &plugin.digest)));
+    let mut rows = vec![["Version", "Size", "Published", "Runs", "Digest", "Variants"].map(str::to_owned).to_vec()];
+    let releases = client.wait_for(fetch::published(client.api(), &store_name(name)));
+    for version in &plugin.versions {
+        let variants = releases.as_ref().ok().and_then(|releases| variants(client, releases.as_ref(), version));
+        rows.push(row(version, &plugin.digest, variants.unwrap_or_else(|| "unknown".to_owned())));
+    }
     run.line(&table::columns(&rows));
     if plugin.versions.iter().all(|version| version.digest != plugin.digest) {
         run.eprint_line(&format!(
@@ -62,7 +86,47 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
              running their current version."
         ));
     }
-    Ok(())
+}
+
+/// Lists the variants of a version. Returns `None` if its release cannot be read.
+fn variants(client: &Client, releases: Option<&PublishedPlugin>, version: &VersionView) -> Option<String> {
+    let component = Digest::parse(&version.digest).ok()?;
+    let Some(release) = releases.and_then(|releases| releases.release_of(&component)) else { return Some(or_dash("")) };
+    let start = client.wait_for(fetch::download(client.api(), release.digest, 0..release.size.min(MANIFEST_BYTES_MAX)));
+    let (manifest, _) = Manifest::decode(&start.ok()?).ok()?;
+    Some(manifest.variants.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
+}
+
+fn show_nodes(run: &mut Invocation, view: &NodesView) {
+    if !view.nodes.is_empty() {
+        let header = ["Node", "State", "Version", "Digest", "Source", "Code", "Detail"].map(str::to_owned).to_vec();
+        let rows: Vec<_> = std::iter::once(header).chain(view.nodes.iter().map(node_row)).collect();
+        run.line("");
+        run.line(&table::columns(&rows));
+    }
+    let counts: Vec<_> = view.counts.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();
+    run.line("");
+    match counts.is_empty() {
+        true => run.line("Nodes: none visible. Listing a node requires node:read."),
+        false => run.line(&format!("Nodes: {}", counts.join(", "))),
+    }
+    let reported = view.counts.iter().filter(|(state, _)| **state != NodeState::NotReported).map(|(_, count)| count);
+    if reported.sum::<usize>() > view.nodes.len() {
+        run.line(&format!("Only the first {} nodes are listed.", view.nodes.len()));
+    }
+}
+
+fn node_row(NodeView { node, state, status }: &NodeView) -> Vec<String> {
+    let details = [
+        (*state == NodeState::TooOld).then(|| "agents before 0.7 do not report: query /v1/agent/plugins".to_owned()),
+        (*state == NodeState::Unreachable && !status.digest.is_empty()).then(|| "last known status".to_owned()),
+        (!status.candidate.is_empty()).then(|| format!("loading or testing {}", short(&status.candidate))),
+        (!status.rejected.is_empty()).then(|| format!("rejected {}: {}", short(&status.rejected), status.reason)),
+        (!status.error.is_empty()).then(|| status.error.clone()),
+    ];
+    let detail = details.into_iter().flatten().collect::<Vec<_>>().join("; ");
+    let cells = [node, state.as_str(), &status.version, short(&status.digest), &status.source, &status.code, &detail];
+    cells.map(or_dash).to_vec()
 }
 
 /// `plugin remove`.
@@ -76,11 +140,16 @@ pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("There is no plugin {name}")));
     }
     client.execute(Call::new("DELETE", path)).map_err(failed)?;
+    // A token for only this plugin's key can neither read nor remove the releases.
+    let releases = format!("/v1/plugin/name/{}", store_name(&name));
+    if client.send(Call::get(&releases)).map_err(failed)?.status == 200 {
+        client.execute(Call::new("DELETE", releases)).map_err(failed)?;
+    }
     run.line(&format!("Removed plugin {name}"));
     Ok(())
 }
 
-fn row(version: &VersionView, wanted: &str) -> Vec<String> {
+fn row(version: &VersionView, wanted: &str, variants: String) -> Vec<String> {
     let runs = if version.digest == wanted { "yes" } else { "no" };
     vec![
         or_dash(&version.version),
@@ -88,10 +157,11 @@ fn row(version: &VersionView, wanted: &str) -> Vec<String> {
         version.publish_index.to_string(),
         runs.to_owned(),
         version.digest.clone(),
+        variants,
     ]
 }
 
-fn name(run: &Invocation) -> Result<String, Failure> {
+pub(super) fn name(run: &Invocation) -> Result<String, Failure> {
     let name = only_word(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
     Ok(name)
@@ -99,6 +169,10 @@ fn name(run: &Invocation) -> Result<String, Failure> {
 
 fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
     Ok(client.send(Call::get(path))?.json()?)
+}
+
+fn read_optional<T: DeserializeOwned>(client: &Client, path: &str) -> Result<Option<T>, String> {
+    Ok(client.send(Call::get(path))?.optional()?)
 }
 
 fn failed_to_read(name: &str, error: String) -> Failure {

@@ -7,17 +7,20 @@ use std::os::unix::fs::OpenOptionsExt;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_core::plugin::digest::Digest;
+use agent_core::plugin::release::Release;
 use agent_core::plugin::signature::{self, SignatureError, SigningKey};
 use agent_local::plugin::trust::{distrust_text, key_text, parse_key, sig_file};
+use agent_wasm::Host;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rand::Rng;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 
+use super::package::{SignedFile, compile_release, encode, release_path};
 use super::{only_word, read, read_plugin, read_signature};
 
-/// Where `keygen` writes unless it is told.
+/// The default output file of `keygen`.
 const KEY_FILE: &str = "plugin.key";
 
 /// The largest key file, in bytes.
@@ -31,7 +34,7 @@ pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
     rand::rng().fill_bytes(&mut seed);
     let (key, pkcs8) = SigningKey::from_seed(&seed);
     let pem = format!("-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n", STANDARD.encode(pkcs8));
-    // One that is there may be the only copy of a key in use.
+    // An existing file may be the only copy of a key that is in use.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     let written = file.and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|error| Failure::new(format!("could not write the key to {path}: {}", go::io_error(&error))))?;
@@ -48,11 +51,31 @@ pub fn sign(run: &mut Invocation) -> Result<(), Failure> {
     let key_file =
         run.flags.last("key").ok_or_else(|| Failure::new("-key is missing: specify the private key file"))?;
     let key = read_key(key_file)?;
-    let digest = Digest::of(&read_plugin(&path)?);
+    let plugin = SignedFile::new(read_plugin(&path)?, None);
+    let digest = plugin.digest;
+    if run.flags.bool("release") {
+        write_release(run, &path, &plugin, &key)?;
+    } else if run.flags.is_set("target") {
+        return Err(Failure::new("-target requires -release"));
+    }
     let out = run.flags.last("out").map_or_else(|| format!("{path}.sig"), str::to_owned);
     std::fs::write(&out, sig_file(&key.sign(&digest)))
         .map_err(|error| Failure::new(format!("could not write {out}: {}", go::io_error(&error))))?;
     run.line(&format!("Signed {digest} with {}: {out}", key_text(&key.public())));
+    Ok(())
+}
+
+/// Writes `PATH.release`. Variants for other engines stay if the file already has this version of the plugin.
+fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &SigningKey) -> Result<(), Failure> {
+    if Host::is_compiled(&plugin.bytes) {
+        return Err(Failure::new(format!("-release requires a .wasm component, but {path} is precompiled")));
+    }
+    let (mut release, out) = (compile_release(run, path, plugin, key)?, release_path(path));
+    if let Some(earlier) = read_plugin(&out).ok().and_then(|bytes| Release::decode(&bytes).ok()) {
+        release.inherit(earlier);
+    }
+    encode(&release, key)?.write(&out)?;
+    run.line(&format!("Wrote {} precompiled variants: {out}", release.manifest().variants.len()));
     Ok(())
 }
 
@@ -81,10 +104,10 @@ pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn read_key(path: &str) -> Result<SigningKey, Failure> {
+pub(super) fn read_key(path: &str) -> Result<SigningKey, Failure> {
     let failed = |reason: String| Failure::new(format!("{path}: {reason}"));
     let text = read(path, KEY_BYTES_MAX)?;
     let key = PrivatePkcs8KeyDer::from_pem_slice(&text);
-    let key = key.map_err(|_| failed("not a PEM private key; create one with `plugin keygen`".to_owned()))?;
+    let key = key.map_err(|_| failed("not a PEM private key; create a key with `lictor plugin keygen`".to_owned()))?;
     SigningKey::from_pkcs8(key.secret_pkcs8_der()).map_err(failed)
 }

@@ -1,0 +1,202 @@
+//! The layout of a plugin in a registry: a CNCF Wasm OCI artifact, with the component as its only layer.
+//!
+//! Other tools reject a Wasm artifact with more layers, so the release is a second artifact. An annotation has its digest,
+//! which pins the release too. Each layer has its signature in an annotation.
+
+use std::collections::BTreeMap;
+
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::release::Release;
+use agent_local::plugin::trust::{parse_sig_file, sig_file};
+use agent_wasm::COMPONENT_BYTES_MAX;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use wasmparser::{Parser, Payload};
+
+use super::http::DOCUMENT_BYTES_MAX;
+use super::registry::{MANIFEST_TYPE, Registry, quoted};
+use crate::cli::plugin::package::{Package, SignedFile};
+
+/// The media types of an artifact with one layer.
+struct Layout {
+    config: &'static str,
+    layer: &'static str,
+}
+
+const WASM: Layout = Layout { config: "application/vnd.wasm.config.v0+json", layer: "application/wasm" };
+const RELEASE: Layout =
+    Layout { config: "application/vnd.lictor.release.config.v1+json", layer: "application/vnd.lictor.release.v1" };
+
+/// The layer annotation with the content of the `.sig` file.
+const SIGNATURE_ANNOTATION: &str = "lictor.plugin.signature";
+
+/// The manifest annotation with the digest of the release's manifest.
+const RELEASE_ANNOTATION: &str = "lictor.plugin.release";
+
+type Annotations = BTreeMap<String, String>;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Manifest {
+    schema_version: u32,
+    #[serde(default)]
+    media_type: String,
+    config: Descriptor,
+    layers: Vec<Descriptor>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    annotations: Annotations,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Descriptor {
+    media_type: String,
+    digest: String,
+    size: u64,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    annotations: Annotations,
+}
+
+/// The names that a component imports and exports.
+#[derive(Default, Serialize)]
+pub(super) struct Interfaces {
+    exports: Vec<String>,
+    imports: Vec<String>,
+}
+
+/// Reads the interfaces of a plugin without compiling it.
+pub(super) fn interfaces(component: &[u8]) -> Result<Interfaces, String> {
+    let invalid = |error| format!("the file is not a valid .wasm component: {error}");
+    if !Parser::is_component(component) {
+        return Err("the file is not a .wasm component".to_owned());
+    }
+    let (mut found, mut depth) = (Interfaces::default(), 0);
+    for payload in Parser::new(0).parse_all(component) {
+        match payload.map_err(invalid)? {
+            Payload::Version { .. } => depth += 1,
+            Payload::End(_) => depth -= 1,
+            Payload::ComponentImportSection(imports) if depth == 1 => {
+                for import in imports {
+                    found.imports.push(import.map_err(invalid)?.name.name.to_owned());
+                }
+            }
+            Payload::ComponentExportSection(exports) if depth == 1 => {
+                for export in exports {
+                    found.exports.push(export.map_err(invalid)?.name.name.to_owned());
+                }
+            }
+            _ => {}
+        }
+    }
+    match found.exports.iter().any(|name| name.starts_with("lictor:plugin/about@")) {
+        true => Ok(found),
+        false => Err("the component is not a lictor plugin: it does not export lictor:plugin/about".to_owned()),
+    }
+}
+
+/// Uploads a package under a tag, and returns the digest of its manifest.
+pub(super) async fn upload(
+    registry: &mut Registry,
+    tag: &str,
+    package: &Package,
+    interfaces: &Interfaces,
+) -> Result<Digest, String> {
+    let mut annotations = Annotations::new();
+    if let Some(release) = &package.release {
+        // The tag protects the release from the registry's garbage collection.
+        let tag = format!("sha256-{}.release", release.digest.hex());
+        let digest = upload_artifact(registry, &tag, &RELEASE, b"{}", release, Annotations::new()).await?;
+        annotations.insert(RELEASE_ANNOTATION.to_owned(), digest.to_string());
+    }
+    let config = json!({
+        // Some clients require a time. With a fixed one, the same files always have the same digest.
+        "created": "1970-01-01T00:00:00Z",
+        "architecture": "wasm",
+        "os": "wasip2",
+        "layerDigests": [package.plugin.digest.to_string()],
+        "component": interfaces,
+    });
+    upload_artifact(registry, tag, &WASM, config.to_string().as_bytes(), &package.plugin, annotations).await
+}
+
+async fn upload_artifact(
+    registry: &mut Registry,
+    tag: &str,
+    layout: &Layout,
+    config: &[u8],
+    file: &SignedFile,
+    annotations: Annotations,
+) -> Result<Digest, String> {
+    let config = upload_blob(registry, layout.config, config).await?;
+    let mut layer = upload_blob(registry, layout.layer, &file.bytes).await?;
+    let signature = file.signature.as_ref().map(|signature| sig_file(signature).trim_end().to_owned());
+    layer.annotations.extend(signature.map(|text| (SIGNATURE_ANNOTATION.to_owned(), text)));
+    let media_type = MANIFEST_TYPE.to_owned();
+    let manifest = Manifest { schema_version: 2, media_type, config, layers: vec![layer], annotations };
+    let manifest = serde_json::to_vec(&manifest).map_err(|error| error.to_string())?;
+    let digest = Digest::of(&manifest);
+    registry.put_manifest(tag, manifest).await.map(|()| digest)
+}
+
+async fn upload_blob(registry: &mut Registry, media_type: &str, bytes: &[u8]) -> Result<Descriptor, String> {
+    let digest = Digest::of(bytes);
+    registry.put_blob(&digest, bytes).await?;
+    let (media_type, size) = (media_type.to_owned(), bytes.len() as u64);
+    Ok(Descriptor { media_type, digest: digest.to_string(), size, annotations: Annotations::new() })
+}
+
+/// Downloads the package whose manifest has this digest, and verifies every manifest and blob.
+pub(super) async fn download(registry: &mut Registry, digest: &Digest) -> Result<Package, String> {
+    let (plugin, annotations) = download_artifact(registry, digest, &WASM).await?;
+    interfaces(&plugin.bytes)?;
+    let Some(release_digest) = annotations.get(RELEASE_ANNOTATION) else { return Ok(Package { plugin, release: None }) };
+    let release = download_artifact(registry, &Digest::parse(release_digest)?, &RELEASE).await;
+    let (release, _) = release.map_err(|error| {
+        format!("{error}. The plugin's precompiled variants are a second artifact, which a mirror must also copy")
+    })?;
+    if Release::decode(&release.bytes)?.manifest().component != plugin.digest {
+        return Err("the precompiled variants belong to another component: publish the plugin again".to_owned());
+    }
+    Ok(Package { plugin, release: Some(release) })
+}
+
+async fn download_artifact(
+    registry: &mut Registry,
+    digest: &Digest,
+    layout: &Layout,
+) -> Result<(SignedFile, Annotations), String> {
+    let bytes = registry.manifest(&digest.to_string()).await?;
+    if Digest::of(&bytes) != *digest {
+        return Err(format!("the registry sent a manifest that does not match the digest {digest}"));
+    }
+    let manifest: Manifest = serde_json::from_slice(&bytes)
+        .map_err(|error| format!("{digest} is not an OCI image manifest: {}", quoted(&error.to_string())))?;
+    let layer = match &manifest.layers[..] {
+        [layer] if manifest.config.media_type == layout.config && layer.media_type == layout.layer => layer,
+        layers => {
+            return Err(format!(
+                "the artifact must have a config of type {} and one layer of type {}, but it has a config of type {} \
+                 and {} layers",
+                layout.config,
+                layout.layer,
+                quoted(&manifest.config.media_type),
+                layers.len()
+            ));
+        }
+    };
+    download_blob(registry, &manifest.config, DOCUMENT_BYTES_MAX).await?;
+    let mut file = SignedFile::new(download_blob(registry, layer, COMPONENT_BYTES_MAX).await?, None);
+    file.signature = layer.annotations.get(SIGNATURE_ANNOTATION).map(|text| parse_sig_file(text)).transpose()?;
+    if file.signature.is_some_and(|signature| !signature.verifies(&file.digest)) {
+        return Err(format!("the signature of {} in the artifact is invalid: publish the plugin again", file.digest));
+    }
+    Ok((file, manifest.annotations))
+}
+
+async fn download_blob(registry: &mut Registry, blob: &Descriptor, bytes_max: u64) -> Result<Vec<u8>, String> {
+    let digest = Digest::parse(&blob.digest)?;
+    if blob.size > bytes_max {
+        return Err(format!("blob {digest} has {} bytes, but the limit is {bytes_max}", blob.size));
+    }
+    Ok(registry.blob(&digest, blob.size).await?.into())
+}

@@ -1,0 +1,21 @@
+//! `plugin retry`: makes an agent test a version that it rejected again.
+
+use agent_cli::client::Call;
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::goflag::FlagSpec;
+
+/// The flags of `plugin retry`.
+pub const FLAGS: &[FlagSpec] = &[FlagSpec::bool(
+    "force",
+    "Activate the version without comparing it with the active one. The signature is still verified.",
+)];
+
+/// `plugin retry`.
+pub fn retry(run: &mut Invocation) -> Result<(), Failure> {
+    let name = super::show::name(run)?;
+    let call = Call::new("PUT", format!("/v1/agent/plugin/retry/{name}"));
+    let call = call.with("force", run.flags.bool("force").to_string());
+    run.client()?.execute(call).map_err(|error| Failure::new(format!("Error retrying plugin {name}: {error}")))?;
+    run.line(&format!("The agent is loading the rejected version of plugin {name} again"));
+    Ok(())
+}
