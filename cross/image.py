@@ -1,14 +1,16 @@
-"""image.py BINARY ARCHITECTURE VERSION EPOCH AUTHORITIES OUT: an OCI image of one layer, as an archive that `docker load` takes.
+"""image.py BINARY ARCHITECTURE VERSION EPOCH AUTHORITIES PLUGINS OUT: an OCI image of one layer, as an archive that `docker load` takes.
 
 Made without a daemon: an OCI image layout (image-spec 1.1) with the `manifest.json` that older Dockers look for. The
 root holds the binary, under Consul's names too, the folders that Consul's image has, who may own them, and the
-certificate authorities that checks by HTTPS trust. The same inputs give the same bytes.
+certificate authorities that checks by HTTPS trust. PLUGINS is the directory of the bundled plugins, as
+`install-plugins` fills it. The same inputs give the same bytes.
 """
 
 import gzip
 import hashlib
 import io
 import json
+import pathlib
 import sys
 import tarfile
 import time
@@ -50,7 +52,7 @@ class Tar:
         return self.bytes.getvalue()
 
 
-def root(binary, authorities, epoch):
+def root(binary, authorities, plugins, epoch):
     """The layer: what the container sees."""
     tar = Tar(epoch)
     for name in ["bin", "etc", "etc/ssl", "etc/ssl/certs", "usr", "usr/local", "usr/local/bin"]:
@@ -64,13 +66,17 @@ def root(binary, authorities, epoch):
     tar.file("etc/passwd", PASSWD.encode())
     tar.file("etc/group", GROUPS.encode())
     tar.file("etc/ssl/certs/ca-certificates.crt", authorities)
+    for name in ["usr/lib", "usr/lib/lictor", "usr/lib/lictor/plugins"]:
+        tar.folder(name)
+    for file in sorted(pathlib.Path(plugins).iterdir()):
+        tar.file(f"usr/lib/lictor/plugins/{file.name}", file.read_bytes())
     return tar.finish()
 
 
-def main(binary, architecture, version, epoch, authorities, out):
+def main(binary, architecture, version, epoch, authorities, plugins, out):
     epoch = int(epoch)
     with open(binary, "rb") as program, open(authorities, "rb") as certificates:
-        layer = root(program.read(), certificates.read(), epoch)
+        layer = root(program.read(), certificates.read(), plugins, epoch)
     blobs = {}
 
     def blob(content, media_type):

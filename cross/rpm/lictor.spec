@@ -39,7 +39,9 @@ fi
 %files
 %license /usr/share/doc/lictor/copyright
 /usr/bin/lictor
+/usr/lib/lictor
 /usr/lib/systemd/system/lictor.service
+/usr/share/lictor
 /usr/share/bash-completion/completions/lictor
 /usr/share/zsh/site-functions/_lictor
 /usr/share/fish/vendor_completions.d/lictor.fish

@@ -38,6 +38,7 @@ mod log;
 mod lookup;
 mod notify;
 mod outcome;
+mod platform;
 mod plugin;
 mod results;
 mod run;
@@ -56,6 +57,7 @@ pub use load::{COMPILED_BYTES_MAX, COMPONENT_BYTES_MAX};
 pub use log::{LogLevel, LogLine, PluginLog};
 pub use lookup::{Addresses, Lookup, SystemLookup};
 pub use outcome::{CheckOutcome, File, Metric, MetricKind, RenderRequest, RunReport, Status, Usage};
+pub use platform::{PLATFORM, check_precompiled};
 pub use plugin::{Plugin, World};
 
 /// Different things one render may read. Reads past that answer `invalid`.

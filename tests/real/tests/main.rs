@@ -33,6 +33,8 @@ mod moving;
 mod mutual_tls;
 mod notify;
 mod peering;
+mod plugin_registry;
+mod plugin_releases;
 mod plugin_store;
 mod plugin_trust;
 mod plugins;

@@ -48,5 +48,8 @@ fn usable(offer: Offer, platform: &Platform) -> io::Result<Offer> {
 
 /// The error for a name that is not in the directory.
 pub fn not_found(directory: &Path, name: &str) -> String {
-    format!("there is no bundled plugin {name:?} in {}: install the plugin there, or set plugin_dir", directory.display())
+    format!(
+        "there is no bundled plugin {name:?} in {}: install the plugin there, or set plugin_dir",
+        directory.display()
+    )
 }

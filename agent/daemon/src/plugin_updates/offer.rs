@@ -101,6 +101,8 @@ pub(super) fn read_bounded(reader: impl Read) -> io::Result<Vec<u8>> {
 }
 
 /// Runs file operations off the runtime.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }

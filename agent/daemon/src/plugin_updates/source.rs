@@ -80,7 +80,9 @@ impl Source {
 pub(super) async fn find_bundled(deps: &Deps, name: &str) -> Result<Option<Offer>, SourceError> {
     let options = deps.plugins.options();
     let (directory, platform, name) = (options.bundled_directory.clone(), options.platform, name.to_owned());
-    blocking(move || bundled::find(&directory, &name, &platform)).await.map_err(|error| ErrorKind::Permanent.error(error))
+    blocking(move || bundled::find(&directory, &name, &platform))
+        .await
+        .map_err(|error| ErrorKind::Permanent.error(error))
 }
 
 /// Reads the file immediately on the first call, and after its next change on later calls.

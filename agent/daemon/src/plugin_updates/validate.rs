@@ -24,7 +24,8 @@ use crate::config::Config;
 pub fn warnings(config: &Config) -> Vec<String> {
     let platform = super::platform(config.plugins.compile);
     let trust = Trust { keys: &config.plugins.trusted, has_path: false };
-    let host = Installation { data_dir: config.data_dir.as_deref(), bundled: &config.plugins.directory, platform, trust };
+    let host =
+        Installation { data_dir: config.data_dir.as_deref(), bundled: &config.plugins.directory, platform, trust };
     let warning = |name: &str, origin| host.check(name, origin).err().map(|error| format!("plugin {name:?}: {error}"));
     config.plugins.declared.iter().filter_map(|(name, settings)| warning(name, &settings.origin)).collect()
 }

@@ -155,7 +155,12 @@ impl Fetcher {
     ///
     /// # Errors
     /// The download failed, or its digest differs.
-    pub async fn cached_or_download(&self, digest: Digest, file: Digest, range: Range<u64>) -> Result<Bytes, FetchError> {
+    pub async fn cached_or_download(
+        &self,
+        digest: Digest,
+        file: Digest,
+        range: Range<u64>,
+    ) -> Result<Bytes, FetchError> {
         if let Some(bytes) = self.cached(digest).await {
             return Ok(bytes);
         }

@@ -45,6 +45,8 @@ pub enum Origin {
     Digest(Digest),
     /// What the cluster publishes under the plugin's name; publishing another is a new version.
     Published,
+    /// The bundled plugin of the same name, even if another one is published under that name.
+    Bundled,
 }
 
 /// One plugin as declared.
@@ -93,9 +95,12 @@ pub fn declared(written: &[Value]) -> Result<PluginDeclarations, String> {
 /// # Errors
 /// What is wrong, with the key named.
 pub fn settings(block: &Value) -> Result<PluginSettings, String> {
-    let fields = open(block, &["path", "digest", "allow", "limits", "trials"], "")?;
+    let fields = open(block, &["path", "digest", "allow", "limits", "trials", "bundled"], "")?;
     let text = |key| fields.string(key).map_err(in_words);
+    let is_bundled = fields.flag("bundled").map_err(in_words)? == Some(true);
     let origin = match (text("path")?, text("digest")?) {
+        (path, digest) if path.is_empty() && digest.is_empty() && is_bundled => Origin::Bundled,
+        _ if is_bundled => return Err("bundled = true cannot be combined with path or digest".to_owned()),
         (path, digest) if path.is_empty() && digest.is_empty() => Origin::Published,
         (path, digest) if digest.is_empty() => Origin::File(path.into()),
         (path, digest) if path.is_empty() => Origin::Digest(Digest::parse(&digest)?),
@@ -263,6 +268,7 @@ mod tests {
                 r#""abc" is not a digest: expected "sha256:" followed by 64 hexadecimal digits"#,
             ),
             (r#"plugin "a" { path = "x" digest = "y" }"#, "path and digest can't both be set"),
+            (r#"plugin "a" { path = "x" bundled = true }"#, "bundled = true cannot be combined with path"),
             (r#"plugin "a" { trials = 1000 }"#, "trials is 1000; at most 100 are allowed"),
             (r#"plugin "a" {} plugin "a" {}"#, r#"plugin "a": declared twice"#),
         ] {

@@ -44,6 +44,7 @@ pages! {
     monitoring: "docs/monitoring.md", "running_agent -dev";
     moving: "docs/moving.md", "running_consul; running_agent -dev";
     peering: "docs/peering.md", "";
+    plugin_releases: "docs/plugin-releases.md", "";
     plugins: "docs/plugins.md", "";
     services: "docs/services.md", "";
     fleet: "docs/fleet.md", "";

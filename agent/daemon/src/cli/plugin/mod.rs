@@ -29,7 +29,7 @@ use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{FILE_BYTES_MAX, check_name};
 use agent_local::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
 use agent_tls::TlsConnector;
-use agent_wasm::{COMPILED_BYTES_MAX, PLATFORM, Host, HostSettings, LogLine, Plugin, PluginLog, SystemLookup};
+use agent_wasm::{COMPILED_BYTES_MAX, Host, HostSettings, LogLine, PLATFORM, Plugin, PluginLog, SystemLookup};
 pub use rows::COMMANDS;
 
 use crate::plugin_updates::bundled;

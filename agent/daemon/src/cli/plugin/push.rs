@@ -42,7 +42,9 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     let (package, key) = Package::prepare(run, &path, bytes)?;
     let variants_only = run.flags.bool("variants-only");
     if variants_only && package.release.is_none() {
-        return Err(Failure::new("-variants-only requires a .wasm component, and either -key or the file FILE.release"));
+        return Err(Failure::new(
+            "-variants-only requires a .wasm component, and either -key or the file FILE.release",
+        ));
     }
     let [name, version, summary] =
         labels(run, &package).map_err(|reason| Failure::new(format!("could not push {path}: {reason}")))?;

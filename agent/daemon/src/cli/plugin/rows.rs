@@ -7,7 +7,8 @@ use agent_compat::goflag::FlagSpec;
 use super::{compile, new, oci, package, push, retry, run, show, sign};
 
 /// The rows of the table of commands.
-pub const COMMANDS: &[Command] = &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUBLISH, PULL, PUSH, REMOVE, RETRY, RUN, SHOW, SIGN, VERIFY];
+pub const COMMANDS: &[Command] =
+    &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUBLISH, PULL, PUSH, REMOVE, RETRY, RUN, SHOW, SIGN, VERIFY];
 
 /// `plugin`, which groups the others.
 const PLUGIN: Command = Command {
@@ -153,7 +154,7 @@ const RETRY: Command = Command {
 const RUN: Command = Command {
     name: "plugin run",
     synopsis: "Run a plugin once, without an agent",
-    arguments: "[options] FILE",
+    arguments: "[options] FILE|NAME",
     about: "Runs a plugin once, as an agent would, with only the access that the flags grant.\nNo agent is needed, except by renderers that read the catalog. A check exits with 0\nwhen it is passing, 1 for warning and 2 for critical.",
     examples: &["plugin run redis.wasm -config '{\"address\": \"127.0.0.1:6379\"}' -allow-network 127.0.0.1:6379"],
     http: Http::Servers,

@@ -15,7 +15,7 @@ use agent_core::plugin::notification::Notification;
 use agent_core::state::tables::Status;
 use agent_local::plugin::AgentCatalog;
 use agent_local::plugin::settings::{self, PluginSettings};
-use agent_wasm::{COMPILED_BYTES_MAX, MetricKind, Plugin, RenderRequest, RunReport, Usage, World};
+use agent_wasm::{MetricKind, Plugin, RenderRequest, RunReport, Usage, World};
 use serde_json::{Map, Value, json};
 
 use super::only_word;
@@ -48,6 +48,11 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")"),
     FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\")"),
     FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")"),
+    FlagSpec::value(
+        "plugin-dir",
+        "directory",
+        "Where to find a bundled plugin, if the argument is a name. (default \"/usr/lib/lictor/plugins\")",
+    ),
     FlagSpec::value("template", "file", "Template to pass to a renderer plugin."),
     FlagSpec::value("out", "directory", "Output directory for a renderer plugin. By default, the files are printed."),
 ];
@@ -60,7 +65,7 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
     let path = only_word(call, "FILE")?;
     let settings = settings(call)?;
     let config = config(call)?;
-    let component = super::read(&path, COMPILED_BYTES_MAX)?;
+    let component = super::read_file_or_bundled(call, &path)?;
     let client = call.client()?;
     let plugin = client.wait_for(super::load(component)).map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
     let judged = serde_json::from_str(&config)

@@ -53,7 +53,9 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     }
     match nodes {
         Ok(Some(nodes)) => show_nodes(run, &nodes),
-        Ok(None) => run.eprint_line("The status of each node is unavailable until all servers run lictor 0.7 or later."),
+        Ok(None) => {
+            run.eprint_line("The status of each node is unavailable until all servers run lictor 0.7 or later.")
+        }
         Err(error) => run.eprint_line(&format!("Could not read the status of each node: {error}")),
     }
     Ok(())

@@ -59,7 +59,13 @@ impl<'a, 'b> Uploader<'a, 'b> {
     }
 
     /// Uploads the chunks that the servers lack, and publishes the file.
-    pub(super) fn publish(&mut self, name: &str, file: &SignedFile, version: &str, summary: &str) -> Result<(), String> {
+    pub(super) fn publish(
+        &mut self,
+        name: &str,
+        file: &SignedFile,
+        version: &str,
+        summary: &str,
+    ) -> Result<(), String> {
         loop {
             self.upload(file)?;
             match self.send(&publication(name, &file.digest, file.signature.as_ref(), version, summary))? {

@@ -149,7 +149,9 @@ async fn upload_blob(registry: &mut Registry, media_type: &str, bytes: &[u8]) ->
 pub(super) async fn download(registry: &mut Registry, digest: &Digest) -> Result<Package, String> {
     let (plugin, annotations) = download_artifact(registry, digest, &WASM).await?;
     interfaces(&plugin.bytes)?;
-    let Some(release_digest) = annotations.get(RELEASE_ANNOTATION) else { return Ok(Package { plugin, release: None }) };
+    let Some(release_digest) = annotations.get(RELEASE_ANNOTATION) else {
+        return Ok(Package { plugin, release: None });
+    };
     let release = download_artifact(registry, &Digest::parse(release_digest)?, &RELEASE).await;
     let (release, _) = release.map_err(|error| {
         format!("{error}. The plugin's precompiled variants are a second artifact, which a mirror must also copy")

@@ -74,7 +74,11 @@ impl Http {
     }
 
     /// Sends a request and follows redirects. `authorization` is dropped at the first redirect to another origin.
-    pub(super) async fn send(&self, request: &Request, mut authorization: Option<&HeaderValue>) -> Result<Response, String> {
+    pub(super) async fn send(
+        &self,
+        request: &Request,
+        mut authorization: Option<&HeaderValue>,
+    ) -> Result<Response, String> {
         let mut url = request.url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let response = timeout(REQUEST_TIMEOUT, self.exchange(request, &url, authorization)).await;
@@ -97,7 +101,9 @@ impl Http {
         let is_https = match url.scheme() {
             "https" => true,
             "http" if self.allows_plain_http => false,
-            _ => return Err("the registry referred to this URL, which is not HTTPS: -plain-http allows HTTP".to_owned()),
+            _ => {
+                return Err("the registry referred to this URL, which is not HTTPS: -plain-http allows HTTP".to_owned());
+            }
         };
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let stream = TcpStream::connect((host, url.port_or_known_default().unwrap_or(443))).await;
@@ -106,15 +112,24 @@ impl Http {
             return Ok(Box::new(stream));
         }
         let session = handshake(Arc::clone(&self.tls), stream, host, &Default::default()).await.map_err(|error| {
-            format!("{}. Use -ca-file for a private CA, or -plain-http for a registry without HTTPS", String::from(error))
+            format!(
+                "{}. Use -ca-file for a private CA, or -plain-http for a registry without HTTPS",
+                String::from(error)
+            )
         })?;
         Ok(Box::new(session))
     }
 
-    async fn exchange(&self, request: &Request, url: &Url, authorization: Option<&HeaderValue>) -> Result<Response, String> {
+    async fn exchange(
+        &self,
+        request: &Request,
+        url: &Url,
+        authorization: Option<&HeaderValue>,
+    ) -> Result<Response, String> {
         let stream = timeout(CONNECT_TIMEOUT, self.connect(url)).await.map_err(|_| "timed out connecting")??;
         let failed = |error: hyper::Error| format!("the request failed: {error}");
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
         // The task ends when the response is complete and `sender` is dropped.
         tokio::spawn(connection);
         let mut head = hyper::Request::builder()

@@ -98,14 +98,20 @@ fn options(run: &Invocation, actions: &'static str) -> Result<Options, Failure> 
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let username = run.flags.last("username").map(str::to_owned).or_else(|| variable("LICTOR_REGISTRY_USERNAME"));
     let password = match run.flags.last("password-file") {
-        Some(path) => Some(String::from_utf8_lossy(&read(path, PASSWORD_BYTES_MAX)?).trim_end_matches(['\r', '\n']).into()),
+        Some(path) => {
+            Some(String::from_utf8_lossy(&read(path, PASSWORD_BYTES_MAX)?).trim_end_matches(['\r', '\n']).into())
+        }
         None => variable("LICTOR_REGISTRY_PASSWORD"),
     };
     let credentials = match (username, password) {
         (Some(username), Some(password)) => Some(Credentials { username, password }),
         (None, None) => None,
-        (Some(_), None) => return Err(Failure::new("the password is missing: use -password-file or LICTOR_REGISTRY_PASSWORD")),
-        (None, Some(_)) => return Err(Failure::new("the user name is missing: use -username or LICTOR_REGISTRY_USERNAME")),
+        (Some(_), None) => {
+            return Err(Failure::new("the password is missing: use -password-file or LICTOR_REGISTRY_PASSWORD"));
+        }
+        (None, Some(_)) => {
+            return Err(Failure::new("the user name is missing: use -username or LICTOR_REGISTRY_USERNAME"));
+        }
     };
     let ca_file = run.flags.last("ca-file").unwrap_or_default().to_owned();
     Ok(Options { credentials, ca_file, plain_http: run.flags.bool("plain-http"), actions })

@@ -52,7 +52,8 @@ impl Registry {
         // Docker Hub serves its API under another name.
         let host = if reference.registry == "docker.io" { "registry-1.docker.io" } else { &reference.registry };
         let base = Url::parse(&format!("{scheme}://{host}/v2/{}/", reference.repository));
-        let basic = |Credentials { username, password }| secret("Basic", &STANDARD.encode(format!("{username}:{password}")));
+        let basic =
+            |Credentials { username, password }| secret("Basic", &STANDARD.encode(format!("{username}:{password}")));
         Ok(Registry {
             http: Http::new(&options.ca_file, options.plain_http).await?,
             base: base.map_err(|error| format!("the registry address is invalid: {error}"))?,

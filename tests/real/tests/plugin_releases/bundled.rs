@@ -1,0 +1,88 @@
+//! Bundled plugins are found by name, and a published plugin of the same name takes precedence.
+
+use std::env::consts::ARCH;
+
+use super::*;
+
+/// Installs `trivial` as a package does. Returns the precompiled file.
+fn install(site: &Site) -> String {
+    std::fs::create_dir(site.path("bundled")).unwrap();
+    let component = site.path("bundled/trivial.wasm").display().to_string();
+    std::fs::copy(site.good(1), &component).unwrap();
+    site.run(&["plugin", "compile", &component, "-target", ARCH]);
+    component.replace(".wasm", &format!(".{ARCH}.cwasm"))
+}
+
+#[test]
+fn a_bundled_plugin_runs_until_a_published_version_passes_its_trials() {
+    let site = Site::new();
+    let (bundled, broken, published) = (install(&site), site.broken(), site.good(2));
+    let config = [PUBLISHED, CHECK];
+    let mut server = site.start_server(&config);
+    let status = wait_until_running(&server, &bundled);
+    assert_eq!((&status["Serving"]["Source"], &status["SourceError"]), (&"bundled".into(), &Value::Null));
+    site.wait_for_row("server", &[" active ", " bundled "]);
+
+    site.run(&["plugin", "push", &broken]);
+    wait_until_rejected(&mut server, &broken, &bundled);
+    server.kill();
+    let mut server = site.start_server(&config);
+    wait_until_rejected(&mut server, &broken, &bundled);
+
+    site.run(&["plugin", "push", &published]);
+    assert_eq!(wait_until_running(&server, &published)["Serving"]["Source"], "published");
+    server.kill();
+    let server = site.start_server(&config);
+    assert_eq!(wait_until_running(&server, &published)["Swapped"], 0, "the bundled plugin did not start first");
+
+    site.run(&["plugin", "remove", "trivial"]);
+    wait_for(&server, "/SourceError", "no plugin is published");
+    server.kill();
+    wait_until_running(&site.start_server(&config), &bundled);
+}
+
+#[test]
+fn a_first_start_without_servers_uses_the_bundled_plugin_until_the_servers_respond() {
+    let site = Site::new();
+    // The published plugin predates the agent, so it takes over although it would fail a trial.
+    let (bundled, published) = (install(&site), site.broken());
+    let server = site.start_server(&[]);
+    site.push(&published);
+    server.kill();
+
+    let edge = site.start_edge(&[&site.trust, PUBLISHED, CHECK]);
+    wait_until_running(&edge, &bundled);
+    wait_for(&edge, "/SourceError", "set `bundled = true`");
+
+    let _server = site.start_server(&[]);
+    wait_for(&edge, "/Serving/Digest", &digest(&published));
+}
+
+#[test]
+fn a_block_can_require_the_bundled_plugin() {
+    let site = Site::new();
+    let (bundled, block) = (install(&site), r#"plugin "trivial" { bundled = true }"#);
+    let server = site.start_server(&[PUBLISHED]);
+    site.run(&["plugin", "push", &site.good(2)]);
+    wait_for(&server, "/Serving/Source", "published");
+    server.kill();
+
+    assert_eq!(wait_until_running(&site.start_server(&[block, CHECK]), &bundled)["Origin"], "bundled");
+
+    // A component is the fallback for code from another engine, unless the agent has no compiler.
+    std::fs::write(&bundled, &std::fs::read(&bundled).unwrap()[..1000]).unwrap();
+    wait_until_running(&site.start_server(&[block, CHECK]), &site.good(1));
+    let warnings = site.run(&["validate", &site.config("edge", &[block, r#"plugin "absent" { bundled = true }"#])]);
+    assert!(warnings.contains("could not use the bundled plugin"), "{warnings}");
+    assert!(warnings.contains("there is no bundled plugin \"absent\""), "{warnings}");
+}
+
+#[test]
+fn plugin_run_finds_a_bundled_plugin_by_name() {
+    let site = Site::new();
+    install(&site);
+    let directory = format!("-plugin-dir={}", site.path("bundled").display());
+    assert!(site.run(&["plugin", "run", "trivial", &directory, "-cpu=5s"]).starts_with("passing\nok\n"));
+    let error = site.try_run(&["plugin", "run", "absent", &directory]).unwrap_err();
+    assert!(error.starts_with("absent is neither a file nor a bundled plugin"), "{error}");
+}

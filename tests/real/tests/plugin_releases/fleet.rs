@@ -1,0 +1,193 @@
+//! One push serves a full server and an edge client agent. `tests/edge` also runs these tests with the edge build.
+
+use std::env::consts::ARCH;
+
+use agent_core::plugin::release::{EngineVersion, Release};
+use agent_core::plugin::signature::SigningKey;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::*;
+
+#[test]
+fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
+    let site = Site::new();
+    let config = [site.trust.as_str(), PUBLISHED, CHECK];
+    let (mut server, mut edge) = (site.start_server(&config), site.start_edge(&config));
+    let (good, broken) = (site.good(1), site.broken());
+
+    site.run(&["plugin", "push", &good, "-key", &site.key]);
+
+    assert_eq!(wait_until_running(&server, &good)["Serving"]["Code"], "component");
+    wait_for(&edge, "/Serving/Code", &format!("{ARCH}/"));
+    wait_until_running(&edge, &good);
+    for agent in ["server", "edge"] {
+        assert_eq!(files_in(&site.path(agent).join("plugins/files")).len(), 1, "{agent} downloads one file");
+    }
+    let shown = site.run(&["plugin", "show", "trivial"]);
+    assert!(["x86_64/", "aarch64/", "portable/"].iter().all(|variant| shown.contains(variant)), "{shown}");
+    assert_eq!(site.run(&["kv", "get", "lictor/plugins/trivial"]).trim(), digest(&good), "as agents of 0.6 expect");
+
+    site.push(&broken);
+    wait_until_rejected(&mut server, &broken, &good);
+    wait_until_rejected(&mut edge, &broken, &good);
+
+    edge.kill();
+    server.kill();
+    let mut edge = site.start_edge(&config);
+    wait_until_rejected(&mut edge, &broken, &good);
+    let mut server = site.start_server(&config);
+    for (name, agent) in [("server", &mut server), ("edge", &mut edge)] {
+        site.wait_for_row(name, &[" rejected ", &digest(&good)[7..19], "a trial run of check"]);
+        assert_eq!(wait_until_rejected(agent, &broken, &good)["Refusals"], 0, "{name} did not test the version again");
+        assert!(!agent.said().iter().any(|line| line.contains("Check is now critical")), "{:?}", agent.said());
+    }
+}
+
+#[test]
+fn an_edge_agent_names_what_it_lacks_and_loads_variants_that_are_added_later() {
+    let site = Site::new();
+    let (_server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED, CHECK]));
+    let (good, (foreign_key, _)) = (site.good(1), site.keygen("foreign.key"));
+
+    assert!(site.run(&["plugin", "push", &good]).contains("If the cluster has edge agents, push again with -key"));
+    wait_for(&edge, "/SourceError", &format!("has no precompiled variant for {ARCH}"));
+    site.run(&["plugin", "push", &good, "-variants-only", "-target=portable", "-key", &foreign_key]);
+    wait_for(&edge, "/SourceError", "must be signed by a key in plugin_trust: add the signing key");
+    assert!(files_in(&site.path("edge/plugins/files")).is_empty());
+
+    site.run(&["plugin", "push", &good, "-variants-only", "-target=portable", "-key", &site.key]);
+    wait_until_running(&edge, &good);
+    wait_for(&edge, "/Serving/Code", "portable/");
+    let unknown =
+        site.try_run(&["plugin", "push", &site.good(2), "-variants-only", "-target", ARCH, "-key", &site.key]);
+    assert!(unknown.unwrap_err().contains("the servers store no version with the digest"));
+}
+
+#[test]
+fn a_saved_variant_does_not_run_after_its_key_is_revoked() {
+    let site = Site::new();
+    let (server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED, CHECK]));
+    let (good, (new_key, new_trust)) = (site.good(1), site.keygen("new.key"));
+    site.push(&good);
+    wait_until_running(&edge, &good);
+    edge.kill();
+    server.kill();
+
+    for trust in ["", &new_trust] {
+        let warnings = site.run(&["validate", &site.config("edge", &[trust, PUBLISHED])]);
+        assert!(warnings.contains("is not trusted"), "{warnings}");
+    }
+    let mut edge = site.start_edge(&[&new_trust, PUBLISHED, CHECK]);
+    edge.wait_for_line("which is not one of the keys of plugin_trust");
+    let _server = site.start_server(&[]);
+    assert!(wait_for(&edge, "/SourceError", "must be signed by a key in plugin_trust")["Serving"].is_null());
+
+    site.run(&["plugin", "push", &good, "-target", ARCH, "-key", &new_key]);
+    wait_until_running(&edge, &good);
+}
+
+#[test]
+fn a_rollback_keeps_its_variants_through_later_pushes() {
+    let site = Site::new();
+    let _server = site.start_server(&[]);
+    let versions = [1, 2, 3, 4].map(|number| site.good(number));
+    versions[..3].iter().for_each(|file| site.push(file));
+    let roll_back = || site.run(&["kv", "put", "lictor/plugins/trivial", &digest(&versions[0])]);
+    roll_back();
+    site.push(&versions[3]);
+    roll_back();
+
+    wait_until_running(&site.start_edge(&[&site.trust, PUBLISHED, CHECK]), &versions[0]);
+    let shown = site.run(&["plugin", "show", "trivial"]);
+    assert_eq!(shown.lines().filter(|line| line.contains("sha256:") && line.contains(ARCH)).count(), 3, "{shown}");
+    assert_eq!(site.run(&["plugin", "list"]).lines().count(), 2, "the release is not listed as a plugin");
+    site.run(&["plugin", "remove", "trivial"]);
+    assert_eq!(get(site.server, "/v1/plugins"), serde_json::json!([]));
+}
+
+#[test]
+fn a_signed_precompiled_file_is_published_as_before() {
+    let site = Site::new();
+    let config = [site.trust.as_str(), PUBLISHED, CHECK];
+    let (server, edge) = (site.start_server(&config), site.start_edge(&config));
+    let file = site.path("trivial.cwasm").display().to_string();
+    site.run(&["plugin", "compile", &site.good(1), "-target=portable", "-out", &file]);
+    site.run(&["plugin", "sign", &file, "-key", &site.key]);
+    site.run(&["plugin", "push", "-name=trivial", &file]);
+    for agent in [&server, &edge] {
+        assert_eq!(wait_until_running(agent, &file)["Serving"]["Code"], "precompiled");
+    }
+}
+
+/// Writes `FILE.release` with one variant, as a binary whose wasmtime is `offset` major versions newer would.
+fn write_release_of_another_engine(site: &Site, file: &str, offset: i32) -> EngineVersion {
+    let path = format!("{file}.release");
+    site.run(&["plugin", "sign", file, "-key", &site.key, "-release", "-target", ARCH]);
+    let ours = Release::decode(&std::fs::read(&path).unwrap()).unwrap().manifest().clone();
+    let pem = std::fs::read_to_string(&site.key).unwrap();
+    let key = SigningKey::from_pkcs8(&STANDARD.decode(pem.lines().nth(1).unwrap()).unwrap()).unwrap();
+    let engine = EngineVersion { wasmtime: ours.variants[0].engine.wasmtime.strict_add_signed(offset), revision: 1 };
+    let mut release = Release::new(ours.component, &ours.name, &ours.version, &ours.summary);
+    release.add(engine, ARCH, b"code for another engine".to_vec(), &key);
+    std::fs::write(&path, release.encode().unwrap()).unwrap();
+    site.run(&["plugin", "sign", &path, "-key", &site.key]);
+    engine
+}
+
+#[test]
+fn variants_for_the_next_engine_are_downloaded_without_disturbing_the_agent() {
+    let site = Site::new();
+    let config = [site.trust.as_str(), PUBLISHED, CHECK];
+    let (_server, mut edge, good) = (site.start_server(&config), site.start_edge(&config), site.good(1));
+    site.push(&good);
+    let before = wait_until_running(&edge, &good);
+
+    let next = write_release_of_another_engine(&site, &good, 1);
+    let incomplete = site.try_run(&["plugin", "push", &good, "-variants-only"]).unwrap_err();
+    assert!(
+        incomplete.contains("the published release has variants that the local release file lacks"),
+        "{incomplete}"
+    );
+    site.run(&["plugin", "sign", &good, "-key", &site.key, "-release", "-target", ARCH]);
+    site.run(&["plugin", "push", &good, "-variants-only"]);
+
+    let saved = site.path("edge/plugins/active/trivial");
+    let is_next = |path: &PathBuf| std::fs::read(path).is_ok_and(|code| code == b"code for another engine");
+    until(PATIENCE, "saved variant", || files_in(&saved).iter().any(is_next).then_some(()));
+    assert_eq!(wait_until_running(&edge, &good), before);
+    assert_eq!(edge.said().iter().filter(|line| line.contains("activated a plugin version")).count(), 1);
+    site.push(&good);
+    assert!(
+        site.run(&["plugin", "show", "trivial"]).contains(&format!("{ARCH}/{next}")),
+        "a push keeps other variants"
+    );
+}
+
+#[test]
+fn validate_reports_code_that_this_binary_cannot_load() {
+    let site = Site::new();
+    let config = [site.trust.as_str(), PUBLISHED, CHECK];
+    let (_server, edge, good) = (site.start_server(&config), site.start_edge(&config), site.good(1));
+    let validate = |lines: &[&str]| edge.command(&["validate", &site.config("edge", lines)]).1;
+    write_release_of_another_engine(&site, &good, -1);
+    site.run(&["plugin", "push", &good]);
+    wait_for(&edge, "/SourceError", "has no precompiled variant");
+
+    let warnings = validate(&config);
+    let expected = format!("version {} has no precompiled variant for {ARCH} and engine", digest(&good));
+    assert!(warnings.contains(&expected) && warnings.contains("plugin push -variants-only"), "{warnings}");
+    site.push(&good);
+    wait_until_running(&edge, &good);
+    assert_eq!(validate(&config), "Configuration is valid!\n");
+
+    let other = if ARCH == "x86_64" { "aarch64" } else { "x86_64" };
+    let file = site.path("local.cwasm").display().to_string();
+    for (target, expected) in [(other, "the precompiled plugin is incompatible"), (ARCH, "Configuration is valid!")] {
+        site.run(&["plugin", "compile", &good, "-target", target, "-out", &file]);
+        let output = validate(&[&format!("plugin \"local\" {{ path = {file:?} }}")]);
+        assert!(output.contains(expected) && output.contains("plugin \"local\"") == (target == other), "{output}");
+    }
+    let output = validate(&[&format!("plugin \"local\" {{ path = {good:?} }}")]);
+    assert!(output.contains("this agent does not compile plugins"), "{output}");
+}

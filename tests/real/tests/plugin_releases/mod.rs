@@ -1,0 +1,163 @@
+//! Plugin distribution: releases, restarts, the status of each node, and bundled plugins.
+//!
+//! Servers and commands use the `Peer` binary. The client agent `edge` uses the `Lictor` binary, which `tests/edge`
+//! replaces with the edge build. In the regular suite, that agent has `plugin_compile = false` instead.
+
+mod bundled;
+mod fleet;
+mod nodes;
+mod restarts;
+
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use real::address::own_address;
+use real::agent::{Agent, Binary, config_file};
+use real::guests::{another_version, digest, guest, write};
+use real::http::{Connection, get};
+use real::pool::until;
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// Covers several compilations on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A published plugin and a check that uses it.
+const PUBLISHED: &str = r#"plugin "trivial" {}"#;
+const CHECK: &str = r#"service { name = "web" check { plugin = "trivial" interval = "1s" } }"#;
+
+/// A directory with a signing key, and the addresses of a server and a client agent.
+struct Site {
+    directory: TempDir,
+    key: String,
+    /// The setting that trusts `key`.
+    trust: String,
+    server: Ipv4Addr,
+    edge: Ipv4Addr,
+}
+
+impl Site {
+    fn new() -> Site {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let (server, edge) = (own_address(), own_address());
+        let mut site = Site { directory, key: String::new(), trust: String::new(), server, edge };
+        (site.key, site.trust) = site.keygen("release.key");
+        site
+    }
+
+    /// Returns the key file and the setting that trusts the key.
+    fn keygen(&self, name: &str) -> (String, String) {
+        let file = self.path(name).display().to_string();
+        let output = self.run(&["plugin", "keygen", "-out", &file]);
+        (file, format!("plugin_trust = [{:?}]", output.lines().next().expect("the public key")))
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Writes a working version of the plugin `trivial`.
+    fn good(&self, number: u8) -> String {
+        write(self.directory.path(), &format!("good-{number}.wasm"), &another_version(&guest("trivial"), number))
+    }
+
+    /// Writes a version that loads, but whose schema rejects the check's config.
+    fn broken(&self) -> String {
+        let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
+        let mut component = guest("trivial");
+        let start = component.windows(from.len()).position(|window| window == from).expect("the schema");
+        component[start..start + to.len()].copy_from_slice(to);
+        write(self.directory.path(), "broken.wasm", &component)
+    }
+
+    /// Writes the configuration of the agent `name`, and returns its path.
+    fn config(&self, name: &str, lines: &[&str]) -> String {
+        let is_edge_build = std::env::var_os("LICTOR").is_some();
+        let text = format!(
+            "node_name = {name:?} data_dir = {:?} bind_addr = \"127.0.0.1\" plugin_dir = {:?} plugin_compile = {}
+             performance {{ raft_multiplier = 1 }}
+             {}",
+            self.path(name),
+            self.path("bundled"),
+            name != "edge" || is_edge_build,
+            lines.join("\n")
+        );
+        config_file(self.directory.path(), &format!("{name}.hcl"), &text)
+    }
+
+    fn start_server(&self, lines: &[&str]) -> Agent {
+        let config = self.config("server", lines);
+        let mut agent = Agent::start_at(self.server, Binary::Peer, &["-server", "-bootstrap", "-config-file", &config]);
+        agent.wait_for_leadership();
+        agent
+    }
+
+    fn start_edge(&self, lines: &[&str]) -> Agent {
+        let (config, join) = (self.config("edge", lines), format!("-retry-join={}", self.server));
+        let mut agent =
+            Agent::start_at(self.edge, Binary::Lictor, &[&join, "-retry-interval=1s", "-config-file", &config]);
+        agent.wait_for_line("agent running!");
+        agent
+    }
+
+    /// Runs a command against the server. Returns its standard output and error, as `Err` if it fails.
+    fn try_run(&self, words: &[&str]) -> Result<String, String> {
+        let mut command = Command::new(Binary::Peer.path());
+        let done = command.args(words).env("CONSUL_HTTP_ADDR", format!("{}:8500", self.server)).output();
+        let done = done.expect("the binary starts");
+        let output = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+        if done.status.success() { Ok(output) } else { Err(output) }
+    }
+
+    fn run(&self, words: &[&str]) -> String {
+        self.try_run(words).unwrap_or_else(|output| panic!("{words:?} failed: {output}"))
+    }
+
+    /// Pushes a signed release with only this machine's variant, which saves time.
+    fn push(&self, file: &str) {
+        self.run(&["plugin", "push", file, "-key", &self.key, "-target", std::env::consts::ARCH]);
+    }
+
+    /// Waits until `plugin show` has a line for the node with all of these parts.
+    fn wait_for_row(&self, node: &str, parts: &[&str]) {
+        let is_row = |line: &str| line.starts_with(&format!("{node} ")) && parts.iter().all(|part| line.contains(part));
+        until(PATIENCE, &format!("row of {node} with {parts:?}"), || {
+            self.try_run(&["plugin", "show", "trivial"]).ok()?.lines().any(is_row).then_some(())
+        });
+    }
+}
+
+/// Waits until the field at `pointer` in the status of the agent's only plugin contains `part`. Returns the status.
+fn wait_for(agent: &Agent, pointer: &str, part: &str) -> Value {
+    until(PATIENCE, &format!("plugin status with {part:?} in {pointer}"), || {
+        let response = Connection::open(agent.address).ok()?.request("GET", "/v1/agent/plugins", b"").ok()?;
+        let status = serde_json::from_slice::<Value>(&response.body).ok()?[0].take();
+        status.pointer(pointer)?.as_str()?.contains(part).then_some(status)
+    })
+}
+
+/// Waits until the agent runs this file and its check passes.
+fn wait_until_running(agent: &Agent, file: &str) -> Value {
+    let status = wait_for(agent, "/Serving/Digest", &digest(file));
+    until(PATIENCE, "passing check", || {
+        (get(agent.address, "/v1/agent/checks")["service:web"]["Status"] == "passing").then_some(())
+    });
+    status
+}
+
+/// Waits until the agent has rejected `broken` and runs `good`. Asserts that `broken` was never active.
+fn wait_until_rejected(agent: &mut Agent, broken: &str, good: &str) -> Value {
+    let broken = digest(broken);
+    wait_for(agent, "/Refused/Digest", &broken);
+    let status = wait_until_running(agent, good);
+    let is_activation = |line: &&String| line.contains("activated a plugin version") && line.contains(&broken);
+    assert_eq!(agent.said().iter().find(is_activation), None);
+    status
+}
+
+fn files_in(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten();
+    entries.map(|entry| entry.expect("the directory is readable").path()).collect()
+}

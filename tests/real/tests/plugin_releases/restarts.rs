@@ -1,0 +1,149 @@
+//! The last good version and the last rejection survive a restart.
+
+use std::fs;
+
+use real::plugins::component;
+use rustix::process::Signal;
+
+use super::*;
+
+/// A plugin block for the file `local.wasm`, with further settings.
+fn local_block(site: &Site, settings: &str) -> String {
+    format!("plugin \"trivial\" {{ path = {:?} {settings} }}", site.path("local.wasm"))
+}
+
+fn install(site: &Site, file: impl AsRef<Path>) {
+    fs::copy(file, site.path("draft")).unwrap();
+    fs::rename(site.path("draft"), site.path("local.wasm")).unwrap();
+}
+
+/// Starts a server that runs `good` from a path and has rejected `broken`. Returns the server, `good` and `broken`.
+fn after_a_rejection(site: &Site) -> (Agent, String, String) {
+    let (good, broken) = (site.good(1), site.broken());
+    install(site, &good);
+    let mut server = site.start_server(&[&local_block(site, ""), CHECK]);
+    wait_until_running(&server, &good);
+    install(site, &broken);
+    wait_until_rejected(&mut server, &broken, &good);
+    (server, good, broken)
+}
+
+#[test]
+fn a_rejected_file_stays_rejected_until_the_operator_retries() {
+    let site = Site::new();
+    let (server, good, broken) = after_a_rejection(&site);
+    server.kill();
+    let modified = || fs::metadata(site.path("server/plugins/state/trivial.json")).unwrap().modified().unwrap();
+    let before = modified();
+
+    let mut server = site.start_server(&[&local_block(&site, ""), CHECK]);
+
+    assert_eq!(wait_until_rejected(&mut server, &broken, &good)["Refusals"], 0);
+    assert_eq!(modified(), before, "a restart does not write the state again");
+    site.run(&["plugin", "retry", "trivial"]);
+    server.wait_for_line("refused a new version of a plugin");
+    wait_until_rejected(&mut server, &broken, &good);
+    site.run(&["plugin", "retry", "trivial", "-force"]);
+    wait_for(&server, "/Serving/Digest", &digest(&broken));
+    assert!(site.try_run(&["plugin", "retry", "trivial"]).unwrap_err().contains("has no rejected version"));
+}
+
+#[test]
+fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
+    let site = Site::new();
+    let (good, broken, block) = (site.good(1), site.broken(), local_block(&site, ""));
+    install(&site, &good);
+    let server = site.start_server(&[&block, CHECK]);
+    wait_until_running(&server, &good);
+    // Nothing is saved during trials, so this is the state after a crash at any point in them.
+    server.kill();
+    install(&site, &broken);
+
+    let mut server = site.start_server(&[&block, CHECK]);
+
+    assert_eq!(wait_until_rejected(&mut server, &broken, &good)["Refusals"], 1);
+}
+
+#[test]
+fn a_changed_block_tests_the_version_again_and_a_changed_source_starts_afresh() {
+    let site = Site::new();
+    let (server, good, broken) = after_a_rejection(&site);
+    server.kill();
+
+    let mut server = site.start_server(&[&local_block(&site, "trials = 2"), CHECK]);
+    assert_eq!(wait_until_rejected(&mut server, &broken, &good)["Refusals"], 1);
+    server.kill();
+
+    let server = site.start_server(&[&format!("plugin \"trivial\" {{ path = {broken:?} }}"), CHECK]);
+    assert_eq!(wait_for(&server, "/Serving/Digest", &digest(&broken))["Swapped"], 0);
+
+    site.config("server", &[]);
+    server.signal(Signal::HUP);
+    let saved =
+        || [files_in(&site.path("server/plugins/state")), files_in(&site.path("server/plugins/active"))].concat();
+    until(PATIENCE, "deletion of the saved files", || saved().is_empty().then_some(()));
+}
+
+#[test]
+fn a_damaged_copy_of_a_local_file_does_not_let_the_rejected_version_run() {
+    let site = Site::new();
+    let (server, good, _) = after_a_rejection(&site);
+    server.kill();
+    fs::write(&files_in(&site.path("server/plugins/active/trivial"))[0], b"damaged").unwrap();
+
+    let server = site.start_server(&[&local_block(&site, ""), CHECK]);
+
+    assert!(wait_for(&server, "/Refused/Reason", "run `lictor plugin retry trivial`")["Serving"].is_null());
+    install(&site, &good);
+    wait_until_running(&server, &good);
+}
+
+#[test]
+fn a_damaged_copy_of_a_published_version_is_downloaded_again() {
+    let site = Site::new();
+    let (good, broken) = (site.good(1), site.broken());
+    let mut server = site.start_server(&[PUBLISHED, CHECK]);
+    site.run(&["plugin", "push", &good]);
+    wait_until_running(&server, &good);
+    site.run(&["plugin", "push", &broken]);
+    wait_until_rejected(&mut server, &broken, &good);
+    server.kill();
+    let saved = files_in(&site.path("server/plugins/active/trivial")).remove(0);
+    fs::write(&saved, b"damaged").unwrap();
+    fs::remove_dir_all(site.path("server/plugins/files")).unwrap();
+
+    let mut server = site.start_server(&[PUBLISHED, CHECK]);
+
+    wait_until_rejected(&mut server, &broken, &good);
+    assert_eq!(fs::read(saved).unwrap(), fs::read(good).unwrap());
+}
+
+#[test]
+fn a_plugin_that_was_removed_while_the_agent_was_stopped_stops_running() {
+    let site = Site::new();
+    let config = [site.trust.as_str(), PUBLISHED, CHECK];
+    let (_server, edge, good) = (site.start_server(&[]), site.start_edge(&config), site.good(1));
+    site.push(&good);
+    wait_until_running(&edge, &good);
+    edge.kill();
+    site.run(&["plugin", "remove", "trivial"]);
+
+    let edge = site.start_edge(&config);
+
+    assert!(wait_for(&edge, "/SourceError", "no plugin is published")["Serving"].is_null());
+}
+
+#[test]
+fn a_version_that_drops_a_plugin_kind_is_rejected_even_without_checks_or_trials() {
+    let site = Site::new();
+    let good = site.good(1);
+    install(&site, &good);
+    let server = site.start_server(&[&local_block(&site, "trials = 0")]);
+    wait_for(&server, "/Serving/Digest", &digest(&good));
+
+    install(&site, component("nginx-upstreams"));
+
+    let status =
+        wait_for(&server, "/Refused/Reason", "the active version is a health check, but the new version is not");
+    assert_eq!(status["Serving"]["Digest"], digest(&good));
+}
