@@ -78,6 +78,14 @@ fn a_snapshot_is_restored_whole_or_not_at_all() {
 }
 
 #[test]
+fn plugin_reports_reach_each_new_leader() {
+    for seed in seeds::selected(2, 10) {
+        let report = sim::agents::plugin_reports::run(seed);
+        assert!(report.broken.is_empty(), "seed {seed}: {:#?}\n{}", report.broken, report.tail);
+    }
+}
+
+#[test]
 fn access_control_waits_for_the_last_old_server() {
     for seed in seeds::selected(1, 3) {
         let report = access::upgrade(seed);

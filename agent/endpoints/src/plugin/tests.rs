@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use agent_core::plugin::signature::SigningKey;
 use agent_local::plugin::trust::{key_text, signature_text};
+use agent_runtime::env::BoxFuture;
 use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::own_api::OwnApi;
 use crate::plugin::fetch::{FetchError, Fetcher};
 use crate::tests::synced_api;
 use crate::{Api, handle};
@@ -200,4 +202,30 @@ async fn a_file_is_fetched_once_and_checked_each_time() {
     let strict = Fetcher::new(api, None, vec![SigningKey::from_seed(&[1; 32]).0.public()]);
     let refused = strict.fetch(&version).await.unwrap_err().to_string();
     assert!(refused.starts_with("the plugin is not signed, and plugin_trust is set"), "{refused}");
+}
+
+/// A server of 0.6, which ignores the parameters `start` and `length`.
+struct OldServer(Arc<Api>);
+
+impl agent_api::Transport for OldServer {
+    fn send(&self, mut call: agent_api::Call) -> BoxFuture<'_, Result<agent_api::RawResponse, agent_api::Error>> {
+        call.query.retain(|(name, _)| name == "offset");
+        Box::pin(async move { OwnApi::new(Arc::clone(&self.0)).agent_client().send(call).await })
+    }
+}
+
+#[tokio::test]
+async fn a_range_of_a_file_is_downloaded_from_new_and_old_servers() {
+    let api = synced_api().await;
+    let bytes: Vec<u8> = (0..2 * CHUNK_BYTES + 10).map(|position| (position % 251) as u8).collect();
+    let (digest, size) = (push(&api, "redis", &bytes).await, bytes.len() as u64);
+    for client in [OwnApi::new(Arc::clone(&api)).agent_client(), agent_api::Client::new(OldServer(Arc::clone(&api)))] {
+        for range in [0..4, 0..size, 7..CHUNK_BYTES, CHUNK_BYTES - 1..2 * CHUNK_BYTES + 1, size - 10..size] {
+            let expected = &bytes[range.start as usize..range.end as usize];
+            assert!(fetch::download(&client, digest, range.clone()).await.unwrap() == expected, "{range:?}");
+        }
+        assert!(fetch::download(&client, digest, size - 1..size + 1).await.is_err());
+    }
+    let part = send(&api, &format!("GET /v1/plugin/chunk/{digest}?start=5&length=2"), "").await;
+    assert_eq!(part.whole(), [5, 6]);
 }

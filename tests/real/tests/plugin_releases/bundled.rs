@@ -6,9 +6,9 @@ use super::*;
 
 /// Installs `trivial` as a package does. Returns the precompiled file.
 fn install(site: &Site) -> String {
-    std::fs::create_dir(site.path("bundled")).unwrap();
+    std::fs::create_dir(site.path("bundled")).expect("the directory is writable");
     let component = site.path("bundled/trivial.wasm").display().to_string();
-    std::fs::copy(site.good(1), &component).unwrap();
+    std::fs::copy(site.good(1), &component).expect("the directory is writable");
     site.run(&["plugin", "compile", &component, "-target", ARCH]);
     component.replace(".wasm", &format!(".{ARCH}.cwasm"))
 }

@@ -79,7 +79,8 @@ fn a_saved_variant_does_not_run_after_its_key_is_revoked() {
         assert!(warnings.contains("is not trusted"), "{warnings}");
     }
     let mut edge = site.start_edge(&[&new_trust, PUBLISHED, CHECK]);
-    edge.wait_for_line("which is not one of the keys of plugin_trust");
+    let is_distrust = |line: &String| line.contains("which is not one of the keys of plugin_trust");
+    until(PATIENCE, "warning about the key", || edge.said().iter().any(is_distrust).then_some(()));
     let _server = site.start_server(&[]);
     assert!(wait_for(&edge, "/SourceError", "must be signed by a key in plugin_trust")["Serving"].is_null());
 
@@ -124,13 +125,14 @@ fn a_signed_precompiled_file_is_published_as_before() {
 fn write_release_of_another_engine(site: &Site, file: &str, offset: i32) -> EngineVersion {
     let path = format!("{file}.release");
     site.run(&["plugin", "sign", file, "-key", &site.key, "-release", "-target", ARCH]);
-    let ours = Release::decode(&std::fs::read(&path).unwrap()).unwrap().manifest().clone();
-    let pem = std::fs::read_to_string(&site.key).unwrap();
-    let key = SigningKey::from_pkcs8(&STANDARD.decode(pem.lines().nth(1).unwrap()).unwrap()).unwrap();
+    let ours = Release::decode(&std::fs::read(&path).expect("the release file")).expect("a release").manifest().clone();
+    let pem = std::fs::read_to_string(&site.key).expect("the key file");
+    let der = STANDARD.decode(pem.lines().nth(1).expect("one line of base64")).expect("base64");
+    let key = SigningKey::from_pkcs8(&der).expect("a key");
     let engine = EngineVersion { wasmtime: ours.variants[0].engine.wasmtime.strict_add_signed(offset), revision: 1 };
     let mut release = Release::new(ours.component, &ours.name, &ours.version, &ours.summary);
     release.add(engine, ARCH, b"code for another engine".to_vec(), &key);
-    std::fs::write(&path, release.encode().unwrap()).unwrap();
+    std::fs::write(&path, release.encode().expect("a small release")).expect("the directory is writable");
     site.run(&["plugin", "sign", &path, "-key", &site.key]);
     engine
 }

@@ -13,8 +13,8 @@ fn local_block(site: &Site, settings: &str) -> String {
 }
 
 fn install(site: &Site, file: impl AsRef<Path>) {
-    fs::copy(file, site.path("draft")).unwrap();
-    fs::rename(site.path("draft"), site.path("local.wasm")).unwrap();
+    fs::copy(file, site.path("draft")).expect("the directory is writable");
+    fs::rename(site.path("draft"), site.path("local.wasm")).expect("the directory is writable");
 }
 
 /// Starts a server that runs `good` from a path and has rejected `broken`. Returns the server, `good` and `broken`.

@@ -18,6 +18,7 @@ pub mod moves;
 mod nat;
 pub mod net;
 pub mod observe;
+pub mod plugin_reports;
 mod quic;
 pub mod scene;
 pub mod snapshot;

@@ -38,7 +38,7 @@ fn the_manifest_locates_each_variant_in_the_file() {
 #[test]
 fn the_encoding_never_changes() {
     let file = release(&[(48, "aarch64")], &key(1)).encode().unwrap();
-    assert_eq!(Digest::of(&file).hex(), "GOLDEN");
+    assert_eq!(Digest::of(&file).hex(), "b2f1a9904f8a2ee23f7066cce5f55248a53c48455b28c55b41e0c0bfe032f210");
 }
 
 #[test]

@@ -1,0 +1,109 @@
+//! Plugin status reports: the leader's list converges after each change, power cut and restart.
+//!
+//! Simulated agents run no plugins, so each server's reporter sends a status that the scenario sets.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use agent_core::plugin::report::{NodeState, PluginStatus, Report};
+use agent_endpoints::Api;
+use agent_endpoints::own_api::OwnApi;
+use agent_endpoints::plugin::reporter;
+use agent_endpoints::plugin::view::NodesView;
+use tokio::sync::Notify;
+
+use super::life::Life;
+use super::{Plan, World};
+use crate::world::Report as Outcome;
+
+const SERVERS: usize = 3;
+
+/// Covers failure detection, an election and the reporter's longest backoff.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The plugin version that all servers report, and the signals of their reporters.
+#[derive(Default)]
+struct Fleet {
+    version: Arc<Mutex<String>>,
+    changed: [Arc<Notify>; SERVERS],
+}
+
+/// Runs the scenario for `seed`. Call outside a runtime.
+pub fn run(seed: u64) -> Outcome {
+    agent_raft::runtime::seed(seed);
+    let mut world = World::new(seed, Plan { servers: SERVERS, clients: 1, ..Plan::of(seed) });
+    if world.form() {
+        let result = world.report_through_failures();
+        world.scene.judge(result);
+    }
+    world.report()
+}
+
+impl World {
+    fn report_through_failures(&mut self) -> Result<(), String> {
+        let fleet = Fleet::default();
+        (0..SERVERS).try_for_each(|place| self.start_reporter(place, &fleet))?;
+        for round in 0..2 {
+            let version = format!("1.0.{round}");
+            fleet.version.lock().expect("no task panicked").clone_from(&version);
+            fleet.changed.iter().for_each(|changed| changed.notify_one());
+            self.expect_reports(0, &version, None)?;
+
+            // The reports do not change, so only the election can make the agents send them again.
+            let is_leader = |life: &Life| life.consensus().is_some_and(|consensus| consensus.leadership().is_self);
+            let leader = self.hosts.iter().position(|host| host.life.as_ref().is_some_and(is_leader)).unwrap_or(0);
+            let power_failed = self.random.below(2) == 0;
+            self.crash(leader, power_failed);
+            self.expect_reports((leader + 1) % SERVERS, &version, Some(leader))?;
+            self.boot(leader);
+            self.start_reporter(leader, &fleet)?;
+            self.expect_reports(leader, &version, None)?;
+        }
+        Ok(())
+    }
+
+    fn server_api(&self, place: usize) -> Option<(&Life, Arc<Api>)> {
+        let life = self.hosts[place].life.as_ref()?;
+        Some((life, Arc::new(Api::Server(life.look(|agent| agent.server().cloned())??))))
+    }
+
+    fn start_reporter(&mut self, place: usize, fleet: &Fleet) -> Result<(), String> {
+        self.run_until(TIMEOUT, |world| world.server_api(place).is_some());
+        let (life, api) = self.server_api(place).ok_or("plugin reports: a server did not start")?;
+        let version = Arc::clone(&fleet.version);
+        let report = move || {
+            let version = version.lock().expect("no task panicked").clone();
+            Report::from([("ping".to_owned(), PluginStatus { digest: version.clone(), version, ..Default::default() })])
+        };
+        life.spawn(reporter::run(api, report, Arc::clone(&fleet.changed[place])));
+        Ok(())
+    }
+
+    /// Queries the server at `place` until every server is listed with `version`, except the one that is down.
+    fn expect_reports(&mut self, place: usize, version: &str, down: Option<usize>) -> Result<(), String> {
+        let entry =
+            |server: usize| (self.hosts[server].name.clone(), (Some(server) != down).then(|| version.to_owned()));
+        let expected: BTreeMap<_, _> = (0..SERVERS).map(entry).collect();
+        let listed = Arc::new(Mutex::new(BTreeMap::new()));
+        let (life, api) = self.server_api(place).ok_or("plugin reports: the queried server is down")?;
+        let (latest, goal) = (Arc::clone(&listed), expected.clone());
+        life.spawn(async move {
+            while *latest.lock().expect("no task panicked") != goal {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                let response = OwnApi::new(Arc::clone(&api)).get_as_agent("/v1/plugin/nodes/ping").await;
+                let view =
+                    response.ok().and_then(|response| serde_json::from_slice::<NodesView>(response.whole()).ok());
+                let nodes = view.into_iter().flat_map(|view| view.nodes);
+                let active =
+                    nodes.map(|node| (node.node, (node.state == NodeState::Active).then_some(node.status.version)));
+                *latest.lock().expect("no task panicked") = active.collect();
+            }
+        });
+        let latest = || listed.lock().expect("no task panicked").clone();
+        match self.run_until(TIMEOUT, |_| latest() == expected) {
+            true => Ok(()),
+            false => Err(format!("plugin reports: the leader lists {:?} instead of {expected:?}", latest())),
+        }
+    }
+}
