@@ -12,18 +12,18 @@ pub enum Input<V> {
     Wanted(V),
     /// A version is ready to run.
     Loaded(V),
-    /// A version can't be loaded.
+    /// A version could not be loaded.
     Refused {
-        /// Which.
+        /// The version.
         version: V,
-        /// Why.
+        /// The cause, for operators.
         reason: String,
     },
     /// One trial of a version ended.
     Tried {
-        /// Which.
+        /// The version.
         version: V,
-        /// What speaks against it.
+        /// The reason to reject the version, if the trial found one.
         fault: Option<String>,
     },
     /// The operator cleared the rejection, so the version is loaded again when it is next wanted.
@@ -36,22 +36,22 @@ pub enum Input<V> {
 /// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output<V> {
-    /// Get it ready to run.
+    /// Load the version.
     Load(V),
-    /// Run every check with it once, beside the version that serves, without effect.
+    /// Run every check once with this version and with the active one, without reporting the results.
     Try(V),
-    /// It serves from now on.
+    /// Activate the version.
     Serve(V),
-    /// It does not serve; what served before goes on.
+    /// Reject the version. The active version stays.
     Refuse {
-        /// Which.
+        /// The version.
         version: V,
-        /// Why.
+        /// The cause, for operators.
         reason: String,
     },
 }
 
-/// A version on its way.
+/// A version that is being loaded or tested.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Candidate<V> {
     version: V,
@@ -70,8 +70,7 @@ pub struct Rollout<V> {
 }
 
 impl<V: Clone + PartialEq> Rollout<V> {
-    /// Begins with the version that serves already, if any. One that comes to replace another passes `trials` trials
-    /// first; the first of all needs none.
+    /// Starts with the active version, if any. A version that replaces another must pass `trials` trials first.
     pub fn new(serving: Option<V>, trials: u32) -> Self {
         Rollout { trials, serving, candidate: None, refused: None, forced: None }
     }
@@ -87,22 +86,22 @@ impl<V: Clone + PartialEq> Rollout<V> {
         self.serving.is_some() && self.forced.as_ref() != Some(version)
     }
 
-    /// The version that serves.
+    /// The active version.
     pub fn serving(&self) -> Option<&V> {
         self.serving.as_ref()
     }
 
-    /// The version on its way, and how many trials it has passed.
+    /// The candidate, and how many trials it has passed.
     pub fn candidate(&self) -> Option<(&V, u32)> {
         self.candidate.as_ref().map(|candidate| (&candidate.version, candidate.trials_passed))
     }
 
-    /// The version that was refused last and is still wanted, and why it was refused.
+    /// The last rejected version and the reason, while that version is still wanted.
     pub fn refused(&self) -> Option<(&V, &str)> {
         self.refused.as_ref().map(|(version, reason)| (version, reason.as_str()))
     }
 
-    /// Takes in what happened. News of a version that is not on its way any more changes nothing.
+    /// Processes an event. Events about a version that is no longer the candidate are ignored.
     pub fn step(&mut self, input: Input<V>) -> Option<Output<V>> {
         match input {
             Input::Wanted(version) => self.want(version),
@@ -130,7 +129,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
         }
     }
 
-    /// What was refused is not tried again before another version was wanted: it would be refused again.
+    /// A rejected version is not tested again until another version has been wanted, or the operator retries it.
     fn want(&mut self, version: V) -> Option<Output<V>> {
         self.forced.take_if(|forced| *forced != version);
         if self.serving.as_ref() == Some(&version) {
@@ -162,8 +161,8 @@ impl<V: Clone + PartialEq> Rollout<V> {
     }
 }
 
-/// What speaks against a version after both have run the same check: it failed where the serving one did not, or found a worse state.
-/// An error is a run that gave no state.
+/// The reason to reject a candidate after both versions have run the same check: the candidate failed where the active
+/// version did not, or reported a worse status. An error stands for a run that returned no status.
 pub fn fault(check: &str, serving: Result<Status, String>, candidate: Result<Status, String>) -> Option<String> {
     match (serving, candidate) {
         (Err(_), _) => None,

@@ -25,13 +25,13 @@ use crate::plugin::view::PluginView;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
     /// No server responded correctly. A retry may succeed.
-    #[error("could not query the servers: {0}")]
+    #[error("could not get the plugin from the servers: {0}")]
     Unavailable(#[from] Error),
     /// The servers have no such file.
     #[error("the servers have no plugin file {0}: run `lictor plugin push` again")]
     Missing(Digest),
     /// The file has no trusted signature.
-    #[error("{reason}; refusing to run {0}", reason = distrust_text(.1))]
+    #[error("{reason}; refusing to run version {0}", reason = distrust_text(.1))]
     Distrusted(Digest, SignatureError),
 }
 

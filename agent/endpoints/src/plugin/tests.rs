@@ -144,7 +144,7 @@ async fn only_what_a_trusted_key_signed_is_published() {
     for (signature, status, reason) in [
         (None, 403, "the plugin is not signed, and plugin_trust is set"),
         (Some(theirs.sign(&digest)), 403, unknown.as_str()),
-        (Some(ours.sign(&Digest::of(b"other"))), 403, "the plugin's signature is bad"),
+        (Some(ours.sign(&Digest::of(b"other"))), 403, "the plugin's signature does not match its content"),
         (Some(ours.sign(&digest)), 200, "true"),
     ] {
         let (got, text) = said(&api, "PUT /v1/plugin/name/redis", body(signature)).await;

@@ -62,14 +62,16 @@ pub fn parse_sig_file(text: &str) -> Result<Signature, String> {
     }
 }
 
-/// Why a file is not trusted, for people.
+/// Explains to an operator why a file is not trusted.
 pub fn distrust_text(distrust: &SignatureError) -> String {
     match distrust {
         SignatureError::Unsigned => {
-            "the plugin is not signed, and plugin_trust is set: sign it with `lictor plugin sign`".to_owned()
+            "the plugin is not signed, and plugin_trust is set: sign it with `lictor plugin sign`, or push it with -key"
+                .to_owned()
         }
         SignatureError::Forged => {
-            "the plugin's signature is bad: sign the file again with `lictor plugin sign`".to_owned()
+            "the plugin's signature does not match its content: sign the file again with `lictor plugin sign`"
+                .to_owned()
         }
         SignatureError::Unknown(key) => {
             format!("the plugin is signed by {}, which is not one of the keys of plugin_trust", key_text(key))

@@ -47,7 +47,7 @@ fn what_was_signed_verifies_and_what_was_changed_does_not() {
     std::fs::write(&plugin, b"plugim").unwrap();
     let (code, _, err) = run(&["plugin", "verify", "-key", &public, &plugin]);
     assert_eq!(code, 1);
-    assert!(err.contains("the plugin's signature is bad"), "{err}");
+    assert!(err.contains("the plugin's signature does not match its content"), "{err}");
     let (code, _, err) = run(&["plugin", "push", &plugin, "-name", "redis"]);
     assert_eq!((code, err.contains("is not a signature of")), (1, true), "{err}");
 }
