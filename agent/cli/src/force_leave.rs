@@ -11,7 +11,8 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "force-leave",
     synopsis: "Mark a failed member as left",
     arguments: "[options] name",
-    about: "Marks a failed member as left, so that the other members stop trying to reach it.\nA member that is still running returns to the alive state.",
+    about: "Marks a failed member as left, so that the other members stop trying to reach it.\n\
+        If the member is still running, its status changes back to alive.",
     examples: &["force-leave web-7", "force-leave -prune web-7", "force-leave -wan -prune s1.dc2"],
     flags: &[
         FlagSpec::bool("prune", "Also remove the member from the member list immediately."),

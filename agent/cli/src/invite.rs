@@ -166,7 +166,8 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     let datacenters = request::<Vec<String>>(run, "listing datacenters", Call::get("/v1/catalog/datacenters"));
     if datacenters.is_ok_and(|all| all.iter().skip(1).any(|remote| remote == datacenter)) {
         run.eprint_line(&format!(
-            "Datacenter {datacenter} is still federated. To disconnect it, run `lictor site remove {datacenter}`."
+            "Blocking renewal does not disconnect datacenter {datacenter}. To disconnect it, run `lictor site \
+            remove {datacenter}`."
         ));
     }
     Ok(())

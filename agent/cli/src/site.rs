@@ -20,7 +20,8 @@ pub(crate) const FORMAT: FlagSpec =
 const FINGERPRINT: FlagSpec = FlagSpec::value(
     "fingerprint",
     "string",
-    "Key fingerprint, or a prefix of it, of a device that is waiting for approval. `site read` lists the fingerprints.",
+    "Select a device that is waiting for approval by its key fingerprint or a fingerprint prefix. `site read` lists \
+    the fingerprints.",
 );
 
 const NAMED: Command = Command { arguments: "[options] name", ..BASE };
@@ -65,8 +66,9 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "site approve",
         synopsis: "Approve a site that is waiting to join",
-        about: "Lets a device (machine) that is waiting for approval join as a new site. To\n\
-            identify the device, compare its fingerprint with the one in the device's own log.",
+        about: "Approves a device (machine) that is waiting to join as a new site. Before you\n\
+            approve it, check that the fingerprint shown by `site read` matches the\n\
+            fingerprint in the device's log.",
         examples: &["site approve shop-17"],
         flags: &[FINGERPRINT],
         run: Some(|run| admit(run, "approve")),
@@ -85,9 +87,9 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "site remove",
         synopsis: "Remove a site or a federated datacenter",
-        about: "Disconnects a site or a federated datacenter, and rejects its future connections. With\n\
-            -fingerprint, rejects only the device with that fingerprint, which is waiting for approval.\nTo \
-            disconnect a site from its hub, run this command on the site with the hub's name.",
+        about: "Disconnects a site or a federated datacenter, and rejects its future connections.\n\
+            With -fingerprint, rejects one device that is waiting for approval instead.\n\
+            To make a site leave its hub, run this command on the site and pass the hub's name.",
         examples: &["site remove shop-17"],
         flags: &[FINGERPRINT],
         run: Some(remove),
@@ -121,16 +123,17 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "site policy write",
         synopsis: "Create or replace a site policy",
-        about: "Grants sites access to services and keys. In rules, ${site} stands for the name of the\n\
-            requesting site. The -from and -to flags select sites by label, as key=value. The value may\ncontain the \
-            wildcard *. To select sites by name, use name=PATTERN.",
+        about: "Creates or replaces a policy that grants sites access to services and keys.\n\
+            In -rules, ${site} is replaced with the name of the requesting site.\n\n\
+            The -from and -to flags select sites by label (key=value) or by name (name=PATTERN).\n\
+            Values and patterns may contain the wildcard *.",
         examples: &["site policy write -service=orders orders", "site policy write -from=ring=2 -rules=@keys.hcl keys"],
         flags: &[
             FlagSpec::pair("from", "Grant access only to sites with this label. May be repeated.").repeated(),
             FlagSpec::pair(
                 "to",
-                "Grant access to the services and keys of sites with this label. Without this flag, the policy grants \
-                 access to those of the hub. May be repeated.",
+                "Grant access to the services and keys of sites with this label. Without this flag, the policy \
+                grants access to the hub's services and keys. May be repeated.",
             )
             .repeated(),
             FlagSpec::value("service", "name", "A service that sites may discover and connect to. May be repeated.")
@@ -227,7 +230,7 @@ fn row(site: &SiteView) -> Vec<String> {
     let others = site.pending.iter().filter(|pending| Some(*pending) != device);
     let mut notes: Vec<String> =
         others.map(|pending| format!("new device at {} awaits approval", pending.address)).collect();
-    notes.extend(site.duplicate.map(|address| format!("duplicate at {address} (second device with the same key)")));
+    notes.extend(site.duplicate.map(|address| format!("duplicate device at {address} uses this site's key")));
     vec![
         site.name.clone(),
         site.status.name().to_owned(),
@@ -269,7 +272,7 @@ fn admit(run: &mut Invocation, action: &str) -> Result<(), Failure> {
     let call = with_flag(run, call("PUT", &format!("/v1/sites/{action}"), &name), "fingerprint");
     let site: SiteView = request(run, "approving the device", call)?;
     let fingerprint = site.device.map(|device| device.fingerprint).unwrap_or_default();
-    run.line(&format!("Admitted device {fingerprint} as site {name}"));
+    run.line(&format!("Approved device {fingerprint} for site {name}"));
     Ok(())
 }
 
@@ -288,8 +291,8 @@ fn remove(run: &mut Invocation) -> Result<(), Failure> {
             .is_ok_and(|all| all.iter().any(|invitation| invitation.id == id && invitation.used < invitation.uses))
     {
         run.eprint_line(&format!(
-            "The invitation that the removed site joined with can still be used to add sites. To cancel the \
-             invitation, run `lictor invite cancel {id}`."
+            "The invitation used by the removed site is still valid, so new sites can join with it. To cancel the \
+            invitation, run `lictor invite cancel {id}`."
         ));
     }
     Ok(())
@@ -311,7 +314,8 @@ fn convert(run: &mut Invocation) -> Result<(), Failure> {
     request::<SiteView>(run, "converting the datacenter", call("PUT", "/v1/sites/convert", &name))?;
     run.line(&format!("Converted {name} to a site"));
     run.eprint_line(&format!(
-        "{name} may still hold ACL tokens that were replicated or sent to it. If ACLs are enabled, replace those tokens and the token used for this command."
+        "If ACLs are enabled, {name} may still have the secrets of some ACL tokens. Replace every token that was \
+        replicated to it or used in a request to it, including the token used for this command."
     ));
     Ok(())
 }

@@ -27,8 +27,8 @@ pub const COMMANDS: &[Command] = &[
         name: "snapshot save",
         synopsis: "Save the state of the servers to a file",
         arguments: "[options] FILE",
-        about: "Saves all server state to a file. Only its owner can read the file, because it contains\n\
-            secrets. With -stale, any server can provide the snapshot, even without a leader.",
+        about: "Saves all server state to a file. The file contains secrets, so it is readable only by\n\
+            its owner. With -stale, any server can provide the snapshot, even without a leader.",
         examples: &["snapshot save backup.snap", "snapshot save -stale backup.snap"],
         http: Http::Servers,
         run: Some(save),
@@ -38,7 +38,9 @@ pub const COMMANDS: &[Command] = &[
         name: "snapshot restore",
         synopsis: "Restore the state of the servers from a file",
         arguments: "[options] FILE",
-        about: "Replaces the state of the servers with the snapshot. A damaged file changes nothing. An\ninterrupted restore either completes or changes nothing, and is safe to repeat.\nNew servers adopt the CA in the snapshot, so existing agents reconnect.",
+        about: "Replaces the state of the servers with the snapshot. A damaged snapshot is rejected.\n\
+            A restore is atomic: if it is interrupted, you can safely run it again.\n\
+            A restore on new servers also restores the built-in CA, so existing agents can reconnect.",
         examples: &["snapshot restore backup.snap"],
         http: Http::Servers,
         run: Some(restore),

@@ -169,7 +169,8 @@ const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "wait",
         "min[:max]",
-        "Minimum and maximum time to wait for further changes before writing a file. The default maximum is 4 times the minimum.",
+        "Write a file only after its data has been unchanged for min, but wait no longer than max. The default for \
+        max is 4 times min.",
     ),
 ];
 

@@ -178,8 +178,8 @@ impl What {
         for name in in_the_way {
             tracing::warn!(
                 %datacenter,
-                "{name} is not replicated from the source datacenter because its name is already used in this \
-                 datacenter: rename it in one of the datacenters"
+                "cannot replicate {name} from the source datacenter because a local record has the same name: \
+                rename one of the two records"
             );
         }
         Ok(commands)
@@ -328,7 +328,9 @@ impl Copy {
         let succeeded_ms = Some(deps.env.clock.wall_ms());
         let filtered = is_partial || progress.filtered && !KeyChanges::is_reset(&news);
         if filtered && !progress.filtered {
-            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.call().path, "some keys are not replicated because read access is denied by acl.tokens.replication or the site policy");
+            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.call().path, "some keys are not replicated \
+                because the replication token (acl.tokens.replication) or the site policy does not grant \
+                read access to them");
         }
         *progress =
             Progress { index, filtered, servers, succeeded_ms, failed_ms: progress.failed_ms, ..Progress::default() };

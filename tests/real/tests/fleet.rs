@@ -252,7 +252,7 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
     );
     let mut clone = copy.start("old", "shop", &image);
     clone.wait_for_line("data directory was probably copied from the other");
-    assert!(run(&hub, &["site", "list"]).contains("duplicate at"));
+    assert!(run(&hub, &["site", "list"]).contains("duplicate device at"));
 
     let mut new = disks.start("new", "shop", &image);
     new.wait_for_line("waiting for approval");

@@ -158,7 +158,8 @@ impl Upstream {
         if !fields.string("LocalBindSocketPath")?.is_empty() {
             return unsupported(
                 "LocalBindSocketPath",
-                "use local_bind_port instead. Note that every user on this host can connect to a local port.",
+                "use local_bind_port instead. Unlike a Unix socket, a local port accepts connections from every \
+                user on this host.",
             );
         }
         Ok(Upstream {

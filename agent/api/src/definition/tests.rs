@@ -177,7 +177,7 @@ fn a_check_of_a_file_that_nobody_can_run_is_critical_and_says_why() {
     assert_eq!(check.notes, "OSService checks are not supported; use a script check (Args) instead");
     assert_eq!((check.id.as_str(), check.deregister_critical_service_after_ms), ("service:web", 0));
     let said = warnings_of(&[service], &[], Source::File);
-    assert!(said.len() == 1 && said[0].contains("os_service has no effect"), "{said:?}");
+    assert!(said.len() == 1 && said[0].contains("lictor does not support os_service"), "{said:?}");
 }
 
 #[test]

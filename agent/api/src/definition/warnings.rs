@@ -19,7 +19,10 @@ fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
     });
     let wrong: Vec<String> = wrong.collect();
     (!wrong.is_empty()).then(|| {
-        format!("sidecar_service is invalid, so these services run without a sidecar proxy: {}", wrong.join("; "))
+        format!(
+            "the following services run without a sidecar proxy because their sidecar_service is invalid: {}",
+            wrong.join("; ")
+        )
     })
 }
 
@@ -44,7 +47,8 @@ fn of_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
     let is_set = |name: &&str| fields.get(name).is_some_and(|value| value != "");
     let critical = ["OSService"].into_iter().filter(is_set).map(|name| {
         format!(
-            "{owner}: {} has no effect in lictor, so the check stays critical. Use a script check (args) instead.",
+            "{owner}: lictor does not support {}, so this check is always critical. Use a script check (args) \
+            instead.",
             fields.written(name)
         )
     });

@@ -48,7 +48,12 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: &[
             DESCRIPTION,
             FORMAT,
-            FlagSpec::value("from-token", "string", "Copy the rules of this legacy token."),
+            FlagSpec::value(
+                "from-token",
+                "string",
+                "ID of a legacy token (Consul before 1.4) whose rules are \
+                copied into the policy.",
+            ),
             META,
             NAME,
             RULES,

@@ -84,7 +84,11 @@ pub(super) const COMMANDS: &[Command] = &[
             SERVICE_IDENTITY,
             TEMPLATED_POLICY,
             VAR,
-            FlagSpec::bool("upgrade-legacy", "Replace the rules of a legacy token with policies."),
+            FlagSpec::bool(
+                "upgrade-legacy",
+                "Convert a legacy token (Consul before 1.4): remove its embedded rules \
+                and use policies instead.",
+            ),
         ],
         run: Some(update),
         ..TOKEN_COMMAND

@@ -14,9 +14,9 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl bootstrap",
         synopsis: "Create the bootstrap token",
         about: "Creates the bootstrap token, which has all permissions, and prints its secret.\n\n\
-            Bootstrapping works only once. If all management tokens are lost, write the reset index\n\
-            from this command's error message to the file acl-bootstrap-reset in the leader's data\n\
-            directory, and run the command again.",
+            Bootstrapping works only once. If all management tokens are lost, run this command to\n\
+            get the reset index from its error message. Write that number to the file\n\
+            acl-bootstrap-reset in the leader's data directory, then run the command again.",
         http: Http::Servers,
         flags: &[FORMAT],
         run: Some(bootstrap),

@@ -137,7 +137,8 @@ impl Writer<'_> {
             let local_id = self.record(kind, record.clone(), target)?;
             if let Some(other) = local_id.as_ref().filter(|local_id| **local_id != id(record)) {
                 self.report.remarks.push(format!(
-                    "The {} has ID {other} in this cluster, which differs from its ID in the snapshot",
+                    "The {} has a different ID in this cluster than in the snapshot. Its ID in this cluster is \
+                    {other}",
                     kind.label(record)
                 ));
             }
@@ -175,9 +176,10 @@ impl Writer<'_> {
                 match self.ids.get(&(kind.path, text(&link, "ID"))) {
                     Some(Some(id)) => links.push(json!({"ID": id})),
                     Some(None) => return Err(linked),
-                    None => {
-                        self.report.remarks.push(format!("Importing {label} without its link to the deleted {linked}"))
-                    }
+                    None => self.report.remarks.push(format!(
+                        "Importing {label} without {linked}, which was deleted before \
+                            the snapshot was saved"
+                    )),
                 }
             }
         }

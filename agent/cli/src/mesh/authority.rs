@@ -39,15 +39,16 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "connect ca set-config",
         synopsis: "Update the CA configuration or rotate the root",
-        about: "Updates the CA configuration from a file. Setting PrivateKey, and optionally RootCert,\n\
-            rotates the root. The previous root stays trusted until its last leaf certificate expires.",
+        about: "Updates the CA configuration from a file. To rotate the root CA, set a new PrivateKey\n\
+            and, optionally, a RootCert. The previous root stays trusted until all leaf\n\
+            certificates that it signed have expired.",
         examples: &["connect ca set-config -config-file=ca.json"],
         http: Http::Servers,
         flags: &[
             FlagSpec::value("config-file", "value", "JSON file with the CA configuration."),
             FlagSpec::bool(
                 "force-without-cross-signing",
-                "Has no effect, because the old root CA always cross-signs the new root CA.",
+                "Ignored: lictor always cross-signs the new root CA with the old one.",
             ),
         ],
         run: Some(set),

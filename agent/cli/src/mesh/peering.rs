@@ -41,8 +41,8 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value(
                 "server-external-addresses",
                 "value",
-                "Comma-separated HOST:PORT addresses at which the peer reaches these servers. The default is \
-                 their advertised addresses.",
+                "Comma-separated HOST:PORT addresses that the peer uses to reach this cluster's servers. The \
+                default is the servers' advertised addresses.",
             ),
             FORMAT,
         ],

@@ -33,8 +33,8 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator autopilot set-config",
         synopsis: "Change autopilot settings",
-        about: "Updates the specified settings and keeps the others. They are replicated to all servers\n\
-            and override the autopilot settings in configuration files.",
+        about: "Updates the specified settings and keeps the others. The settings are replicated to all\n\
+            servers and override the autopilot settings in configuration files.",
         examples: &[
             "operator autopilot set-config -cleanup-dead-servers=false",
             "operator autopilot set-config -server-stabilization-time=30s -min-quorum=3",

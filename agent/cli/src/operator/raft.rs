@@ -30,9 +30,10 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator raft remove-peer",
         synopsis: "Remove a dead server from the Raft cluster",
-        about: "Removes a server from the Raft cluster. Use it for a server that is no longer a gossip\n\
-            member; autopilot and force-leave handle other dead servers. This command requires a\n\
-            leader. If the cluster has no leader, see `operator raft recover`.",
+        about: "Removes a server from the Raft cluster. Use this command if `lictor members` no longer\n\
+            lists the server. If the server is still listed, use force-leave or let autopilot\n\
+            remove it. This command requires a leader. If the cluster has no leader, see\n\
+            `operator raft recover`.",
         examples: &["operator raft remove-peer -address=10.0.0.7:8300"],
         http: Http::Servers,
         flags: &[

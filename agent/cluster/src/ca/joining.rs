@@ -209,7 +209,9 @@ fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, 
     if let Trust::PinnedCa(authority) = trust
         && digest(&answer.authority)? != authority
     {
-        return Err("the server returned a certificate from an unexpected CA".to_owned());
+        return Err("the server returned a certificate from a CA other than the one in this agent's invitation or \
+            current certificate"
+            .to_owned());
     }
     let chain = format!("{}{}", answer.certificate, answer.authority);
     let issued =

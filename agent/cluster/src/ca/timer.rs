@@ -36,7 +36,7 @@ impl<'a> RenewalTimer<'a> {
             if step > step_tolerance(delay) {
                 tracing::info!(
                     seconds = step.as_secs(),
-                    "the system clock has changed; renewing the agent certificate"
+                    "the system clock jumped; renewing the agent certificate so that it is valid at the new time"
                 );
                 return;
             }

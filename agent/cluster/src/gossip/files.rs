@@ -62,7 +62,11 @@ impl Files {
         };
         let ring = parse_keys(&text).map_err(|error| explain(&error))?;
         if configured.is_some_and(|key| ring.primary() != Some(&key)) {
-            tracing::warn!("Keyring file present, the `encrypt` key is ignored: {}", self.keys.display());
+            tracing::warn!(
+                "the `encrypt` setting is ignored because the keyring file {} takes precedence: use \
+                `lictor keyring` to change the gossip key",
+                self.keys.display()
+            );
         }
         Ok(ring)
     }
@@ -161,7 +165,13 @@ pub fn decode_key(text: &str) -> Result<Key, String> {
 fn parse_keys(text: &str) -> Result<KeyRing, String> {
     let encoded: Vec<String> = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let ring = KeyRing::new(encoded.iter().map(|key| decode_key(key)).collect::<Result<Vec<Key>, String>>()?);
-    if ring.is_empty() { Err("the file contains no keys: remove it or restore it".to_owned()) } else { Ok(ring) }
+    if ring.is_empty() {
+        Err("the file contains no gossip keys: restore it from a backup, or delete it to use the \
+            `encrypt` setting"
+            .to_owned())
+    } else {
+        Ok(ring)
+    }
 }
 
 fn read(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<String> {

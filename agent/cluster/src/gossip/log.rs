@@ -46,13 +46,15 @@ pub(super) fn note(note: &Note) {
         }
         Note::Malformed { from } => tracing::warn!(%from, "refused malformed gossip packets"),
         Note::NotAllowed { address } => {
-            tracing::warn!(%address, "refused a gossip message because a member's address is outside serf_lan_allowed_cidrs");
+            tracing::warn!(%address, "refused a gossip packet or member because its address is not allowed by \
+                serf_lan_allowed_cidrs");
         }
         Note::NameConflict { name, ours, theirs } => {
             tracing::error!(node = %name, holder = %ours, refused = %theirs, "two members claim the same node name: rename one of them");
         }
         Note::IdConflict { name, holder } => {
-            tracing::error!(node = %name, holder = %holder, "two members claim the same node ID: the newer member is rejected");
+            tracing::error!(node = %name, holder = %holder, "two members claim the same node ID, so the newer member \
+                is rejected: give each agent a unique node ID");
         }
         Note::DatagramsBlocked { name, address } => {
             tracing::warn!(node = %name, %address, "Was able to connect over TCP but UDP probes failed, network may be misconfigured");
@@ -60,7 +62,8 @@ pub(super) fn note(note: &Note) {
         Note::Refuted { accuser } => tracing::warn!(from = %accuser, "Refuting a suspect message"),
         Note::Suspected { name } => tracing::info!(node = %name, "Suspect node has failed, no acks received"),
         Note::PoolFull { name } => {
-            tracing::error!(node = %name, "rejected a member: the gossip pool has reached its size limit")
+            tracing::error!(node = %name, "rejected a new member because the gossip pool already has the maximum \
+                number of members")
         }
         Note::ExchangeRefused { address, reason } => {
             tracing::warn!(%address, %reason, "a member refused to exchange gossip state");

@@ -28,8 +28,8 @@ pub struct FeatureLevels {
 /// Some agents are older than the level that is asked for, as far as known. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this operation requires lictor {} or later on every agent; these agents are older or have not reported a \
-     version: {}",
+    "this operation requires lictor {} or later on every agent; the following agents run an older version or have \
+    not reported their version: {}",
     release(*level),
     agents.join(", ")
 )]
@@ -178,8 +178,8 @@ mod tests {
         let older = levels.reach(1).await.unwrap_err();
         assert_eq!(
             older.to_string(),
-            "this operation requires lictor 0.2 or later on every agent; these agents are older or have not \
-             reported a version: n2, n3"
+            "this operation requires lictor 0.2 or later on every agent; the following agents run an older version \
+            or have not reported their version: n2, n3"
         );
         assert_eq!(levels.wish(), 1);
     }

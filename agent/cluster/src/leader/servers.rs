@@ -182,7 +182,7 @@ async fn care(deps: &Deps, autopilot: &mut Autopilot, known: &[GossipServer]) {
         };
         tracing::info!(change = ?change, "{what}");
         if let Err(error) = deps.consensus.change(&change).await {
-            tracing::warn!(change = ?change, error = %error, "could not change the cluster membership: will retry");
+            tracing::warn!(change = ?change, error = %error, "could not add, promote or remove a Raft server: will retry");
             return;
         }
         last = Some(step);

@@ -204,7 +204,7 @@ fn a_service_that_asks_for_a_proxy_keeps_no_other_from_being_served() {
     let loaded = finish(&document, false, &[], Vec::new()).expect("valid values");
     assert_eq!(loaded.definitions.services.len(), 2);
     let [proxy, duration] = &loaded.warnings[..] else { panic!("two warnings, not {:?}", loaded.warnings) };
-    assert!(proxy.contains(r#"without a sidecar proxy: "web""#), "{proxy}");
+    assert!(proxy.contains(r#"without a sidecar proxy because their sidecar_service is invalid: "web""#), "{proxy}");
     assert!(duration.contains(r#""web": ttl = 30 has no time unit"#), "{duration}");
 }
 
