@@ -202,8 +202,7 @@ impl ServerConnection {
         match timeout(READ_TIMEOUT, self.handler.budget.clone().acquire_many_owned(kib)).await {
             Ok(permit) => Ok(permit.expect("the semaphore is never closed")),
             Err(_) => Err(FrameError::Broken(
-                "timed out waiting for free memory to receive the RPC request: the server is handling too \
-                 many large requests"
+                "the server is handling too many large requests: this RPC request timed out waiting for buffer space"
                     .to_owned(),
             )),
         }

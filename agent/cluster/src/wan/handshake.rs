@@ -43,10 +43,7 @@ pub(super) enum ConnectError {
     #[error("the join address points to this server itself")]
     OwnAddress,
     /// The address belongs to a hub, which this datacenter reaches through a site connection instead.
-    #[error(
-        "cannot join the WAN pool at this address: the address belongs to this site's hub, and a site does \
-         not join its hub's WAN pool"
-    )]
+    #[error("this address belongs to this site's hub, and a site cannot join its hub's WAN pool")]
     Hub,
     /// This datacenter has excluded the remote one.
     #[error("datacenter {0} {1}")]

@@ -253,8 +253,8 @@ impl Links {
             } else if link.registry_index != self.registry_index(&link.datacenter) {
                 // The name may have been removed and given to another datacenter since the last call.
                 link.uplink.close(
-                    "the WAN connection was closed because the datacenter was removed from the federation, or \
-                     was removed and then added again",
+                    "the WAN connection was closed because the datacenter was removed from the federation (it may \
+                     have rejoined since)",
                 );
             }
         }

@@ -91,7 +91,7 @@ impl ServerList {
 
     /// When to step again, and why.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
-        self.rebalance_at.map(|at| (at, "failed servers can be retried"))
+        self.rebalance_at.map(|at| (at, "waiting to retry the servers that failed"))
     }
 
     /// The servers, the one to ask first in front. Those that gossip does not hear are the last resort.

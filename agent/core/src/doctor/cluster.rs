@@ -32,7 +32,8 @@ pub(super) fn quorum(facts: &Facts, findings: &mut Findings<'_>) {
     } else if reachable.iter().all(|status| status.voters.is_empty()) {
         (
             "The cluster has no leader because the servers have not formed a quorum yet.",
-            "Set the same bootstrap_expect on all servers, start that many, and join them with retry_join.",
+            "Set bootstrap_expect to the same number on all servers. Start that number of servers, and join them \
+             with retry_join.",
         )
     } else if !reachable.iter().any(|status| status.has_leader) {
         (
@@ -142,8 +143,8 @@ pub(super) fn replication(facts: &Facts, findings: &mut Findings<'_>) {
         findings.add(
             Warning,
             format!("Replication of {subject} is failing: {cause}"),
-            "Check the WAN connection and the permissions of acl.tokens.replication. At a site, the hub's site \
-             policy must also allow access to the data.",
+            "Check the WAN connection and the permissions of acl.tokens.replication. If this datacenter is a site, \
+             also check that a site policy at the hub allows access to the replicated data.",
         );
     }
 }

@@ -18,7 +18,8 @@ pub(super) fn settings(facts: &Facts, findings: &mut Findings<'_>) {
     }
     let pending = &facts.config.restart_required;
     if !pending.is_empty() {
-        let message = format!("The last reload could not apply the changes to {}.", list(pending));
+        let message =
+            format!("The changes to {} require a restart, so the last reload did not apply them.", list(pending));
         findings.add(Warning, message, "Restart the agent.");
     }
 }

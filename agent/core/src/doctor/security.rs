@@ -26,7 +26,7 @@ pub(super) fn certificates(facts: &Facts, findings: &mut Findings<'_>) {
             CertificateSource::BuiltInCa { validity_ms } => (
                 validity_ms.saturating_sub(BACKDATE_MS) / 4,
                 "The certificate was not renewed on time. Check the agent's log and its connection to the servers. \
-                 A revoked node needs a new invitation.",
+                 If this node was revoked with `lictor revoke`, join again with a new invitation.",
             ),
         };
         let distance_ms = until_ms.abs_diff(facts.now_ms);

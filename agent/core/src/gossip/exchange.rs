@@ -66,8 +66,8 @@ impl Gossip {
             } else if is_too_many {
                 join.failures.push((
                     address,
-                    "this address was skipped because the join request lists too many addresses: join fewer \
-                     addresses at a time"
+                    "skipped this address because too many joins were requested at once: join fewer addresses at a \
+                     time"
                         .to_owned(),
                 ));
             } else {

@@ -104,13 +104,15 @@ pub fn warnings(entry: &Entry) -> Vec<String> {
     if requires_jwt(entry) {
         let name = &entry.name;
         return vec![format!(
-            "JWT is not supported, so this entry denies all connections to {name:?}: verify the JWT in the service and remove the field"
+            "JWT is not supported, so this entry denies all connections to {name:?}: remove the JWT field and verify \
+             JWTs in the service itself"
         )];
     }
     let denied = entry.list_of("Sources").iter().filter_map(|source| {
         let (field, name) = (condition(entry, source)?, text_in(source, "Name"));
         Some(format!(
-            "{field} is not supported, so this entry denies all connections from {name:?}: use only Name, Peer and Action"
+            "{field} is not supported, so this entry denies all connections from {name:?}: set only Name, Peer and \
+             Action in each source"
         ))
     });
     let ignored = INAPPLICABLE.iter().filter(|path| !entry.select(path).is_empty());

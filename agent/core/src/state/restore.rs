@@ -159,7 +159,7 @@ impl Write<'_> {
         let mut draft = match staged.filter(|draft| draft.id == *id) {
             Some(draft) => draft,
             None if *offset == 0 => Arc::new(RestoreDraft { id: *id, size: *size, until_ms: 0, pieces: Vec::new() }),
-            None => return refuse("another snapshot is being restored, or this restore timed out: try again"),
+            None => return refuse("this snapshot restore timed out or was interrupted by another restore: try again"),
         };
         let expected = PIECE_BYTES.min(size.saturating_sub(*offset));
         let fits = draft.size == *size && draft.have() == *offset && bytes.len() as u64 == expected && expected > 0;

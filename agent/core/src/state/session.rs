@@ -192,13 +192,13 @@ impl Write<'_> {
 pub(super) fn invariants(state: &State) -> Result<(), String> {
     for (id, session) in &state.sessions {
         let node = fold(&session.node);
-        ensure(*id == session.id, || format!("session {:?} is stored as {id:?}", session.id))?;
-        ensure(state.nodes.contains_key(&node), || format!("session {id:?} outlived its node"))?;
+        ensure(*id == session.id, || format!("session {:?} is stored under the wrong ID {id:?}", session.id))?;
+        ensure(state.nodes.contains_key(&node), || format!("the node of session {id:?} does not exist"))?;
         let known = state.node_sessions.contains_key(&(node.clone(), id.clone()));
         ensure(known, || format!("node_sessions does not list session {id:?}"))?;
         for check in session.node_checks.iter().chain(&session.service_checks) {
             let alive = state.checks.get(&(node.clone(), check.clone())).is_some_and(|c| c.status != Status::Critical);
-            ensure(alive, || format!("session {id:?} outlived its check {check:?}"))?;
+            ensure(alive, || format!("check {check:?} of session {id:?} is missing or critical"))?;
         }
     }
     let ended = || "node_sessions lists destroyed sessions".to_string();

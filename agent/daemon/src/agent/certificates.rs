@@ -32,8 +32,8 @@ impl Settings {
             && !joined.eq_ignore_ascii_case(&self.identity.datacenter)
         {
             return Err(format!(
-                "this agent joined datacenter {joined}, but is configured for {}: set datacenter = {joined:?}, or use \
-                 an empty data directory",
+                "this agent joined datacenter {joined} earlier, but is now configured for datacenter {}: set \
+                 datacenter = {joined:?}, or use an empty data directory",
                 self.identity.datacenter
             ));
         }

@@ -378,8 +378,8 @@ async fn resign(agent: &Agent) {
         Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),
         Err(_) => {
             tracing::warn!(
-                "timed out removing this server from the Raft configuration: the remaining servers will remove this \
-                 server later"
+                "this server timed out removing itself from the Raft configuration; the other servers will remove it \
+                 later"
             )
         }
     }

@@ -90,8 +90,8 @@ impl Directory {
         for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
             let renamed = backup.path.with_added_extension("before-rollback");
             fs::rename(&backup.path, &renamed)?;
-            tracing::warn!(file = %renamed.display(), index, "found a backup that is newer than this server's \
-                current data; renamed the backup file so that backup.retain does not delete it");
+            tracing::warn!(file = %renamed.display(), index, "renamed a backup that is newer than this server's \
+                data, to protect it from automatic deletion (backup.retain)");
         }
         Ok(())
     }

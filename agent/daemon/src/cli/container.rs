@@ -90,14 +90,17 @@ impl Start {
         for folder in &self.owned {
             hand_over(folder).map_err(|error| {
                 format!(
-                    "could not change the owner of {} to user {USER} ({error}): set CONSUL_DISABLE_PERM_MGMT to \
-                     run as root",
+                    "could not change the owner of {} to user {USER} ({error}): to run as root instead, set the \
+                     environment variable CONSUL_DISABLE_PERM_MGMT",
                     folder.display()
                 )
             })?;
         }
         let error = reexec::as_user(USER, GROUP, &self.arguments);
-        Err(format!("could not run as user {USER} ({error}): set CONSUL_DISABLE_PERM_MGMT to run as root"))
+        Err(format!(
+            "could not run as user {USER} ({error}): to run as root instead, set the environment variable \
+             CONSUL_DISABLE_PERM_MGMT"
+        ))
     }
 }
 

@@ -149,8 +149,8 @@ fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut 
 /// The remedy for an unreachable agent.
 fn hint(program: &str) -> String {
     format!(
-        "\nIs an agent running there? Start one with `{program} agent -dev`, or set its address with \
-             -http-addr."
+        "\nIs an agent running at that address? Start one with `{program} agent -dev`, or specify another address \
+         with -http-addr."
     )
 }
 

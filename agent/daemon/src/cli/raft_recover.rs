@@ -69,8 +69,9 @@ fn recover(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(
-        "Nothing was changed. Run this again with -yes only on the remaining server whose last entry has \
-         the\nhighest term. If the terms are equal, choose the highest index.",
+        "Nothing was changed. Compare the last entries of all remaining servers.\n\
+         Choose the server with the highest term; if the terms are equal, choose the highest index.\n\
+         Run this command again with -yes on that server only.",
     ))
 }
 

@@ -21,7 +21,7 @@ pub const COMMANDS: &[Command] = &[Command {
     http: Http::No,
     flags: &[
         FlagSpec::value("data-dir", "path", "The data directory of the stopped agent."),
-        FlagSpec::bool("salvage", "Repair a damaged Raft log by discarding all entries from the first damaged one."),
+        FlagSpec::bool("salvage", "Repair the Raft log by discarding the first damaged entry and all later entries."),
     ],
     run: Some(verify),
     ..BASE
@@ -94,7 +94,9 @@ fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure>
     run.line(&format!("\nIntact   up to term {term}, index {index}{time}"));
     run.line(&match lost {
         Some((first, last)) => format!("Lost     at least {} log entries, index {first} to {last}", last - first + 1),
-        None => "Lost     unknown: the log cannot be read beyond the last intact entry".to_owned(),
+        None => {
+            "Lost     an unknown number of log entries: the log cannot be read beyond the last intact entry".to_owned()
+        }
     });
     run.line(ROLLBACK_WARNING);
     let next = match (apply, has_other_voters) {

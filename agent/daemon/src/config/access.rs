@@ -80,8 +80,8 @@ pub(super) fn config(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Acc
     }
     if let Some(primary) = settings.resolved_at().filter(|_| document.bool("server") == Some(true)) {
         warnings.push(format!(
-            "token replication is off, so resolving ACL tokens depends on the WAN connection to datacenter \
-             {primary}: set acl.enable_token_replication = true"
+            "token replication is off, so this server needs the WAN connection to datacenter {primary} to look up \
+             ACL tokens: set acl.enable_token_replication = true"
         ));
     }
     settings

@@ -35,7 +35,7 @@ const ADDRESSES_MAX: usize = 64;
 pub(super) enum AddressError {
     #[error("{0}: {1}")]
     Expression(String, String),
-    #[error("{0}: the value yields more than {ADDRESSES_MAX} addresses, which is the limit")]
+    #[error("{0}: too many addresses (the limit is {ADDRESSES_MAX})")]
     TooMany(String),
     #[error("{0}: invalid ip address: {1}")]
     InvalidIp(String, String),

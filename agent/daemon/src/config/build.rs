@@ -442,7 +442,8 @@ fn datacenter(document: &Document) -> Result<String, ConfigError> {
     let written = document.text("datacenter").map(str::to_ascii_lowercase);
     match (written, gossip::invitation(document)?) {
         (Some(written), Some(invitation)) if written != invitation.datacenter => Err(ConfigError::new(format!(
-            "the invitation is for datacenter {:?}, but datacenter is set to {written:?}: remove the datacenter setting",
+            "the invitation is for datacenter {:?}, but this agent is configured for {written:?}: remove the \
+             datacenter setting",
             invitation.datacenter
         ))),
         (Some(written), _) => Ok(written),

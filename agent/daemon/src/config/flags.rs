@@ -35,7 +35,11 @@ static FLAGS: &[AgentFlag] = &[
     AgentFlag("datacenter", "datacenter", "Name of the datacenter."),
     AgentFlag("default-query-time", "default_query_time", "Default wait time of blocking queries."),
     AgentFlag("dev", "", "Run a single in-memory server for development."),
-    AgentFlag("disable-host-node-id", "disable_host_node_id", "Ignored: a new node ID is always random."),
+    AgentFlag(
+        "disable-host-node-id",
+        "disable_host_node_id",
+        "Ignored: lictor never derives the node ID from the host.",
+    ),
     AgentFlag("disable-keyring-file", "disable_keyring_file", "Keep gossip keys in memory only."),
     AgentFlag("dns-port", "ports.dns", "Port of the DNS server; -1 disables it."),
     AgentFlag("domain", "domain", "Domain to serve DNS for."),

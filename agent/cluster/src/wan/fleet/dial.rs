@@ -297,7 +297,7 @@ impl Fleet {
         let name = &invitation.datacenter;
         check_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)?;
         if self.site(name).is_some() {
-            return Err(format!("cannot use {name} as the hub because this datacenter is already the hub of {name}"));
+            return Err(format!("cannot join {name} as a site: {name} is already a site of this datacenter"));
         }
         self.store_invitation(invitation, true).await.map_err(|error| error.to_string())?;
         self.redial.notify_waiters();
@@ -305,7 +305,7 @@ impl Fleet {
             return Ok(());
         }
         let failure = self.attempts.borrow().failures.get(name).map(|failure| failure.last_error.clone());
-        let cause = failure.unwrap_or_else(|| "for the cause, see the log of this datacenter's leader".to_owned());
+        let cause = failure.unwrap_or_else(|| "the log of this datacenter's leader shows why".to_owned());
         Err(format!("not connected to hub {name} yet ({cause}); retrying in the background"))
     }
 }

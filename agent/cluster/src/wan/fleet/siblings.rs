@@ -166,7 +166,9 @@ async fn ping(uplink: &Uplink) -> bool {
     };
     let is_alive = matches!(timeout(PING_TIMEOUT, exchange).await, Ok(Ok(_)));
     if !is_alive {
-        uplink.close("the hub closed this unresponsive connection because the site opened a new one");
+        uplink.close(
+            "the hub closed this connection: the site opened a new one and did not answer a ping on the old one",
+        );
     }
     is_alive
 }

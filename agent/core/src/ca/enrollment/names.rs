@@ -32,8 +32,8 @@ impl AlternativeNames {
         let bytes: usize = self.dns_names.iter().map(String::len).sum();
         if self.dns_names.len() + self.addresses.len() > NAMES_MAX || bytes > DNS_BYTES_MAX {
             return Err(format!(
-                "auto_encrypt.dns_san and ip_san are too long: remove some entries. Together they may list \
-                 at most {NAMES_MAX} names. The DNS names may total {DNS_BYTES_MAX} bytes."
+                "auto_encrypt.dns_san and ip_san are too long: remove some entries (the limits are {NAMES_MAX} \
+                 entries in total and {DNS_BYTES_MAX} bytes for all DNS names together)"
             ));
         }
         let own_role = Principal::Client { datacenter: datacenter.to_ascii_lowercase(), node: None };

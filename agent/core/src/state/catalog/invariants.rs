@@ -71,7 +71,7 @@ fn checks(state: &State) -> Result<(), String> {
         let service = state.services.get(&(key.0.clone(), check.service_id.clone()));
         let agrees =
             service.is_some_and(|service| service.name == check.service_name && service.tags == check.service_tags);
-        ensure(agrees, || format!("check {key:?} does not match its service's record"))?;
+        ensure(agrees, || format!("the service of check {key:?} is missing or has a different name or tags"))?;
     }
     Ok(())
 }
