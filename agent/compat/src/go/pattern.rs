@@ -238,7 +238,11 @@ mod tests {
         let repeated = [r"(?i)[\x00-\x{10FFFF}]", r"(?i:\p{Any})", r"(?i)[a\W]", "(?i)[a[^b]]", "(?i)[a[:^digit:]]"];
         let nested = format!(r"(?i){}\W{}", "[a".repeat(40), "]".repeat(40));
         for pattern in repeated.map(|class| class.repeat(40)).into_iter().chain([nested, r"\pL".repeat(2_000)]) {
-            assert_eq!(regex(&pattern).unwrap_err().to_string(), "too many large character classes", "{pattern}");
+            assert_eq!(
+                regex(&pattern).unwrap_err().to_string(),
+                "the regular expression has too many large character classes",
+                "{pattern}"
+            );
         }
         assert!(regex(&r"(?i)[^a-z]\W".repeat(200)).is_ok());
     }
