@@ -103,7 +103,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
     }
     if api.servers.tls().has_files() && !is_for_datacenter {
-        let why = "cannot invite an agent because this datacenter uses certificates from files: create the agent's certificate with `lictor tls cert create`";
+        let why = "cannot invite an agent because this datacenter uses certificate files instead of the built-in CA: \
+                   create the agent's certificate with `lictor tls cert create`";
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
     let authority = Digest::of(&server_ca(api).await?);

@@ -295,8 +295,7 @@ fn read_record<T: Identified>(path: &Path) -> io::Result<Stored<T>> {
     if crc32.is_some() && record.get(T::DISTINCTIVE_FIELD).is_none() {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "the file contains a different type of record than its directory stores, such as a check in the services \
-             directory",
+            "the file contains the wrong type of record for its directory, such as a check in the services directory",
         ));
     }
     let stored = Stored { version, record: serde_json::from_value::<T>(record)?, crc32 };

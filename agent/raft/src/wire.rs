@@ -58,7 +58,7 @@ pub enum RpcRejection {
     #[error("the Raft message has version {0}, but this server uses version {WIRE_VERSION}: upgrade the older server")]
     Version(u8),
     /// It comes from a server of another cluster.
-    #[error("the Raft message's sender belongs to another cluster: restart the sending server with an empty -data-dir")]
+    #[error("the Raft message came from a server of another cluster: restart that server with an empty -data-dir")]
     OtherCluster,
     /// It is for a server that used to have our address, or will.
     #[error("rejected a Raft message addressed to a server with a different node ID")]

@@ -93,7 +93,7 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
             protect(path, &content);
         }
         Condition::Edited | Condition::Truncated => {
-            tracing::warn!(file = %path.display(), "a file was truncated or edited incorrectly; {}", undo_hint(path));
+            tracing::warn!(file = %path.display(), "a file was truncated or contains an invalid edit; {}", undo_hint(path));
         }
         Condition::Restorable => {
             tracing::warn!(file = %path.display(), "restoring a damaged file from its backup copy");
@@ -151,7 +151,7 @@ pub fn undo_hint(path: &Path) -> String {
 }
 
 fn unverifiable(path: &Path, why: &str) -> io::Error {
-    let remedy = format!("Correct or remove the file, then delete {}.copy*", path.display());
+    let remedy = format!("Correct or remove the file, then delete its backup copies ({}.copy*)", path.display());
     io::Error::new(io::ErrorKind::InvalidData, format!("the file may be damaged: {why}. {remedy}"))
 }
 

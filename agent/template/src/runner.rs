@@ -359,7 +359,7 @@ fn by_plugin(
     let plugin = settings.renderer.clone();
     let Some((node, datacenter)) = identity else {
         return Err(format!(
-            "template.renderer: plugin {plugin:?} can only be used in an agent's configuration; move this template \
+            "template.renderer: plugin {plugin:?} can only run inside an agent; move this template \
              block to an agent's configuration file"
         ));
     };

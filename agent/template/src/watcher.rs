@@ -267,7 +267,7 @@ fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {
     let found = within(path, sandbox)?;
     let size = fs::metadata(&found).map_err(|error| format!("stat {path}: {}", io_error(&error)))?.len();
     if size > FILE_BYTES_MAX {
-        return Err(format!("read {path}: the file size of {size} bytes exceeds the limit of {FILE_BYTES_MAX}"));
+        return Err(format!("read {path}: the file size of {size} bytes exceeds the limit of {FILE_BYTES_MAX} bytes"));
     }
     fs::read(&found).map_err(|error| format!("read {path}: {}", io_error(&error)))
 }

@@ -279,7 +279,9 @@ async fn connect(
     let config = match outgoing {
         Outgoing::Plain => return dial().await,
         Outgoing::Blocked => {
-            return Err(format!("{NO_SERVER_CA}. With the built-in CA, this error is normal during startup"));
+            return Err(format!(
+                "{NO_SERVER_CA}. If the cluster uses the built-in CA, ignore this error during startup"
+            ));
         }
         Outgoing::Preferred(config) | Outgoing::Required(config) => Arc::clone(config),
     };

@@ -63,7 +63,7 @@ pub(crate) async fn accept(config: &Config, stream: Box<dyn Stream>, from: Socke
     if uplink.is_site() {
         Ok(uplink)
     } else {
-        Err("rejected a WAN connection because only sites may connect over TCP".to_owned())
+        Err("rejected a WAN connection over TCP: only sites can use TCP; federated datacenters must use UDP".to_owned())
     }
 }
 

@@ -39,7 +39,7 @@ pub enum LoadError {
     WrongType(String),
     /// This build has no compiler.
     #[error(
-        "this build of lictor has no compiler: run `lictor plugin compile --target portable FILE` with \
+        "this build of lictor cannot compile plugins: run `lictor plugin compile --target portable FILE` with \
          the full build and use the resulting .cwasm file"
     )]
     NeedsCompiler,

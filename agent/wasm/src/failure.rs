@@ -12,7 +12,8 @@ use std::time::Duration;
 pub struct Failure {
     /// What ended the run.
     pub kind: FailureKind,
-    /// What the run was denied before, one clause each, at most eight: `was refused a connection to 10.0.0.1:80, which allow.network does not grant`.
+    /// What the run was denied before, one clause each, at most eight:
+    /// `was not allowed to connect to 10.0.0.1:80 because allow.network does not grant it`.
     pub denied: Vec<String>,
 }
 

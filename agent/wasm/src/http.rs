@@ -82,7 +82,7 @@ impl Http {
         let host = authority.host();
         if authority.as_str().contains('@') || !self.grants.url_allows(scheme, host, port, uri.path()) {
             let shown = crate::lines::clean(&format!("{scheme}://{host}:{port}{}", uri.path()));
-            self.denials.add(|| format!("was refused a request to {shown}, which allow.urls does not grant"));
+            self.denials.add(|| format!("was not allowed to request {shown} because allow.urls does not grant it"));
             return Err(Error::HttpRequestDenied);
         }
         if !self.opened.take(&self.denials) {
@@ -157,7 +157,7 @@ async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result
     for ip in addresses {
         let address = SocketAddr::new(ip.to_canonical(), to.port);
         if let Some(why) = refused(&to.host, address, grants) {
-            denials.add(|| format!("was refused a request to {}: its address {address} {why}", to.host));
+            denials.add(|| format!("was not allowed to connect to {}: its address {address} {why}", to.host));
             last = Error::DestinationIpProhibited;
             continue;
         }

@@ -44,14 +44,14 @@ impl Limits {
     pub fn check(&self) -> Result<(), String> {
         let Limits { memory_bytes, cpu, wall, output_bytes, files_bytes, sockets } = self;
         let within = |ok: bool, text: &str| if ok { Ok(()) } else { Err(text.to_owned()) };
-        within((64 << 10..=1 << 30).contains(memory_bytes), "limits.memory must be 64 KiB to 1 GiB")?;
+        within((64 << 10..=1 << 30).contains(memory_bytes), "limits.memory must be between 64 KiB and 1 GiB")?;
         within(
             (Duration::from_millis(1)..=Duration::from_secs(60)).contains(cpu),
-            "limits.cpu must be 1 ms to 1 minute, such as \"100ms\"",
+            "limits.cpu must be between 1 ms and 1 minute, such as \"100ms\"",
         )?;
         within(
             (Duration::from_millis(10)..=Duration::from_secs(3600)).contains(wall),
-            "limits.wall must be 10 ms to 1 hour, such as \"10s\"",
+            "limits.wall must be between 10 ms and 1 hour, such as \"10s\"",
         )?;
         within(*output_bytes <= 1 << 20, "limits.output must be at most 1 MiB")?;
         within(*files_bytes <= 64 << 20, "limits.files must be at most 64 MiB")?;

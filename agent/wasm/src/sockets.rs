@@ -85,16 +85,16 @@ pub(crate) fn allowed(
 ) -> bool {
     let (allowed, what) = match used {
         SocketAddrUse::TcpBind | SocketAddrUse::UdpBind => {
-            (address.port() == 0 && address.ip().is_unspecified(), "a socket bound to")
+            (address.port() == 0 && address.ip().is_unspecified(), "bind a socket to")
         }
-        SocketAddrUse::TcpListen | SocketAddrUse::TcpAccept => (false, "listening on"),
-        SocketAddrUse::TcpConnect => (names.is_granted(grants, address), "a connection to"),
-        SocketAddrUse::UdpSend => (names.is_granted(grants, address), "sending to"),
+        SocketAddrUse::TcpListen | SocketAddrUse::TcpAccept => (false, "listen on"),
+        SocketAddrUse::TcpConnect => (names.is_granted(grants, address), "connect to"),
+        SocketAddrUse::UdpSend => (names.is_granted(grants, address), "send to"),
         // What comes from elsewhere is nobody's fault but the sender's: it is dropped without a word.
         SocketAddrUse::UdpReceive => return names.is_granted(grants, address),
     };
     if !allowed {
-        denials.add(|| format!("was refused {what} {address}, which allow.network does not grant"));
+        denials.add(|| format!("was not allowed to {what} {address} because allow.network does not grant it"));
     }
     allowed
 }
@@ -120,7 +120,7 @@ impl Sockets<'_> {
     /// Without any grant no socket can be used, so none is made, and the guest's error says so at once.
     fn may_open(&self) -> Result<(), SocketError> {
         if self.grants.network.is_empty() {
-            self.denials.add(|| "was refused a socket because allow.network is empty".to_owned());
+            self.denials.add(|| "was not allowed to open a socket because allow.network is empty".to_owned());
             return Err(ErrorCode::AccessDenied.into());
         }
         match self.opened.take(self.denials) {
@@ -205,7 +205,7 @@ impl ip_name_lookup::Host for Sockets<'_> {
         self.wasi.table.get(&network)?;
         if self.grants.network.is_empty() {
             self.denials.add(|| {
-                format!("was refused a DNS lookup of {} because allow.network is empty", crate::lines::clean(&name))
+                format!("was not allowed to resolve {} because allow.network is empty", crate::lines::clean(&name))
             });
             return Err(ErrorCode::AccessDenied.into());
         }
@@ -215,7 +215,8 @@ impl ip_name_lookup::Host for Sockets<'_> {
             Err(_) if name.is_empty() || name.len() > 255 => return Err(ErrorCode::InvalidArgument.into()),
             Err(_) if !self.grants.network_allows_lookup(&canonical_host(&name)) => {
                 let name = crate::lines::clean(&name);
-                self.denials.add(|| format!("was refused a DNS lookup of {name}, which allow.network does not grant"));
+                self.denials
+                    .add(|| format!("was not allowed to resolve {name} because allow.network does not grant it"));
                 return Err(ErrorCode::AccessDenied.into());
             }
             Err(_) if !self.opened.take_name(self.denials) => return Err(ErrorCode::AccessDenied.into()),

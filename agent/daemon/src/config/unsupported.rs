@@ -40,8 +40,8 @@ pub(super) fn check(document: &Document, config: &Config) -> Result<(), ConfigEr
     let limits_rejoin = duration::parse(text("server_rejoin_age_max")).is_ok_and(|age| age < REJOIN_AGE_DEFAULT);
 
     let isolate = "run a separate datacenter to isolate these agents";
-    let every_server_votes = "every server is a voter, so run this agent as a client";
-    let template_token = "run templates that need their own token with `lictor template`";
+    let every_server_votes = "lictor has no non-voting servers; run this agent as a client if it must not vote";
+    let template_token = "if templates need a separate ACL token, run them with `lictor template`";
     let restrictions = [
         ("partition", !matches!(text("partition"), "" | "default"), isolate),
         ("segment", !text("segment").is_empty(), isolate),

@@ -24,8 +24,8 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     for line in join.iter().filter(|address| address.trim_start().starts_with(invitation::PREFIX)) {
         let checked = Invitation::parse(line).and_then(|invitation| match invitation.is_site {
             true if reader.document.int("ports.serf_wan").is_some_and(|port| port <= 0) => {
-                Err("a site invitation requires the WAN port, which is disabled: remove the ports.serf_wan setting \
-                    to use the default port"
+                Err("joining as a site requires the WAN port, but ports.serf_wan disables it: remove that setting \
+                     to use the default port"
                     .to_owned())
             }
             true => check_site_of(&invitation.datacenter, datacenter, primary),

@@ -125,7 +125,7 @@ async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     tracing::info!(
         name,
         fingerprint = request.parameter("fingerprint"),
-        "removed a site, hub or federated datacenter, or rejected a site's pending device"
+        "removed the named site, hub or federated datacenter (or only its pending device, if a fingerprint is shown)"
     );
     Ok(Response::json(request, api.limits.pretty, &true))
 }

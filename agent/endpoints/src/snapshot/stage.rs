@@ -109,8 +109,8 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
         if let Some(OutdatedAgents { agents, .. }) = older {
             tracing::warn!(
                 ?agents,
-                "some agents run an older lictor version, so the snapshot restore kept the cluster's current CA and \
-                 replaced all ACL tokens with those in the snapshot"
+                "the snapshot was restored with the older method because some agents run an older lictor version: the \
+                 cluster kept its current CA, and the snapshot's ACL tokens replaced all existing tokens"
             );
         }
     }

@@ -54,8 +54,11 @@ pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiErro
     if is_below(&WRITE) || reads && is_below(&READ) || is_acl && (reads || has_page_key) {
         return Ok(());
     }
-    let remedy =
-        if is_acl { "sign in again to change ACLs" } else { "this endpoint requires a token, not a web UI session" };
+    let remedy = if is_acl {
+        "sign in again to change ACLs"
+    } else {
+        "this endpoint requires an ACL token, not a web UI session"
+    };
     Err(ApiError::new(StatusCode::FORBIDDEN, format!("Permission denied: {remedy}")))
 }
 

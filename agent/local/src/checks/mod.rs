@@ -110,7 +110,7 @@ impl Prober for SystemProber {
                 }
                 CheckKind::Plugin { .. } => match (&self.plugins, Run::of(spec)) {
                     (Some(plugins), Some(run)) => plugins.probe(&run).await,
-                    _ => critical("cannot run the plugin check: this agent has no plugins".to_owned()),
+                    _ => critical("cannot run the plugin check: plugins are not available on this agent".to_owned()),
                 },
                 CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed => critical(format!(
                     "internal error: the agent tried to run a {} check, but checks of this type have nothing to run",

@@ -86,7 +86,9 @@ fn verify_record<T: Identified>(path: &Path) -> Finding {
     match read_record::<T>(path) {
         Ok(stored) if stored.crc32.is_some() => Finding::Intact,
         Ok(_) => warning("readable, but has no checksum"),
-        Err(error) => Finding::Damaged(format!("{error}. Start the agent and register the service or check again")),
+        Err(error) => {
+            Finding::Damaged(format!("{error}. Start the agent, then re-register this service or health check"))
+        }
     }
 }
 
@@ -95,6 +97,6 @@ fn verify_plugin(path: &Path) -> Finding {
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     match read.is_ok() && path.ends_with(format!("{}.wasm", Digest::of(&bytes).hex())) {
         true => Finding::Intact,
-        false => warning("damaged; the agent fetches the plugin again"),
+        false => warning("damaged; the agent will download the plugin again"),
     }
 }

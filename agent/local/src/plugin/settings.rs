@@ -260,7 +260,7 @@ mod tests {
             (r#"plugin "a" { allow { serial = ["ttyS0"] } }"#, r#"allow.serial "ttyS0": write an absolute path"#),
             (r#"plugin "a" { allow { icmp = ["10.0.0.1:80"] } }"#, r#"allow.icmp "10.0.0.1:80""#),
             (r#"plugin "a" { limits { memory = "16MB" } }"#, r#"memory: "16MB" is not a size"#),
-            (r#"plugin "a" { limits { memory = "1KiB" } }"#, "limits.memory must be 64 KiB to 1 GiB"),
+            (r#"plugin "a" { limits { memory = "1KiB" } }"#, "limits.memory must be between 64 KiB and 1 GiB"),
             (r#"plugin "a" { limits { cpu = "fast" } }"#, "invalid duration"),
             (r#"plugin "a" { limits { cpu = 100 } }"#, r#"limits.cpu: 100 has no unit: write "100ms" or "100s""#),
             (

@@ -53,8 +53,8 @@ pub enum OpenError {
     },
     /// A newer agent wrote it.
     #[error(
-        "{file} has format version {found}, but this agent reads versions up to {FORMAT_VERSION}: run \
-         the newer agent that wrote it"
+        "{file} has format version {found}, but this agent reads versions up to {FORMAT_VERSION}: upgrade \
+         lictor to the version that wrote the file"
     )]
     Newer {
         /// The file.

@@ -64,8 +64,8 @@ impl Storage {
         if scan.has_torn_tail {
             tracing::warn!(
                 file = %in_journal().display(),
-                "discarded the unreadable last record of the Raft journal; this is expected only after a \
-                 power cut"
+                "discarded the last record of the Raft journal because it is unreadable. This is normal after a \
+                 power failure; otherwise, check the disk"
             );
             // Stored before the evidence is overwritten.
             let mark = |Contents { standing, .. }: &mut Contents| {

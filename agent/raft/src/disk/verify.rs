@@ -120,7 +120,7 @@ fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, Open
         add(
             "",
             Ok(Finding::Damaged(
-                "the log was damaged earlier, and the server has not caught up with the leader yet".to_owned(),
+                "the Raft log was damaged, and this server has not yet recovered it from the leader".to_owned(),
             )),
         );
     }

@@ -114,7 +114,7 @@ fn begin(folder: &Path, stem: &str, extension: &str, now_ms: u64) -> io::Result<
     }
     Err(io::Error::new(
         io::ErrorKind::AlreadyExists,
-        "could not create a log file because too many log files already have the current timestamp in their names",
+        "could not create a log file: all file names for the current timestamp are already in use",
     ))
 }
 

@@ -49,7 +49,10 @@ pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
     let shown = path.display();
     let bytes = fs::read(path).map_err(|error| format!("{shown}: {}", io_error(&error)))?;
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!("{shown}: the file size of {} bytes exceeds the limit of {FILE_BYTES_MAX}", bytes.len()));
+        return Err(format!(
+            "{shown}: the file size of {} bytes exceeds the limit of {FILE_BYTES_MAX} bytes",
+            bytes.len()
+        ));
     }
     let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {

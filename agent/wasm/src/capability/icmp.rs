@@ -47,7 +47,7 @@ impl icmp::Host for RunState {
 
 async fn open(run: &mut RunState, host: &str) -> Result<Target, Failure> {
     let grants = run.grants.clone();
-    let denied = |what: &str| format!("was refused a ping to {host}: add {what:?} to allow.icmp");
+    let denied = |what: &str| format!("was not allowed to ping {host}: add {what:?} to allow.icmp");
     if !grants.icmp.iter().any(|grant| grant.allows_lookup(host)) {
         return Err(run.deny(denied(host)));
     }

@@ -57,7 +57,7 @@ impl RunState {
     fn granted_path(&self, granted: &[PathBuf], key: &str, path: &str) -> Result<PathBuf, Failure> {
         match granted.iter().find(|granted| *granted == Path::new(path)) {
             Some(granted) => Ok(granted.clone()),
-            None => Err(self.deny(format!("was refused access to {path}: add {path:?} to allow.{key}"))),
+            None => Err(self.deny(format!("was not allowed to access {path}: add {path:?} to allow.{key}"))),
         }
     }
 

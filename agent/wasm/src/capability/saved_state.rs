@@ -92,7 +92,7 @@ impl state::Host for RunState {
 fn granted(run: &RunState) -> Result<(), Failure> {
     match run.grants.state {
         true => Ok(()),
-        false => Err(run.deny("was refused state between runs: set allow.state = true".to_owned())),
+        false => Err(run.deny("was not allowed to keep state between runs: set allow.state = true".to_owned())),
     }
 }
 

@@ -46,7 +46,9 @@ impl system::Host for RunState {
 /// The kernel generates these files from memory, so reading them does not block.
 fn read_proc<T>(run: &RunState, path: &str, parse: fn(&str) -> Option<T>) -> Result<T, Failure> {
     if !run.grants.system {
-        return Err(run.deny("was refused the host's memory usage and load: set allow.system = true".to_owned()));
+        return Err(
+            run.deny("was not allowed to read the host's memory usage and load: set allow.system = true".to_owned())
+        );
     }
     let text = std::fs::read_to_string(path).map_err(failed(format!("could not read {path}")))?;
     parse(&text).ok_or_else(|| Failure::Failed(format!("{path} has an unknown format")))

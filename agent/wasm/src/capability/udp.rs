@@ -33,7 +33,10 @@ impl udp::Host for RunState {
 
     async fn multicast(&mut self, group: String, interface: String, join: bool) -> Reply<Resource<Socket>> {
         let opened = match group.parse().ok().filter(|group| self.grants.multicast.contains(group)) {
-            None => Err(self.deny(format!("was refused multicast to {group}: add {group:?} to allow.multicast"))),
+            None => {
+                Err(self
+                    .deny(format!("was not allowed to use multicast group {group}: add {group:?} to allow.multicast")))
+            }
             Some(group) => self.count_socket().and_then(|()| {
                 let on = if interface.is_empty() { String::new() } else { format!(" on the interface {interface:?}") };
                 multicast(group, &interface, join).map_err(failed(format!("could not use multicast group {group}{on}")))
@@ -49,7 +52,7 @@ async fn connect(run: &mut RunState, address: &str) -> Result<Socket, Failure> {
         return Err(Failure::Failed(format!("{address:?} is not an address of the form HOST:PORT")));
     };
     let grants = run.grants.clone();
-    let denied = |what: &str| format!("was refused sending to {address}: add {what:?} to allow.network");
+    let denied = |what: &str| format!("was not allowed to send to {address}: add {what:?} to allow.network");
     if !grants.network_allows_lookup(&host) {
         return Err(run.deny(denied(address)));
     }

@@ -46,7 +46,7 @@ impl Hosts {
             .ok_or_else(|| format!("the prefix length must be 0 to {bits}"))?;
         match range.first() == address.to_canonical() {
             true => Ok(Hosts::Range(range)),
-            false => Err("the address must be the first address of its subnet".to_owned()),
+            false => Err("the subnet address has host bits set".to_owned()),
         }
     }
 

@@ -28,7 +28,7 @@ fn wrong_network_grants_say_what_is_wrong_and_what_is_right() {
         ("10.0.0:6379", "not a valid IP address, subnet or host name"),
         ("0x7f.0x1:6379", "not a valid IP address, subnet or host name"),
         ("db.example/8:6379", "not a valid IP address, subnet or host name"),
-        ("10.0.0.1/8:1", "must be the first address of its subnet"),
+        ("10.0.0.1/8:1", "the subnet address has host bits set"),
         ("10.0.0.0/33:1", "0 to 32"),
         ("10.0.0.0/+8:1", "0 to 32"),
         ("[::/129]:1", "0 to 128"),

@@ -253,10 +253,10 @@ async fn a_host_name_grant_covers_only_that_name_and_port() {
     devices.fixture.names.set("db.example", "127.0.0.1");
     let (granted, other) = (format!("localhost:{port}"), format!("db.example:{port}"));
     let grants = network(&[&granted]);
-    let refused = ["Critical", "was refused a connection to 127.0.0.1", "allow.network"];
+    let refused = ["Critical", "was not allowed to connect to 127.0.0.1", "allow.network"];
     devices.expect(&Grants::default(), "tcp", &granted, &["Critical", "allow.network is empty"]).await;
     devices.expect(&grants, "tcp", &granted, &["Passing: welcome"]).await;
-    devices.expect(&grants, "tcp", &other, &["Critical", "was refused a DNS lookup of db.example"]).await;
+    devices.expect(&grants, "tcp", &other, &["Critical", "was not allowed to resolve db.example"]).await;
     devices.expect(&grants, "tcp", &format!("localhost:{}", port ^ 1), &refused).await;
     devices.expect(&grants, "tcp", &format!("127.0.0.1:{port}"), &refused).await;
     // A DNS server must not be able to direct a plugin to the agent's own host.

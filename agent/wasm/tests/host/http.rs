@@ -57,12 +57,12 @@ async fn a_granted_url_is_requested_and_its_neighbours_are_not() {
     says(&ran, &["Passing: 200", "you asked for /api/status?full=1"]);
     for path in ["/admin", "/api/../admin", "/apis", "/api/%2e%2e/admin", "/api%2fstatus", "/"] {
         let ran = fixture.attack("get", &format!("{at}{path}"), &grants, &limits).await;
-        says(&ran, &["Critical", "was refused a request to http://127.0.0.1", "allow.urls does not grant"]);
+        says(&ran, &["Critical", "was not allowed to request http://127.0.0.1", "allow.urls does not grant it"]);
     }
     let ran = fixture.attack("get", &format!("{at}/api/moved"), &grants, &limits).await;
     says(&ran, &["Passing: 302"]);
     let ran = fixture.attack("get", &format!("{at}/api"), &Grants::default(), &limits).await;
-    says(&ran, &["Critical", "allow.urls does not grant"]);
+    says(&ran, &["Critical", "allow.urls does not grant it"]);
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn a_name_must_not_lead_to_this_host_or_past_the_network_grants() {
     for special in ["127.0.0.1", "169.254.169.254", "0.0.0.0", "224.0.0.1", "::1", "fe80::1", "::ffff:127.0.0.1"] {
         fixture.names.set("api.example", special);
         let ran = fixture.attack("get", &url, &urls(&[&url]), &limits).await;
-        says(&ran, &["Critical", "was refused a request to api.example: its address", "loopback, link-local"]);
+        says(&ran, &["Critical", "was not allowed to connect to api.example: its address", "loopback, link-local"]);
     }
     fixture.names.set("api.example", "127.0.0.1");
     let mut grants = urls(&[&url]);

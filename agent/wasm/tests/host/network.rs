@@ -35,12 +35,15 @@ async fn other_addresses_and_ports_are_refused_and_named() {
     let to = format!("127.0.0.1:{port}");
     for grants in [network(&["127.0.0.1:1"]), network(&["10.0.0.0/8:*"])] {
         let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
-        says(&ran, &["Critical", &format!("was refused a connection to {to}, which allow.network does not grant")]);
+        says(
+            &ran,
+            &["Critical", &format!("was not allowed to connect to {to} because allow.network does not grant it")],
+        );
     }
     let ran = fixture.attack("connect", &to, &Grants::default(), &Limits::default()).await;
-    says(&ran, &["Critical", "was refused a socket because allow.network is empty"]);
+    says(&ran, &["Critical", "was not allowed to open a socket because allow.network is empty"]);
     let ran = fixture.attack("send", "10.0.0.1:53", &network(&["127.0.0.1:*"]), &Limits::default()).await;
-    says(&ran, &["Critical", "was refused sending to 10.0.0.1:53"]);
+    says(&ran, &["Critical", "was not allowed to send to 10.0.0.1:53"]);
     let ran = fixture.attack("send", &to, &network(&["127.0.0.1:*"]), &Limits::default()).await;
     says(&ran, &["Passing: 5"]);
 }
@@ -50,9 +53,9 @@ async fn nothing_listens() {
     let fixture = Fixture::new();
     let grants = network(&["0.0.0.0/0:*"]);
     let ran = fixture.attack("listen", "0.0.0.0:0", &grants, &Limits::default()).await;
-    says(&ran, &["Critical", "was refused listening on"]);
+    says(&ran, &["Critical", "was not allowed to listen on"]);
     let ran = fixture.attack("listen", "127.0.0.1:8500", &grants, &Limits::default()).await;
-    says(&ran, &["Critical", "was refused a socket bound to 127.0.0.1:8500"]);
+    says(&ran, &["Critical", "was not allowed to bind a socket to 127.0.0.1:8500"]);
 }
 
 #[tokio::test]
@@ -66,9 +69,9 @@ async fn a_name_is_worth_what_it_resolves_to_at_that_moment() {
     says(&ran, &["Passing: welcome"]);
     fixture.names.set("db.example", "127.0.0.2");
     let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
-    says(&ran, &["Critical", &format!("was refused a connection to 127.0.0.2:{port}")]);
+    says(&ran, &["Critical", &format!("was not allowed to connect to 127.0.0.2:{port}")]);
     let ran = fixture.attack("connect", &to, &Grants::default(), &Limits::default()).await;
-    says(&ran, &["Critical", "was refused a DNS lookup of db.example"]);
+    says(&ran, &["Critical", "was not allowed to resolve db.example"]);
     let ran = fixture.attack("connect", &format!("gone.example:{port}"), &grants, &Limits::default()).await;
     says(&ran, &["Critical"]);
 }
