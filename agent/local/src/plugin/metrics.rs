@@ -35,7 +35,7 @@ struct Kept {
 struct OfCheck {
     /// The number of its latest run.
     run: u64,
-    series: BTreeMap<Series, f64>,
+    series: BTreeMap<Series, (MetricKind, f64)>,
 }
 
 /// Series kept of one check. A plugin whose labels never repeat is not followed further than that.
@@ -45,13 +45,14 @@ const SERIES_MAX: usize = 256;
 const CHECKS_MAX: usize = 1024;
 
 impl Measurements {
-    /// Takes in what one run measured.
+    /// Records the values of one run. A gauge that the run did not report is removed, because its value is outdated.
     pub(super) fn take(&self, plugin: &str, check: &str, metrics: Vec<Metric>) {
-        if metrics.is_empty() {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if metrics.is_empty() && !kept.checks.contains_key(check) {
             return;
         }
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let series = kept.of(check);
+        series.retain(|_, (kind, _)| *kind == MetricKind::Counter);
         for Metric { name, kind, value, labels } in metrics {
             let mut all = vec![("plugin".to_owned(), plugin.to_owned()), ("check".to_owned(), check.to_owned())];
             all.extend(labels);
@@ -61,9 +62,9 @@ impl Measurements {
             }
             match kind {
                 MetricKind::Gauge => {
-                    series.insert(key, value);
+                    series.insert(key, (kind, value));
                 }
-                MetricKind::Counter => *series.entry(key).or_insert(0.0) += value.max(0.0),
+                MetricKind::Counter => series.entry(key).or_insert((kind, 0.0)).1 += value.max(0.0),
             }
         }
     }
@@ -74,14 +75,18 @@ impl Measurements {
         kept.checks.retain(|check, _| current(check));
         let series = kept.checks.values().flat_map(|check| &check.series);
         series
-            .map(|((name, labels), value)| PluginMetric { name: name.clone(), labels: labels.clone(), value: *value })
+            .map(|((name, labels), (_, value))| PluginMetric {
+                name: name.clone(),
+                labels: labels.clone(),
+                value: *value,
+            })
             .collect()
     }
 }
 
 impl Kept {
     /// The series of a check that runs now. Those of the check that ran longest ago make room.
-    fn of(&mut self, check: &str) -> &mut BTreeMap<Series, f64> {
+    fn of(&mut self, check: &str) -> &mut BTreeMap<Series, (MetricKind, f64)> {
         if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(check) {
             let oldest = self.checks.iter().min_by_key(|(_, kept)| kept.run).map(|(check, _)| check.clone());
             oldest.and_then(|check| self.checks.remove(&check));
@@ -113,6 +118,16 @@ mod tests {
         assert_eq!(values, [("plugin.check.depth", 5.0), ("plugin.check.seen", 7.0)]);
         let labels = [("plugin", "redis"), ("check", "cache"), ("unit", "a")];
         assert_eq!(shown[0].labels, labels.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    }
+
+    #[test]
+    fn a_gauge_disappears_when_a_run_does_not_report_it() {
+        let kept = Measurements::default();
+        let metrics = vec![metric("rtt", MetricKind::Gauge, 2.0), metric("sent", MetricKind::Counter, 3.0)];
+        kept.take("ping", "router", metrics);
+        kept.take("ping", "router", Vec::new());
+        let names: Vec<_> = kept.shown(|_| true).into_iter().map(|series| series.name).collect();
+        assert_eq!(names, ["plugin.check.sent"]);
     }
 
     #[test]
