@@ -8,9 +8,11 @@ use proptest::prelude::*;
 
 use super::declarations::{Cleanup, DEPARTED_GRACE, after_restore, declare};
 use super::settings::{CheckFilter, Policy, SecretConfig};
+use super::tracker::Condition;
 use super::*;
 use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::plugin::notification::Event;
+use crate::split_mix::SplitMix64;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::Status::{self, Critical, Passing, Warning};
 use crate::state::tables::{Check, Collection, Document};
@@ -323,6 +325,30 @@ fn one_change_among_many_checks_is_one_observation() {
     assert_eq!((count(&trial.state), count(&trial.state)), (500, 0));
     trial.add(registration(node("n1"), None, vec![check("7", "", Critical)]));
     assert_eq!(count(&trial.state), 1);
+}
+
+/// The source compares persistent maps, which skips shared subtrees. A missed change would be a missed alert.
+#[test]
+fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
+    let (mut trial, mut random) = (Trial::new(), SplitMix64::new(1));
+    let mut source = CheckSource::new("dc1", CheckFilter::compile("").unwrap());
+    let mut failing = BTreeMap::new();
+    for round in 0..600 {
+        for _ in 0..=random.next_u64() % 40 {
+            let id = (random.next_u64() % 3000).to_string();
+            let status = [Passing, Critical][random.next_u64() as usize % 2];
+            match random.next_u64() % 600 < round {
+                true => _ = trial.deregister("n1", None, Some(&id)),
+                false => _ = trial.add(registration(node("n1"), None, vec![check(&id, "", status)])),
+            }
+        }
+        source.observe(&trial.state, |key, observation| match observation.condition {
+            Condition::Failing(_) => _ = failing.insert(key, observation.checks[0].id.clone()),
+            _ => _ = failing.remove(&key),
+        });
+        let critical = trial.state.checks.values().filter(|check| check.status == Critical).map(|check| &check.id);
+        assert_eq!(failing.values().collect::<BTreeSet<_>>(), critical.collect(), "round {round}");
+    }
 }
 
 /// A world with one open alert and one queued message, whose notifier the servers `s1` and `s2` declare.
