@@ -176,9 +176,51 @@ pub fn fault(check: &str, serving: Result<Status, String>, candidate: Result<Sta
     }
 }
 
+/// The reason to reject a candidate after both versions have run the same discoverer. Each result is a number of
+/// services. Discovery protocols lose packets, so the numbers may differ.
+pub fn discovery_fault(
+    block: &str,
+    serving: Result<usize, String>,
+    candidate: Result<usize, String>,
+) -> Option<String> {
+    match (serving, candidate) {
+        (Ok(_), Err(reason)) => Some(format!("a trial run of the discover block {block:?} failed: {reason}")),
+        (Ok(found @ 1..), Ok(0)) => Some(format!(
+            "a trial run of the discover block {block:?} found no services, but the active version found {found}"
+        )),
+        _ => None,
+    }
+}
+
+/// The reason to reject a candidate after a dry run of the same notifier with both versions.
+pub fn notifier_fault(block: &str, serving: Result<(), String>, candidate: Result<(), String>) -> Option<String> {
+    serving
+        .ok()
+        .and(candidate.err())
+        .map(|reason| format!("a trial run of the notify block {block:?} failed: {reason}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_discoverer_or_notifier_is_rejected_only_if_the_active_version_does_better() {
+        fn failed<T>() -> Result<T, String> {
+            Err("crashed".to_owned())
+        }
+        for (serving, candidate, is_rejected) in [
+            (Ok(3), Ok(2), false),
+            (Ok(0), Ok(0), false),
+            (failed(), failed(), false),
+            (Ok(3), Ok(0), true),
+            (Ok(0), failed(), true),
+        ] {
+            assert_eq!(discovery_fault("lan", serving, candidate).is_some(), is_rejected);
+        }
+        assert_eq!((notifier_fault("ops", Ok(()), Ok(())), notifier_fault("ops", failed(), failed())), (None, None));
+        assert!(notifier_fault("ops", Ok(()), failed()).is_some());
+    }
 
     fn serving(version: u32, trials: u32) -> Rollout<u32> {
         let mut rollout = Rollout::new(None, trials);

@@ -151,8 +151,8 @@ impl Loop {
         let active = self.slot.serving().expect("a trial runs only while another plugin version is active");
         let candidate = self.candidate.as_ref().expect("a plugin version is loaded before its trial");
         let (slot, candidate) = (Arc::clone(&self.slot), Arc::clone(&candidate.version));
-        let checks = trial::checks(&self.deps.api.local.view(), &slot.name);
-        self.work.spawn(async move { Done::Tried(version, trial::run(&slot, &active, &candidate, &checks).await) });
+        let trial = trial::Trial::new(&self.deps, &slot.name);
+        self.work.spawn(async move { Done::Tried(version, trial.run(&slot, &active, &candidate).await) });
     }
 
     async fn activate_candidate(&mut self) {

@@ -1,22 +1,73 @@
-//! Trial runs: compares the check results of a candidate version with the active one, without reporting them.
-//!
-//! Only checks run in trials. Notifiers and discoverers have side effects, so they are never called.
+//! Trial runs: compares the results of a candidate version with those of the active one, without using the results.
 
 use std::sync::Arc;
 
+use agent_core::alert::settings::NotifierSettings;
 use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::local::LocalView;
+use agent_core::plugin::notification::Notification;
 use agent_core::plugin::rollout;
+use agent_endpoints::Api;
+use agent_local::discovery::Discoverer;
 use agent_local::plugin::{LoadedVersion, Run, Slot};
 use agent_wasm::World;
+
+use super::Deps;
 
 /// The maximum number of checks in a trial. Checks are selected in the order of their IDs.
 const CHECKS_MAX: usize = 32;
 
-/// The checks of this agent that the plugin runs.
-pub(super) fn checks(view: &LocalView, plugin: &str) -> Vec<Arc<CheckSpec>> {
-    let uses = |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin: name, .. } if name == plugin);
-    view.checks.values().map(|check| &check.spec).filter(|spec| uses(spec)).take(CHECKS_MAX).cloned().collect()
+/// The checks, discoverers and notifiers of this agent that use one plugin.
+pub(super) struct Trial {
+    checks: Vec<Arc<CheckSpec>>,
+    discoverers: Vec<Arc<Discoverer>>,
+    notifiers: Vec<(String, NotifierSettings)>,
+    sample: Notification,
+}
+
+impl Trial {
+    pub(super) fn new(Deps { api, plugins, .. }: &Deps, plugin: &str) -> Trial {
+        let uses =
+            |spec: &&Arc<CheckSpec>| matches!(&spec.kind, CheckKind::Plugin { plugin: name, .. } if name == plugin);
+        let checks =
+            api.local.view().checks.values().map(|check| &check.spec).filter(uses).take(CHECKS_MAX).cloned().collect();
+        let discoverers =
+            plugins.discoverers.load().values().filter(|one| one.settings.plugin == plugin).cloned().collect();
+        let mut notifiers = Vec::new();
+        if let Api::Server(server) = &**api {
+            let declared = server.notifiers.declared();
+            notifiers.extend(declared.as_ref().clone().into_iter().filter(|(_, settings)| settings.plugin == plugin));
+        }
+        let sample = Notification::sample(&api.identity.datacenter, &api.identity.node_name, api.env.clock.wall_ms());
+        Trial { checks, discoverers, notifiers, sample }
+    }
+
+    /// Runs everything with the active version and then with the candidate. Returns the reason to reject the candidate.
+    pub(super) async fn run(self, slot: &Slot, serving: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
+        for spec in &self.checks {
+            let Some(run) = Run::of(spec) else { continue };
+            let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);
+            let after = candidate.run(slot, &run).await.0.map(|outcome| outcome.status);
+            if let Some(fault) = rollout::fault(run.check, before, after) {
+                return Some(fault);
+            }
+        }
+        for discoverer in &self.discoverers {
+            let block = &discoverer.settings;
+            let before = serving.discover(slot, block).await.map(|services| services.len());
+            let after = candidate.discover(slot, block).await.map(|services| services.len());
+            if let Some(fault) = rollout::discovery_fault(&block.policy.name, before, after) {
+                return Some(fault);
+            }
+        }
+        for (name, settings) in &self.notifiers {
+            let before = serving.notify_dry_run(slot, name, settings, &self.sample).await;
+            let after = candidate.notify_dry_run(slot, name, settings, &self.sample).await;
+            if let Some(fault) = rollout::notifier_fault(name, before, after) {
+                return Some(fault);
+            }
+        }
+        None
+    }
 }
 
 /// The reason to reject a candidate that lacks one of the active version's plugin kinds.
@@ -24,22 +75,4 @@ pub(super) fn lost_kind(active: &LoadedVersion, candidate: &LoadedVersion) -> Op
     let is_lost = |world: &World| active.plugin.supports(*world) && !candidate.plugin.supports(*world);
     let kind = World::ALL.into_iter().find(is_lost)?.name();
     Some(format!("the active version is a {kind}, but the new version is not"))
-}
-
-/// Runs each check with the active version and then with the candidate. Returns the reason to reject the candidate.
-pub(super) async fn run(
-    slot: &Slot,
-    serving: &LoadedVersion,
-    candidate: &LoadedVersion,
-    checks: &[Arc<CheckSpec>],
-) -> Option<String> {
-    for spec in checks {
-        let Some(run) = Run::of(spec) else { continue };
-        let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);
-        let after = candidate.run(slot, &run).await.0.map(|outcome| outcome.status);
-        if let Some(fault) = rollout::fault(run.check, before, after) {
-            return Some(fault);
-        }
-    }
-    None
 }

@@ -1,6 +1,7 @@
 //! Runs a plugin version as a discoverer.
 
 use agent_core::plugin::discovery::DiscoveredService;
+use agent_wasm::World;
 
 use super::{LoadedVersion, Slot};
 use crate::discovery::DiscoverSettings;
@@ -11,13 +12,10 @@ impl LoadedVersion {
     /// # Errors
     /// The plugin is not a discoverer, its config is invalid, or the run failed.
     pub async fn discover(&self, slot: &Slot, block: &DiscoverSettings) -> Result<Vec<DiscoveredService>, String> {
-        self.accepts(&block.config)?;
+        self.can_run(slot, World::Discoverer, &block.config)?;
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let subject = format!("discover:{}", block.policy.name);
         let ran = self.plugin.discover(grants, limits, &subject, &block.config).await;
-        ran.result.map_err(|failure| match &ran.denied[..] {
-            [] => failure.to_string(),
-            denied => format!("{failure}; the plugin {}", denied.join(", and ")),
-        })
+        ran.result.map_err(|failure| failure.to_string())
     }
 }

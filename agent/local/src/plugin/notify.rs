@@ -4,7 +4,7 @@ use agent_cluster::notify::NotificationSender;
 use agent_core::alert::settings::NotifierSettings;
 use agent_core::plugin::notification::Notification;
 use agent_runtime::env::BoxFuture;
-use agent_wasm::World;
+use agent_wasm::{FailureKind, Grants, World};
 
 use super::{LoadedVersion, Plugins, Slot};
 
@@ -25,6 +25,27 @@ impl LoadedVersion {
         let ran = self.plugin.notify(grants, limits, subject, config, notification).await;
         ran.result.map_err(|failure| failure.to_string())
     }
+
+    /// Runs a notifier with only its environment variables granted, so that it cannot deliver `sample`.
+    ///
+    /// # Errors
+    /// The plugin's schema rejects the config, or the plugin crashes or exceeds a limit. The message has no secrets.
+    pub async fn notify_dry_run(
+        &self,
+        slot: &Slot,
+        name: &str,
+        settings: &NotifierSettings,
+        sample: &Notification,
+    ) -> Result<(), String> {
+        let config = settings.config.expose();
+        self.can_run(slot, World::Notifier, &config).map_err(|error| redact(slot, settings, &error))?;
+        let grants = Grants { environment: slot.settings.grants.environment.clone(), ..Grants::default() };
+        let ran = self.plugin.notify(&grants, &slot.settings.limits, name, &config, sample).await;
+        match ran.result.map_err(|failure| failure.kind) {
+            Ok(()) | Err(FailureKind::Reported(_)) => Ok(()),
+            Err(kind) => Err(redact(slot, settings, &kind.to_string())),
+        }
+    }
 }
 
 impl NotificationSender for Plugins {
@@ -36,11 +57,15 @@ impl NotificationSender for Plugins {
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let (slot, version) = self.serving(&settings.plugin)?;
-            version.notify(&slot, name, &settings.config.expose(), notification).await.map_err(|error| {
-                let granted = slot.settings.grants.environment.iter();
-                let environment = granted.filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
-                settings.config.redact(&error, &environment.collect::<Vec<_>>())
-            })
+            let sent = version.notify(&slot, name, &settings.config.expose(), notification).await;
+            sent.map_err(|error| redact(&slot, settings, &error))
         })
     }
+}
+
+/// Hides the values of the notifier's config and environment variables.
+fn redact(slot: &Slot, settings: &NotifierSettings, error: &str) -> String {
+    let granted = slot.settings.grants.environment.iter();
+    let environment = granted.filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
+    settings.config.redact(error, &environment.collect::<Vec<_>>())
 }

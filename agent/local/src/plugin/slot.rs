@@ -231,7 +231,7 @@ impl LoadedVersion {
     }
 
     /// Whether the config fits the version's schema. Judged once for each config.
-    pub(super) fn accepts(&self, config: &str) -> Result<(), String> {
+    fn accepts(&self, config: &str) -> Result<(), String> {
         let mut verdicts = self.verdicts.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(verdict) = verdicts.get(config) {
             return verdict.clone();

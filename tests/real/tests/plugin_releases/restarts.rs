@@ -147,3 +147,52 @@ fn a_version_that_drops_a_plugin_kind_is_rejected_even_without_checks_or_trials(
         wait_for(&server, "/Refused/Reason", "the active version is a health check, but the new version is not");
     assert_eq!(status["Serving"]["Digest"], digest(&good));
 }
+
+/// A copy of `component` whose schema requires a field that no config has.
+fn requiring_another_field(site: &Site, component: &[u8], field: &str) -> String {
+    let required = format!("\"required\": [\"{field}\"");
+    let start = component.windows(required.len()).position(|window| window == required.as_bytes());
+    let mut changed = component.to_vec();
+    changed[start.expect("the schema") + required.len() - 2] = b'X';
+    write(site.directory.path(), "broken.wasm", &changed)
+}
+
+#[test]
+fn a_broken_discoverer_is_rejected() {
+    let site = Site::new();
+    let good = write(site.directory.path(), "good.wasm", &guest("inventory"));
+    install(&site, &good);
+    let file = write(site.directory.path(), "devices.json", br#"[["a", "printer", "10.0.0.9", 631]]"#);
+    let plugin = local_block(&site, &format!("allow {{ directories = [{:?}] }}", site.directory.path()));
+    let block = format!(r#"discover "lan" {{ plugin = "trivial" config = {{ file = {file:?} }} }}"#);
+    let server = site.start_server(&[&plugin, &block]);
+    wait_for(&server, "/Serving/Digest", &digest(&good));
+
+    install(&site, requiring_another_field(&site, &guest("inventory"), "file"));
+
+    let status = wait_for(&server, "/Refused/Reason", "a trial run of the discover block \"lan\" failed");
+    assert_eq!(status["Serving"]["Digest"], digest(&good));
+}
+
+#[test]
+fn notifier_trials_send_nothing_and_reject_a_broken_version() {
+    let site = Site::new();
+    let receiver = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = receiver.local_addr().expect("its address");
+    let mqtt = fs::read(component("mqtt")).expect("the plugin is built");
+    install(&site, component("mqtt"));
+    let plugin = local_block(&site, &format!(r#"allow {{ network = ["{address}"] }} limits {{ cpu = "2s" }}"#));
+    let block = format!(r#"notify "ops" {{ plugin = "trivial" config = {{ address = "{address}" topic = "a" }} }}"#);
+    let server = site.start_server(&[&plugin, &block]);
+    wait_for(&server, "/Serving/Digest", "sha256:");
+
+    let good = write(site.directory.path(), "good.wasm", &another_version(&mqtt, 1));
+    install(&site, &good);
+    wait_for(&server, "/Serving/Digest", &digest(&good));
+    install(&site, requiring_another_field(&site, &mqtt, "address"));
+
+    let status = wait_for(&server, "/Refused/Reason", "a trial run of the notify block \"ops\" failed");
+    assert_eq!(status["Serving"]["Digest"], digest(&good));
+    receiver.set_nonblocking(true).expect("a valid socket");
+    assert!(receiver.accept().is_err(), "a trial run connected to the receiver");
+}
