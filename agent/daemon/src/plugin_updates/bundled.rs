@@ -41,7 +41,7 @@ fn usable(offer: Offer, platform: &Platform) -> io::Result<Offer> {
         agent_wasm::check_precompiled(&offer.files[0]).map_err(io::Error::other)?;
     } else if !platform.compiles || !offer.files[0].starts_with(b"\0asm") {
         let cause = if platform.compiles { "the file is damaged" } else { NO_COMPILER };
-        return Err(io::Error::other(format!("{cause}: install the plugins of this lictor version")));
+        return Err(io::Error::other(format!("{cause}: install the plugins that come with this lictor version")));
     }
     Ok(offer)
 }

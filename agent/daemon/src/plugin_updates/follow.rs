@@ -200,8 +200,8 @@ impl Loop {
         let mut refused = self.rollout.refused().map(|(version, reason)| (version.to_string(), reason.to_owned()));
         if let (Some((_, reason)), Some(_), None) = (&mut refused, &self.saved.rejection, self.rollout.serving()) {
             *reason = format!(
-                "the last good version is no longer usable, and the current version was rejected: provide another \
-                 version, or run `lictor plugin retry {}` on this agent. The rejection was: {reason}",
+                "the agent rejected the current version and can no longer use the last good one: provide another \
+                 version, or run `lictor plugin retry {}` on this agent. Reason for the rejection: {reason}",
                 self.slot.name
             );
         }

@@ -137,7 +137,8 @@ impl StoreSource {
         let release = release.ok_or_else(|| unusable(VariantError::Missing))?;
         let start = self.fetcher.start_of(release, MANIFEST_BYTES_MAX).await?;
         let (manifest, ranges) = Manifest::decode(&start).map_err(|error| {
-            ErrorKind::Permanent.error(format!("could not read the release of {component}: {error}"))
+            ErrorKind::Permanent
+                .error(format!("could not read the precompiled variants of version {component}: {error}"))
         })?;
         if manifest.component != component {
             return Err(unusable(VariantError::Missing));
@@ -185,8 +186,8 @@ fn explain(error: VariantError, component: &Digest, platform: &Platform) -> Stri
 /// Names the missing variant and the remedy.
 pub(super) fn missing_variant(component: &Digest, platform: &Platform) -> String {
     format!(
-        "version {component} has no precompiled variant for {} and engine {}: run `lictor plugin push -variants-only \
-         -key KEY FILE` with the full binary of lictor {}",
+        "version {component} has no precompiled variant for {} and WebAssembly engine {}: run `lictor plugin push \
+         -variants-only -key KEY FILE` with the full binary of lictor {}",
         platform.architecture,
         platform.engine,
         env!("CARGO_PKG_VERSION")

@@ -40,8 +40,8 @@ pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify
         if let Err(error) = result {
             failures += 1;
             if failures == 1 && error.status() == Some(403) {
-                tracing::warn!(%error, "could not report the plugin status for `lictor plugin show`: grant the agent \
-                    token write permission on this node");
+                tracing::warn!(%error, "could not report the plugin status for `lictor plugin show`: the agent \
+                    token needs node:write on this node");
             } else {
                 tracing::debug!(%error, "could not report the plugin status to the leader");
             }

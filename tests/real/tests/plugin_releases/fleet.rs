@@ -148,7 +148,7 @@ fn variants_for_the_next_engine_are_downloaded_without_disturbing_the_agent() {
     let next = write_release_of_another_engine(&site, &good, 1);
     let incomplete = site.try_run(&["plugin", "push", &good, "-variants-only"]).unwrap_err();
     assert!(
-        incomplete.contains("the published release has variants that the local release file lacks"),
+        incomplete.contains("the local .release file lacks precompiled variants that are already published"),
         "{incomplete}"
     );
     site.run(&["plugin", "sign", &good, "-key", &site.key, "-release", "-target", ARCH]);
@@ -177,7 +177,7 @@ fn validate_reports_code_that_this_binary_cannot_load() {
     wait_for(&edge, "/SourceError", "has no precompiled variant");
 
     let warnings = validate(&config);
-    let expected = format!("version {} has no precompiled variant for {ARCH} and engine", digest(&good));
+    let expected = format!("version {} has no precompiled variant for {ARCH} and WebAssembly engine", digest(&good));
     assert!(warnings.contains(&expected) && warnings.contains("plugin push -variants-only"), "{warnings}");
     site.push(&good);
     wait_until_running(&edge, &good);

@@ -22,7 +22,8 @@ const TARGETS: [&str; 3] = ["x86_64", "aarch64", PORTABLE];
 pub(super) const KEY_FLAG: FlagSpec = FlagSpec::value(
     "key",
     "file",
-    "The private key file. Signs the plugin, and adds signed precompiled variants for agents without the compiler.",
+    "The private key file to sign the plugin with. Also adds signed variants: precompiled builds for agents that \
+     do not compile plugins.",
 );
 
 pub(super) const SIG_FLAG: FlagSpec =
@@ -31,7 +32,7 @@ pub(super) const SIG_FLAG: FlagSpec =
 pub(super) const TARGET_FLAG: FlagSpec = FlagSpec::value(
     "target",
     "cpu",
-    "A variant to compile: x86_64, aarch64 or portable. May be given several times. The default is all three.",
+    "A CPU to precompile for: x86_64, aarch64 or portable. May be given several times. The default is all three.",
 )
 .repeated();
 

@@ -25,7 +25,7 @@ pub const FLAGS: &[FlagSpec] = &[
     TARGET_FLAG,
     FlagSpec::bool(
         "variants-only",
-        "Add precompiled variants to a version that is already stored, without changing the selected version.",
+        "Add precompiled variants to a version that was pushed earlier, without changing which version agents run.",
     ),
     FlagSpec::value(
         "version",
@@ -129,7 +129,9 @@ impl ReleasePush<'_> {
         let client = uploader.client;
         let bytes = client.wait_for(fetch::download(client.api(), earlier.digest, 0..earlier.size));
         let Ok(earlier) = Release::decode(&bytes.map_err(|error| error.to_string())?) else {
-            uploader.run.eprint_line("Replacing the published release of this version, because it is damaged");
+            uploader
+                .run
+                .eprint_line("Replacing this version's precompiled variants on the servers, because they are damaged");
             return Ok(file);
         };
         let mut release = Release::decode(&file.bytes)?;
@@ -138,8 +140,9 @@ impl ReleasePush<'_> {
         match self.key {
             Some(key) => Ok(SignedFile::new(release.encode()?, Some(key))),
             None if release.manifest().variants.len() == count => Ok(file),
-            None => Err("the published release has variants that the local release file lacks, and agents may need \
-                them: push with -key to combine both, or add them with `lictor plugin sign -release`"
+            None => Err("the local .release file lacks precompiled variants that are already published, and agents \
+                may need them: push with -key to keep them, or add them to the file with `lictor plugin sign \
+                -release`"
                 .to_owned()),
         }
     }

@@ -14,10 +14,10 @@ pub const COMMANDS: &[Command] =
 const PLUGIN: Command = Command {
     name: "plugin",
     synopsis: "Build, run, publish and sign plugins",
-    about: "Plugins are WASI components that run checks or render templates. The servers store plugin\n\
-        files by SHA-256 digest, and agents fetch them from there. The key lictor/plugins/<name>\n\
-        selects the version that runs. `plugin push` sets it; write an earlier digest to roll\n\
-        back.",
+    about: "Plugins are WebAssembly (WASI) components that run checks, render templates, send alerts or\n\
+        discover services. The servers store plugin files by SHA-256 digest, and agents fetch them\n\
+        from there. The KV key lictor/plugins/<name> holds the digest of the version that agents\n\
+        run. `plugin push` sets this key. To roll back, set it to an earlier version's digest.",
     examples: &["plugin push redis.wasm", "plugin list", "kv put lictor/plugins/redis sha256:..."],
     ..GROUP
 };
@@ -27,9 +27,10 @@ const COMPILE: Command = Command {
     name: "plugin compile",
     synopsis: "Compile a plugin ahead of time",
     arguments: "[options] FILE",
-    about: "Compiles a plugin for the path setting of agents without the plugin compiler. The result is\n\
-        native code, so an agent loads it only from a local file, or with a signature by a key in\n\
-        plugin_trust. To distribute a plugin through the servers, use `plugin push -key` instead.",
+    about: "Compiles a plugin for agents that do not compile plugins, such as edge agents. Set path in\n\
+        the agent's plugin block to the resulting file. The file is native code, so an agent loads\n\
+        it only if it is a local file or is signed by a key in plugin_trust. To distribute a plugin\n\
+        through the servers, use `plugin push -key` instead.",
     examples: &["plugin compile redis.wasm -target aarch64"],
     http: Http::No,
     flags: compile::FLAGS,
@@ -96,7 +97,8 @@ const PULL: Command = Command {
     synopsis: "Download a plugin from an OCI registry",
     arguments: "[options] HOST/REPOSITORY[:TAG]@DIGEST",
     about: "Downloads a CNCF Wasm OCI artifact and verifies all of its content against the digest. Writes\n\
-        the component, and next to it any signature and precompiled variants, for `plugin push`.\n\
+        the .wasm file. If the plugin has a signature or precompiled variants, writes them to the\n\
+        same directory, where `plugin push` finds them.\n\
         For a reference without a digest, the command fails and prints the tag's current digest.",
     examples: &["plugin pull ghcr.io/acme/redis:1.0.0@sha256:..."],
     http: Http::No,
@@ -182,7 +184,8 @@ const SIGN: Command = Command {
     synopsis: "Sign a plugin",
     arguments: "[options] FILE",
     about: "Signs a plugin file with a key from `plugin keygen`. `plugin push` uploads the signature.\n\
-        With -release, also compiles signed variants, so that the push needs no key or compiler.",
+        With -release, the command also precompiles the plugin for each target CPU and signs the\n\
+        result. `plugin push` then needs neither the key nor the plugin compiler.",
     examples: &["plugin sign redis.wasm -key release.key", "plugin sign redis.wasm -key release.key -release"],
     http: Http::No,
     flags: &[

@@ -42,8 +42,8 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "kind",
         "kind",
-        "Kind to run if the plugin has several: check, renderer, notifier or discoverer. By default, the first of \
-         these that the plugin supports.",
+        "Run the plugin as a check, renderer, notifier or discoverer. The default is the first kind in this list \
+         that the plugin supports.",
     ),
     FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")"),
     FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\")"),

@@ -120,7 +120,7 @@ fn show_nodes(run: &mut Invocation, view: &NodesView) {
 
 fn node_row(NodeView { node, state, status }: &NodeView) -> Vec<String> {
     let details = [
-        (*state == NodeState::TooOld).then(|| "agents before 0.7 do not report: query /v1/agent/plugins".to_owned()),
+        (*state == NodeState::TooOld).then(|| "agent is older than 0.7: query its /v1/agent/plugins".to_owned()),
         (*state == NodeState::Unreachable && !status.digest.is_empty()).then(|| "last known status".to_owned()),
         (!status.candidate.is_empty()).then(|| format!("loading or testing {}", short(&status.candidate))),
         (!status.rejected.is_empty()).then(|| format!("rejected {}: {}", short(&status.rejected), status.reason)),

@@ -67,8 +67,9 @@ impl Loop {
         }
         let platform = self.deps.plugins.options().platform;
         let artifact = version.artifacts.iter().find(|artifact| artifact.suits(&platform));
-        let artifact =
-            artifact.ok_or_else(|| format!("no saved file is precompiled for engine {}", platform.engine))?;
+        let artifact = artifact.ok_or_else(|| {
+            format!("the saved version is not precompiled for this agent's WebAssembly engine {}", platform.engine)
+        })?;
         let file = self.deps.store.file(name, artifact.digest).await.map_err(|error| error.to_string())?;
         Ok(Offer { version: Version { digest: version.digest, artifacts: vec![artifact.clone()] }, files: vec![file] })
     }

@@ -154,10 +154,12 @@ pub(super) async fn download(registry: &mut Registry, digest: &Digest) -> Result
     };
     let release = download_artifact(registry, &Digest::parse(release_digest)?, &RELEASE).await;
     let (release, _) = release.map_err(|error| {
-        format!("{error}. The plugin's precompiled variants are a second artifact, which a mirror must also copy")
+        format!("{error}. If this registry is a mirror, also copy the artifact with the plugin's precompiled variants")
     })?;
     if Release::decode(&release.bytes)?.manifest().component != plugin.digest {
-        return Err("the precompiled variants belong to another component: publish the plugin again".to_owned());
+        return Err(
+            "the precompiled variants were built from a different .wasm file: publish the plugin again".to_owned()
+        );
     }
     Ok(Package { plugin, release: Some(release) })
 }

@@ -102,7 +102,7 @@ impl Http {
             "https" => true,
             "http" if self.allows_plain_http => false,
             _ => {
-                return Err("the registry referred to this URL, which is not HTTPS: -plain-http allows HTTP".to_owned());
+                return Err("the registry sent a URL that is not HTTPS: use -plain-http to allow HTTP".to_owned());
             }
         };
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
