@@ -284,6 +284,8 @@ fn a_client_agent_controls_access_as_servers_do() {
         "/v1/operator/autopilot/state",
         "/v1/internal/acl/records",
         "/v1/internal/config/records",
+        // This route has only the measurements of servers. /v1/agent/measurements has those of the client.
+        "/v1/internal/ui/measurements?node=n1&check=web-check",
     ];
     differences.retain(|difference| !of_servers.iter().any(|path| difference.contains(&format!("{path} by"))));
     assert!(differences.is_empty(), "{}", differences.join("\n"));

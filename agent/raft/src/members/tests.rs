@@ -421,7 +421,7 @@ async fn changes_are_forwarded_and_asking_again_does_no_harm() {
     assert!(servers.contains(&Server { voter: false, ..moved }), "{servers:?}");
     assert!(servers.contains(&Server { voter: false, ..server(&other) }), "{servers:?}");
     let unknown = follower.change(&Change::Promote("x".into())).await.unwrap_err();
-    assert_eq!(unknown.to_string(), "server x is not a member");
+    assert_eq!(unknown.to_string(), "server x is not a member of the Raft cluster");
 }
 
 #[tokio::test(start_paused = true)]

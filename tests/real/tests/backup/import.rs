@@ -38,7 +38,7 @@ fn links_ids_flags_and_the_mesh_ca_are_preserved() {
     for _ in 0..2 {
         let (succeeded, said) = lictor.command(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
         assert!(
-            succeeded && said.contains(r#"unsupported types): "k8s""#) && said.contains("deleted policy"),
+            succeeded && said.contains(r#"unsupported types): "k8s""#) && said.contains(r#"without policy "deleted""#),
             "{said}"
         );
     }
