@@ -20,7 +20,7 @@ pub(crate) const FORMAT: FlagSpec =
 const FINGERPRINT: FlagSpec = FlagSpec::value(
     "fingerprint",
     "string",
-    "Select a device that is waiting for approval by its key fingerprint or a fingerprint prefix. `site read` lists \
+    "The key fingerprint of a device that is waiting for approval, or a prefix of that fingerprint. `site read` lists \
     the fingerprints.",
 );
 
