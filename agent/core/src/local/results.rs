@@ -47,6 +47,14 @@ impl Local {
         }
         let (Some(local), Some(track)) = (self.view.checks.get(id), self.tracks.get_mut(id)) else { return };
         if let Some(status) = track.streak.record(&local.spec, outcome.status) {
+            // A new check is already critical, so the cause of its first failure would be an output-only change.
+            if track.logged.is_none()
+                && status != Status::Passing
+                && !self.settings.discard_check_output
+                && local.check.output != outcome.output
+            {
+                self.pending.checks.insert(id.to_owned());
+            }
             self.log_status(id, status);
             self.set_result(now, id, Outcome { status, output: outcome.output });
         }

@@ -50,6 +50,18 @@ fn a_check_runs_within_its_first_interval_and_then_an_interval_after_each_end() 
 }
 
 #[test]
+fn the_cause_of_a_first_failure_reaches_the_catalog_at_once() {
+    let mut world = World::new();
+    world.add_check(tcp("c"));
+    world.pass(10 * SECOND);
+    world.finish_run(Critical, "connection refused");
+    assert_eq!(world.in_catalog("c"), Some((Critical, "connection refused".into())));
+    world.pass(10 * SECOND);
+    world.finish_run(Critical, "timed out");
+    assert_eq!(world.in_catalog("c"), Some((Critical, "connection refused".into())));
+}
+
+#[test]
 fn a_run_of_an_older_definition_is_called_off() {
     let mut world = World::new();
     world.add_check(tcp("c"));
