@@ -27,6 +27,11 @@ pub trait NotificationSender: Send + Sync {
         settings: &'a NotifierSettings,
         notification: &'a Notification,
     ) -> BoxFuture<'a, Result<(), String>>;
+
+    /// Why every delivery with these settings would fail, if that is known without sending. Contains no secrets.
+    fn problem(&self, _settings: &NotifierSettings) -> Option<String> {
+        None
+    }
 }
 
 /// The delivery attempts of one notifier since this server started.
@@ -86,12 +91,14 @@ impl Notifiers {
 
     /// The status of every notifier, without the lists of open alerts. Only the leader knows the delivery errors.
     pub fn statuses(&self, state: &State) -> Vec<NotifierStatus> {
-        statuses(state, &self.declared(), |name| {
+        let declared = self.declared();
+        statuses(state, &declared, |name| {
+            let problem =
+                self.sender.as_ref().zip(declared.get(name)).and_then(|(sender, settings)| sender.problem(settings));
             let activity = self.activity();
-            match &activity.blocked {
-                Some(reason) => Progress { last_error: reason.clone(), ..Progress::default() },
-                None => activity.progress.get(name).cloned().unwrap_or_default(),
-            }
+            let progress = activity.progress.get(name).cloned().unwrap_or_default();
+            let last_error = activity.blocked.clone().or(problem).unwrap_or(progress.last_error);
+            Progress { last_error, ..progress }
         })
     }
 

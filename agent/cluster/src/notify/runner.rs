@@ -59,7 +59,7 @@ async fn deliver(deps: Arc<Deps>, name: String, leadership: Leadership, message:
         return Err("this server could not confirm that it is still the leader".to_owned());
     }
     deps.notifiers.send(&name, &message).await?;
-    tracing::info!(notifier = %name, id = %message.id, title = ?message.title, "delivered a notification");
+    tracing::info!(notifier = %name, id = %message.id, title = %message.title, "delivered a notification");
     Ok(())
 }
 

@@ -61,6 +61,14 @@ impl NotificationSender for Plugins {
             sent.map_err(|error| redact(&slot, settings, &error))
         })
     }
+
+    fn problem(&self, settings: &NotifierSettings) -> Option<String> {
+        let usable = self.serving(&settings.plugin).and_then(|(slot, version)| {
+            let accepted = version.can_run(&slot, World::Notifier, &settings.config.expose());
+            accepted.map_err(|error| redact(&slot, settings, &error))
+        });
+        usable.err()
+    }
 }
 
 /// Hides the values of the notifier's config and environment variables.

@@ -148,3 +148,17 @@ fn alerts_are_sent_with_default_deny_acls_and_listed_only_for_readable_services(
         assert_eq!((&status["OpenAlerts"], status["Alerts"].as_array().unwrap().len()), (&json!(1), listed), "{name}");
     }
 }
+
+#[test]
+fn a_notifier_that_cannot_work_is_reported_before_any_check_fails() {
+    let config = plugin_block("ping", "") + &notify_block("ops", "ping", r#"host = "127.0.0.1""#);
+    let server = Server::start(&config, &[]);
+    let error = until(TIMEOUT, "error of the notifier", || {
+        status(&server.agent, "ops")["LastError"]
+            .as_str()
+            .filter(|error| error.contains("not a notifier"))
+            .map(String::from)
+    });
+    let (_, output) = server.agent.command(&["doctor"]);
+    assert!(output.contains("Notifier ops cannot deliver messages"), "{error}: {output}");
+}
