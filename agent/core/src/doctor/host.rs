@@ -102,9 +102,11 @@ pub(super) fn templates(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn plugins(facts: &Facts, findings: &mut Findings<'_>) {
-    let remedy = "Look for the cause in the agent's log. To load a published plugin, the agent token needs read access to the \
-     key prefix lictor/plugins/.";
     for Plugin { name, is_running, error } in &facts.plugins {
+        let remedy = &format!(
+            "Fix the cause, or install or publish a working version. `lictor plugin retry {name}` tests a rejected version \
+             again."
+        );
         if !is_running {
             let cause = error.as_deref().unwrap_or("no version has been loaded yet");
             findings.add(Critical, format!("Plugin {name} is not running: {cause}"), remedy);

@@ -65,10 +65,11 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let format = Format::parse(invocation.flags.last("config-format").unwrap_or_default())
         // The missing quote is Consul's, and only here.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
-    let config::LoadedConfig { config, mut warnings, .. } =
+    let config::LoadedConfig { config, mut warnings, definitions, .. } =
         config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;
     warnings.extend(missing_certificates(&config));
     warnings.extend(crate::plugin_updates::validate::warnings(&config));
+    warnings.extend(crate::plugin_updates::validate::undeclared(&config, &definitions));
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls)).map_err(invalid)?,
     );

@@ -6,11 +6,13 @@
 use std::io;
 use std::path::Path;
 
+use agent_core::local::Definitions;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::release::Platform;
 use agent_core::plugin::saved::{Provenance, Trust, Version};
 use agent_endpoints::plugin::fetch::PublishedPlugin;
 use agent_endpoints::plugin::files::Files;
+use agent_local::plugin::Run;
 use agent_local::plugin::settings::Origin;
 use agent_local::plugin::trust::distrust_text;
 
@@ -28,6 +30,16 @@ pub fn warnings(config: &Config) -> Vec<String> {
         Installation { data_dir: config.data_dir.as_deref(), bundled: &config.plugins.directory, platform, trust };
     let warning = |name: &str, origin| host.check(name, origin).err().map(|error| format!("plugin {name:?}: {error}"));
     config.plugins.declared.iter().filter_map(|(name, settings)| warning(name, &settings.origin)).collect()
+}
+
+/// One warning for each check whose plugin has no `plugin` block. An agent refuses to start with such a check.
+pub fn undeclared(config: &Config, definitions: &Definitions) -> Vec<String> {
+    let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
+    let runs = checks.filter_map(Run::of).filter(|run| !config.plugins.declared.contains_key(run.plugin));
+    runs.map(|Run { check, plugin, .. }| {
+        format!("check {check:?} uses the plugin {plugin:?}, which has no plugin block: the agent will not start without one")
+    })
+    .collect()
 }
 
 struct Installation<'a> {

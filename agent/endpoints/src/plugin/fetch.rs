@@ -21,11 +21,18 @@ use crate::Api;
 use crate::own_api::OwnApi;
 use crate::plugin::view::PluginView;
 
+fn permission_remedy(error: &Error) -> &'static str {
+    match error.status() {
+        Some(403) => "; the agent token needs read permission on key_prefix \"lictor/plugins/\"",
+        _ => "",
+    }
+}
+
 /// Why a plugin could not be fetched.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
     /// No server responded correctly. A retry may succeed.
-    #[error("could not get the plugin from the servers: {0}")]
+    #[error("could not get the plugin from the servers: {0}{remedy}", remedy = permission_remedy(.0))]
     Unavailable(#[from] Error),
     /// The servers have no such file.
     #[error("the servers have no plugin file {0}: run `lictor plugin push` again")]

@@ -196,3 +196,11 @@ fn notifier_trials_send_nothing_and_reject_a_broken_version() {
     receiver.set_nonblocking(true).expect("a valid socket");
     assert!(receiver.accept().is_err(), "a trial run connected to the receiver");
 }
+
+#[test]
+fn validate_names_a_check_whose_plugin_is_not_declared() {
+    let site = Site::new();
+    let warning = "uses the plugin \"trivial\", which has no plugin block";
+    assert!(site.run(&["validate", &site.config("server", &[CHECK])]).contains(warning));
+    assert!(!site.run(&["validate", &site.config("server", &[PUBLISHED, CHECK])]).contains(warning));
+}
