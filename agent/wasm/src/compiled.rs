@@ -155,7 +155,7 @@ impl Cache {
         }
         if bytes.len() != MAC_BYTES {
             if !make {
-                return Err(io::Error::other("the cache's key file is missing or damaged"));
+                return Err(io::Error::other("the key that authenticates cached plugin code is missing or damaged"));
             }
             // A damaged key is of no use to anyone; a key that is there meanwhile is another process's, and ours too.
             if was_there {

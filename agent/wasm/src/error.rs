@@ -40,7 +40,7 @@ pub enum LoadError {
     /// This build has no compiler.
     #[error(
         "this build of lictor cannot compile plugins: run `lictor plugin compile --target portable FILE` with \
-         the full build and use the resulting .cwasm file"
+         the full binary and use the resulting .cwasm file"
     )]
     NeedsCompiler,
     /// It was compiled ahead, which only [`crate::Host::load_trusted`] takes.

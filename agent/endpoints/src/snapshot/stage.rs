@@ -109,7 +109,7 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
         if let Some(OutdatedAgents { agents, .. }) = older {
             tracing::warn!(
                 ?agents,
-                "the snapshot was restored with the older method because some agents run an older lictor version: the \
+                "some agents run an older lictor version, so the restore behaved as in version 0.6: the \
                  cluster kept its current CA, and the snapshot's ACL tokens replaced all existing tokens"
             );
         }

@@ -207,7 +207,7 @@ fn wrapped(text: &str, width: usize, end: &str) -> Result<String, Refusal> {
         out.push_str(word);
         column += length;
         if out.len() > TEXT_BYTES_MAX {
-            return Err("the wrapped text is too long".into());
+            return Err("the text exceeds the size limit after line wrapping".into());
         }
     }
     Ok(out)
