@@ -338,8 +338,8 @@ fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
             let id = (random.next_u64() % 3000).to_string();
             let status = [Passing, Critical][random.next_u64() as usize % 2];
             match random.next_u64() % 600 < round {
-                true => _ = trial.deregister("n1", None, Some(&id)),
-                false => _ = trial.add(registration(node("n1"), None, vec![check(&id, "", status)])),
+                true => trial.deregister("n1", None, Some(&id)),
+                false => trial.add(registration(node("n1"), None, vec![check(&id, "", status)])),
             }
         }
         source.observe(&trial.state, |key, observation| match observation.condition {
