@@ -3,7 +3,8 @@
 use std::fs;
 use std::io;
 use std::net::Ipv4Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use real::plugins::component;
@@ -32,7 +33,8 @@ const RATE_SHARE_MIN: f64 = 0.75;
 /// Measures the whole agent and its child processes while all checks pass.
 pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
-    subject.configure(options, &configuration(kind)?)?;
+    let directory = tempfile::tempdir()?;
+    subject.configure(options, &configuration(options, kind, directory.path())?)?;
     wait_until_all_pass(&mut subject)?;
     subject.pause(INTERVAL);
 
@@ -66,14 +68,29 @@ pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     ])
 }
 
+/// Precompiles the plugin, as the packages do.
+fn precompile(options: &Options, directory: &Path) -> io::Result<PathBuf> {
+    let file = directory.join("ping.cwasm");
+    let mut command = Command::new(&options.lictor);
+    command.args(["plugin", "compile", "-target", std::env::consts::ARCH, "-out"]).arg(&file).arg(component("ping"));
+    let output = command.output()?;
+    match output.status.success() {
+        true => Ok(file),
+        false => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned())),
+    }
+}
+
 /// Both agents warn at a round-trip time of 500 ms and at any packet loss.
-fn configuration(kind: Kind) -> io::Result<String> {
+fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<String> {
     let head = match kind {
         Kind::Consul if !Path::new(CHECK_PING).exists() => {
             return Err(io::Error::other(format!("{CHECK_PING} is missing: run tests/setup")));
         }
         Kind::Consul => "enable_local_script_checks = true".to_owned(),
-        _ => format!(r#"plugin "ping" {{ path = {:?} allow {{ icmp = ["127.0.0.0/8"] }} }}"#, component("ping")),
+        _ => format!(
+            r#"plugin "ping" {{ path = {:?} allow {{ icmp = ["127.0.0.0/8"] }} }}"#,
+            precompile(options, directory)?
+        ),
     };
     let check = |number: u32| {
         let host = Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + number);
