@@ -17,7 +17,7 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// What this version understands.
-pub const LEVEL: Level = ALERTS;
+pub const LEVEL: Level = ROLLOUTS;
 
 /// From here on agents speak TLS to each other where that is configured, and know of invitations.
 pub const TLS: Level = 1;
@@ -39,6 +39,9 @@ pub const FLEET: Level = 6;
 
 /// From here on servers understand the alerts and queues of notifiers. Client agents never see them.
 pub const ALERTS: Level = 7;
+
+/// From here on servers understand the desired state of a fleet. Client agents never see its commands.
+pub const ROLLOUTS: Level = 8;
 
 /// The gossip tag with an agent's level. Not one of Consul's.
 pub const LEVEL_TAG: &str = "level";
@@ -89,7 +92,7 @@ impl View {
     /// The names of those who are older than `level`. Clients count while they are heard; servers always, for they come
     /// back to the log. A server that gossip does not know yet may be an old one.
     pub fn older_than(&self, level: Level) -> BTreeSet<&str> {
-        let for_clients = if matches!(level, RECOVERY | FLEET | ALERTS) { MESH } else { level };
+        let for_clients = if matches!(level, RECOVERY | FLEET | ALERTS | ROLLOUTS) { MESH } else { level };
         let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
         let is_known = |id: &str| self.agents.iter().any(|agent| agent.id == id && agent.level >= level);
         let servers = self.servers.iter().filter(|(id, _)| !is_known(id));

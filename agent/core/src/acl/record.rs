@@ -113,7 +113,11 @@ pub const fn members(collection: Collection) -> &'static [&'static str] {
         | Collection::ConfigEntry
         | Collection::MeshAuthority
         | Collection::Site
-        | Collection::Alert => &[],
+        | Collection::Alert
+        | Collection::Revision
+        | Collection::Rollout
+        | Collection::Blob
+        | Collection::Applied => &[],
     }
 }
 

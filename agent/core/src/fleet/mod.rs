@@ -3,16 +3,20 @@
 //! A site is a datacenter with one connection to its hub. It is not a member of the WAN gossip pool, so its traffic
 //! does not depend on the number of sites. The hub trusts it only as far as [`policy`] says.
 //!
-//! All records are documents of [`Collection::Site`]. The pool never reads CAs from there, so a site cannot
+//! The registry and the site policies are documents of [`Collection::Site`]. The pool never reads CAs from there, so a site cannot
 //! authenticate as an equal datacenter.
 
 pub mod admission;
+pub mod blob;
+pub mod desired;
 pub mod dial;
 pub mod handshake_limit;
 pub mod hub;
 pub mod invitation;
 pub mod policy;
 pub mod registry;
+pub mod report;
+pub mod rollout;
 #[cfg(test)]
 mod tests;
 pub mod wire;

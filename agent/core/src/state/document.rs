@@ -23,7 +23,7 @@ use super::command::{Refusal, Reply};
 use super::invariants::{ensure, indexes_in_order};
 use super::tables::{Index, Record, State, UnixMs};
 use super::write::Write;
-use crate::level::{ACLS, ALERTS, FLEET, Level, MESH, SNAPSHOTS, TLS};
+use crate::level::{ACLS, ALERTS, FLEET, Level, MESH, ROLLOUTS, SNAPSHOTS, TLS};
 use crate::watch::Topic;
 
 /// How many operations one command may have.
@@ -69,6 +69,14 @@ pub enum Collection {
     Site,
     /// The open alerts and queued messages of notifiers: see [`crate::alert`].
     Alert,
+    /// A hub's revisions: see [`crate::fleet::desired`].
+    Revision,
+    /// A hub's rollouts: see [`crate::fleet::rollout`].
+    Rollout,
+    /// The content of revisions, at a hub or a site: see [`crate::fleet::blob`].
+    Blob,
+    /// The desired state that a site has applied.
+    Applied,
 }
 
 impl Collection {
@@ -85,6 +93,7 @@ impl Collection {
             Collection::ConfigEntry | Collection::MeshAuthority => MESH,
             Collection::Site => FLEET,
             Collection::Alert => ALERTS,
+            Collection::Revision | Collection::Rollout | Collection::Blob | Collection::Applied => ROLLOUTS,
         }
     }
 
@@ -110,6 +119,10 @@ impl Collection {
             Collection::MeshAuthority => "mesh-authorities",
             Collection::Site => "sites",
             Collection::Alert => "alerts",
+            Collection::Revision => "revisions",
+            Collection::Rollout => "rollouts",
+            Collection::Blob => "blobs",
+            Collection::Applied => "applied",
         }
     }
 }

@@ -1,0 +1,185 @@
+//! Content-addressed storage for the keys, definitions and plugin files of revisions.
+//!
+//! A blob is stored as chunks, so an interrupted transfer continues at the first missing chunk. A seal document marks
+//! a blob whose digest has been verified. Readers see only sealed blobs.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use crate::plugin::digest::Digest;
+use crate::state::State;
+use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
+
+/// The size of every chunk except the last one. Five chunks fit into one command.
+pub const CHUNK_BYTES: usize = 64 << 10;
+
+/// The size of the largest blob.
+pub const BLOB_BYTES_MAX: u64 = crate::state::plugin::FILE_BYTES_MAX;
+
+/// Identifies a blob. The digest is a string in JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct BlobRef {
+    /// The SHA-256 digest of the content.
+    #[serde(with = "readable_digest")]
+    pub digest: Digest,
+    /// The size in bytes.
+    pub size: u64,
+}
+
+/// Serializes a digest as `sha256:HEX` in JSON, and as 32 bytes in postcard.
+pub mod readable_digest {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::Digest;
+
+    /// Encodes a digest.
+    ///
+    /// # Errors
+    /// The serializer failed.
+    pub fn serialize<S: Serializer>(digest: &Digest, to: S) -> Result<S::Ok, S::Error> {
+        if to.is_human_readable() { to.collect_str(digest) } else { digest.serialize(to) }
+    }
+
+    /// Decodes a digest.
+    ///
+    /// # Errors
+    /// The input is not a digest.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Digest, D::Error> {
+        match from.is_human_readable() {
+            true => Digest::parse(&String::deserialize(from)?).map_err(D::Error::custom),
+            false => Digest::deserialize(from),
+        }
+    }
+}
+
+impl BlobRef {
+    /// The reference to `content`.
+    pub fn of(content: &[u8]) -> BlobRef {
+        BlobRef { digest: Digest::of(content), size: content.len() as u64 }
+    }
+
+    /// The number of chunks. An empty blob has none.
+    pub fn chunks(&self) -> u32 {
+        u32::try_from(self.size.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Chunk {
+    data: String,
+}
+
+/// Marks a blob as complete and verified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Seal {
+    /// The size in bytes.
+    pub size: u64,
+    /// When the blob was sealed.
+    pub sealed_ms: UnixMs,
+}
+
+/// Why a blob cannot be sealed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SealError {
+    /// A chunk has not been stored.
+    #[error("chunk {0} is missing")]
+    Missing(u32),
+    /// The chunks have another size or digest.
+    #[error("the content does not match its digest")]
+    Mismatch,
+}
+
+fn chunk_id(digest: &Digest, number: u32) -> String {
+    format!("{}/{number}", digest.hex())
+}
+
+fn put(id: &str, value: &impl Serialize) -> DocumentOp {
+    let text = serde_json::to_string(value).expect("strings and numbers can be serialized");
+    DocumentOp::Put { document: Box::new(Document::new(Collection::Blob, id, text.into())), cas: None }
+}
+
+/// Stores a chunk, unless the blob is sealed: the content of a sealed blob never changes.
+pub fn put_chunk(digest: &Digest, number: u32, data: &[u8]) -> [DocumentOp; 2] {
+    let unsealed = DocumentOp::Expect { collection: Collection::Blob, id: digest.hex(), index: 0 };
+    [unsealed, put(&chunk_id(digest, number), &Chunk { data: STANDARD.encode(data) })]
+}
+
+/// Stores and seals a blob of at most [`CHUNK_BYTES`].
+pub fn put_small(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
+    let BlobRef { digest, size } = BlobRef::of(content);
+    let chunk = (size > 0).then(|| put(&chunk_id(&digest, 0), &Chunk { data: STANDARD.encode(content) }));
+    chunk.into_iter().chain([put(&digest.hex(), &Seal { size, sealed_ms: now_ms })]).collect()
+}
+
+/// Verifies the stored chunks and seals the blob. This hashes the whole blob, so call it off the runtime. The caller
+/// must not write or delete chunks of the blob until the operation has been applied.
+///
+/// # Errors
+/// A chunk is missing or wrong.
+pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<DocumentOp, SealError> {
+    let content = state.joined_chunks(blob)?;
+    if BlobRef::of(&content) != *blob {
+        return Err(SealError::Mismatch);
+    }
+    Ok(put(&blob.digest.hex(), &Seal { size: blob.size, sealed_ms: now_ms }))
+}
+
+/// Deletes a blob, the seal first. Write the operations in order, in as many commands as necessary.
+pub fn delete(state: &State, digest: &Digest) -> Vec<DocumentOp> {
+    let documents = state.documents_below(Collection::Blob, digest.hex());
+    documents
+        .map(|(_, document)| DocumentOp::Delete {
+            collection: Collection::Blob,
+            id: document.id.clone(),
+            cas: Some(document.modify_index),
+        })
+        .collect()
+}
+
+impl State {
+    /// The seal of a complete blob.
+    pub fn blob_seal(&self, digest: &Digest) -> Option<Seal> {
+        serde_json::from_str(&self.document(Collection::Blob, &digest.hex()).value?.text).ok()
+    }
+
+    /// Whether the blob is stored completely.
+    pub fn has_blob(&self, blob: &BlobRef) -> bool {
+        self.blob_seal(&blob.digest).is_some_and(|seal| seal.size == blob.size)
+    }
+
+    /// The content of a complete blob.
+    pub fn blob(&self, blob: &BlobRef) -> Option<Vec<u8>> {
+        self.has_blob(blob).then(|| self.joined_chunks(blob).ok())?
+    }
+
+    /// One chunk of a blob, which may be incomplete.
+    pub fn blob_chunk(&self, digest: &Digest, number: u32) -> Option<Vec<u8>> {
+        let document = self.document(Collection::Blob, &chunk_id(digest, number)).value?;
+        STANDARD.decode(serde_json::from_str::<Chunk>(&document.text).ok()?.data).ok()
+    }
+
+    /// The first chunk of a blob that has not been stored.
+    pub fn first_missing_chunk(&self, blob: &BlobRef) -> Option<u32> {
+        (0..blob.chunks())
+            .find(|number| self.document(Collection::Blob, &chunk_id(&blob.digest, *number)).value.is_none())
+    }
+
+    /// The digests of all complete and incomplete blobs.
+    pub fn blob_digests(&self) -> std::collections::BTreeSet<Digest> {
+        let ids = self.documents_below(Collection::Blob, "").map(|(id, _)| id.split('/').next().unwrap_or(id));
+        ids.filter_map(|id| Digest::parse(id).ok()).collect()
+    }
+
+    fn joined_chunks(&self, blob: &BlobRef) -> Result<Vec<u8>, SealError> {
+        let mut content = Vec::new();
+        for number in 0..blob.chunks() {
+            content.extend(self.blob_chunk(&blob.digest, number).ok_or(SealError::Missing(number))?);
+        }
+        Ok(content)
+    }
+}

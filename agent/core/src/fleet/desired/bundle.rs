@@ -1,0 +1,78 @@
+//! The desired state of one site.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::RevisionId;
+use crate::fleet::Labels;
+use crate::fleet::blob::BlobRef;
+
+/// The type of an item, which determines the format of its content. Variants are only appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ItemKind {
+    /// A KV prefix that belongs to the hub: other keys below it are deleted. The content is empty.
+    Prefix,
+    /// A KV entry, named by its key. The content is the value.
+    Key,
+    /// An ACL policy. The content is a [`PolicyItem`] in JSON.
+    Policy,
+    /// A file of the plugin store: a component, or its precompiled variants (see [`crate::plugin::release`]).
+    PluginFile,
+    /// The signature of the [`ItemKind::PluginFile`] with the same name, in the text format of a signature file.
+    PluginSignature,
+    /// A `plugin` block, named by the plugin. The content is a [`Definition`] in JSON.
+    Plugin,
+    /// A `service` block, named by the service ID. The content is a [`Definition`] in JSON.
+    Service,
+    /// A `check` block, named by the check ID. The content is a [`Definition`] in JSON.
+    Check,
+    /// A `template` block, named by its destination. The content is a [`Definition`] in JSON.
+    Template,
+}
+
+/// One key, policy, file or definition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Item {
+    /// The type.
+    pub kind: ItemKind,
+    /// Unique among the items of this type in a bundle.
+    pub name: String,
+    /// The content.
+    pub content: BlobRef,
+}
+
+/// The content of each item, by type and name.
+pub type Items = BTreeMap<(ItemKind, String), BlobRef>;
+
+/// Everything that one site should have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Bundle {
+    /// The revision that the items come from.
+    pub revision: RevisionId,
+    /// The items. They also change within a revision if the site's labels change.
+    pub items: Items,
+}
+
+/// A block of the agent configuration, for some or all nodes of a site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Definition {
+    /// Selects nodes by `name` and node metadata, as [`crate::fleet::selects`] does. Empty selects all nodes.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub nodes: Labels,
+    /// The body of the block, as in a JSON configuration file. It refers to no file of the hub.
+    pub body: serde_json::Value,
+}
+
+/// An ACL policy of a site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PolicyItem {
+    /// The description.
+    pub description: String,
+    /// The rules in HCL or JSON.
+    pub rules: String,
+}

@@ -1,0 +1,14 @@
+//! The desired state of a fleet: what the hub wants each site to have.
+//!
+//! A [`Revision`] is an immutable, numbered list of assignments. It yields one [`Bundle`] for each site, from the site's
+//! name and labels. Items refer to their content by digest (see [`super::blob`]), so a site receives only what changed.
+//! [`super::rollout`] decides which revision each site gets.
+
+mod bundle;
+mod revision;
+
+pub use bundle::{Bundle, Definition, Item, ItemKind, Items, PolicyItem};
+pub use revision::{Assignment, Revision};
+
+/// The number of a revision. Revision 0 is empty, and is not stored.
+pub type RevisionId = u64;

@@ -1,0 +1,41 @@
+//! The revision that each site should run now.
+
+use std::collections::BTreeSet;
+
+use crate::fleet::desired::RevisionId;
+use crate::state::State;
+use crate::state::tables::{Collection, Index};
+use crate::watch::Topic;
+
+/// The decoded targets of all sites. Loading visits every member of the rollout, so cache it by [`Targets::index`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Targets {
+    stable: RevisionId,
+    candidate: RevisionId,
+    members: BTreeSet<String>,
+}
+
+impl Targets {
+    /// `None` if the hub has never had a desired state. Sites then keep what they have.
+    pub fn load(state: &State) -> Option<Targets> {
+        let head = state.rollout_head()?;
+        let members = head.rollout.phase.is_active().then(|| state.rollout_members(head.rollout.id));
+        let members = members.unwrap_or_default().into_keys().collect();
+        Some(Targets { stable: head.stable, candidate: head.rollout.to, members })
+    }
+
+    /// The last index at which the targets may have changed.
+    pub fn index(state: &State) -> Index {
+        state.documents_changed(Collection::Rollout)
+    }
+
+    /// Fires when the targets may have changed.
+    pub fn topic() -> Topic {
+        Topic::documents(Collection::Rollout)
+    }
+
+    /// The revision that a site should run.
+    pub fn revision(&self, site: &str) -> RevisionId {
+        if self.members.contains(site) { self.candidate } else { self.stable }
+    }
+}
