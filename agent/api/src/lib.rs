@@ -42,6 +42,7 @@ pub mod definition;
 mod error;
 mod lock;
 mod request;
+pub mod rollout;
 pub mod site;
 pub mod snapshot;
 pub mod template_state;

@@ -51,7 +51,7 @@ pub const GROUP: Command = Command { arguments: "<subcommand> [options] [args]",
 impl Command {
     /// Whether flags may follow positional arguments, which Consul's commands do not allow.
     pub fn takes_flags_anywhere(&self) -> bool {
-        ["plugin ", "docs ", "site ", "invite "].iter().any(|group| self.name.starts_with(group))
+        ["plugin ", "docs ", "site ", "invite ", "fleet ", "rollout "].iter().any(|group| self.name.starts_with(group))
     }
 }
 

@@ -41,6 +41,7 @@ mod ordered;
 mod process_tree;
 mod progress;
 mod reload;
+pub mod rollout;
 mod rtt;
 mod signals;
 mod site;
@@ -86,6 +87,7 @@ const FAMILIES: &[&[Command]] = &[
     operator::raft::COMMANDS,
     operator::usage::COMMANDS,
     reload::COMMANDS,
+    rollout::COMMANDS,
     rtt::COMMANDS,
     site::COMMANDS,
     snapshot::COMMANDS,

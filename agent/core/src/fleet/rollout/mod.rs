@@ -2,9 +2,35 @@
 //!
 //! All sites get the *stable* revision, except the members of the active rollout. A site becomes a member only while it
 //! is online, and only by a Raft write. A site that is offline therefore never gets a revision that is later undone.
+//!
+//! Members, failures and passed gates are replicated. Timers are not: a new leader starts the wait time of the current
+//! stage again, so neither a leader change nor a clock step can shorten it.
+//!
+//! ```text
+//! policy.rs      stages and limits, as the operator writes them
+//! record.rs      the replicated records
+//! targets.rs     the revision of each site
+//! operations.rs  start, pause, resume and undo
+//! selection.rs   the sites of each stage
+//! health.rs      compares a member's report with its health before the rollout
+//! gate.rs        the timers of one stage
+//! controller.rs  the leader's state machine
+//! ```
 
+mod controller;
+mod gate;
+mod health;
+pub mod operations;
+mod policy;
 mod record;
+mod selection;
 mod targets;
+#[cfg(test)]
+mod tests;
 
-pub use record::{Head, Member, Phase, Rollout};
+pub use controller::{Controller, Step};
+pub use gate::Probe;
+pub use policy::{Amount, OnFailure, Policy, PolicyText, Scope};
+pub use record::{Activity, Counts, Head, Member, Phase, Rollout, Stage};
+pub use selection::{SiteFacts, Sites};
 pub use targets::Targets;

@@ -1,14 +1,24 @@
-//! The stored records of rollouts.
+//! The replicated records of rollouts.
+//!
+//! Every write replaces the [`Head`] with a check-and-set, which orders the leader's and the operators' changes. Members
+//! are stored in batches, because all of them would not fit into one command.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::health::Baseline;
+use super::policy::{Policy, Scope};
 use crate::fleet::desired::RevisionId;
 use crate::state::State;
-use crate::state::tables::Collection;
+use crate::state::document::OPS_MAX;
+use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
 const HEAD_ID: &str = "head";
+const MEMBERS_PREFIX: &str = "members/";
+
+/// The document that is written whenever the target of any site changes.
+pub(super) const TARGETS_ID: &str = "targets";
 
 /// The stable revision and the latest rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +28,9 @@ pub struct Head {
     pub stable: RevisionId,
     /// The latest rollout.
     pub rollout: Rollout,
+    /// The modify index of the stored record, or zero.
+    #[serde(skip)]
+    pub index: Index,
 }
 
 /// The state of a rollout.
@@ -33,7 +46,7 @@ pub enum Phase {
     /// The new revision is the stable one.
     #[default]
     Complete,
-    /// All sites are back on the previous revision.
+    /// The previous revision is the target of all sites again.
     Undone,
 }
 
@@ -42,6 +55,66 @@ impl Phase {
     pub fn is_active(self) -> bool {
         matches!(self, Phase::Running | Phase::Paused | Phase::Halted)
     }
+
+    /// The name in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Phase::Running => "running",
+            Phase::Paused => "paused",
+            Phase::Halted => "halted",
+            Phase::Complete => "complete",
+            Phase::Undone => "undone",
+        }
+    }
+}
+
+/// What a running rollout is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Activity {
+    /// Sites of the current stage must come online.
+    Sites,
+    /// The members must apply the revision.
+    Updates,
+    /// The wait time must pass.
+    Wait,
+    /// Every member must confirm its health.
+    Gate,
+}
+
+/// The members of a stage by condition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Counts {
+    /// The sites that do not run the revision yet.
+    pub updating: u32,
+    /// The sites that run the revision and have no new problem.
+    pub healthy: u32,
+    /// The sites that have a new problem, and may still recover.
+    pub unhealthy: u32,
+    /// The sites that do not respond, and may still recover.
+    pub silent: u32,
+    /// The sites that count against the failure limit, or did before the rollout was resumed.
+    pub failed: u32,
+}
+
+impl Counts {
+    /// The number of members.
+    pub fn total(&self) -> u32 {
+        self.updating + self.healthy + self.unhealthy + self.silent + self.failed
+    }
+}
+
+/// One stage of a rollout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Stage {
+    /// The sites that the stage may take.
+    pub scope: Scope,
+    /// The number of members that the stage would have had when the rollout started.
+    pub expected: u32,
+    /// The progress, which is only for display.
+    pub counts: Counts,
 }
 
 /// The change of a fleet from one revision to another.
@@ -59,6 +132,32 @@ pub struct Rollout {
     pub phase: Phase,
     /// Why a gate stopped the rollout. It is cleared when an operator resumes or undoes the rollout.
     pub failure: Option<String>,
+    /// The limits of the gates.
+    pub policy: Policy,
+    /// The stages. Empty if the revision became stable at once.
+    pub stages: Vec<Stage>,
+    /// The position of the current stage. All earlier stages have passed their gates.
+    pub stage: usize,
+    /// Whether the current stage has all its members.
+    pub is_filled: bool,
+    /// How often an operator has resumed the rollout after it halted.
+    pub attempt: u32,
+    /// The number of sites whose bundles differed between the revisions at the start.
+    pub affected: u32,
+    /// What the rollout is waiting for, which is only for display.
+    pub activity: Option<Activity>,
+    /// When the wait time ends, which is only for display.
+    pub wait_until_ms: Option<UnixMs>,
+    /// When the rollout started.
+    pub started_ms: UnixMs,
+    /// When the phase or the stage last changed.
+    pub changed_ms: UnixMs,
+}
+
+impl Rollout {
+    pub(super) fn enter(&mut self, phase: Phase, wall_ms: UnixMs) {
+        (self.phase, self.changed_ms, self.activity, self.wait_until_ms) = (phase, wall_ms, None, None);
+    }
 }
 
 /// A site that a rollout has given the new revision.
@@ -67,6 +166,29 @@ pub struct Rollout {
 pub struct Member {
     /// The position of its stage.
     pub stage: usize,
+    /// Its problems before it got the revision.
+    pub(super) baseline: Baseline,
+    /// Why it failed. A failure is final.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+    /// The [`Rollout::attempt`] in which it failed. Failures of earlier attempts do not count against the limit.
+    pub(super) attempt: u32,
+}
+
+/// The members in one document, by site name.
+pub(super) type Batch = BTreeMap<String, Member>;
+
+fn put(id: &str, value: &impl Serialize, cas: Option<Index>) -> DocumentOp {
+    let text = serde_json::to_string(value).expect("strings and numbers can be serialized");
+    DocumentOp::Put { document: Box::new(Document::new(Collection::Rollout, id, text.into())), cas }
+}
+
+fn members_prefix(rollout: u64) -> String {
+    format!("{MEMBERS_PREFIX}{rollout}/")
+}
+
+pub(super) fn put_batch(rollout: u64, position: usize, batch: &Batch) -> DocumentOp {
+    put(&format!("{}{position:06}", members_prefix(rollout)), batch, None)
 }
 
 impl Head {
@@ -74,17 +196,51 @@ impl Head {
     pub fn pinned(&self) -> [RevisionId; 3] {
         [self.stable, self.rollout.from, self.rollout.to]
     }
+
+    /// Fails a command if the head has changed since it was read.
+    pub fn expect_unchanged(&self) -> DocumentOp {
+        DocumentOp::Expect { collection: Collection::Rollout, id: HEAD_ID.to_owned(), index: self.index }
+    }
+
+    /// Writes the head, unless it has changed since it was read.
+    pub(super) fn store(&self) -> Vec<DocumentOp> {
+        vec![put(HEAD_ID, self, Some(self.index))]
+    }
+
+    /// As [`Head::store`], for a change that gives some site another target.
+    pub(super) fn store_targets(&self) -> Vec<DocumentOp> {
+        let marker = put(TARGETS_ID, &BTreeMap::from([("After", self.index)]), None);
+        self.store().into_iter().chain([marker]).collect()
+    }
+
+    /// Deletes some members of earlier rollouts.
+    pub(super) fn delete_old_members(&self, state: &State) -> Vec<DocumentOp> {
+        let current = members_prefix(self.rollout.id);
+        let ids = state.documents_below(Collection::Rollout, MEMBERS_PREFIX).map(|(_, batch)| &batch.id);
+        let old = ids.filter(|id| !id.starts_with(&current)).take(OPS_MAX - 1);
+        let mut ops: Vec<DocumentOp> =
+            old.map(|id| DocumentOp::Delete { collection: Collection::Rollout, id: id.clone(), cas: None }).collect();
+        if !ops.is_empty() {
+            ops.push(self.expect_unchanged());
+        }
+        ops
+    }
 }
 
 impl State {
     /// `None` until the first rollout. Topic: `documents` of [`Collection::Rollout`].
     pub fn rollout_head(&self) -> Option<Head> {
-        serde_json::from_str(&self.document(Collection::Rollout, HEAD_ID).value?.text).ok()
+        let document = self.document(Collection::Rollout, HEAD_ID).value?;
+        Some(Head { index: document.modify_index, ..serde_json::from_str(&document.text).ok()? })
     }
 
     /// The members of a rollout, by site name.
-    pub fn rollout_members(&self, id: u64) -> BTreeMap<String, Member> {
-        let batches = self.documents_below(Collection::Rollout, format!("members/{id}/"));
-        batches.flat_map(|(_, batch)| serde_json::from_str::<BTreeMap<_, _>>(&batch.text).unwrap_or_default()).collect()
+    pub fn rollout_members(&self, rollout: u64) -> BTreeMap<String, Member> {
+        self.rollout_batches(rollout).into_iter().flatten().collect()
+    }
+
+    pub(super) fn rollout_batches(&self, rollout: u64) -> Vec<Batch> {
+        let batches = self.documents_below(Collection::Rollout, members_prefix(rollout));
+        batches.map(|(_, batch)| serde_json::from_str(&batch.text).unwrap_or_default()).collect()
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::record::TARGETS_ID;
 use crate::fleet::desired::RevisionId;
 use crate::state::State;
 use crate::state::tables::{Collection, Index};
@@ -26,12 +27,12 @@ impl Targets {
 
     /// The last index at which the targets may have changed.
     pub fn index(state: &State) -> Index {
-        state.documents_changed(Collection::Rollout)
+        state.document(Collection::Rollout, TARGETS_ID).value.map_or(0, |marker| marker.modify_index)
     }
 
     /// Fires when the targets may have changed.
     pub fn topic() -> Topic {
-        Topic::documents(Collection::Rollout)
+        Topic::document(Collection::Rollout, TARGETS_ID)
     }
 
     /// The revision that a site should run.

@@ -1,0 +1,111 @@
+//! The bodies of the rollout endpoints.
+
+pub use agent_core::fleet::desired::RevisionId;
+pub use agent_core::fleet::rollout::{Activity, Counts, Phase, PolicyText};
+use serde::{Deserialize, Serialize};
+
+/// The body of `PUT /v1/fleet/rollout`. An empty string selects the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub struct RolloutRequest {
+    /// The revision to roll out.
+    pub revision: RevisionId,
+    /// The stable revision that the caller expects. The request fails if another revision is stable.
+    pub base: RevisionId,
+    /// The stages, such as `ring=0`, `5` or `10%`. Without stages, all sites get the revision at once.
+    #[serde(default)]
+    pub stages: Vec<String>,
+    /// How long the sites of a stage must run the revision before the next stage starts.
+    #[serde(default)]
+    pub wait: String,
+    /// How long a site may take to apply the revision.
+    #[serde(default)]
+    pub timeout: String,
+    /// The number or percentage of updated sites that may fail.
+    #[serde(default)]
+    pub failures: String,
+    /// `undo` or `halt`.
+    #[serde(default)]
+    pub on_failure: String,
+}
+
+impl<'a> From<&'a RolloutRequest> for PolicyText<'a> {
+    fn from(request: &'a RolloutRequest) -> PolicyText<'a> {
+        let RolloutRequest { stages, wait, timeout, failures, on_failure, .. } = request;
+        PolicyText { stages, wait, timeout, failures, on_failure }
+    }
+}
+
+/// The response of all rollout endpoints.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RolloutStatus {
+    /// The revision of every site that is not part of an active rollout.
+    pub stable: RevisionId,
+    /// The latest rollout.
+    pub rollout: Option<RolloutView>,
+}
+
+/// A rollout and its progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RolloutView {
+    /// The number of the rollout.
+    #[serde(rename = "ID")]
+    pub id: u64,
+    /// The revision that was stable at the start.
+    pub from: RevisionId,
+    /// The new revision.
+    pub to: RevisionId,
+    /// `running`, `paused`, `halted`, `complete` or `undone`.
+    pub phase: Phase,
+    /// Why a gate stopped the rollout.
+    pub failure: Option<String>,
+    /// When the rollout started.
+    pub started: String,
+    /// When its phase or stage last changed.
+    pub changed: String,
+    /// The number of sites whose desired state differs between the two revisions.
+    pub affected: u32,
+    /// The position of the current stage in `stages`.
+    pub stage: usize,
+    /// The stages. Empty if all sites got the revision at once.
+    pub stages: Vec<StageView>,
+    /// What a running rollout is waiting for: `sites`, `updates`, `wait` or `gate`.
+    pub activity: Option<Activity>,
+    /// When the wait time of the current stage ends.
+    pub wait_until: Option<String>,
+    /// The wait time of each stage.
+    pub wait: String,
+    /// How long a site may take to apply the revision.
+    pub timeout: String,
+    /// The number or percentage of updated sites that may fail.
+    pub failures: String,
+    /// `undo` or `halt`.
+    pub on_failure: String,
+    /// The first 100 sites that failed.
+    pub failed_sites: Vec<FailedSite>,
+}
+
+/// One stage of a rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StageView {
+    /// The stage as it was requested, such as `10%`.
+    pub name: String,
+    /// The number of sites in the stage. For a stage that has not started, the number that is expected.
+    pub sites: u32,
+    /// The sites by condition: `Updating`, `Healthy`, `Unhealthy`, `Silent` and `Failed`.
+    #[serde(flatten)]
+    pub counts: Counts,
+}
+
+/// A site that failed a rollout's gate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FailedSite {
+    /// The name of the site.
+    pub site: String,
+    /// Why it failed. This may quote the site's report.
+    pub reason: String,
+}

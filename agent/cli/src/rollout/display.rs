@@ -1,0 +1,91 @@
+//! Formats the status of a rollout.
+
+use agent_api::rollout::{Activity, Phase, RolloutStatus, RolloutView, StageView};
+
+use crate::table::{columns, pairs};
+
+/// The failed sites that are listed. `-format=json` has more.
+const FAILED_SHOWN: usize = 10;
+
+/// One sentence about the rollout.
+pub(super) fn headline(status: &RolloutStatus) -> String {
+    let Some(rollout) = &status.rollout else { return "No revision has been rolled out".to_owned() };
+    let RolloutView { from, to, .. } = rollout;
+    let stage = rollout.stages.get(rollout.stage).map_or("", |stage| &stage.name);
+    let position = format!("stage {} of {} ({stage})", rollout.stage + 1, rollout.stages.len());
+    match rollout.phase {
+        Phase::Running => format!("Revision {to}, {position}: {}", activity(rollout)),
+        Phase::Paused => format!("Revision {to} is paused in {position}"),
+        Phase::Halted => format!("Revision {to} halted in {position}"),
+        Phase::Complete => format!("Revision {to} is the stable revision. Offline sites get it when they reconnect."),
+        Phase::Undone if *from == 0 => format!("Revision {to} was undone. The sites return to an empty desired state."),
+        Phase::Undone => format!("Revision {to} was undone. The sites return to revision {from}."),
+    }
+}
+
+fn activity(rollout: &RolloutView) -> String {
+    match (rollout.activity, &rollout.wait_until) {
+        (None, _) => "starting".to_owned(),
+        (Some(Activity::Sites), _) => {
+            format!("waiting for sites of this stage to be online with revision {}", rollout.from)
+        }
+        (Some(Activity::Updates), _) => "updating the sites".to_owned(),
+        (Some(Activity::Wait), Some(until)) => format!("monitoring the sites until {until}"),
+        (Some(Activity::Wait | Activity::Gate), _) => "confirming the health of the updated sites".to_owned(),
+    }
+}
+
+/// The table of stages. Its lines are short, so that a terminal can redraw them.
+pub(super) fn stages(rollout: &RolloutView) -> String {
+    let header = ["Stage", "Status", "Sites", "Updating", "Healthy", "Unhealthy", "Silent", "Failed"];
+    let row = |(position, StageView { name, sites, counts }): (usize, &StageView)| {
+        let status = match (position.cmp(&rollout.stage), rollout.phase) {
+            (std::cmp::Ordering::Greater, _) => "not started",
+            (std::cmp::Ordering::Less, _) | (_, Phase::Complete) if *sites == 0 => "skipped",
+            (std::cmp::Ordering::Less, _) | (_, Phase::Complete) => "passed",
+            (_, phase) => phase.name(),
+        };
+        let numbers = [*sites, counts.updating, counts.healthy, counts.unhealthy, counts.silent, counts.failed];
+        [name.clone(), status.to_owned()].into_iter().chain(numbers.map(|number| number.to_string())).collect()
+    };
+    let rows = rollout.stages.iter().enumerate().map(row);
+    columns(&[header.map(String::from).to_vec()].into_iter().chain(rows).collect::<Vec<Vec<String>>>())
+}
+
+/// The reason for a stop, and the failed sites. Empty if nothing has failed.
+pub(super) fn failures(rollout: &RolloutView) -> Vec<String> {
+    let sites = rollout.failed_sites.iter().take(FAILED_SHOWN).map(|site| format!("  {}: {}", site.site, site.reason));
+    let failed: u32 = rollout.stages.iter().map(|stage| stage.counts.failed).sum();
+    let more = (failed as usize).checked_sub(FAILED_SHOWN).filter(|more| *more > 0);
+    let mut lines: Vec<String> = rollout.failure.iter().map(|failure| format!("Reason: {failure}")).collect();
+    lines.extend((!rollout.failed_sites.is_empty()).then(|| "Failed sites:".to_owned()));
+    lines.extend(sites.chain(more.map(|more| format!("  and {more} more"))));
+    if rollout.phase == Phase::Halted {
+        lines.push("Run `lictor rollout undo` to go back, or `lictor rollout resume` to continue anyway.".to_owned());
+    }
+    lines
+}
+
+/// The output of `rollout status`.
+pub(super) fn details(status: &RolloutStatus) -> String {
+    let Some(rollout) = &status.rollout else { return headline(status) };
+    let mut rows = vec![
+        ("Stable revision:", status.stable.to_string()),
+        ("Rollout:", format!("{} (revision {} to {})", rollout.id, rollout.from, rollout.to)),
+        ("Phase:", format!("{} since {}", rollout.phase.name(), rollout.changed)),
+        ("Started:", rollout.started.clone()),
+        ("Affected sites:", rollout.affected.to_string()),
+    ];
+    let mut sections = Vec::new();
+    if !rollout.stages.is_empty() {
+        let RolloutView { wait, timeout, failures, on_failure, .. } = rollout;
+        rows.push((
+            "Options:",
+            format!("-wait={wait} -timeout={timeout} -failures={failures} -on-failure={on_failure}"),
+        ));
+        sections.extend([stages(rollout), self::failures(rollout).join("\n")]);
+    }
+    let summary = pairs(&rows.into_iter().map(|(key, value)| (key.to_owned(), value)).collect::<Vec<_>>());
+    let sections = [headline(status), summary].into_iter().chain(sections);
+    sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")
+}

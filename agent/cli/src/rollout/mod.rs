@@ -1,0 +1,199 @@
+//! `rollout`: starts and controls the rollout of a fleet revision.
+
+mod display;
+mod watch;
+
+use agent_api::rollout::{PolicyText, RevisionId, RolloutRequest, RolloutStatus};
+use agent_compat::goflag::FlagSpec;
+use serde_json::json;
+
+use crate::client::Call;
+use crate::command::{BASE, Command, Failure, GROUP, Invocation};
+use crate::site::{FORMAT, argument, print, request};
+
+const PATH: &str = "/v1/fleet/rollout";
+
+/// `-stages`.
+pub const STAGES: FlagSpec = FlagSpec::value(
+    "stages",
+    "list",
+    "The stages, separated by commas. A stage is a label (ring=0, or ring=0+region=eu), a number of sites (5) or a \
+    percentage (10%). Numbers and percentages include the earlier stages. The last stage is always 100%. Without this \
+    flag, all sites get the revision at once, and their health is not checked.",
+);
+
+/// `-wait`.
+pub const WAIT: FlagSpec = FlagSpec::value(
+    "wait",
+    "duration",
+    "How long the sites of a stage must run the revision before the next stage starts. The default is 5m.",
+);
+
+/// `-timeout`.
+pub const TIMEOUT: FlagSpec = FlagSpec::value(
+    "timeout",
+    "duration",
+    "How long a site may take to download and start the revision before it counts as failed. The default is 10m.",
+);
+
+/// `-failures`.
+pub const FAILURES: FlagSpec = FlagSpec::value(
+    "failures",
+    "amount",
+    "How many of the updated sites may fail, as a number or a percentage. The default is 0.",
+);
+
+/// `-on-failure`.
+pub const ON_FAILURE: FlagSpec = FlagSpec::value(
+    "on-failure",
+    "action",
+    "What to do when too many sites fail: undo (the default) returns the updated sites to the previous revision, and \
+    halt leaves them as they are.",
+);
+
+/// `-detach`.
+pub const DETACH: FlagSpec = FlagSpec::bool("detach", "Return at once instead of showing the progress until the end.");
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "rollout",
+        synopsis: "Roll out a fleet revision in stages",
+        about: "A rollout gives a revision of the desired state to a hub's sites in stages, and checks the health of\n\
+            the sites after each stage. `lictor fleet apply` stores a revision and starts its rollout.",
+        ..GROUP
+    },
+    Command {
+        name: "rollout start",
+        synopsis: "Roll out a stored revision",
+        arguments: "[options] revision",
+        about: "Rolls out a revision that `lictor fleet revisions` lists, and shows the progress. The hub runs the\n\
+            rollout, so interrupting this command does not stop it.\n\n\
+            The exit code is 0 if the rollout completes, and 2 if it halts or is undone.",
+        examples: &["rollout start -stages=ring=0,10%,100% -wait=1h -failures=2% 42"],
+        flags: &[
+            STAGES,
+            WAIT,
+            TIMEOUT,
+            FAILURES,
+            ON_FAILURE,
+            DETACH,
+            FlagSpec::uint("base", "Start only if this revision is the stable one."),
+        ],
+        run: Some(start_stored),
+        ..BASE
+    },
+    Command {
+        name: "rollout status",
+        synopsis: "Show the latest rollout",
+        about: "Shows the stable revision, the progress of each stage, and the sites that failed.",
+        examples: &["rollout status", "rollout status -watch"],
+        flags: &[
+            FlagSpec::bool(
+                "watch",
+                "Show the progress until the rollout ends. The exit code is 2 if it halts or is undone.",
+            ),
+            FORMAT,
+        ],
+        run: Some(status),
+        ..BASE
+    },
+    Command {
+        name: "rollout pause",
+        synopsis: "Pause the running rollout",
+        about: "Stops the rollout from updating more sites. The updated sites keep the new revision.",
+        examples: &["rollout pause"],
+        run: Some(|run| change(run, "pause", "pausing the rollout")),
+        ..BASE
+    },
+    Command {
+        name: "rollout resume",
+        synopsis: "Continue a paused or halted rollout",
+        about: "Continues the rollout, and starts the wait time of the current stage again. The sites that halted the\n\
+            rollout no longer count against -failures.",
+        examples: &["rollout resume"],
+        run: Some(|run| change(run, "resume", "resuming the rollout")),
+        ..BASE
+    },
+    Command {
+        name: "rollout undo",
+        synopsis: "Return all sites to the previous revision",
+        about: "Returns all sites at once to the revision that was stable before the latest rollout, even if that\n\
+            rollout is complete. After an automatic undo, this command only resolves the rollout's alert.",
+        examples: &["rollout undo"],
+        run: Some(|run| change(run, "undo", "undoing the rollout")),
+        ..BASE
+    },
+];
+
+/// Reads and validates the rollout flags. Set `revision` and `base` before passing the result to [`start`].
+///
+/// # Errors
+/// A flag is invalid.
+pub fn options(run: &Invocation) -> Result<RolloutRequest, Failure> {
+    let text = |flag: &str| run.flags.last(flag).unwrap_or_default().to_owned();
+    let options = RolloutRequest {
+        stages: run.flags.all("stages").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect(),
+        wait: text("wait"),
+        timeout: text("timeout"),
+        failures: text("failures"),
+        on_failure: text("on-failure"),
+        ..RolloutRequest::default()
+    };
+    PolicyText::from(&options).parse().map_err(|error| Failure::new(format!("Invalid rollout options: {error}")))?;
+    Ok(options)
+}
+
+/// The stable revision and the latest rollout.
+///
+/// # Errors
+/// The request failed.
+pub fn current(run: &Invocation) -> Result<RolloutStatus, Failure> {
+    request(run, "reading the rollout", Call::get(PATH))
+}
+
+/// Starts a rollout, and shows its progress unless `-detach` is set.
+///
+/// # Errors
+/// The hub rejected the rollout. The exit code is 2 if the rollout started and then failed.
+pub fn start(run: &mut Invocation, options: &RolloutRequest) -> Result<(), Failure> {
+    let status: RolloutStatus = request(run, "starting the rollout", Call::new("PUT", PATH).json(&json!(options)))?;
+    if run.flags.bool("detach") && !options.stages.is_empty() {
+        run.line(&format!(
+            "Started the rollout of revision {}. Watch it with `lictor rollout status -watch`.",
+            options.revision
+        ));
+        return Ok(());
+    }
+    watch::until_end(run, status)
+}
+
+fn start_stored(run: &mut Invocation) -> Result<(), Failure> {
+    let text = argument(run, "revision")?;
+    let revision: RevisionId = text.parse().map_err(|_| {
+        Failure::new(format!(
+            "Invalid revision {text:?}: use a number that `lictor fleet revisions` lists. To roll out a directory, run \
+            `lictor fleet apply`."
+        ))
+    })?;
+    let options = options(run)?;
+    let base = if run.flags.is_set("base") { run.flags.uint("base") } else { current(run)?.stable };
+    start(run, &RolloutRequest { revision, base, ..options })
+}
+
+fn status(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let status = current(run)?;
+    match (run.flags.bool("watch"), run.flags.last("format")) {
+        (true, None | Some("pretty")) => watch::until_end(run, status),
+        (true, Some(_)) => Err(Failure::new("-watch cannot be combined with -format")),
+        (false, _) => print(run, &status, display::details),
+    }
+}
+
+fn change(run: &mut Invocation, action: &str, description: &str) -> Result<(), Failure> {
+    run.no_args()?;
+    let status: RolloutStatus = request(run, description, Call::new("PUT", format!("{PATH}/{action}")))?;
+    run.line(&display::headline(&status));
+    Ok(())
+}

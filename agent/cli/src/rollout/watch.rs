@@ -1,0 +1,97 @@
+//! Shows the progress of a rollout until it ends.
+//!
+//! A terminal shows a table that is redrawn. Any other output gets one line per step, which suits a CI log.
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use agent_api::rollout::{Phase, RolloutStatus};
+
+use super::{PATH, display};
+use crate::client::{Call, Client};
+use crate::command::{Failure, Invocation};
+
+/// The exit code of a rollout that halted or was undone.
+const FAILED: u8 = 2;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Consecutive failed requests after which the command gives up. They outlast an election or a restart of the hub.
+const RETRIES_MAX: u32 = 120;
+
+/// How long a blocking query waits, and after how long its agent counts as unresponsive.
+const QUERY_WAIT: &str = "30s";
+const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The output so far.
+struct Screen {
+    is_terminal: bool,
+    shown: String,
+}
+
+impl Screen {
+    fn show(&mut self, run: &mut Invocation, text: String) {
+        if text == self.shown {
+            return;
+        }
+        if self.is_terminal {
+            // Moves up to the previous text and erases it. Line wrapping is off, so that the count is right.
+            let up = "\x1b[A".repeat(self.shown.lines().count());
+            run.bytes(format!("{up}\r\x1b[J\x1b[?7l{text}\x1b[?7h\n").as_bytes());
+        } else {
+            run.line(&text);
+        }
+        self.shown = text;
+    }
+}
+
+pub(super) fn until_end(run: &mut Invocation, mut status: RolloutStatus) -> Result<(), Failure> {
+    let (client, id) = (run.client()?, status.rollout.as_ref().map(|rollout| rollout.id));
+    let (mut screen, mut index) = (Screen { is_terminal: io::stdout().is_terminal(), shown: String::new() }, 0);
+    loop {
+        let Some(rollout) = status.rollout.as_ref().filter(|rollout| Some(rollout.id) == id) else {
+            return Err(Failure::new(match id {
+                None => display::headline(&status),
+                Some(id) => format!("Rollout {id} is no longer the latest rollout: run `lictor rollout status`"),
+            }));
+        };
+        let has_ended = !matches!(rollout.phase, Phase::Running | Phase::Paused);
+        let text = match !rollout.stages.is_empty() && (screen.is_terminal || has_ended) {
+            true => format!("{}\n{}", display::stages(rollout).trim_end(), display::headline(&status)),
+            false => display::headline(&status),
+        };
+        screen.show(run, text);
+        if has_ended {
+            display::failures(rollout).iter().for_each(|line| run.line(line));
+            let is_complete = rollout.phase == Phase::Complete;
+            return if is_complete { Ok(()) } else { Err(Failure { message: String::new(), code: FAILED }) };
+        }
+        (status, index) = next(&client, index)?;
+    }
+}
+
+/// Waits for a change after `index`.
+fn next(client: &Client, index: u64) -> Result<(RolloutStatus, u64), Failure> {
+    let mut error = String::new();
+    for _ in 0..RETRIES_MAX {
+        let call = Call::get(PATH).with("index", index.to_string()).with("wait", QUERY_WAIT);
+        match client.wait_for(async { tokio::time::timeout(QUERY_TIMEOUT, client.api().send(call)).await }) {
+            Ok(Ok(response)) => {
+                let (index, is_final) = (response.index(), response.status == 403);
+                match response.json() {
+                    Ok(status) => return Ok((status, index)),
+                    Err(cause) if is_final => return Err(lost(&cause.to_string())),
+                    Err(cause) => error = cause.to_string(),
+                }
+            }
+            Ok(Err(cause)) => error = cause.to_string(),
+            Err(_) => error = "the agent did not respond".to_owned(),
+        }
+        client.wait_for(async { tokio::time::sleep(RETRY_DELAY).await });
+    }
+    Err(lost(&error))
+}
+
+fn lost(error: &str) -> Failure {
+    Failure::new(format!("Error watching the rollout, which continues at the hub: {error}"))
+}

@@ -1,0 +1,251 @@
+//! The leader's state machine for the current rollout.
+//!
+//! Each step reads the replicated records and yields at most one write. In order of precedence, a step stores failures,
+//! stops the rollout, adds members to the current stage, or passes its gate.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::gate::{Gate, Probe};
+use super::health::{Baseline, Condition};
+use super::policy::{OnFailure, Scope};
+use super::record::{Activity, Batch, Counts, Head, Member, Phase, Rollout, put_batch};
+use super::selection::{Candidates, Sites};
+use crate::Instant;
+use crate::fleet::report::Report;
+use crate::state::State;
+use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
+
+const BATCH_MEMBERS: usize = 64;
+
+/// The batches in one write. They stay below the size limit of a command, even if every member has a long failure.
+const BATCHES_PER_WRITE: usize = 8;
+
+/// The shortest time between two writes that only update the displayed progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the leader must do.
+#[derive(Debug, Default)]
+pub struct Step {
+    /// One command. If it is not empty, take another step after writing it.
+    pub ops: Vec<DocumentOp>,
+    /// The sites to ask for a new report. Pass each result to [`Controller::answer`].
+    pub probes: Vec<Probe>,
+    /// When to take the next step, unless the records or the sites change before.
+    pub deadline: Option<Instant>,
+}
+
+/// Identifies the stage that a [`Progress`] belongs to: the rollout, its stage and its attempt.
+type StageKey = (u64, usize, u32);
+
+/// The leader's memory of the current stage.
+struct Progress {
+    key: StageKey,
+    gate: Gate,
+    /// Failures that are not stored yet. The gate has forgotten these members.
+    unsaved: BTreeMap<String, String>,
+    /// The affected sites, with the index of the registry that they were computed from.
+    candidates: Option<(Index, Candidates)>,
+}
+
+/// Drives rollouts for one leadership term.
+#[derive(Default)]
+pub struct Controller {
+    progress: Option<Progress>,
+    next_progress_write: Instant,
+}
+
+/// The inputs of one step.
+struct Inputs<'a> {
+    now: Instant,
+    wall_ms: UnixMs,
+    state: &'a State,
+    sites: &'a Sites,
+}
+
+impl Controller {
+    /// Decides the next write. `sites` is called only while a rollout is running.
+    pub fn step(&mut self, now: Instant, wall_ms: UnixMs, state: &State, sites: impl FnOnce() -> Sites) -> Step {
+        let stored = state.rollout_head().unwrap_or_default();
+        if stored.rollout.phase != Phase::Running {
+            self.progress = None;
+            return Step { ops: stored.delete_old_members(state), ..Step::default() };
+        }
+        let key = (stored.rollout.id, stored.rollout.stage, stored.rollout.attempt);
+        self.progress.take_if(|progress| progress.key != key);
+        let progress = self.progress.get_or_insert_with(|| Progress {
+            key,
+            gate: Gate::new(&stored.rollout, now),
+            unsaved: BTreeMap::new(),
+            candidates: None,
+        });
+        let (mut head, mut step) = (stored.clone(), Step::default());
+        step.ops = progress.decide(&Inputs { now, wall_ms, state, sites: &sites() }, &mut head, &mut step.probes);
+        step.deadline = progress.gate.deadline(now);
+        if step.ops.is_empty() && head != stored {
+            if now < self.next_progress_write {
+                step.deadline = step.deadline.into_iter().chain([self.next_progress_write]).min();
+            } else {
+                (step.ops, self.next_progress_write) = (head.store(), now + PROGRESS_INTERVAL);
+            }
+        }
+        step
+    }
+
+    /// Records the result of a probe. `None` means that the site did not respond.
+    pub fn answer(&mut self, now: Instant, probe: &Probe, report: Option<&Report>) {
+        if let Some(progress) = &mut self.progress {
+            progress.gate.answer(now, probe, report);
+        }
+    }
+}
+
+impl Progress {
+    /// Returns the write that the rollout needs. If there is none, `head` has changed only in its displayed progress.
+    fn decide(&mut self, inputs: &Inputs<'_>, head: &mut Head, probes: &mut Vec<Probe>) -> Vec<DocumentOp> {
+        let mut batches = inputs.state.rollout_batches(head.rollout.id);
+        self.observe(inputs, &mut head.rollout, &batches);
+        if !self.unsaved.is_empty() {
+            return [head.store(), self.save_failures(&head.rollout, &mut batches)].concat();
+        }
+        if let Some(failure) = excess_failures(&head.rollout, &batches) {
+            let undo = head.rollout.policy.on_failure == OnFailure::Undo;
+            head.rollout.enter(if undo { Phase::Undone } else { Phase::Halted }, inputs.wall_ms);
+            head.rollout.failure = Some(failure);
+            return if undo { head.store_targets() } else { head.store() };
+        }
+        if !head.rollout.is_filled {
+            return self.fill(inputs, head, &batches);
+        }
+        let is_empty = head.rollout.stages[head.rollout.stage].counts.total() == 0;
+        let activity = if is_empty { None } else { self.gate.advance(inputs.now, inputs.wall_ms, probes) };
+        if activity.is_none() {
+            return pass_gate(head, inputs.wall_ms);
+        }
+        head.rollout.activity = activity;
+        head.rollout.wait_until_ms = self.gate.wait_until_ms().filter(|_| activity == Some(Activity::Wait));
+        Vec::new()
+    }
+
+    /// Checks the members of all stages, because a revision can break a site long after that site's own gate.
+    fn observe(&mut self, inputs: &Inputs<'_>, rollout: &mut Rollout, batches: &[Batch]) {
+        rollout.stages.iter_mut().for_each(|stage| stage.counts = Counts::default());
+        for (site, member) in batches.iter().flatten() {
+            let Some(counts) = rollout.stages.get_mut(member.stage).map(|stage| &mut stage.counts) else { continue };
+            if member.failure.is_some() {
+                self.unsaved.remove(site);
+                self.gate.remove(site);
+            }
+            if member.failure.is_some() || self.unsaved.contains_key(site) {
+                counts.failed += 1;
+                continue;
+            }
+            let report = inputs.sites.get(site).and_then(|facts| facts.report.as_deref());
+            match self.gate.observe(inputs.now, site, member, report) {
+                Ok(Condition::Updating) => counts.updating += 1,
+                Ok(Condition::Healthy) => counts.healthy += 1,
+                Ok(Condition::Unhealthy(_) | Condition::Rejected(_)) => counts.unhealthy += 1,
+                Ok(Condition::Silent) => counts.silent += 1,
+                Err(reason) => {
+                    self.unsaved.insert(site.clone(), reason);
+                    counts.failed += 1;
+                }
+            }
+        }
+    }
+
+    fn save_failures(&mut self, rollout: &Rollout, batches: &mut [Batch]) -> Vec<DocumentOp> {
+        // A restore can remove members.
+        self.unsaved.retain(|site, _| batches.iter().any(|batch| batch.contains_key(site)));
+        let changed = batches.iter_mut().enumerate().filter_map(|(position, batch)| {
+            let failed = batch.iter_mut().filter_map(|(site, member)| Some((member, self.unsaved.get(site)?)));
+            let mut is_changed = false;
+            for (member, reason) in failed {
+                (member.failure, member.attempt, is_changed) = (Some(reason.clone()), rollout.attempt, true);
+            }
+            is_changed.then(|| put_batch(rollout.id, position, batch))
+        });
+        changed.take(BATCHES_PER_WRITE).collect()
+    }
+
+    /// Adds members to the current stage, or marks it as filled.
+    fn fill(&mut self, inputs: &Inputs<'_>, head: &mut Head, batches: &[Batch]) -> Vec<DocumentOp> {
+        let is_late = inputs.now >= self.gate.fill_deadline();
+        let Some(candidates) = self.candidates(inputs, &head.rollout) else {
+            head.rollout.activity = Some(Activity::Sites);
+            return Vec::new();
+        };
+        let members: BTreeSet<&str> = batches.iter().flat_map(Batch::keys).map(String::as_str).collect();
+        let (position, id) = (head.rollout.stage, head.rollout.id);
+        let stage = &mut head.rollout.stages[position];
+        let mut taken = candidates.take(&stage.scope, &members, inputs.sites);
+        taken.truncate(BATCH_MEMBERS * BATCHES_PER_WRITE);
+        if !taken.is_empty() {
+            let member =
+                |report: &Report| Member { stage: position, baseline: Baseline::of(report), ..Member::default() };
+            let added = taken.chunks(BATCH_MEMBERS).zip(batches.len()..).map(|(sites, number)| {
+                put_batch(
+                    id,
+                    number,
+                    &sites.iter().map(|(site, report)| ((*site).to_owned(), member(report))).collect(),
+                )
+            });
+            stage.counts.updating += u32::try_from(taken.len()).unwrap_or(u32::MAX);
+            head.rollout.activity = Some(Activity::Updates);
+            return head.store_targets().into_iter().chain(added).collect();
+        }
+        // Some sites must test the revision, however long they take to come online.
+        let is_untested = match stage.scope {
+            Scope::Labels(_) => stage.counts.total() == 0,
+            Scope::Total(_) => members.is_empty(),
+        };
+        let has_capacity = match stage.scope {
+            Scope::Labels(_) => true,
+            Scope::Total(amount) => members.len() < amount.at_least(candidates.len()),
+        };
+        let could_grow = has_capacity && candidates.remaining(&stage.scope, &members, inputs.sites).next().is_some();
+        if could_grow && (is_untested || stage.counts.total() < stage.expected && !is_late) {
+            head.rollout.activity = Some(Activity::Sites);
+            return Vec::new();
+        }
+        head.rollout.is_filled = true;
+        head.store()
+    }
+
+    /// `None` if a revision cannot be read.
+    fn candidates(&mut self, inputs: &Inputs<'_>, rollout: &Rollout) -> Option<&Candidates> {
+        let registry = inputs.state.documents_changed(Collection::Site);
+        if self.candidates.as_ref().is_none_or(|(index, _)| *index != registry) {
+            let (from, to) = (inputs.state.revision(rollout.from)?, inputs.state.revision(rollout.to)?);
+            self.candidates = Some((registry, Candidates::new(&from, &to, inputs.sites)));
+        }
+        self.candidates.as_ref().map(|(_, candidates)| candidates)
+    }
+}
+
+/// Why the rollout must stop, if it must. A stage in which every site failed stops it whatever the limit is.
+fn excess_failures(rollout: &Rollout, batches: &[Batch]) -> Option<String> {
+    let members = || batches.iter().flatten();
+    let failed: Vec<(&String, &Member)> =
+        members().filter(|(_, member)| member.failure.is_some() && member.attempt == rollout.attempt).collect();
+    let (site, first) = failed.first()?;
+    let (total, stage) = (members().count(), &rollout.stages[rollout.stage]);
+    let has_lost_stage =
+        stage.counts.failed == stage.counts.total() && failed.iter().any(|(_, member)| member.stage == rollout.stage);
+    (failed.len() > rollout.policy.failures.at_most(total) || has_lost_stage).then(|| {
+        let (count, reason) = (failed.len(), first.failure.as_deref().unwrap_or_default());
+        format!("{count} of {total} updated sites failed in stage {}; {site}: {reason}", stage.scope)
+    })
+}
+
+fn pass_gate(head: &mut Head, wall_ms: UnixMs) -> Vec<DocumentOp> {
+    let rollout = &mut head.rollout;
+    if rollout.stage + 1 < rollout.stages.len() {
+        (rollout.stage, rollout.is_filled) = (rollout.stage + 1, false);
+        rollout.enter(Phase::Running, wall_ms);
+        return head.store();
+    }
+    rollout.enter(Phase::Complete, wall_ms);
+    head.stable = rollout.to;
+    head.store_targets()
+}

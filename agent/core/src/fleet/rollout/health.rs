@@ -1,0 +1,87 @@
+//! Compares the report of a rollout's member with the site's health before the rollout.
+
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::desired::RevisionId;
+use crate::fleet::report::{Problem, ProblemKind, Report};
+use crate::plugin::digest::Digest;
+
+/// A site with more problems is compared only by their number.
+const KNOWN_MAX: usize = 16;
+
+/// The longest reason for a failure, which is stored with the member.
+const REASON_BYTES_MAX: usize = 300;
+
+/// The problems that a site had when it became a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Baseline {
+    count: u32,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    known: Vec<u32>,
+}
+
+/// The condition of a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Condition {
+    /// The site does not run the revision on all nodes yet.
+    Updating,
+    /// The site runs the revision and has no new problem.
+    Healthy,
+    /// The site runs the revision and has this new problem.
+    Unhealthy(String),
+    /// The site is offline or does not respond.
+    Silent,
+    /// The site will not apply the revision.
+    Rejected(String),
+}
+
+impl Baseline {
+    pub(super) fn of(report: &Report) -> Baseline {
+        let known = report.problems.iter().take(KNOWN_MAX).map(fingerprint).collect();
+        Baseline { count: report.problem_count, known }
+    }
+
+    /// The condition of a member that should run `revision`. An offline site has no report.
+    pub(super) fn condition(&self, revision: RevisionId, report: Option<&Report>) -> Condition {
+        let Some(report) = report else { return Condition::Silent };
+        if let Some(rejected) = report.rejected.as_ref().filter(|rejected| rejected.revision == revision) {
+            return Condition::Rejected(shortened(format!("rejected the revision: {}", rejected.error)));
+        }
+        if report.applied != revision || !report.converged {
+            return Condition::Updating;
+        }
+        let is_complete = self.known.len() >= self.count as usize;
+        match report.problems.iter().find(|problem| is_complete && !self.known.contains(&fingerprint(problem))) {
+            Some(problem) => Condition::Unhealthy(shortened(describe(problem))),
+            None if report.problem_count > self.count => Condition::Unhealthy(format!(
+                "the number of problems rose from {} to {}",
+                self.count, report.problem_count
+            )),
+            None => Condition::Healthy,
+        }
+    }
+}
+
+/// Identifies a problem across reports, in which its detail may differ.
+fn fingerprint(problem: &Problem) -> u32 {
+    let identity = format!("{}\0{}\0{}\0{}", problem.kind as u8, problem.node, problem.service, problem.name);
+    let [a, b, c, d, ..] = *Digest::of(identity.as_bytes()).as_bytes();
+    u32::from_be_bytes([a, b, c, d])
+}
+
+fn describe(Problem { kind, node, name, detail, .. }: &Problem) -> String {
+    let subject = match kind {
+        ProblemKind::Node => format!("node {node} has failed"),
+        ProblemKind::Check => format!("check {name} is critical on node {node}"),
+        ProblemKind::Template => format!("template {name} fails on node {node}"),
+        ProblemKind::Plugin => format!("plugin {name} fails on node {node}"),
+        ProblemKind::Definition => format!("node {node} cannot use the definition {name}"),
+    };
+    if detail.is_empty() { subject } else { format!("{subject}: {detail}") }
+}
+
+fn shortened(mut reason: String) -> String {
+    reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+    reason
+}

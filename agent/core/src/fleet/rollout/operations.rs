@@ -1,0 +1,196 @@
+//! An operator's changes to rollouts. Each returns one command, which fails if the records have changed meanwhile.
+
+use std::collections::BTreeSet;
+
+use super::policy::{Amount, Policy, Scope};
+use super::record::{Counts, Head, Phase, Rollout, Stage};
+use super::selection::{Candidates, Sites};
+use crate::fleet::desired::{Revision, RevisionId};
+use crate::fleet::selects;
+use crate::state::State;
+use crate::state::tables::{Collection, DocumentOp, UnixMs};
+
+/// Why a rollout was not started or changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RolloutError {
+    /// The revision does not exist.
+    #[error("there is no revision {0}: list the revisions with `lictor fleet revisions`")]
+    UnknownRevision(RevisionId),
+    /// There has been no rollout.
+    #[error("there is no rollout: start one with `lictor fleet apply`")]
+    NoRollout,
+    /// A stage's selector matches no registered site.
+    #[error("stage {0} matches no site: check the labels with `lictor site list`")]
+    EmptyStage(Scope),
+    /// Another change came first.
+    #[error(
+        "the stable revision is {stable}, but this change was planned against revision {base}: run `lictor fleet plan` \
+        again, and review the result"
+    )]
+    BaseChanged {
+        /// The revision that the caller expected.
+        base: RevisionId,
+        /// The stable revision.
+        stable: RevisionId,
+    },
+    /// The revision is the stable one.
+    #[error("revision {0} is already the stable revision")]
+    AlreadyStable(RevisionId),
+    /// Only one rollout can be active.
+    #[error(
+        "the rollout of revision {to} is {}: let it complete, or cancel it with `lictor rollout undo`",
+        phase.name()
+    )]
+    Active {
+        /// The revision of the active rollout.
+        to: RevisionId,
+        /// Its phase.
+        phase: Phase,
+    },
+    /// The operation does not apply to the rollout's phase.
+    #[error("cannot {action} the rollout of revision {to}, because it is {}", phase.name())]
+    WrongPhase {
+        /// The operation.
+        action: &'static str,
+        /// The revision of the rollout.
+        to: RevisionId,
+        /// Its phase.
+        phase: Phase,
+    },
+    /// The caller meant another rollout.
+    #[error("rollout {0} is not the latest rollout: run `lictor rollout status`")]
+    Superseded(u64),
+}
+
+/// A validated request to start a rollout.
+#[derive(Clone, Debug)]
+pub struct Start {
+    /// The revision to roll out.
+    pub revision: RevisionId,
+    /// The stable revision that the caller expects.
+    pub base: RevisionId,
+    /// The stages, of which the last is 100%. Without stages, the revision becomes stable at once.
+    pub stages: Vec<Scope>,
+    /// The limits of the gates.
+    pub policy: Policy,
+}
+
+/// A change to the latest rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Stops a running rollout.
+    Pause,
+    /// Continues a paused or halted rollout. The sites that halted it stop counting against the limit.
+    Resume,
+    /// Returns all sites to the previous revision.
+    Undo,
+}
+
+impl Action {
+    /// The name in commands and routes.
+    pub fn name(self) -> &'static str {
+        match self {
+            Action::Pause => "pause",
+            Action::Resume => "resume",
+            Action::Undo => "undo",
+        }
+    }
+}
+
+/// Starts a rollout.
+///
+/// # Errors
+/// [`RolloutError`].
+pub fn start(state: &State, request: &Start, sites: &Sites, wall_ms: UnixMs) -> Result<Vec<DocumentOp>, RolloutError> {
+    let Head { stable, rollout: latest, index } = state.rollout_head().unwrap_or_default();
+    if latest.phase.is_active() {
+        return Err(RolloutError::Active { to: latest.to, phase: latest.phase });
+    }
+    if request.base != stable {
+        return Err(RolloutError::BaseChanged { base: request.base, stable });
+    }
+    let id = Revision::document_id(request.revision);
+    let stored =
+        state.document(Collection::Revision, &id).value.ok_or(RolloutError::UnknownRevision(request.revision))?;
+    if request.revision == stable {
+        return Err(RolloutError::AlreadyStable(stable));
+    }
+    let revision = |id| state.revision(id).ok_or(RolloutError::UnknownRevision(id));
+    let (from, to) = (revision(stable)?, revision(request.revision)?);
+    let candidates = Candidates::new(&from, &to, sites);
+    let is_staged = !request.stages.is_empty();
+    let rollout = Rollout {
+        id: latest.id + 1,
+        from: stable,
+        to: request.revision,
+        phase: if is_staged { Phase::Running } else { Phase::Complete },
+        policy: request.policy,
+        stages: plan_stages(&with_canary(&request.stages, &candidates, sites), &candidates, sites)?,
+        affected: count(candidates.len()),
+        started_ms: wall_ms,
+        changed_ms: wall_ms,
+        ..Rollout::default()
+    };
+    let head = Head { stable: if is_staged { stable } else { request.revision }, rollout, index };
+    let is_retained = DocumentOp::Expect { collection: Collection::Revision, id, index: stored.modify_index };
+    Ok(head.store_targets().into_iter().chain([is_retained]).collect())
+}
+
+fn count(sites: usize) -> u32 {
+    u32::try_from(sites).unwrap_or(u32::MAX)
+}
+
+/// Adds a stage of one site if the revision affects no site of the early stages, and would reach all others untested.
+fn with_canary(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Vec<Scope> {
+    let is_empty = |scope: &Scope| candidates.remaining(scope, &BTreeSet::new(), sites).next().is_none();
+    match scopes {
+        [early @ .., last] if !early.is_empty() && early.iter().all(is_empty) && candidates.len() > 1 => {
+            [early, &[Scope::Total(Amount::Count(1)), last.clone()]].concat()
+        }
+        _ => scopes.to_vec(),
+    }
+}
+
+fn plan_stages(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Result<Vec<Stage>, RolloutError> {
+    let mut members = BTreeSet::new();
+    let plan = |scope: &Scope| {
+        if let Scope::Labels(selector) = scope
+            && !sites.iter().any(|(name, site)| selects(selector, name, &site.record.labels))
+        {
+            return Err(RolloutError::EmptyStage(scope.clone()));
+        }
+        let taken = candidates.take(scope, &members, sites);
+        members.extend(taken.iter().map(|(name, _)| *name));
+        Ok(Stage { scope: scope.clone(), expected: count(taken.len()), counts: Counts::default() })
+    };
+    scopes.iter().map(plan).collect()
+}
+
+/// Changes the latest rollout. `id`, if given, must be its number.
+///
+/// # Errors
+/// [`RolloutError`].
+pub fn change(
+    state: &State,
+    action: Action,
+    id: Option<u64>,
+    wall_ms: UnixMs,
+) -> Result<Vec<DocumentOp>, RolloutError> {
+    let mut head = state.rollout_head().ok_or(RolloutError::NoRollout)?;
+    let rollout = &mut head.rollout;
+    if let Some(id) = id.filter(|id| *id != rollout.id) {
+        return Err(RolloutError::Superseded(id));
+    }
+    let phase = match (action, rollout.phase) {
+        (Action::Pause, Phase::Paused) | (Action::Resume, Phase::Running) => return Ok(Vec::new()),
+        (Action::Pause, Phase::Running) => Phase::Paused,
+        (Action::Resume, Phase::Paused | Phase::Halted) => Phase::Running,
+        (Action::Undo, _) => Phase::Undone,
+        (_, phase) => return Err(RolloutError::WrongPhase { action: action.name(), to: rollout.to, phase }),
+    };
+    rollout.attempt += u32::from((action, rollout.phase) == (Action::Resume, Phase::Halted));
+    rollout.enter(phase, wall_ms);
+    rollout.failure = None;
+    head.stable = rollout.from;
+    Ok(if action == Action::Undo { head.store_targets() } else { head.store() })
+}

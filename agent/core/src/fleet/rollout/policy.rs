@@ -1,0 +1,219 @@
+//! The stages and limits of a rollout, and their text formats.
+
+use std::fmt;
+
+use agent_compat::duration;
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::{Labels, check_selector};
+
+const STAGES_MAX: usize = 20;
+const WAIT_DEFAULT_MS: u64 = 5 * 60 * 1000;
+const TIMEOUT_DEFAULT_MS: u64 = 10 * 60 * 1000;
+const DURATION_MIN_MS: u64 = 1000;
+const DURATION_MAX_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+
+/// 100%, in the unit of [`Amount::BasisPoints`].
+const ALL: u32 = 10_000;
+
+/// A number of sites, absolute or relative.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Amount {
+    /// A fixed number.
+    Count(u32),
+    /// Hundredths of a percent.
+    BasisPoints(u32),
+}
+
+impl Default for Amount {
+    fn default() -> Amount {
+        Amount::Count(0)
+    }
+}
+
+impl Amount {
+    fn parse(text: &str) -> Option<Amount> {
+        let Some(percent) = text.strip_suffix('%') else { return text.parse().ok().map(Amount::Count) };
+        let (whole, fraction) = percent.split_once('.').unwrap_or((percent, ""));
+        let points = format!("{whole}{fraction:0<2}").parse().ok();
+        points.filter(|points| !whole.is_empty() && fraction.len() <= 2 && *points <= ALL).map(Amount::BasisPoints)
+    }
+
+    /// The amount out of `total` sites, rounded up.
+    pub(super) fn at_least(self, total: usize) -> usize {
+        match self {
+            Amount::Count(count) => total.min(count as usize),
+            Amount::BasisPoints(points) => (total * points as usize).div_ceil(ALL as usize),
+        }
+    }
+
+    /// The amount out of `total` sites, rounded down.
+    pub(super) fn at_most(self, total: usize) -> usize {
+        match self {
+            Amount::Count(count) => count as usize,
+            Amount::BasisPoints(points) => total * points as usize / ALL as usize,
+        }
+    }
+}
+
+impl fmt::Display for Amount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Amount::Count(count) => write!(f, "{count}"),
+            Amount::BasisPoints(points) => write!(f, "{}%", f64::from(*points) / 100.0),
+        }
+    }
+}
+
+/// The sites of a stage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scope {
+    /// The sites that match a selector.
+    Labels(Labels),
+    /// As many sites as it takes to reach this amount, together with the earlier stages.
+    Total(Amount),
+}
+
+impl Scope {
+    fn parse(text: &str) -> Result<Scope, String> {
+        let invalid = || {
+            format!("invalid stage {text:?}: use a label such as ring=0, a number of sites such as 5, or a percentage")
+        };
+        if !text.contains('=') {
+            let amount = Amount::parse(text).filter(|amount| amount.at_least(1) > 0);
+            return amount.map(Scope::Total).ok_or_else(invalid);
+        }
+        let mut selector = Labels::new();
+        for pair in text.split('+') {
+            let (key, value) = pair.split_once('=').ok_or_else(invalid)?;
+            if selector.insert(key.to_owned(), value.to_owned()).is_some() {
+                return Err(format!("invalid stage {text:?}: a site has only one value for the label {key:?}"));
+            }
+        }
+        check_selector(&selector).map_err(|error| format!("invalid stage {text:?}: {error}"))?;
+        Ok(Scope::Labels(selector))
+    }
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Scope::Labels(selector) => {
+                let pairs: Vec<String> = selector.iter().map(|(key, value)| format!("{key}={value}")).collect();
+                f.write_str(&pairs.join("+"))
+            }
+            Scope::Total(amount) => amount.fmt(f),
+        }
+    }
+}
+
+/// What happens when too many sites fail.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OnFailure {
+    /// The updated sites return to the previous revision.
+    #[default]
+    Undo,
+    /// The updated sites keep the new revision until an operator decides.
+    Halt,
+}
+
+impl OnFailure {
+    /// The name in flags and in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            OnFailure::Undo => "undo",
+            OnFailure::Halt => "halt",
+        }
+    }
+}
+
+/// The limits that every gate of a rollout enforces.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Policy {
+    /// How long the sites of a stage run the revision before the gate.
+    pub wait_ms: u64,
+    /// How long a site may take to apply the revision.
+    pub timeout_ms: u64,
+    /// How many members may fail.
+    pub failures: Amount,
+    /// What happens when more members fail.
+    pub on_failure: OnFailure,
+}
+
+/// The options of a rollout as the operator writes them. An empty string selects the default.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PolicyText<'a> {
+    /// The stages.
+    pub stages: &'a [String],
+    /// See [`Policy::wait_ms`].
+    pub wait: &'a str,
+    /// See [`Policy::timeout_ms`].
+    pub timeout: &'a str,
+    /// See [`Policy::failures`].
+    pub failures: &'a str,
+    /// See [`Policy::on_failure`].
+    pub on_failure: &'a str,
+}
+
+impl PolicyText<'_> {
+    /// Validates the options. If there are stages, the last one is 100%.
+    ///
+    /// # Errors
+    /// The first invalid option.
+    pub fn parse(&self) -> Result<(Vec<Scope>, Policy), String> {
+        let gate_options = [self.wait, self.timeout, self.failures, self.on_failure];
+        if self.stages.is_empty() && gate_options.iter().any(|option| !option.is_empty()) {
+            return Err("wait, timeout, failures and on-failure need stages: add -stages, such as -stages=10%".into());
+        }
+        let failures = match self.failures {
+            "" => Amount::default(),
+            text => Amount::parse(text).ok_or_else(|| {
+                format!("invalid failures {text:?}: use a number of sites, or a percentage such as 2%")
+            })?,
+        };
+        let on_failure = match self.on_failure {
+            "" | "undo" => OnFailure::Undo,
+            "halt" => OnFailure::Halt,
+            other => return Err(format!("invalid on-failure {other:?}: use undo or halt")),
+        };
+        let wait_ms = parse_duration("wait", self.wait, WAIT_DEFAULT_MS)?;
+        let timeout_ms = parse_duration("timeout", self.timeout, TIMEOUT_DEFAULT_MS)?;
+        Ok((parse_stages(self.stages)?, Policy { wait_ms, timeout_ms, failures, on_failure }))
+    }
+}
+
+fn parse_stages(texts: &[String]) -> Result<Vec<Scope>, String> {
+    if texts.len() > STAGES_MAX {
+        return Err(format!("a rollout can have at most {STAGES_MAX} stages"));
+    }
+    let mut stages = texts.iter().map(|text| Scope::parse(text.trim())).collect::<Result<Vec<_>, _>>()?;
+    let all = Scope::Total(Amount::BasisPoints(ALL));
+    for (position, stage) in stages.iter().enumerate() {
+        if let Some(earlier) = stages[..position].iter().find(|earlier| **earlier == all || covers(earlier, stage)) {
+            return Err(format!(
+                "stage {stage} adds no sites after stage {earlier}: numbers and percentages include the earlier stages"
+            ));
+        }
+    }
+    if stages.last().is_some_and(|last| *last != all) {
+        stages.push(all);
+    }
+    Ok(stages)
+}
+
+fn covers(earlier: &Scope, later: &Scope) -> bool {
+    match (earlier, later) {
+        (Scope::Total(Amount::Count(earlier)), Scope::Total(Amount::Count(later)))
+        | (Scope::Total(Amount::BasisPoints(earlier)), Scope::Total(Amount::BasisPoints(later))) => earlier >= later,
+        _ => earlier == later,
+    }
+}
+
+fn parse_duration(option: &str, text: &str, default_ms: u64) -> Result<u64, String> {
+    let parsed = if text.is_empty() { Some(default_ms) } else { duration::parse_ms(text).ok() };
+    parsed
+        .filter(|ms| (DURATION_MIN_MS..=DURATION_MAX_MS).contains(ms))
+        .ok_or_else(|| format!("invalid {option} {text:?}: use a duration from 1s to 720h, such as 10m"))
+}

@@ -1,0 +1,84 @@
+//! Chooses the members of each stage.
+//!
+//! Only *affected* sites become members: a site whose bundle is the same in both revisions would pass a gate without
+//! testing anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::policy::Scope;
+use crate::fleet::desired::{Revision, RevisionId};
+use crate::fleet::registry::Site;
+use crate::fleet::report::Report;
+use crate::fleet::selects;
+use crate::plugin::digest::Digest;
+
+/// What the hub knows about an admitted site.
+#[derive(Clone, Debug, Default)]
+pub struct SiteFacts {
+    /// Its record in the registry.
+    pub record: Arc<Site>,
+    /// Its latest report. `None` while the site is offline.
+    pub report: Option<Arc<Report>>,
+}
+
+/// All admitted sites, by name.
+pub type Sites = BTreeMap<String, SiteFacts>;
+
+/// The affected sites, in the order in which stages take them.
+pub(super) struct Candidates {
+    from: RevisionId,
+    names: Vec<String>,
+}
+
+impl Candidates {
+    /// The order is the same in every rollout, so a repeated attempt reaches the same sites first. It is not
+    /// alphabetical, because similar names often mean similar sites.
+    pub(super) fn new(from: &Revision, to: &Revision, sites: &Sites) -> Candidates {
+        let mut differs = BTreeMap::new();
+        let affected = sites.iter().filter(|(name, site)| {
+            let labels = &site.record.labels;
+            *differs
+                .entry((from.selection(name, labels), to.selection(name, labels)))
+                .or_insert_with(|| from.bundle(name, labels).items != to.bundle(name, labels).items)
+        });
+        let mut names: Vec<String> = affected.map(|(name, _)| name.clone()).collect();
+        names.sort_by_cached_key(|name| Digest::of(name.as_bytes()));
+        Candidates { from: from.id, names }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    /// The sites in a stage's scope that are not members yet, whether or not they are online.
+    pub(super) fn remaining<'a>(
+        &'a self,
+        scope: &Scope,
+        members: &BTreeSet<&str>,
+        sites: &'a Sites,
+    ) -> impl Iterator<Item = (&'a str, &'a SiteFacts)> {
+        let others = self.names.iter().filter(|name| !members.contains(name.as_str()));
+        others.filter_map(|name| Some((name.as_str(), sites.get(name)?))).filter(move |(name, site)| match scope {
+            Scope::Labels(selector) => selects(selector, name, &site.record.labels),
+            Scope::Total(_) => true,
+        })
+    }
+
+    /// The sites that a stage can take now, with the reports that become their baselines. A site must be online and run
+    /// the previous revision, or its report would not show the effect of the change.
+    pub(super) fn take<'a>(
+        &'a self,
+        scope: &Scope,
+        members: &BTreeSet<&str>,
+        sites: &'a Sites,
+    ) -> Vec<(&'a str, &'a Report)> {
+        let capacity = match scope {
+            Scope::Labels(_) => usize::MAX,
+            Scope::Total(amount) => amount.at_least(self.len()).saturating_sub(members.len()),
+        };
+        let online =
+            self.remaining(scope, members, sites).filter_map(|(name, site)| Some((name, site.report.as_deref()?)));
+        online.filter(|(_, report)| report.applied == self.from && report.converged).take(capacity).collect()
+    }
+}

@@ -1,0 +1,339 @@
+//! Rollouts against the replicated state, with sites that follow their targets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::operations::{Action, RolloutError, Start, change, start};
+use super::*;
+use crate::Instant;
+use crate::fleet::Labels;
+use crate::fleet::blob::BlobRef;
+use crate::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
+use crate::fleet::registry::Site;
+use crate::fleet::report::{Problem, ProblemKind, RejectedRevision, Report};
+use crate::state::tables::DocumentOp;
+use crate::state::{Command, Proposal, Reply, State, apply};
+
+/// A simulated site. It applies its target within a second.
+#[derive(Default)]
+struct Device {
+    labels: Labels,
+    applied: RevisionId,
+    is_offline: bool,
+    /// The hub still has its connection and its last report.
+    is_frozen: bool,
+    never_converges: bool,
+    rejects: Option<RevisionId>,
+    /// The revision that makes its check fail.
+    breaks_on: Option<RevisionId>,
+    old_problems: Vec<&'static str>,
+    history: BTreeSet<RevisionId>,
+}
+
+impl Device {
+    fn report(&self) -> Report {
+        let broken = (self.breaks_on == Some(self.applied)).then_some("till");
+        let problem = |name: &str| Problem {
+            kind: ProblemKind::Check,
+            node: "box".into(),
+            service: String::new(),
+            name: name.into(),
+            detail: "\"refused\" ".repeat(100),
+        };
+        let problems: Vec<Problem> = self.old_problems.iter().copied().chain(broken).map(problem).collect();
+        Report {
+            applied: self.applied,
+            converged: !self.never_converges || self.applied == 0,
+            rejected: self.rejects.map(|revision| RejectedRevision { revision, error: "no command \"x\"".into() }),
+            problem_count: problems.len().try_into().unwrap(),
+            problems,
+            ..Report::default()
+        }
+    }
+}
+
+struct Hub {
+    state: State,
+    controller: Controller,
+    now: Instant,
+    devices: BTreeMap<String, Device>,
+    reports: BTreeMap<String, Arc<Report>>,
+}
+
+impl Hub {
+    /// Sites `s0` and `s1` have the label `ring=0`. Revision 1 changes all sites, and revision 2 those of `ring=1`.
+    fn new(sites: usize) -> Hub {
+        let ring = |ring: u8| Labels::from([("ring".into(), ring.to_string())]);
+        let device = |number| (format!("s{number}"), Device { labels: ring((number > 1).into()), ..Device::default() });
+        let (state, controller, now, reports) = Default::default();
+        let mut hub = Hub { state, controller, now, reports, devices: (0..sites).map(device).collect() };
+        for (id, sites) in [(1, Labels::new()), (2, ring(1))] {
+            let items = vec![Item { kind: ItemKind::Key, name: "k".into(), content: BlobRef::of(b"v") }];
+            let revision = Revision {
+                id,
+                assignments: vec![Assignment { sites, items, ..Assignment::default() }],
+                ..Revision::default()
+            };
+            assert!(hub.write(vec![DocumentOp::Put { document: Box::new(revision.document()), cas: None }]));
+        }
+        hub.run(1);
+        hub
+    }
+
+    fn write(&mut self, ops: Vec<DocumentOp>) -> bool {
+        let index = self.state.index + 1;
+        match apply(&mut self.state, index, &Proposal { id: index.into(), now_ms: 1, command: Command::Documents(ops) })
+            .reply
+        {
+            Reply::Bool(is_written) => is_written,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn site(&mut self, name: &str) -> &mut Device {
+        self.devices.get_mut(name).unwrap()
+    }
+
+    fn sites(&self) -> Sites {
+        let facts = |(name, device): (&String, &Device)| {
+            let record = Arc::new(Site { labels: device.labels.clone(), ..Site::default() });
+            (name.clone(), SiteFacts { record, report: self.reports.get(name).filter(|_| !device.is_offline).cloned() })
+        };
+        self.devices.iter().map(facts).collect()
+    }
+
+    fn plan(&self, revision: RevisionId, stages: &str, text: PolicyText<'_>) -> Result<Vec<DocumentOp>, RolloutError> {
+        let stages: Vec<String> = stages.split_terminator(',').map(String::from).collect();
+        let (stages, policy) = PolicyText { stages: &stages, ..text }.parse().unwrap();
+        start(&self.state, &Start { revision, base: 0, stages, policy }, &self.sites(), 0)
+    }
+
+    fn start(&mut self, revision: RevisionId, stages: &str, text: PolicyText<'_>) {
+        assert!(self.write(self.plan(revision, stages, text).unwrap()));
+    }
+
+    fn change(&mut self, action: Action) {
+        assert!(self.write(change(&self.state, action, None, 0).unwrap()));
+    }
+
+    fn run(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now = self.now + Duration::from_secs(1);
+            let targets = Targets::load(&self.state);
+            for (name, device) in self.devices.iter_mut().filter(|(_, site)| !site.is_offline && !site.is_frozen) {
+                let target = targets.as_ref().map_or(0, |targets| targets.revision(name));
+                if device.rejects != Some(target) {
+                    device.applied = target;
+                    device.history.insert(target);
+                }
+                self.reports.insert(name.clone(), Arc::new(device.report()));
+            }
+            while self.step() {}
+        }
+    }
+
+    fn step(&mut self) -> bool {
+        let sites = self.sites();
+        let step = self.controller.step(self.now, 0, &self.state, || sites);
+        for probe in &step.probes {
+            let device = Some(&self.devices[&probe.site]).filter(|device| !device.is_offline && !device.is_frozen);
+            self.controller.answer(self.now, probe, device.map(Device::report).as_ref());
+        }
+        !step.ops.is_empty() && self.write(step.ops)
+    }
+
+    fn rollout(&self) -> Rollout {
+        self.state.rollout_head().unwrap().rollout
+    }
+
+    fn position(&self) -> (Phase, usize) {
+        (self.rollout().phase, self.rollout().stage)
+    }
+
+    /// The number of sites that have ever run a revision.
+    fn reached(&self, revision: RevisionId) -> usize {
+        self.devices.values().filter(|device| device.history.contains(&revision)).count()
+    }
+}
+
+const DEFAULTS: PolicyText<'static> = PolicyText { stages: &[], wait: "", timeout: "", failures: "", on_failure: "" };
+const QUICK: PolicyText<'static> = PolicyText { wait: "10s", ..DEFAULTS };
+
+#[test]
+fn each_stage_waits_for_the_previous_one_and_offline_sites_get_only_the_result() {
+    let mut hub = Hub::new(20);
+    hub.site("s19").is_offline = true;
+    hub.start(1, "ring=0,50%", QUICK);
+    for (seconds, reached) in [(11, 2), (12, 10), (12, 19)] {
+        hub.run(seconds);
+        assert_eq!((hub.rollout().phase, hub.reached(1)), (Phase::Running, reached));
+    }
+    hub.run(5);
+    hub.site("s19").is_offline = false;
+    hub.run(1);
+    assert_eq!(
+        (hub.rollout().phase, hub.state.rollout_head().unwrap().stable, hub.reached(1)),
+        (Phase::Complete, 1, 20)
+    );
+    let index = hub.state.index;
+    hub.run(100);
+    assert_eq!(hub.state.index, index, "an idle hub writes nothing");
+}
+
+#[test]
+fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
+    type Fault = fn(&mut Device);
+    let faults: [(Fault, &str); 5] = [
+        (|site| site.breaks_on = Some(1), "s1: check till is critical on node box: \"refused\""),
+        (|site| site.rejects = Some(1), "s1: rejected the revision: no command"),
+        (|site| site.is_offline = true, "s1: stopped responding after it applied"),
+        (|site| site.is_frozen = true, "s1: stopped responding after it applied"),
+        (|site| site.never_converges = true, "s1: did not run the revision on all nodes within 10m"),
+    ];
+    for (fault, reason) in faults {
+        let mut hub = Hub::new(10);
+        hub.start(1, "ring=0", QUICK);
+        hub.run(3);
+        fault(hub.site("s1"));
+        hub.run(700);
+        let failure = hub.rollout().failure.unwrap();
+        assert!(failure.contains(reason), "{failure}");
+        assert_eq!((hub.position(), hub.reached(1), hub.site("s0").applied), ((Phase::Undone, 0), 2, 0));
+        hub.change(Action::Undo);
+        assert_eq!((hub.rollout().phase, hub.rollout().failure), (Phase::Undone, None));
+    }
+}
+
+#[test]
+fn only_a_new_problem_that_lasts_is_a_failure() {
+    let mut hub = Hub::new(4);
+    hub.site("s0").old_problems = vec!["printer"];
+    hub.site("s1").breaks_on = Some(1);
+    hub.run(1);
+    hub.start(1, "ring=0", DEFAULTS);
+    hub.run(50);
+    hub.site("s1").breaks_on = None;
+    hub.run(300);
+    assert_eq!(hub.position(), (Phase::Running, 1));
+    // A member of a passed stage still counts, and a solved problem does not hide a new one.
+    hub.site("s0").old_problems = vec!["scanner"];
+    hub.run(62);
+    assert_eq!(hub.position(), (Phase::Undone, 1));
+}
+
+#[test]
+fn a_new_leader_or_a_pause_starts_the_wait_time_again() {
+    let mut hub = Hub::new(4);
+    hub.start(1, "1", QUICK);
+    hub.run(9);
+    hub.controller = Controller::default();
+    hub.run(9);
+    hub.change(Action::Pause);
+    hub.run(100);
+    hub.change(Action::Resume);
+    hub.run(9);
+    assert_eq!((hub.position(), hub.reached(1)), ((Phase::Running, 0), 1));
+    hub.run(5);
+    assert_eq!(hub.position(), (Phase::Running, 1));
+}
+
+#[test]
+fn a_stage_waits_for_sites_that_are_reconnecting() {
+    let mut hub = Hub::new(6);
+    hub.start(1, "ring=0,50%", QUICK);
+    let others = |hub: &mut Hub, is_offline| (2..6).for_each(|at| hub.site(&format!("s{at}")).is_offline = is_offline);
+    others(&mut hub, true);
+    hub.run(100);
+    assert_eq!((hub.position(), hub.rollout().activity), ((Phase::Running, 1), Some(Activity::Sites)));
+    others(&mut hub, false);
+    hub.run(5);
+    assert_eq!(hub.reached(1), 3);
+}
+
+#[test]
+fn no_gate_passes_without_a_site_that_tested_the_revision() {
+    let mut hub = Hub::new(4);
+    ["s0", "s1"].into_iter().for_each(|name| hub.site(name).is_offline = true);
+    hub.start(1, "ring=0", QUICK);
+    hub.run(1000);
+    assert_eq!((hub.position(), hub.reached(1)), ((Phase::Running, 0), 0));
+
+    let mut hub = Hub::new(4);
+    hub.devices.values_mut().for_each(|device| device.breaks_on = Some(2));
+    hub.start(2, "ring=0", PolicyText { failures: "5", ..QUICK });
+    hub.run(100);
+    // The revision affects no site of ring 0, so one other site tested it.
+    let updated = ["s2", "s3"].into_iter().filter(|name| hub.devices[*name].history.contains(&2)).count();
+    assert_eq!((hub.position(), updated), ((Phase::Undone, 1), 1));
+}
+
+#[test]
+fn a_halted_rollout_can_be_resumed_and_then_undone() {
+    let mut hub = Hub::new(10);
+    hub.site("s0").breaks_on = Some(1);
+    hub.site("s5").breaks_on = Some(1);
+    hub.start(1, "ring=0", PolicyText { failures: "10%", on_failure: "halt", ..QUICK });
+    hub.run(100);
+    assert_eq!((hub.position(), hub.site("s0").applied), ((Phase::Halted, 0), 1));
+    assert_eq!(hub.plan(2, "", DEFAULTS), Err(RolloutError::Active { to: 1, phase: Phase::Halted }));
+    hub.change(Action::Resume);
+    hub.run(100);
+    assert_eq!((hub.rollout().phase, hub.rollout().failure), (Phase::Complete, None));
+    assert_eq!(change(&hub.state, Action::Undo, Some(7), 0), Err(RolloutError::Superseded(7)));
+    hub.change(Action::Undo);
+    hub.run(1);
+    assert!(hub.devices.values().all(|device| device.applied == 0));
+}
+
+#[test]
+fn concurrent_changes_cannot_overwrite_each_other() {
+    let mut hub = Hub::new(4);
+    let (first, second) = (hub.plan(1, "", DEFAULTS).unwrap(), hub.plan(2, "", DEFAULTS).unwrap());
+    assert_eq!((hub.write(first), hub.write(second)), (true, false));
+    assert_eq!(hub.plan(2, "", DEFAULTS), Err(RolloutError::BaseChanged { base: 0, stable: 1 }));
+    hub.change(Action::Undo);
+    assert_eq!(hub.plan(3, "", DEFAULTS), Err(RolloutError::UnknownRevision(3)));
+    assert!(matches!(hub.plan(1, "rnig=0", QUICK), Err(RolloutError::EmptyStage(_))));
+
+    hub.start(1, "1", QUICK);
+    let sites = hub.sites();
+    let admission = hub.controller.step(hub.now, 0, &hub.state, || sites).ops;
+    hub.change(Action::Pause);
+    assert!(!hub.write(admission));
+}
+
+#[test]
+fn the_records_of_thousands_of_failed_sites_fit_into_commands_and_are_deleted_later() {
+    let mut hub = Hub::new(1500);
+    hub.devices.values_mut().for_each(|device| device.breaks_on = Some(1));
+    hub.start(1, "100%", PolicyText { wait: "1s", ..DEFAULTS });
+    hub.run(4);
+    let failed = hub.state.rollout_members(1).values().filter(|member| member.failure.is_some()).count();
+    assert_eq!((hub.rollout().phase, failed), (Phase::Undone, 1500));
+    hub.start(2, "", DEFAULTS);
+    hub.run(1);
+    assert!(hub.state.rollout_members(1).is_empty());
+}
+
+#[test]
+fn options_are_validated() {
+    let parse = |stages: &str, text: PolicyText<'_>| {
+        let stages: Vec<String> = stages.split(',').map(String::from).collect();
+        let (stages, _) = PolicyText { stages: &stages, ..text }.parse()?;
+        Ok::<_, String>(stages.iter().map(Scope::to_string).collect::<Vec<_>>().join(","))
+    };
+    assert_eq!(parse("ring=0+eu=y*, 3,0.5%", DEFAULTS).unwrap(), "eu=y*+ring=0,3,0.5%,100%");
+    for stages in ["", "0", "0%", "101%", "-1", "%", "1.234%", "ring", "ring=", "a=1+a=2", "10%,5%", "100%,a=1", "5,5"]
+    {
+        assert!(parse(stages, DEFAULTS).is_err(), "{stages}");
+    }
+    let invalid = [
+        PolicyText { wait: "0s", ..DEFAULTS },
+        PolicyText { timeout: "10", ..DEFAULTS },
+        PolicyText { failures: "some", ..DEFAULTS },
+        PolicyText { on_failure: "retry", ..DEFAULTS },
+    ];
+    assert!(invalid.into_iter().all(|text| parse("1", text).is_err()));
+    assert!(QUICK.parse().unwrap_err().contains("need stages"));
+}
