@@ -9,7 +9,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Map, Value};
 
 /// Path prefixes that a session may read.
-const READ: [&str; 18] = [
+const READ: [&str; 20] = [
     "/v1/agent/checks",
     "/v1/agent/discovery",
     "/v1/agent/measurements",
@@ -22,11 +22,13 @@ const READ: [&str; 18] = [
     "/v1/agent/templates",
     "/v1/catalog/",
     "/v1/coordinate/",
+    "/v1/fleet/rollout",
     "/v1/health/",
     "/v1/operator/autopilot/",
     "/v1/operator/links",
     "/v1/peerings",
     "/v1/session/",
+    "/v1/sites",
     "/v1/status/",
 ];
 
@@ -45,17 +47,35 @@ const WRITE: [&str; 8] = [
 /// Path prefixes that a session may read, and write with its page key. A write here can create a management token.
 const ACL: [&str; 4] = ["/v1/acl/token", "/v1/acl/policy", "/v1/acl/policies", "/v1/acl/role"];
 
+/// Paths below `/v1/site/NAME/` that a session may read.
+const SITE_READ: [&str; 2] = ["agent/metrics", "agent/monitor"];
+
+/// Path prefixes of the fleet that a session may `PUT` with its page key. These writes admit a device, or change what
+/// sites run. Starting a rollout, labels and site policies require a token.
+const FLEET_WRITE: [&str; 5] = [
+    "/v1/fleet/rollout/pause",
+    "/v1/fleet/rollout/resume",
+    "/v1/fleet/rollout/undo",
+    "/v1/sites/approve/",
+    "/v1/sites/replace/",
+];
+
 /// Rejects a request that a session may not make.
 pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiError> {
     let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| request.path.starts_with(prefix));
-    let reads = request.method == Method::GET;
+    let site = request.path.strip_prefix("/v1/site/");
     // Stream events are shared by token and would bypass `hide_secret`.
     let is_acl = is_below(&ACL) && request.follows.is_none();
-    if is_below(&WRITE) || reads && is_below(&READ) || is_acl && (reads || has_page_key) {
+    let is_site_read = site.is_some_and(|site| site.split_once('/').is_none_or(|(_, rest)| SITE_READ.contains(&rest)));
+    let is_read = request.method == Method::GET && (is_below(&READ) || is_acl || is_site_read);
+    // Without a fingerprint, this request would remove the whole site.
+    let rejects_device = request.method == Method::DELETE && site.is_some() && request.has("fingerprint");
+    let needs_page_key = is_acl || rejects_device || request.method == Method::PUT && is_below(&FLEET_WRITE);
+    if is_below(&WRITE) || is_read || needs_page_key && has_page_key {
         return Ok(());
     }
-    let remedy = if is_acl {
-        "sign in again to change ACLs"
+    let remedy = if needs_page_key {
+        "sign in again to make this change"
     } else {
         "this endpoint requires an ACL token, not a web UI session"
     };
@@ -71,5 +91,38 @@ pub fn hide_secret(request: &Request, response: &mut Response) {
     {
         token.remove("SecretID");
         response.body = Content::Whole(Response::json_body(request, false, &token).into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use hyper::HeaderMap;
+
+    use super::*;
+
+    #[test]
+    fn fleet_writes_need_the_page_key_and_most_need_a_token() {
+        let (cookie, page_key, token) = ([true, true], [false, true], [false, false]);
+        for (method, path, expected) in [
+            (Method::GET, "/v1/sites?limit=50", cookie),
+            (Method::GET, "/v1/site/shop-1", cookie),
+            (Method::GET, "/v1/site/shop-1/agent/monitor", cookie),
+            (Method::GET, "/v1/fleet/rollout", cookie),
+            (Method::PUT, "/v1/fleet/rollout/undo", page_key),
+            (Method::PUT, "/v1/sites/approve/shop-1?fingerprint=ab", page_key),
+            (Method::PUT, "/v1/sites/replace/shop-1?fingerprint=ab", page_key),
+            (Method::DELETE, "/v1/site/shop-1?fingerprint=ab", page_key),
+            (Method::DELETE, "/v1/site/shop-1", token),
+            (Method::GET, "/v1/site/shop-1/agent/connect/ca/leaf/web", token),
+            (Method::GET, "/v1/fleet/revision/1", token),
+            (Method::PUT, "/v1/fleet/rollout", token),
+            (Method::PUT, "/v1/sites/labels/shop-1", token),
+            (Method::PUT, "/v1/sites/policy/all", token),
+        ] {
+            let uri = path.parse().expect("a URI");
+            let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None).expect("a request");
+            assert_eq!([false, true].map(|has_key| check(&request, has_key).is_ok()), expected, "{method} {path}");
+        }
     }
 }

@@ -3,8 +3,8 @@
 //! The browser holds a random session ID in an HttpOnly cookie; the token stays in the agent's memory. The cookie is
 //! accepted only with a header that cross-origin pages cannot send.
 //!
-//! Browsers also send the cookie to every other port of the host. Changing ACLs therefore requires a second value, the
-//! page key, which the page stores for its own origin. [`super::scope`] limits everything else.
+//! Browsers also send the cookie to every other port of the host. Changing ACLs or the fleet therefore requires a second
+//! value, the page key, which the page stores for its own origin. [`super::scope`] limits the rest.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
