@@ -35,7 +35,7 @@ async fn replication(api: &ServerApi, request: &Request) -> Result<Response, Api
 
 /// Those of this server, and after them the addresses where none could be opened.
 async fn links(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let open = api.wan.links().into_iter().chain(api.fleet.links(true)).map(View::Open);
+    let open = api.wan.links().into_iter().chain(api.fleet.links(!request.has("no-sites"))).map(View::Open);
     let views: Vec<View> = open.chain(api.wan.failures().into_iter().map(View::Failed)).collect();
     Ok(Response::json(request, api.limits.pretty, &views))
 }

@@ -59,7 +59,8 @@ pub(super) fn mark_cached(request: &Request, mut response: Response) -> Response
 /// This datacenter, the other datacenters by distance, and then the sites by name.
 async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let names = [vec![api.identity.datacenter.clone()], api.wan.trusted_datacenters(), api.fleet.sites()].concat();
+    let sites = if request.has("no-sites") { Vec::new() } else { api.fleet.sites() };
+    let names = [vec![api.identity.datacenter.clone()], api.wan.trusted_datacenters(), sites].concat();
     Ok(mark_cached(request, Response::json(request, api.limits.pretty, &names)))
 }
 
