@@ -1,5 +1,6 @@
 """A lictor agent on loopback, for the browser to look at."""
 import json
+import os
 import subprocess
 
 from browser import free_ports, request, until
@@ -12,12 +13,12 @@ PORTS = ["http", "dns", "server", "serf-lan", "serf-wan"]
 class Site:
     """One agent, which is a server by itself; with a configuration it may know who may do what."""
 
-    def __init__(self, lictor, folder, config=None):
-        self.lictor, self.folder, self.token = lictor, folder, MASTER if config else ""
+    def __init__(self, lictor, folder, config=None, flags=()):
+        self.lictor, self.folder, self.token = lictor, folder, MASTER if "acl" in (config or {}) else ""
         ports = free_ports(len(PORTS))
         self.http = ports[0]
         (folder / "config.json").write_text(json.dumps(config or {}))
-        self.options = [f"-{name}-port={port}" for name, port in zip(PORTS, ports)]
+        self.options = [f"-{name}-port={port}" for name, port in zip(PORTS, ports)] + list(flags)
         self.ui = f"http://127.0.0.1:{self.http}/ui/"
         self.start()
 
@@ -25,7 +26,11 @@ class Site:
         command = [self.lictor, "agent", "-dev", "-node=harbour", "-bind=127.0.0.1", f"-config-file={self.folder / 'config.json'}", *self.options]
         with open(self.folder / "agent.log", "a") as log:
             self.agent = subprocess.Popen(command, stdout=log, stderr=log)
-        until(self.is_up)
+        try:
+            until(self.is_up, 60)
+        except BaseException:
+            self.stop()
+            raise
 
     def is_up(self):
         """Whether it leads, and its node is in the catalog."""
@@ -40,6 +45,13 @@ class Site:
 
     def api(self, method, path, body=None):
         return request(method, f"http://127.0.0.1:{self.http}{path}", body, {"X-Consul-Token": self.token})
+
+    def run(self, *arguments):
+        """Runs a lictor command against this agent, and returns its output."""
+        environment = {**os.environ, "CONSUL_HTTP_ADDR": f"127.0.0.1:{self.http}", "CONSUL_HTTP_TOKEN": self.token}
+        done = subprocess.run([self.lictor, *arguments], env=environment, capture_output=True, text=True)
+        assert done.returncode == 0, f"lictor {' '.join(arguments)}: {done.stdout}{done.stderr}"
+        return done.stdout.strip()
 
     def register(self, name, status="passing", output="", **more):
         self.api("PUT", "/v1/agent/service/register", {"Name": name, "Check": {"Name": "check", "TTL": "1h", "Status": "passing"}, **more})

@@ -13,10 +13,11 @@ import urllib.request
 from browser import Browser, until
 from agent_site import DENY, MASTER, Site
 from plots import measured_values_are_plotted
+from status_flows import failing_template_is_a_problem, hung_agent_is_detected, instances_show_their_tags
 
 FROM_CHANGE_TO_SCREEN_S = 1.5
 MANY_NODES_OPEN_S = 2
-FILES_BYTES_MAX = 60 * 1024
+FILES_BYTES_MAX = 80 * 1024
 LIBRARIES_BYTES_MAX = 10 * 1024
 
 
@@ -261,7 +262,8 @@ def lost_agent_is_said_and_found_again(site, browser):
     browser.sees("No problems found")
     site.stop()
     browser.sees("The agent is unreachable")
-    browser.sees("No problems found")  # what was known stays
+    browser.sees("The current status is unknown", "h1")
+    browser.sees("web", ".rows")  # what was known stays
     site.start()
     browser.click(".lost button")
     until(lambda: "is unreachable" not in browser.text())
@@ -343,7 +345,7 @@ def many_nodes_open_quickly(site, browser):
 
 
 def idle_page_is_quiet(site, browser):
-    """Two questions wait at most, for most of a minute; nothing else is asked."""
+    """After a page has loaded, it makes only blocking queries and three small polls every 10 seconds."""
     site.register("web")
     for place in ("#/services", "#/services/web", "#/keys"):
         browser.open(site.ui + place)
@@ -353,7 +355,7 @@ def idle_page_is_quiet(site, browser):
         while time.monotonic() < quiet_since + 4:
             if browser.js(asked) != count:
                 count, quiet_since = browser.js(asked), time.monotonic()
-                assert count < 12, f"{place} goes on asking"
+                assert count < 18, f"{place} goes on asking"
             time.sleep(0.2)
 
 
@@ -373,7 +375,8 @@ def files_are_small(site, browser):
 
 OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests_for_a_reason, text_stays_text, key_is_made_changed_and_brought_back,
         nobody_is_overwritten, folder_is_copied_and_deleted_alone, browsers_follow_keys, rules_of_the_mesh_are_written, cluster_and_agent_are_shown, lost_agent_is_said_and_found_again, keyboard_is_enough,
-        fits_small_screens, words_can_be_read, many_nodes_open_quickly, idle_page_is_quiet, files_are_small]
+        fits_small_screens, words_can_be_read, many_nodes_open_quickly, idle_page_is_quiet, files_are_small,
+        hung_agent_is_detected, failing_template_is_a_problem, instances_show_their_tags]
 WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted]
 
 

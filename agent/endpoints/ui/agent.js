@@ -4,17 +4,17 @@ import { html, useEffect, useRef, useState } from './html.js';
 import { useAnswer, useEvery } from './live.js';
 import { Measurements } from './measurements.js';
 import { Bar, contains, Copy, Instead, many, Search, State } from './parts.js';
+import { useAgentParts } from './status.js';
 
 const LINES_KEPT = 1000;
+const LINE_LENGTH_MAX = 4096;
 const CONDITION_OF = { critical: 'failing', warning: 'warning', passing: 'passing' };
 const MIB = 1024 * 1024;
 
 export function Agent({ route }) {
   const answer = useAnswer('/v1/agent/self');
   const checks = useEvery('/v1/agent/checks').data ?? {};
-  const plugins = useEvery('/v1/agent/plugins').data ?? [];
-  const discoverers = useEvery('/v1/agent/discovery').data ?? [];
-  const templates = useEvery('/v1/agent/templates').data ?? [];
+  const { groups } = useAgentParts();
   if (!answer.data) return html`<${Instead} answer=${answer} />`;
   const { Config: config, DebugConfig: more, Member: member } = answer.data;
   return html`
@@ -26,16 +26,9 @@ export function Agent({ route }) {
     <${List} title="Checks" rows=${Object.values(checks)} none="This agent runs no checks." show=${check => html`
       <${State} of=${CONDITION_OF[check.Status]} /><b>${check.Name}</b><span class="said">${check.Output.trim() || check.ServiceName}</span>
       ${check.Type === 'plugin' && html`<${Measurements} key=${check.CheckID} check=${check.CheckID} />`}`} />
-    <${List} title="Plugins" rows=${plugins} show=${({ Name, Serving, Refused, SourceError }) => html`
-      <${State} of=${Refused || SourceError ? 'warning' : Serving ? 'passing' : 'failing'} /><b>${Name}</b>
-      <span class="said">${Serving ? `${Serving.Name} ${Serving.Version} is active` : 'no active version'}${Refused && `; update rejected: ${Refused.Reason}`}${SourceError && `; ${SourceError}`}</span>`} />
-    <${List} title="Discovery" rows=${discoverers} show=${({ Name, Services, Error: error, LastSuccessMs, Blocked, Rejected, Rejections }) => html`
-      <${State} of=${error ? 'failing' : Rejected + Blocked > 0 ? 'warning' : LastSuccessMs === null ? 'unknown' : 'passing'} /><b>${Name}</b>
-      <span class="said">${many(Services, 'service')}${Blocked > 0 && `; ${Blocked} blocked by ACLs`}${error && `; the last run failed: ${error}`}${Rejected > 0 && `; ${Rejected} rejected, such as ${Rejections[0].ID}: ${Rejections[0].Reason}`}</span>`} />
-    <${List} title="Templates" rows=${templates} show=${({ Destination, Source, Error: error, WaitsFor }) => html`
-      <${State} of=${error ? 'failing' : WaitsFor.length > 0 ? 'warning' : 'passing'} /><b>${Destination}</b>
-      <span class="said">${error || (WaitsFor.length > 0 ? `waiting for ${WaitsFor.join(', ')}` : `from ${Source}`)}</span>`} />
-    <${Log} route=${route} />`;
+    ${groups.map(({ title, parts }) => html`<${List} title=${title} rows=${parts} show=${({ name, condition, detail }) => html`
+      <${State} of=${condition} /><b>${name}</b><span class="said">${detail}</span>`} />`)}
+    <${Log} route=${route} path="/v1/agent/monitor" />`;
 }
 
 const List = ({ title, rows, none, show }) =>
@@ -53,24 +46,24 @@ function Memory({ limit }) {
 }
 
 /** Follows the log for as long as somebody looks. */
-function useLog(paused) {
+function useLog(path, paused) {
   const lines = useRef([]);
   const [, again] = useState(0);
   useEffect(() => {
     if (paused) return;
     const stopped = new AbortController();
-    read(stopped.signal, news => {
+    read(path, stopped.signal, news => {
       lines.current = [...lines.current, ...news].slice(-LINES_KEPT);
       again(count => count + 1);
     });
     return () => stopped.abort();
-  }, [paused]);
+  }, [path, paused]);
   return lines.current;
 }
 
-async function read(signal, onLines) {
+async function read(path, signal, onLines) {
   try {
-    const response = await open('/v1/agent/monitor?loglevel=info', { signal });
+    const response = await open(`${path}?loglevel=info`, { signal });
     if (!response.ok) return onLines([(await response.text()).trim()]);
     const reader = response.body.getReader();
     const decoder = new TextDecoder();
@@ -79,17 +72,17 @@ async function read(signal, onLines) {
       const { done, value } = await reader.read();
       if (done) return onLines(['The agent closed the log stream.']);
       const lines = (rest + decoder.decode(value, { stream: true })).split('\n');
-      rest = lines.pop();
-      if (lines.length > 0) onLines(lines);
+      rest = lines.pop().slice(0, LINE_LENGTH_MAX);
+      if (lines.length > 0) onLines(lines.map(line => line.slice(0, LINE_LENGTH_MAX)));
     }
   } catch (error) {
     if (!signal.aborted) onLines(['The connection to the agent was lost.']);
   }
 }
 
-function Log({ route }) {
+export function Log({ route, path }) {
   const [paused, setPaused] = useState(false);
-  const lines = useLog(paused);
+  const lines = useLog(path, paused);
   const find = route.query.get('find') ?? '';
   const shown = lines.filter(line => contains([line], find));
   return html`<section aria-label="Log">

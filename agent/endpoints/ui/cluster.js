@@ -16,8 +16,7 @@ export function Cluster() {
   const members = useEvery('/v1/agent/members');
   const [failure, setFailure] = useState();
   const [mayOperate] = useAllowed(['operator', 'write']);
-  // A cluster that is not well says so in its status.
-  const report = health.data ?? (health.error?.message.startsWith('{') ? JSON.parse(health.error.message) : undefined);
+  const report = health.data;
   return html`
     ${report ? html`<${Headline} ...${report} />` : html`<${Instead} answer=${health} />`}
     <${Refused} what="Request failed" failure=${failure} />
@@ -62,8 +61,8 @@ function Servers({ servers, mayOperate, setFailure }) {
 }
 
 function DataCentres() {
-  const names = useAnswer('/v1/catalog/datacenters').data ?? [];
-  const links = useEvery('/v1/operator/links').data ?? [];
+  const names = useAnswer('/v1/catalog/datacenters?no-sites').data ?? [];
+  const links = useEvery(names.length > 1 && '/v1/operator/links?no-sites').data ?? [];
   if (names.length < 2) return null;
   return html`<section aria-label="Datacenters"><h2>Datacenters</h2><ul class="causes">
     ${names.map((name, index) => {

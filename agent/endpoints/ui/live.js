@@ -3,12 +3,12 @@
  *
  * A browser opens six connections to an agent, for all its tabs together, and a waiting question holds one. So the same
  * question is asked once however many components want it, a page waits for two at most, and a tab that nobody sees for
- * none. A streamed watch would replace `wait` here and nothing else.
+ * none. Endpoints without blocking queries are polled. The polls also detect a hung agent within 20 seconds, whereas a
+ * blocking query times out only after a minute.
  */
 import { ask, now, there } from './api.js';
 import { useEffect, useState } from './html.js';
 
-const WAIT = '50s';
 const RESPITE_MS = 1000;
 const RETRY_MS_MAX = 30_000;
 const REMEMBERED_MAX = 24;
@@ -16,15 +16,25 @@ const REMEMBERED_MAX = 24;
 /** By path: the answer, who wants it, and what ends the waiting. */
 const questions = new Map();
 
-/** Whether the agent is in reach and a server leads, for the whole page. */
-const connection = { lost: undefined, led: true, listeners: new Set() };
+/** The time of the agent's last response, whether it knew a leader, and the components that show this. */
+const connection = { contact: now(), led: true, listeners: new Set() };
 
 /** The newest answer to a question: `{ data }`, `{ error }`, both when it got stale, or neither at first. */
-export function useLive(question) {
+export const useLive = question => useFollowed(question);
+
+/**
+ * Like `useLive`, but polls while the page is visible.
+ * @param {string | false | undefined} question
+ * @param {number | ((data: any) => number)} every_ms The interval, or a function that derives it from the last data.
+ */
+export const useEvery = (question, every_ms = 5000) => useFollowed(question, every_ms);
+
+function useFollowed(question, every_ms) {
   const path = question && there(question);
+  const key = `${every_ms ? 'poll' : 'block'} ${path}`;
   const [, again] = useState(0);
-  useEffect(() => (path ? follow(path, () => again(count => count + 1)) : undefined), [path]);
-  return (path && questions.get(path)?.answer) ?? {};
+  useEffect(() => (path ? follow(key, { path, every_ms }, () => again(count => count + 1)) : undefined), [key]);
+  return questions.get(key)?.answer ?? {};
 }
 
 /** Every service and node at a glance, also while no server leads. */
@@ -43,16 +53,10 @@ export function useAnswer(question, version) {
   return answer.path === path ? answer : {};
 }
 
-/** An answer that is asked for every few seconds while somebody looks: for figures that cannot be waited for. */
-export function useEvery(path, every_ms = 5000) {
-  const [turn, next] = useState(0);
-  useEffect(() => {
-    const timer = setInterval(() => document.hidden || next(count => count + 1), every_ms);
-    return () => clearInterval(timer);
-  }, [every_ms]);
-  return useAnswer(path, turn);
-}
-
+/**
+ * Whether the page's data is current. `lost` is set while the agent is unreachable. `stale` is the error of a request
+ * whose earlier data is still shown.
+ */
 export function useConnection() {
   const [, again] = useState(0);
   useEffect(() => {
@@ -60,21 +64,32 @@ export function useConnection() {
     connection.listeners.add(listener);
     return () => connection.listeners.delete(listener);
   }, []);
-  return connection;
+  const failed = [...questions.values()].filter(({ listeners, answer }) => listeners.size > 0 && answer?.error);
+  const retries = failed.filter(isLost).map(({ next }) => next);
+  return {
+    lost: retries.length > 0 ? { since: connection.contact, next: Math.min(...retries) } : undefined,
+    stale: failed.find(({ answer }) => answer.data !== undefined)?.answer.error,
+    led: connection.led,
+  };
 }
 
-/** Tries again now, without waiting for the next attempt. */
+const isLost = question => question.answer?.error?.kind === 'lost';
+
+/** Sends every request now that is waiting for its next poll or retry. */
 export const retry = () => questions.forEach(question => question.hurry?.());
 
-function follow(path, listener) {
-  const question = questions.get(path) ?? { listeners: new Set(), index: 0 };
-  questions.delete(path);
-  questions.set(path, question);
+function follow(key, request, listener) {
+  const question = questions.get(key) ?? { ...request, listeners: new Set(), index: 0 };
+  questions.delete(key);
+  questions.set(key, question);
+  // An error from an earlier visit to the page does not describe the agent's current state.
+  if (question.listeners.size === 0 && question.answer?.error) question.answer = undefined;
   question.listeners.add(listener);
-  if (question.listeners.size === 1) run(path, question);
+  if (question.listeners.size === 1) run(question);
   return () => {
     question.listeners.delete(listener);
     if (question.listeners.size === 0) question.stop();
+    if (question.answer?.error) notify(connection);
     forget();
   };
 }
@@ -84,38 +99,33 @@ export const forgetAll = () => questions.clear();
 
 /** Answers stay for the way back to a page, but not for ever. */
 function forget() {
-  for (const [path, question] of questions) {
+  for (const [key, question] of questions) {
     if (questions.size <= REMEMBERED_MAX) return;
-    if (question.listeners.size === 0) questions.delete(path);
+    if (question.listeners.size === 0) questions.delete(key);
   }
 }
 
-async function run(path, question) {
+async function run(question) {
   const stopped = new AbortController();
   question.stop = () => stopped.abort();
   let retry_ms = RESPITE_MS;
-  while (!stopped.signal.aborted) {
-    await seen(stopped.signal);
+  for (await seen(stopped.signal); !stopped.signal.aborted; await seen(stopped.signal)) {
     const turn = new AbortController();
     const end = () => turn.abort();
     stopped.signal.addEventListener('abort', end);
     document.addEventListener('visibilitychange', end);
     try {
-      const { data, index, led, partial } = await ask(path, { query: question.index ? { index: question.index, wait: WAIT } : {}, signal: turn.signal });
-      const news = !question.answer?.data || question.answer.error || index !== question.index;
-      // An index that went back means another history: start over.
-      question.index = index < question.index ? 0 : index;
+      accept(question, await ask(question.path, { index: question.index, signal: turn.signal }));
       retry_ms = RESPITE_MS;
-      reached(led);
-      if (news) tell(question, { data, partial });
-      await pause(RESPITE_MS, question);
+      await pause(intervalOf(question), question);
     } catch (error) {
       if (!turn.signal.aborted) {
-        question.index = 0;
-        if (error.kind === 'lost') lost(retry_ms);
-        else reached();
-        tell(question, { data: error.kind === 'missing' ? undefined : question.answer?.data, error });
-        await pause(retry_ms * (0.75 + Math.random() / 2), question);
+        // A poll that the agent rejects keeps its interval, so that it still detects a hung agent.
+        const keepsInterval = question.every_ms && error.kind !== 'lost';
+        const delay_ms = keepsInterval ? intervalOf(question) : retry_ms * (0.75 + Math.random() / 2);
+        Object.assign(question, { index: 0, next: now() + delay_ms });
+        publish(question, { data: error.kind === 'missing' ? undefined : question.answer?.data, error });
+        await pause(delay_ms, question);
         retry_ms = Math.min(retry_ms * 2, RETRY_MS_MAX);
       }
     }
@@ -124,21 +134,29 @@ async function run(path, question) {
   }
 }
 
-function tell(question, answer) {
+const intervalOf = ({ every_ms = RESPITE_MS, answer }) => (typeof every_ms === 'function' ? every_ms(answer?.data) : every_ms);
+
+function accept(question, { index, led = connection.led, ...answer }) {
+  const isNew = question.every_ms || !question.answer?.data || question.answer.error || index !== question.index;
+  // An index that went back means another history: start over.
+  if (!question.every_ms) question.index = index < question.index ? 0 : index;
+  const leaderChanged = led !== connection.led;
+  Object.assign(connection, { led, contact: now() });
+  if (isNew) publish(question, answer);
+  if (leaderChanged) notify(connection);
+}
+
+function publish(question, answer) {
+  const [wasLost, hadError] = [isLost(question), question.answer?.error];
   question.answer = answer;
-  question.listeners.forEach(listener => listener());
+  if (!isLost(question)) connection.contact = now();
+  // The agent is back, so the other requests need not wait for their backoff.
+  if (wasLost && !isLost(question)) [...questions.values()].filter(isLost).forEach(other => other.hurry?.());
+  notify(question);
+  if (hadError || answer.error) notify(connection);
 }
 
-function lost(retry_ms) {
-  connection.lost = { since: connection.lost?.since ?? now(), next: now() + retry_ms };
-  connection.listeners.forEach(listener => listener());
-}
-
-function reached(led = connection.led) {
-  if (!connection.lost && connection.led === led) return;
-  Object.assign(connection, { lost: undefined, led });
-  connection.listeners.forEach(listener => listener());
-}
+const notify = ({ listeners }) => listeners.forEach(listener => listener());
 
 const pause = (ms, question) =>
   new Promise(done => {

@@ -8,18 +8,27 @@ import { linkTo, useRoute } from './route.js';
 import { duration } from './time.js';
 import { Access } from './access.js';
 import { Agent } from './agent.js';
+import { Approvals } from './approvals.js';
 import { Cluster } from './cluster.js';
+import { Fleet } from './fleet.js';
+import { useFleet } from './fleet-status.js';
 import { Keys } from './keys.js';
 import { Mesh } from './mesh.js';
 import { Nodes } from './nodes.js';
+import { Rollout } from './rollout.js';
 import { Service } from './service.js';
 import { Services } from './services.js';
+import { SitePage } from './site.js';
+import { useStatus } from './status.js';
 
 const PAGES = [
   { page: 'services', title: 'Services', show: route => html`<${route.name ? Service : Services} key=${route.name} route=${route} />` },
+  { page: 'fleet', title: 'Fleet', query: { dc: '' }, show: route => html`<${route.name ? SitePage : Fleet} key=${route.name} route=${route} />`, isThere: ({ isHub }) => isHub },
+  { page: 'rollout', parent: 'fleet', show: () => html`<${Rollout} />` },
+  { page: 'approvals', parent: 'fleet', show: route => html`<${Approvals} route=${route} />` },
   { page: 'nodes', title: 'Nodes', show: route => html`<${Nodes} route=${route} />` },
   { page: 'keys', title: 'Keys', show: route => html`<${Keys} route=${route} />` },
-  { page: 'mesh', title: 'Mesh', show: route => html`<${Mesh} route=${route} />`, isThere: overview => Boolean(overview?.Mesh) },
+  { page: 'mesh', title: 'Mesh', show: route => html`<${Mesh} route=${route} />`, isThere: ({ overview }) => Boolean(overview?.Mesh) },
   { page: 'cluster', title: 'Cluster', show: () => html`<${Cluster} />` },
   { page: 'access', title: 'Access', show: route => html`<${Access} route=${route} />`, isThere: () => visitor.AccessControl },
   // The name in the corner leads there.
@@ -45,7 +54,8 @@ function Door() {
 
 function App({ onSignIn, onSignOut, onDenied }) {
   const route = useRoute();
-  const { lost, led } = useConnection();
+  const { lost, stale, led } = useConnection();
+  const isHub = Boolean(useFleet().summary);
   const { data: overview, error } = useOverview();
   // The session has ended, or the token is gone.
   useEffect(() => (error?.kind === 'denied' && visitor.SignedIn ? onDenied() : undefined), [error]);
@@ -54,7 +64,7 @@ function App({ onSignIn, onSignOut, onDenied }) {
   const page = PAGES.find(({ page }) => page === route.page) ?? PAGES[0];
 
   // Who uses a screen reader or the keyboard starts at the new page's top, as after any link.
-  const place = `${route.page}/${route.name}`;
+  const place = `${route.page}/${route.name}/${route.query.get('cause')}`;
   const first = useRef(place);
   useEffect(() => {
     if (first.current === place) return;
@@ -68,12 +78,12 @@ function App({ onSignIn, onSignOut, onDenied }) {
     <a class="skip" href="#main" onClick=${event => (event.preventDefault(), main.current.focus())}>Skip to content</a>
     <header class="top">
       <div class="site">
-        <a href=${linkTo('services')} aria-label="Overview"><${Mark} lost=${lost} site=${agent?.NodeName} /></a>
+        <a href=${linkTo('services')} aria-label="Overview"><${Mark} route=${route} lost=${lost} isCurrent=${!stale && led} site=${agent?.NodeName} /></a>
         <a href=${linkTo('agent')} aria-current=${page.page === 'agent' ? 'page' : undefined}><b>${agent?.NodeName ?? 'lictor'}</b></a>
         <${DataCentre} own=${agent?.Datacenter} route=${route} />
       </div>
       <nav aria-label="Pages">
-        ${PAGES.filter(({ title, isThere }) => title && isThere?.(overview) !== false).map(({ page: name, title }) => html`<a href=${linkTo(name)} aria-current=${name === page.page ? 'page' : undefined}>
+        ${PAGES.filter(({ title, isThere }) => title && isThere?.({ overview, isHub }) !== false).map(({ page: name, title, query }) => html`<a key=${name} href=${linkTo(name, '', query)} aria-current=${name === (page.parent ?? page.page) ? 'page' : undefined}>
           <${Icon} of=${name} />${title}
         </a>`)}
       </nav>
@@ -84,6 +94,7 @@ function App({ onSignIn, onSignOut, onDenied }) {
     </header>
     ${lost && html`<${Lost} ...${lost} />`}
     ${!lost && !led && html`<div class="lost" role="status"><p><b>No cluster leader.</b> Writes are unavailable, and this data may be stale.</p></div>`}
+    ${!lost && led && stale && html`<div class="lost" role="status"><p><b>This data could not be refreshed.</b> ${stale.message}</p></div>`}
     <main id="main" ref=${main} tabindex="-1" class=${lost ? 'old' : ''}>${page.show(route)}</main>
   `;
 }
@@ -91,10 +102,11 @@ function App({ onSignIn, onSignOut, onDenied }) {
 /** What the files `icon-*.svg` draw: here it has to show when nothing can be loaded any more. */
 const MARKS = { passing: 'm9 16.5 5 5 9-11', warning: 'M16 8v9M16 23.5v.1', failing: 'm10 10 12 12m0-12L10 22', lost: 'M9 16h14' };
 
-/** Which data centre the page shows: a menu once there are several. */
+/** Which datacenter the page shows: a menu once there are several. A hub's sites are opened from the Fleet page. */
 function DataCentre({ own, route }) {
-  const all = useAnswer('/v1/catalog/datacenters').data ?? [];
+  const known = useAnswer('/v1/catalog/datacenters?no-sites').data ?? [];
   const chosen = route.query.get('dc') ?? own;
+  const all = [...new Set([...known, chosen])].filter(Boolean);
   if (all.length < 2) return html`<small>${own}</small>`;
   return html`<select aria-label="Datacenter" value=${chosen} onChange=${event => (location.hash = linkTo('services', '', { dc: event.target.value === own ? '' : event.target.value }))}>
     ${all.map(name => html`<option value=${name}>${name}</option>`)}
@@ -102,12 +114,16 @@ function DataCentre({ own, route }) {
 }
 
 /** The mark in the corner, the tab's icon and its title are the state of everything, seen from afar. */
-function Mark({ lost, site = 'lictor' }) {
-  const { Causes: causes = [], CauseCount: count = 0 } = useOverview().data ?? {};
-  const state = lost ? 'lost' : worst([...causes.map(({ Condition }) => Condition), 'passing']);
-  const note = lost ? '(?) ' : count > 0 ? `(${count}) ` : '';
+function Mark({ route, lost, isCurrent, site = 'lictor' }) {
+  const overview = useOverview().data;
+  const status = useStatus(route);
+  const conditions = [...(overview?.Causes ?? []).map(({ Condition }) => Condition), ...status.issues.map(({ condition }) => condition)];
+  const count = (overview?.CauseCount ?? 0) + status.count;
+  const isKnown = !lost && (count > 0 || (overview && isCurrent && status.isComplete));
+  const state = !isKnown ? 'lost' : worst([...conditions, count > 0 ? 'warning' : 'passing']);
+  const note = !isKnown ? '(?) ' : count > 0 ? `(${count}) ` : '';
   useEffect(() => {
-    if (!lost) document.querySelector('link[rel=icon]').href = new URL(`icon-${state}.svg`, import.meta.url).href;
+    document.querySelector('link[rel=icon]').href = new URL(`icon-${state}.svg`, import.meta.url).href;
     document.title = `${note}${site}`;
   }, [state, note, site]);
   return html`<svg class=${`mark of-${state}`} viewBox="0 0 32 32" aria-hidden="true">

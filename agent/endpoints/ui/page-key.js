@@ -1,6 +1,6 @@
 // @ts-check
 /**
- * The key that a session needs, besides its cookie, to change ACLs. It is useless without the cookie.
+ * The key that a session needs, besides its cookie, to change ACLs or the fleet. It is useless without the cookie.
  * Unlike the cookie, it is stored for this origin only, so other ports of the host never receive it.
  */
 let unstored = '';

@@ -19,7 +19,10 @@ export function countConditions(things) {
   return counts;
 }
 
-export const many = (count, one, several = `${one}s`) => `${count} ${count === 1 ? one : several}`;
+export const many = (count, one, several = `${one}s`) => `${count.toLocaleString('en')} ${count === 1 ? one : several}`;
+
+/** Joins phrases for a headline. */
+export const sentence = phrases => phrases.filter(Boolean).join(', ').replace(/^th(e|is) /, 'Th$1 ');
 
 export const WORDS = {
   failing: 'failing',
@@ -28,6 +31,9 @@ export const WORDS = {
   passing: 'passing',
   unchecked: 'not checked',
   unknown: 'unknown',
+  offline: 'offline',
+  running: 'running',
+  paused: 'paused',
 };
 
 /** Whether every word of `find` is somewhere in the texts. */
@@ -44,6 +50,9 @@ const SHAPES = {
   passing: html`<circle cx="8" cy="8" r="7" /><path class="on" d="m5 8.3 2.1 2.1L11 6" />`,
   unchecked: html`<circle class="hollow" cx="8" cy="8" r="5.5" />`,
   unknown: html`<circle class="hollow" cx="8" cy="8" r="5.5" />`,
+  running: html`<circle cx="8" cy="8" r="7" /><path class="on" d="m7 5 3 3-3 3" />`,
+  paused: html`<circle cx="8" cy="8" r="7" /><path class="on" d="M6.3 5.5v5M9.7 5.5v5" />`,
+  offline: html`<circle cx="8" cy="8" r="7" /><path class="on" d="M5 8h6" />`,
 };
 
 export const State = ({ of }) =>
@@ -52,6 +61,7 @@ export const State = ({ of }) =>
 const ICONS = {
   services: 'M3 3h5v5H3zM12 3h5v5h-5zM3 12h5v5H3zM12 12h5v5h-5z',
   nodes: 'M3 4h14v5H3zM3 11h14v5H3zM6 6.5h.1M6 13.5h.1',
+  fleet: 'M7.5 3h5v4h-5zM2 13h4v4H2zM8 13h4v4H8zM14 13h4v4h-4zM10 7v6M4 13v-3h12v3',
   keys: 'M12.5 3a4.5 4.5 0 1 1-4 6.6L3 15v2.5h3V15h2v-2h1.5l1-1.2M13.5 6.5h.1',
   search: 'M9 3a6 6 0 1 0 0 12A6 6 0 0 0 9 3zM13.5 13.5 17 17',
   copy: 'M7 7h9v9H7zM4 13V4h9',
@@ -66,6 +76,8 @@ const ICONS = {
 };
 
 export const Icon = ({ of }) => html`<svg class="icon" viewBox="0 0 20 20" aria-hidden="true"><path d=${ICONS[of]} /></svg>`;
+
+export const Tags = ({ of }) => html`<span class="tags">${of.map(tag => html`<i>${tag}</i>`)}</span>`;
 
 /** Text that people carry elsewhere. */
 export function Copy({ text, label = text }) {
@@ -89,6 +101,17 @@ async function toClipboard(text) {
   area.remove();
   return copied;
 }
+
+/** @typedef {{ condition: string, title: string, note?: string, detail?: string, since?: number, href: string }} Issue */
+
+/** A problem, as a link to its details. */
+export const IssueCard = ({ condition, title, note, detail, since, href, at }) => html`<a class="cause ${condition}" href=${href}>
+  <${State} of=${condition} />
+  <h2>${title}</h2>
+  ${note && html`<p>${note}</p>`}
+  ${since > 0 && html`<time>${duration(at - since)}</time>`}
+  ${detail && html`<pre>${detail}</pre>`}
+</a>`;
 
 const NARROWEST = 4;
 
@@ -152,7 +175,7 @@ export function useOrder(things, keyOfThing, compare) {
 /** Filters as one types; `/` leads here from anywhere on the page. */
 export const Search = ({ route, what }) => html`<label class="search"><${Icon} of="search" /><span class="unseen">${what}</span>
   <input type="search" value=${route.query.get('find') ?? ''} placeholder=${what} autocomplete="off" autocapitalize="off"
-    spellcheck=${false} onInput=${event => narrow(route, { find: event.target.value })} />
+    spellcheck=${false} onInput=${event => narrow(route, { find: event.target.value, after: '' })} />
   <kbd aria-hidden="true">/</kbd>
 </label>`;
 
@@ -185,11 +208,16 @@ export function Work({ label, busy, done, onFailure, ...more }) {
 }
 
 /** Asks before what cannot be brought back, and says how much it is. */
-export function Sure({ label, question, busy, done, onFailure }) {
-  const [asked, set] = useState(false);
-  if (!asked) return html`<button type="button" class="danger" onClick=${() => set(true)}>${label}</button>`;
-  return html`<span class="sure" role="group" aria-label=${question}>
-    ${question} <${Work} class="danger" ...${{ label, busy, done, onFailure }} /><button type="button" onClick=${() => set(false)}>Cancel</button>
+export function Sure({ label, question, busy, done, onFailure, style = 'danger' }) {
+  const [asked, set] = useState();
+  const element = useRef();
+  // The pressed button disappears, so the keyboard focus moves to Cancel, and then back.
+  useEffect(() => {
+    if (asked !== undefined) (asked ? element.current.lastElementChild : element.current).focus();
+  }, [asked]);
+  if (!asked) return html`<button type="button" ref=${element} class=${style} onClick=${() => set(true)}>${label}</button>`;
+  return html`<span class="sure" ref=${element} role="group" aria-label=${question}>
+    ${question} <${Work} class=${style} ...${{ label, busy, done, onFailure }} /><button type="button" onClick=${() => set(false)}>Cancel</button>
   </span>`;
 }
 

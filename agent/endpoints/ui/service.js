@@ -3,7 +3,7 @@ import { ask, there } from './api.js';
 import { html, useState } from './html.js';
 import { useAnswer, useLive } from './live.js';
 import { Measurements } from './measurements.js';
-import { byCondition, Columns, Copy, Icon, Instead, many, Refused, State, Strip, Sure, useNow, useOrder, WORDS } from './parts.js';
+import { byCondition, Columns, Copy, Icon, Instead, many, Refused, State, Strip, Sure, Tags, useNow, useOrder, WORDS } from './parts.js';
 import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
 import { duration, spanOf } from './time.js';
@@ -30,7 +30,6 @@ function Known({ name, service }) {
   const at = useNow();
   const agent = useAnswer('/v1/agent/self').data;
   const [mayWrite] = useAllowed(['service', 'write', name]);
-  const tags = [...new Set(instances.flatMap(one => one.Tags))];
   const span = spanOf(since, at);
   const all = many(instances.length, 'instance');
   const ordered = useOrder(instances, keyOfInstance, byCondition);
@@ -41,7 +40,6 @@ function Known({ name, service }) {
       <p>
         Discovery returns ${given === instances.length ? all : html`<b>${given || 'none'} of ${all}</b>`} for <${Copy} text=${`${name}.service.${domain}`} />
       </p>
-      ${tags.length > 0 && html`<p class="tags">${tags.map(tag => html`<i>${tag}</i>`)}</p>`}
     </div>
     <${Columns} names=${['Instance', '']} span=${span} shown=${true} />
     ${ordered.map(one => html`<${Instance} key=${keyOfInstance(one)} ...${{ one, at, span, mayWrite }} isOwn=${one.Node === agent?.Config.NodeName} />`)}`;
@@ -60,6 +58,7 @@ function Instance({ one, at, span, mayWrite, isOwn }) {
       <${State} of=${one.Condition} />
       <h2>${one.Node}</h2>
       <${Copy} text=${one.Port ? `${host}:${one.Port}` : host} />
+      <${Tags} of=${one.Tags} />
       <${Strip} story=${one.Story} span=${span} label=${`Health history of ${one.Node}`} />
       <button type="button" class="bare more" aria-expanded=${open} onClick=${() => setOpen(!open)}>
         ${many(quiet.length, 'check')} passing<${Icon} of="back" />

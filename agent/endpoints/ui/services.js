@@ -1,16 +1,18 @@
 /** The Services page: current problems, then all services. */
 import { html, useMemo } from './html.js';
-import { useOverview } from './live.js';
-import { Columns, CONDITIONS, contains, countConditions, Instead, many, Search, State, Strip, useNow, Wall, WORDS } from './parts.js';
+import { useConnection, useOverview } from './live.js';
+import { Columns, CONDITIONS, contains, countConditions, Instead, IssueCard, many, Search, sentence, State, Strip, Tags, useNow, Wall, WORDS } from './parts.js';
 import { visitor } from './visitor.js';
 import { linkTo, linkToNode, narrow } from './route.js';
-import { duration, spanOf } from './time.js';
+import { useStatus } from './status.js';
+import { spanOf } from './time.js';
 
 const NAMED_MAX = 3;
 const ROWS_SHOWN = 200;
 
 export function Services({ route }) {
   const answer = useOverview();
+  const status = useStatus(route);
   const at = useNow();
   const { Services: services, Nodes: nodes, Since: since } = answer.data ?? {};
   const nodesOf = useMemo(() => {
@@ -19,7 +21,12 @@ export function Services({ route }) {
     return names;
   }, [answer.data]);
   if (!services) return html`<${Instead} answer=${answer} />`;
-  if (services.length === 0) return html`<${First} partial=${answer.partial} />`;
+  const problems = html`
+    <${Headline} ...${answer.data} status=${status} />
+    <${Wall} nodes=${nodes} />
+    <${Causes} ...${answer.data} issues=${status.issues} at=${at} />`;
+  const hasProblems = answer.data.CauseCount + status.count > 0;
+  if (services.length === 0) return html`${hasProblems && problems}<${First} partial=${answer.partial} heading=${hasProblems ? 'h2' : 'h1'} />`;
 
   const span = spanOf(since, at);
   const find = route.query.get('find') ?? '';
@@ -28,9 +35,7 @@ export function Services({ route }) {
   const shown = found.filter(one => !state || one.Condition === state);
 
   return html`
-    <${Headline} ...${answer.data} />
-    <${Wall} nodes=${nodes} />
-    <${Causes} ...${answer.data} at=${at} />
+    ${problems}
     <section aria-label="All services">
       <${Tools} route=${route} state=${state} counts=${countConditions(found)} all=${found.length} />
       <${Columns} names=${['Service', 'Instances']} span=${span} shown=${shown.length > 0} />
@@ -48,7 +53,8 @@ export function Services({ route }) {
 const titleOf = cause => cause.Service || cause.Nodes[0];
 
 /** The first thing to read: names, as long as there are few. */
-function Headline({ Causes: causes, CauseCount: count, Services: services, Nodes: nodes }) {
+function Headline({ Causes: causes, CauseCount: count, Services: services, Nodes: nodes, status }) {
+  const { lost, stale, led } = useConnection();
   const troubled = nodes.filter(({ Condition }) => Condition === 'failing' || Condition === 'warning').length;
   const phrases = [
     [causes.filter(cause => cause.IsAway), 'is unreachable', 'are unreachable'],
@@ -58,16 +64,20 @@ function Headline({ Causes: causes, CauseCount: count, Services: services, Nodes
     const names = [...new Set(some.map(titleOf))];
     return names.length > 0 && `${new Intl.ListFormat('en').format(names)} ${names.length === 1 ? one : several}`;
   });
-  const few = phrases.filter(Boolean).join(', ') || 'No problems found';
+  const local = count > NAMED_MAX ? [`${troubled} of ${many(nodes.length, 'node')} need attention`] : phrases;
+  // Without a leader, failing checks cannot reach the catalog.
+  const isCurrent = !lost && !stale && led;
+  const fine = isCurrent && status.isComplete ? 'No problems found' : isCurrent && status.isLoading ? 'Checking' : 'The current status is unknown';
   return html`<div class="headline">
-    <h1 aria-live="polite">${count > NAMED_MAX ? `${troubled} of ${many(nodes.length, 'node')} need attention` : few}</h1>
+    <h1 aria-live="polite">${sentence([...local, ...status.phrases]) || fine}</h1>
     <p>${many(services.length, 'service')} on ${many(nodes.length, 'node')}</p>
   </div>`;
 }
 
-const Causes = ({ Causes: causes, CauseCount: count, at }) =>
-  count > 0 && html`<section aria-label="Needs attention" class="causes">
+const Causes = ({ Causes: causes, CauseCount: count, issues, at }) =>
+  count + issues.length > 0 && html`<section aria-label="Needs attention" class="causes">
     ${causes.map(cause => html`<${Cause} key=${`${titleOf(cause)}/${cause.Check}/${cause.Output}`} cause=${cause} at=${at} />`)}
+    ${issues.map(issue => html`<${IssueCard} key=${`${issue.href}/${issue.title}`} ...${issue} at=${at} />`)}
     ${count > causes.length && html`<p class="more">and ${count - causes.length} more, marked below</p>`}
   </section>`;
 
@@ -76,13 +86,9 @@ const named = (names, count, what) => (count > 0 && count <= names.length ? name
 function Cause({ cause, at }) {
   const { Condition, Service, Check, Output, Since, IsAway } = cause;
   const along = `${IsAway ? 'unreachable, ' : ''}affects ${named(cause.Services, cause.ServiceCount, 'service')}`;
-  return html`<a class="cause ${Condition}" href=${Service ? linkTo('services', Service) : linkToNode(cause.Nodes[0])}>
-    <${State} of=${Condition} />
-    <h2>${titleOf(cause)}</h2>
-    <p>${Service ? `on ${named(cause.Nodes, cause.NodeCount, 'node')}` : along}</p>
-    ${Since > 0 && html`<time>${duration(at - Since)}</time>`}
-    <pre>${Output || `${Check}: no output`}</pre>
-  </a>`;
+  const href = Service ? linkTo('services', Service) : linkToNode(cause.Nodes[0]);
+  const note = Service ? `on ${named(cause.Nodes, cause.NodeCount, 'node')}` : along;
+  return html`<${IssueCard} condition=${Condition} title=${titleOf(cause)} detail=${Output || `${Check}: no output`} since=${Since} ...${{ href, note, at }} />`;
 }
 
 function Tools({ route, state, counts, all }) {
@@ -98,26 +104,26 @@ function Tools({ route, state, counts, all }) {
   </div>`;
 }
 
-function Row({ service: { Name, Tags, Condition, Story }, span }) {
+function Row({ service: { Name, Tags: tags, Condition, Story }, span }) {
   const counts = Story.at(-1)?.[1] ?? {};
   const all = Object.values(counts).reduce((sum, count) => sum + count, 0);
   const worst = CONDITIONS.find(one => counts[one]);
   return html`<li><a class="row" href=${linkTo('services', Name)}>
     <${State} of=${Condition} />
     <b>${Name}</b>
-    <span class="tags">${Tags.map(tag => html`<i>${tag}</i>`)}</span>
+    <${Tags} of=${tags} />
     <${Strip} story=${Story} span=${span} />
     <span class="amount">${counts[worst] === all ? all : `${counts[worst]} of ${all} ${WORDS[worst]}`}</span>
   </a></li>`;
 }
 
-function First({ partial }) {
+function First({ partial, heading }) {
   if (partial) return html`<div class="empty">
-    <h1>No readable services</h1>
+    <${heading}>No readable services<//>
     <p>${visitor.SignedIn ? 'Your token cannot read any service. Sign in with another token.' : 'Sign in with a token that can read services.'}</p>
   </div>`;
   return html`<div class="empty">
-    <h1>No services yet</h1>
+    <${heading}>No services yet<//>
     <p>Register a service to see it here:</p>
     <pre>curl -X PUT ${location.origin}/v1/agent/service/register -d '{
   "Name": "web", "Port": 9000,

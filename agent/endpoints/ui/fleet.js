@@ -1,0 +1,123 @@
+// @ts-check
+/** The Fleet page of a hub: problems by cause, then one page of sites. */
+import { conditionOf, fleetIssues, fleetPhrases, labelsOf, linkToFleet, useFleet, useSites } from './fleet-status.js';
+import { html, useState } from './html.js';
+import { Instead, IssueCard, many, Search, sentence, State, Tags, useNow } from './parts.js';
+import { RolloutCard } from './rollout.js';
+import { linkTo, narrow } from './route.js';
+import { duration } from './time.js';
+
+/** @typedef {import('./fleet-status.js').Route} Route */
+/** @typedef {import('./fleet-status.js').Site} Site */
+/** @typedef {import('./fleet-status.js').Summary} Summary */
+
+const CAUSES_SHOWN = 6;
+
+/** @type {Record<string, { condition?: string, query: Record<string, string>, count: (summary: Summary) => number }>} */
+const FILTERS = {
+  failing: { condition: 'failing', query: { status: 'online', failing: '' }, count: summary => summary.Failing },
+  warning: { condition: 'warning', query: { status: 'online', filter: 'Health == "warning"' }, count: summary => summary.Warning },
+  offline: { condition: 'offline', query: { status: 'offline' }, count: summary => summary.Offline },
+  behind: { query: { behind: '' }, count: summary => summary.Behind },
+};
+
+/** @param {{ route: Route }} props */
+export function Fleet({ route }) {
+  const { summary, rollout, answers: [answer] } = useFleet();
+  const [showsAll, setShowsAll] = useState(false);
+  const at = useNow();
+  if (!answer.data) return html`<${Instead} answer=${answer} />`;
+  if (!summary) return html`<div class="empty">
+    <h1>No sites yet</h1>
+    <p>To make this datacenter the hub of a fleet, create an invitation for its sites:</p>
+    <pre>lictor invite -site</pre>
+  </div>`;
+
+  // The results of a link or a search must not be pushed off the screen by the causes.
+  const isDrillDown = ['cause', 'label', 'show', 'after'].some(name => route.query.get(name));
+  const shownMax = showsAll ? Infinity : CAUSES_SHOWN;
+  const issues = fleetIssues(summary, undefined, shownMax);
+  const hidden = summary.CauseCount - Math.min(summary.Causes.length, shownMax);
+  const fine = answer.error ? 'The current status is unknown' : 'No problems reported';
+  return html`
+    <div class="headline">
+      <h1 aria-live="polite">${sentence(fleetPhrases(summary, rollout)) || fine}</h1>
+      <p>${many(summary.Online + summary.Offline, 'site')}, ${summary.Online.toLocaleString('en')} online</p>
+    </div>
+    ${!isDrillDown && rollout && html`<${RolloutCard} rollout=${rollout} />`}
+    ${!isDrillDown && issues.length > 0 && html`<section aria-label="Needs attention" class="causes">
+      ${issues.map(issue => html`<${IssueCard} key=${issue.href} ...${issue} at=${at} />`)}
+      ${hidden > 0 && html`<p class="more">
+        ${showsAll ? `and ${many(hidden, 'less common cause')}` : html`<button type="button" onClick=${() => setShowsAll(true)}>Show ${many(hidden, 'more cause')}</button>`}
+      </p>`}
+    </section>`}
+    <${Sites} ...${{ route, summary, at }} />`;
+}
+
+/** @param {{ route: Route, summary: Summary, at: number }} props */
+function Sites({ route, summary, at }) {
+  const { find, show = '', cause, label, after } = Object.fromEntries(route.query);
+  const filter = Object.hasOwn(FILTERS, show) ? FILTERS[show].query : {};
+  const answer = useSites({ ...filter, ...(cause && { cause, status: 'online' }), ...(label && { label }), ...(find && { search: find.trim() }) }, after);
+  const causeText = summary.Causes.find(({ ID }) => ID === cause)?.Text ?? cause;
+  const choose = (/** @type {string} */ name) => narrow(route, { show: name, cause: '', after: '' });
+  return html`<section aria-label="Sites">
+    <div class="tools">
+      <${Search} route=${route} what="Find a site by name or label" />
+      <div class="choice" role="group" aria-label="Show">
+        <button type="button" aria-pressed=${!show && !cause} onClick=${() => choose('')}>All</button>
+        ${Object.entries(FILTERS).filter(([name, { count }]) => count(summary) > 0 || name === show).map(([name, { condition, count }]) => html`
+          <button type="button" key=${name} aria-pressed=${name === show} onClick=${() => choose(name)}>
+            ${condition && html`<${State} of=${condition} />`}${name} <b>${count(summary).toLocaleString('en')}</b>
+          </button>`)}
+      </div>
+    </div>
+    ${(cause || label) && html`<p class="note filter">
+      <b>${[causeText, label && `Sites with the label ${label}`].filter(Boolean).join('. ')}</b><a class="button" href=${linkToFleet()}>Show all</a>
+    </p>`}
+    <${Instead} answer=${answer} />
+    <ul class="rows sites">${answer.data?.map(site => html`<${Row} key=${site.Name} site=${site} at=${at} />`)}</ul>
+    ${answer.data?.length === 0 && html`<div class="empty"><p>No matching sites.</p></div>`}
+    <${Pages} route=${route} answer=${answer} />
+  </section>`;
+}
+
+/** @param {Site} site */
+function describe({ Status: status, Report: report, Pending: pending }) {
+  if (status === 'pending') return `${many(pending.length, 'device')} to approve`;
+  if (!report) return 'no report';
+  if (report.Rejected) return `rejected revision ${report.Rejected.Revision}`;
+  const [first] = report.Problems;
+  if (!first) return '';
+  return `${first.Service || first.Name || first.Node} is failing${report.ProblemCount > 1 ? `, and ${report.ProblemCount - 1} more` : ''}`;
+}
+
+/** @param {{ site: Site, at: number }} props */
+function Row({ site, at }) {
+  const { Name: name, Status: status, Since: since, Report: report, DesiredRevision: desired } = site;
+  const offline = since ? `offline for ${duration(at - Date.parse(since))}` : 'offline';
+  const applied = report?.AppliedRevision ? `revision ${report.AppliedRevision}` : desired && 'no revision';
+  return html`<li><a class="row" href=${linkToFleet(name)}>
+    <${State} of=${conditionOf(site)} />
+    <b>${name}</b>
+    <${Tags} of=${labelsOf(site)} />
+    <span class="said">${status === 'offline' ? offline : describe(site)}</span>
+    <span class="amount">${applied || ''}${site.Behind && ` → ${desired}`}</span>
+    <span class="amount age">${report && `reported ${duration(at - Date.parse(report.Received))} ago`}</span>
+  </a></li>`;
+}
+
+/**
+ * The number of matches, and links to the first and the next page.
+ * @param {{ route: Route, answer: ReturnType<typeof useSites> }} props
+ */
+export function Pages({ route, answer: { data: sites = [], total = 0, next } }) {
+  const link = (/** @type {string} */ after) => linkTo(route.page, '', { ...Object.fromEntries(route.query), after });
+  const isFirst = !route.query.get('after');
+  if (isFirst && !next) return null;
+  return html`<nav class="pages" aria-label="Pages of sites">
+    <span>${sites.length} of ${many(total, 'site')}</span>
+    ${!isFirst && html`<a class="button" href=${link('')}>First page</a>`}
+    ${next && html`<a class="button" href=${link(next)}>Next page</a>`}
+  </nav>`;
+}

@@ -1,0 +1,145 @@
+// @ts-check
+/** The page of one site at its hub: the last report, and the metrics and log of the site's leader. */
+import { Log } from './agent.js';
+import { PendingDevices } from './approvals.js';
+import { conditionOf, labelsOf, linkToFleet } from './fleet-status.js';
+import { html, useState } from './html.js';
+import { useAnswer, useLive } from './live.js';
+import { contains, Copy, Icon, Instead, many, Search, State, useNow } from './parts.js';
+import { linkTo } from './route.js';
+import { duration } from './time.js';
+
+/** @typedef {import('./fleet-status.js').Report} Report */
+/** @typedef {import('./fleet-status.js').Route} Route */
+/** @typedef {import('./fleet-status.js').Site} Site */
+
+const METRICS_SHOWN = 200;
+const VIEWS = { '': 'Report', metrics: 'Metrics', log: 'Log' };
+
+/** @param {{ route: Route }} props */
+export function SitePage({ route }) {
+  const path = `/v1/site/${encodeURIComponent(route.name)}`;
+  const answer = useLive(`${path}?stale`);
+  return html`
+    <a class="back" href=${linkToFleet()}><${Icon} of="back" />Fleet</a>
+    ${answer.data ? html`<${Known} site=${answer.data} ...${{ route, path }} />` : html`<${Instead} answer=${answer} />`}`;
+}
+
+/** @param {{ site: Site, route: Route, path: string }} props */
+function Known({ site, route, path }) {
+  const at = useNow();
+  const { Name: name, Status: status, Since: since } = site;
+  const isOnline = status === 'online';
+  const view = (isOnline && route.query.get('view')) || '';
+  const presence = { online: 'Online', offline: 'Offline', pending: 'Waiting for approval', removed: 'Removed' }[status];
+  return html`
+    <div class="headline">
+      <h1><${State} of=${conditionOf(site)} />${name}</h1>
+      <p>${presence}${since && ` for ${duration(at - Date.parse(since))}`}${site.Transport && `, connected to ${site.HubServer} over ${site.Transport.toUpperCase()}`}</p>
+      <p class="tags">${labelsOf(site).map(label => html`<a href=${linkToFleet('', { label })}><i>${label}</i></a>`)}</p>
+    </div>
+    ${isOnline && html`<nav class="tools" aria-label="Views of the site"><div class="choice">
+      ${Object.entries(VIEWS).map(([id, title]) => html`<a class="button" href=${linkToFleet(name, { view: id })} aria-current=${id === view ? 'page' : undefined}>${title}</a>`)}
+      <a class="button" href=${linkTo('services', '', { dc: name })}>Browse services</a>
+    </div></nav>`}
+    ${view === 'log' ? html`<${Log} route=${route} path=${`${path}/agent/monitor`} />`
+      : view === 'metrics' ? html`<${Metrics} route=${route} path=${`${path}/agent/metrics`} />`
+      : html`<${Details} site=${site} at=${at} />`}`;
+}
+
+/** @param {{ site: Site, at: number }} props */
+function Details({ site, at }) {
+  const { Report: report, Device: device, Duplicate: duplicate } = site;
+  return html`
+    ${duplicate && html`<p class="note warning">A second device at ${duplicate} uses the key of this site. Its data directory may have been copied.</p>`}
+    ${report && site.Status !== 'online' && html`<p class="note warning">This is the last report before the site went offline. It may be out of date.</p>`}
+    ${report?.Rejected && html`<div class="note failing"><b>The site rejected revision ${report.Rejected.Revision}</b><pre>${report.Rejected.Error}</pre></div>`}
+    ${device && html`<${Facts} ...${{ site, device, at }} />`}
+    ${report && report.ProblemCount > 0 && html`<${Problems} report=${report} />`}
+    ${report && html`<${Services} report=${report} dc=${site.Status === 'online' ? site.Name : ''} />`}
+    ${site.Pending.length > 0 && html`<section aria-label="Pending devices"><h2>Pending devices</h2><${PendingDevices} sites=${[site]} /></section>`}`;
+}
+
+/** @param {number | null} skew_ms */
+function describeSkew(skew_ms) {
+  if (skew_ms === null) return 'unknown';
+  return Math.abs(skew_ms) < 1000 ? 'under 1 s' : `${duration(Math.abs(skew_ms))} ${skew_ms > 0 ? 'ahead of' : 'behind'} the hub`;
+}
+
+/** @param {{ site: Site, device: import('./fleet-status.js').Device, at: number }} props */
+function Facts({ site: { Report: report, DesiredRevision: desired, Behind: isBehind, ClockSkewMs: skew }, device, at }) {
+  const applied = report?.AppliedRevision ? `${report.AppliedRevision}${report.Converged ? '' : ' (nodes are still loading it)'}` : 'none';
+  return html`<dl class="facts panel">
+    <div><dt>Last report</dt><dd>${report ? `${duration(at - Date.parse(report.Received))} ago` : 'none'}</dd></div>
+    <div><dt>Applied revision</dt><dd>${report ? applied : 'unknown'}</dd></div>
+    <div><dt>Desired revision</dt><dd>${desired || 'none'}${isBehind && ' (not applied yet)'}</dd></div>
+    <div><dt>Version</dt><dd>lictor ${device.Version}</dd></div>
+    <div><dt>Clock skew</dt><dd>${describeSkew(skew)}</dd></div>
+    <div><dt>Node</dt><dd>${device.Node}</dd></div>
+    <div><dt>Address</dt><dd>${device.Address}</dd></div>
+    <div><dt>Fingerprint</dt><dd><${Copy} text=${device.Fingerprint} /></dd></div>
+  </dl>`;
+}
+
+/** @param {{ report: Report }} props */
+const Problems = ({ report: { Problems: problems, ProblemCount: count } }) => html`<section aria-label="Problems">
+  <h2>${many(count, 'problem')}</h2>
+  <div class="causes">
+    ${problems.map(({ Kind: kind, Node: node, Service: service, Name: name, Detail: detail }) => html`<div class="cause failing">
+      <${State} of="failing" />
+      <h3>${service || name || node}</h3>
+      <p>${kind === 'node' ? 'the node is unreachable' : `${kind}${service && ` ${name}`}${node && ` on ${node}`}`}</p>
+      ${detail && html`<pre>${detail}</pre>`}
+    </div>`)}
+    ${count > problems.length && html`<p class="more">and ${count - problems.length} more, which the report omits</p>`}
+  </div>
+</section>`;
+
+/** @param {{ report: Report, dc: string }} props `dc` is empty if the site cannot be queried. */
+const Services = ({ report: { Services: services, ServiceCount: count }, dc }) => html`<section aria-label="Services">
+  <h2>${many(count, 'service')}</h2>
+  <ul class="rows">${services.map(({ Name: name, Critical: failing, Warning: warning, Passing: passing }) => {
+    const counts = Object.entries({ failing, warning, passing }).filter(([, instances]) => instances > 0);
+    return html`<li><a class="row" href=${dc ? linkTo('services', name, { dc }) : undefined}>
+      <${State} of=${counts[0]?.[0] ?? 'unchecked'} /><b>${name}</b>
+      <span class="amount wide">${counts.map(([condition, instances]) => `${instances} ${condition}`).join(', ')}</span>
+    </a></li>`;
+  })}</ul>
+  ${count > services.length && html`<p class="more">and ${count - services.length} more, which the report omits</p>`}
+</section>`;
+
+/**
+ * The rows of a metrics response. The site wrote it, so it may have any shape.
+ * @param {any} response
+ * @returns {string[][]}
+ */
+function metricRows(response) {
+  const text = (/** @type {unknown} */ value) => (typeof value === 'number' ? value.toLocaleString('en') : typeof value === 'string' ? value : '');
+  return [['Gauges', 'Value', ''], ['Counters', 'Sum', 'sum '], ['Samples', 'Mean', 'mean ']].flatMap(([list, field, prefix]) =>
+    (Array.isArray(response?.[list]) ? response[list] : []).map((/** @type {any} */ metric) => [
+      text(metric?.Name),
+      Object.entries(metric?.Labels ?? {}).map(([name, value]) => `${name}=${text(value)}`).join(' '),
+      prefix + text(metric?.[field]),
+    ]));
+}
+
+/**
+ * Loads the metrics only on request, because the site's uplink may be metered.
+ * @param {{ route: Route, path: string }} props
+ */
+function Metrics({ route, path }) {
+  const [turn, setTurn] = useState(0);
+  const answer = useAnswer(path, turn);
+  const rows = metricRows(!answer.error && answer.data).filter(row => contains(row, route.query.get('find') ?? ''));
+  return html`<section aria-label="Metrics">
+    <div class="tools">
+      <${Search} route=${route} what="Find a metric" />
+      <button type="button" onClick=${() => setTurn(turn + 1)}>Refresh</button>
+    </div>
+    <${Instead} answer=${answer.error ? { error: answer.error } : answer} />
+    <ul class="rows metrics">${rows.slice(0, METRICS_SHOWN).map(([name, labels, value]) => html`<li class="row">
+      <code>${name}</code><span class="said">${labels}</span><span class="amount">${value}</span>
+    </li>`)}</ul>
+    ${rows.length > METRICS_SHOWN && html`<p class="more">${rows.length - METRICS_SHOWN} more. Use the search to narrow the list.</p>`}
+  </section>`;
+}

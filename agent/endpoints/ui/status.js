@@ -1,0 +1,89 @@
+// @ts-check
+/** Problems that the catalog does not show: this agent's plugins, discoverers and templates, and a hub's sites. */
+import { fleetIssues, fleetPhrases, useFleet } from './fleet-status.js';
+import { useEvery } from './live.js';
+import { many } from './parts.js';
+import { linkTo } from './route.js';
+
+/** @typedef {import('./parts.js').Issue} Issue */
+/** @typedef {{ name: string, condition: string, detail: string }} Part */
+
+const POLL_MS = 10_000;
+const FLEET_CAUSES_SHOWN = 3;
+
+/** @type {(...clauses: unknown[]) => string} */
+const joined = (...clauses) => clauses.filter(Boolean).join('; ');
+
+/** @type {{ title: string, noun: string, path: string, describe: (item: any) => Part }[]} */
+const KINDS = [
+  {
+    title: 'Plugins',
+    noun: 'Plugin',
+    path: '/v1/agent/plugins',
+    describe: ({ Name, Serving, Refused, SourceError }) => ({
+      name: Name,
+      condition: !Serving ? 'failing' : Refused || SourceError ? 'warning' : 'passing',
+      detail: joined(Serving ? `${Serving.Name} ${Serving.Version} is active` : 'no active version', Refused && `update rejected: ${Refused.Reason}`, SourceError),
+    }),
+  },
+  {
+    title: 'Discovery',
+    noun: 'Discoverer',
+    path: '/v1/agent/discovery',
+    describe: ({ Name, Services, Error: error, LastSuccessMs, Blocked, Rejected, Rejections }) => ({
+      name: Name,
+      condition: error ? 'failing' : Rejected + Blocked > 0 ? 'warning' : LastSuccessMs === null ? 'unknown' : 'passing',
+      detail: joined(
+        many(Services, 'service'),
+        Blocked > 0 && `${Blocked} blocked by ACLs`,
+        error && `the last run failed: ${error}`,
+        Rejected > 0 && `${Rejected} rejected, such as ${Rejections[0].ID}: ${Rejections[0].Reason}`,
+      ),
+    }),
+  },
+  {
+    title: 'Templates',
+    noun: 'Template',
+    path: '/v1/agent/templates',
+    describe: ({ Destination, Source, Error: error, WaitsFor }) => ({
+      name: Destination,
+      condition: error ? 'failing' : WaitsFor.length > 0 ? 'warning' : 'passing',
+      detail: error || (WaitsFor.length > 0 ? `waiting for ${WaitsFor.join(', ')}` : `from ${Source}`),
+    }),
+  },
+];
+
+/** The plugins, discoverers and templates of the agent that serves the page. */
+export function useAgentParts() {
+  const answers = KINDS.map(({ path }) => useEvery(path, POLL_MS));
+  const groups = KINDS.map(({ title, noun, describe }, place) => ({ title, noun, parts: /** @type {Part[]} */ (answers[place].data?.map(describe) ?? []) }));
+  return { groups, answers };
+}
+
+/**
+ * The problems, and phrases for a headline. There are none while the page shows another datacenter.
+ * `isComplete` is false while a request that the token may make has no response or has failed.
+ * @param {{ query: URLSearchParams }} route
+ * @returns {{ issues: Issue[], count: number, phrases: string[], isComplete: boolean, isLoading: boolean }}
+ */
+export function useStatus(route) {
+  const { groups, answers: agentAnswers } = useAgentParts();
+  const { summary, rollout, answers: fleetAnswers } = useFleet();
+  if (route.query.get('dc')) return { issues: [], count: 0, phrases: [], isComplete: true, isLoading: false };
+
+  const own = groups.flatMap(({ noun, parts }) => parts
+    .filter(({ condition }) => condition === 'failing' || condition === 'warning')
+    .map(({ name, condition, detail }) => ({ condition, title: `${noun} ${name}`, note: 'on this agent', detail, href: linkTo('agent') })));
+  const ownPhrases = own.length > 1
+    ? [`this agent has ${own.length} problems`]
+    : own.map(({ title, condition }) => `${title} ${condition === 'failing' ? 'is failing' : 'has a warning'}`);
+  const fleet = summary ? fleetIssues(summary, rollout, FLEET_CAUSES_SHOWN) : [];
+  const answers = [...agentAnswers, ...fleetAnswers];
+  return {
+    issues: [...fleet, ...own],
+    count: own.length + fleet.length + Math.max(0, (summary?.CauseCount ?? 0) - FLEET_CAUSES_SHOWN),
+    phrases: [...(summary ? fleetPhrases(summary, rollout) : []), ...ownPhrases],
+    isComplete: answers.every(({ data, error }) => (error ? error.kind === 'denied' || error.kind === 'missing' : data)),
+    isLoading: answers.some(({ data, error }) => !data && !error),
+  };
+}
