@@ -8,6 +8,7 @@
 //! object should also accept an array of one.
 
 mod lexer;
+pub mod outline;
 mod parser;
 mod repeats;
 
@@ -44,7 +45,7 @@ pub fn parse(text: &str) -> Result<Value, ParseError> {
         return parse_json(text);
     }
     check_size(text)?;
-    parser::document(text)
+    parser::document(text).map(Value::from)
 }
 
 /// As [`parse`], but a repeated JSON field is collected like a repeated HCL block instead of replacing the first.

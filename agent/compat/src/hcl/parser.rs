@@ -5,15 +5,16 @@
 use serde_json::{Map, Value};
 
 use super::lexer::{Lexer, Position, Token};
+use super::outline::{Content, Node};
 use super::{DEPTH_MAX, ParseError};
 
 /// Reads a whole document.
-pub(super) fn document(text: &str) -> Result<Value, ParseError> {
+pub(super) fn document(text: &str) -> Result<Node, ParseError> {
     let mut lexer = Lexer::new(text);
     let (token, place) = lexer.next()?;
     let mut parser = Parser { lexer, token, place };
     let members = parser.members(&Token::End, 1)?;
-    Ok(Value::Object(members))
+    Ok(Node { line: 1, content: Content::Object(members) })
 }
 
 /// One token of lookahead is enough for HCL 1.
@@ -32,12 +33,11 @@ impl Parser<'_> {
     }
 
     /// Members of an object until `end`, which stays the current token. Commas between members are optional.
-    fn members(&mut self, end: &Token, depth: usize) -> Result<Map<String, Value>, ParseError> {
+    fn members(&mut self, end: &Token, depth: usize) -> Result<Vec<(String, Node)>, ParseError> {
         self.check_depth(depth)?;
-        let mut members = Map::new();
+        let mut members = Vec::new();
         while self.token != *end {
-            let (key, value) = self.member(depth)?;
-            insert(&mut members, key, value);
+            members.push(self.member(depth)?);
             if self.token == Token::Comma {
                 self.advance()?;
             }
@@ -46,7 +46,7 @@ impl Parser<'_> {
     }
 
     /// `key = value`, `key { ... }` or `key "label" ... { ... }`.
-    fn member(&mut self, depth: usize) -> Result<(String, Value), ParseError> {
+    fn member(&mut self, depth: usize) -> Result<(String, Node), ParseError> {
         let place = self.place;
         let key = match self.advance()? {
             Token::Identifier(key) | Token::Text(key) => key,
@@ -62,7 +62,7 @@ impl Parser<'_> {
         let block = match (&self.token, labels.is_empty()) {
             (Token::Assign, true) => {
                 self.advance()?;
-                return Ok((key, self.value(depth)?));
+                return Ok((key, Node { line: place.line, content: self.value(depth)? }));
             }
             (Token::Assign, false) => {
                 return Err(self.place.error(format!(
@@ -80,23 +80,20 @@ impl Parser<'_> {
                 return Err(self.place.error(format!("expected: IDENT | STRING | ASSIGN | LBRACE got: {kind}")));
             }
         };
-        let value = labels.into_iter().rev().fold(block, |inner, label| {
-            let mut around = Map::new();
-            around.insert(label, inner);
-            Value::Object(around)
-        });
-        Ok((key, value))
+        let node = |content| Node { line: place.line, content };
+        let labeled = labels.into_iter().rev().fold(block, |inner, label| Content::Object(vec![(label, node(inner))]));
+        Ok((key, node(labeled)))
     }
 
     /// `{ ... }`, with the opening brace as the current token.
-    fn object(&mut self, depth: usize) -> Result<Value, ParseError> {
+    fn object(&mut self, depth: usize) -> Result<Content, ParseError> {
         self.advance()?;
         let members = self.members(&Token::BraceClose, depth + 1)?;
         self.advance()?;
-        Ok(Value::Object(members))
+        Ok(Content::Object(members))
     }
 
-    fn value(&mut self, depth: usize) -> Result<Value, ParseError> {
+    fn value(&mut self, depth: usize) -> Result<Content, ParseError> {
         if self.token == Token::BraceOpen {
             return self.object(depth);
         }
@@ -105,9 +102,9 @@ impl Parser<'_> {
         }
         let place = self.place;
         match self.advance()? {
-            Token::Text(text) => Ok(Value::String(text)),
-            Token::Number(number) => Ok(Value::Number(number)),
-            Token::Bool(bool) => Ok(Value::Bool(bool)),
+            Token::Text(text) => Ok(Content::Scalar(Value::String(text))),
+            Token::Number(number) => Ok(Content::Scalar(Value::Number(number))),
+            Token::Bool(bool) => Ok(Content::Scalar(Value::Bool(bool))),
             Token::Identifier(name) => {
                 Err(place.error(format!("Unknown token: {}:{} IDENT {name}", place.line, place.column)))
             }
@@ -116,12 +113,12 @@ impl Parser<'_> {
     }
 
     /// `[ ... ]`: commas are required between items, one more may follow the last.
-    fn list(&mut self, depth: usize) -> Result<Value, ParseError> {
+    fn list(&mut self, depth: usize) -> Result<Content, ParseError> {
         self.check_depth(depth)?;
         self.advance()?;
         let mut items = Vec::new();
         while self.token != Token::BracketClose {
-            items.push(self.value(depth)?);
+            items.push(Node { line: self.place.line, content: self.value(depth)? });
             if self.token == Token::Comma {
                 self.advance()?;
             } else if self.token != Token::BracketClose {
@@ -130,7 +127,7 @@ impl Parser<'_> {
             }
         }
         self.advance()?;
-        Ok(Value::Array(items))
+        Ok(Content::List(items))
     }
 
     fn check_depth(&self, depth: usize) -> Result<(), ParseError> {

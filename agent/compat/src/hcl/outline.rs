@@ -1,0 +1,139 @@
+//! A document as it is written: every value has its line, and repeated keys stay separate.
+
+use serde_json::{Deserializer, Map, Value};
+
+use super::{ParseError, check_size, parse_json, parser, without_place};
+
+/// A value and its position.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Node {
+    /// The line of the value's key, or of the value itself in a list. The first line is 1.
+    pub line: usize,
+    /// The value.
+    pub content: Content,
+}
+
+/// The value of a [`Node`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum Content {
+    /// A block or an object, with its fields in the order of the document.
+    Object(Vec<(String, Node)>),
+    /// A list.
+    List(Vec<Node>),
+    /// A string, number, boolean or null.
+    Scalar(Value),
+}
+
+/// Merges repeated keys as [`super::parse`] does for HCL.
+impl From<Node> for Value {
+    fn from(node: Node) -> Value {
+        match node.content {
+            Content::Object(fields) => {
+                let mut object = Map::new();
+                for (key, value) in fields {
+                    parser::insert(&mut object, key, value.into());
+                }
+                Value::Object(object)
+            }
+            Content::List(items) => items.into_iter().map(Value::from).collect(),
+            Content::Scalar(value) => value,
+        }
+    }
+}
+
+/// Reads HCL, or JSON if the first character is `{`.
+///
+/// # Errors
+/// As [`super::parse`].
+pub fn parse(text: &str) -> Result<Node, ParseError> {
+    if text.trim_start().starts_with('{') {
+        return from_json(text);
+    }
+    check_size(text)?;
+    parser::document(text)
+}
+
+/// Reads JSON.
+///
+/// # Errors
+/// As [`parse_json`].
+pub fn from_json(text: &str) -> Result<Node, ParseError> {
+    // This validates the syntax and the depth, so the scanner needs to check neither.
+    parse_json(text)?;
+    let mut scanner = Scanner { rest: text, line: 1 };
+    match text.trim().is_empty() {
+        true => Ok(Node { line: 1, content: Content::Object(Vec::new()) }),
+        false => scanner.node().ok_or_else(|| without_place("invalid JSON".to_owned())),
+    }
+}
+
+/// Walks through valid JSON.
+struct Scanner<'a> {
+    rest: &'a str,
+    line: usize,
+}
+
+impl Scanner<'_> {
+    fn skip_separators(&mut self) {
+        let rest = self.rest.trim_start_matches([' ', '\t', '\r', '\n', ',', ':']);
+        self.line += self.rest[..self.rest.len() - rest.len()].matches('\n').count();
+        self.rest = rest;
+    }
+
+    fn take(&mut self, bracket: char) -> bool {
+        self.skip_separators();
+        self.rest.strip_prefix(bracket).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn scalar(&mut self) -> Option<Value> {
+        let mut values = Deserializer::from_str(self.rest).into_iter();
+        let value = values.next()?.ok()?;
+        self.rest = &self.rest[values.byte_offset()..];
+        Some(value)
+    }
+
+    fn node(&mut self) -> Option<Node> {
+        self.skip_separators();
+        let line = self.line;
+        let content = if self.take('{') {
+            let mut fields = Vec::new();
+            while !self.take('}') {
+                let (line, key) = (self.line, self.scalar()?.as_str()?.to_owned());
+                fields.push((key, Node { line, ..self.node()? }));
+            }
+            Content::Object(fields)
+        } else if self.take('[') {
+            let mut items = Vec::new();
+            while !self.take(']') {
+                items.push(self.node()?);
+            }
+            Content::List(items)
+        } else {
+            Content::Scalar(self.scalar()?)
+        };
+        Some(Node { line, content })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines(node: &Node) -> Vec<usize> {
+        let inner: Vec<usize> = match &node.content {
+            Content::Object(fields) => fields.iter().flat_map(|(_, node)| lines(node)).collect(),
+            Content::List(items) => items.iter().flat_map(lines).collect(),
+            Content::Scalar(_) => Vec::new(),
+        };
+        [vec![node.line], inner].concat()
+    }
+
+    #[test]
+    fn hcl_and_json_have_the_same_lines_and_values() {
+        let hcl = parse("\na \"b\" {\n c = [\n1,\n\"]\"] }\na \"d\" {}").unwrap();
+        let json = parse("{\n\"a\": {\"b\": {\n \"c\": [\n1,\n\"\\u005d\"] }},\n\"a\": {\"d\": {}}}").unwrap();
+        assert_eq!(lines(&hcl), [1, 2, 2, 3, 4, 5, 6, 6]);
+        assert_eq!(hcl, json);
+        assert_eq!(Value::from(json), serde_json::json!({"a": [{"b": {"c": [1, "]"]}}, {"d": {}}]}));
+    }
+}
