@@ -32,6 +32,23 @@ pub enum ItemKind {
     Template,
 }
 
+impl ItemKind {
+    /// The name in messages.
+    pub fn name(self) -> &'static str {
+        match self {
+            ItemKind::Prefix => "prefix",
+            ItemKind::Key => "key",
+            ItemKind::Policy => "policy",
+            ItemKind::PluginFile => "plugin file",
+            ItemKind::PluginSignature => "plugin signature",
+            ItemKind::Plugin => "plugin",
+            ItemKind::Service => "service",
+            ItemKind::Check => "check",
+            ItemKind::Template => "template",
+        }
+    }
+}
+
 /// One key, policy, file or definition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]

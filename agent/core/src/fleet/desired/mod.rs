@@ -5,10 +5,17 @@
 //! [`super::rollout`] decides which revision each site gets.
 
 mod bundle;
+pub mod check;
+pub mod limits;
+pub mod plan;
 mod revision;
+pub mod store;
+#[cfg(test)]
+mod tests;
 
 pub use bundle::{Bundle, Definition, Item, ItemKind, Items, PolicyItem};
-pub use revision::{Assignment, Revision};
+pub use limits::{check_bundle, check_item};
+pub use revision::{Assignment, Revision, RevisionHeader, Tier};
 
 /// The number of a revision. Revision 0 is empty, and is not stored.
 pub type RevisionId = u64;

@@ -1,22 +1,81 @@
 //! Revisions, and the bundle that each site gets from one.
+//!
+//! The list of assignments is the revision's *manifest*. It can exceed the size of a document, so it is stored as a
+//! blob. The revision's document is a [`RevisionHeader`].
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Bundle, Item, RevisionId};
+use super::{Bundle, Item, ItemKind, Items, RevisionId};
+use crate::fleet::blob::BlobRef;
 use crate::fleet::{Labels, selects};
+use crate::plugin::release::store_name;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, UnixMs};
 
+/// The precedence of an assignment. The items of a higher tier replace those of a lower one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Tier {
+    /// An ordinary assignment.
+    #[default]
+    Ordinary,
+    /// An assignment with `override = true`.
+    Override,
+    /// A `site` block. It selects only the site that has its name.
+    Site,
+}
+
 /// Items for the sites that a selector matches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 pub struct Assignment {
     /// The name in the fleet directory.
     pub name: String,
+    /// The precedence.
+    pub tier: Tier,
     /// Selects sites by name and label. Empty selects all sites.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
     pub sites: Labels,
+    /// The key prefixes and templates whose content is never printed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sensitive: Vec<String>,
     /// The items.
     pub items: Vec<Item>,
+}
+
+/// What an assignment does to the items of earlier ones: it sets their content, or removes them.
+pub(super) type Effects = BTreeMap<(ItemKind, String), Option<BlobRef>>;
+
+impl Assignment {
+    /// The block in messages, such as `assignment "base"`.
+    pub fn title(&self) -> String {
+        format!("{} {:?}", if self.tier == Tier::Site { "site" } else { "assignment" }, self.name)
+    }
+
+    /// The key by which the assignments of a revision are sorted.
+    pub fn order(&self) -> (Tier, &str) {
+        (self.tier, &self.name)
+    }
+
+    /// Whether the assignment applies to a site.
+    pub fn selects(&self, site: &str, labels: &Labels) -> bool {
+        if self.tier == Tier::Site { self.name == site } else { selects(&self.sites, site, labels) }
+    }
+
+    /// A plugin file also replaces the signature and release of an earlier file, which would not match it.
+    pub(super) fn effects(&self) -> Effects {
+        let mut effects = Effects::new();
+        let has_plugin = |name: &str| self.items.iter().any(|item| item.kind == ItemKind::Plugin && item.name == name);
+        for item in self.items.iter().filter(|item| item.kind == ItemKind::PluginFile && has_plugin(&item.name)) {
+            effects.insert((ItemKind::PluginSignature, item.name.clone()), None);
+            effects.insert((ItemKind::PluginFile, store_name(&item.name)), None);
+            effects.insert((ItemKind::PluginSignature, store_name(&item.name)), None);
+        }
+        effects.extend(self.items.iter().map(|item| ((item.kind, item.name.clone()), Some(item.content))));
+        effects
+    }
 }
 
 /// One version of the desired state of all sites.
@@ -28,41 +87,120 @@ pub struct Revision {
     pub id: RevisionId,
     /// When the revision was stored.
     pub created_ms: UnixMs,
-    /// An item of a later assignment replaces one of the same type and name.
+    /// Sorted by [`Assignment::order`]. An item of a later assignment replaces one of the same type and name.
     pub assignments: Vec<Assignment>,
 }
 
-impl Revision {
-    /// The desired state of one site.
-    pub fn bundle(&self, site: &str, labels: &Labels) -> Bundle {
-        let selected = self.assignments.iter().filter(|assignment| selects(&assignment.sites, site, labels));
-        let items = selected.flat_map(|assignment| &assignment.items);
-        Bundle { revision: self.id, items: items.map(|item| ((item.kind, item.name.clone()), item.content)).collect() }
-    }
+/// The stored record of a revision.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RevisionHeader {
+    /// The number.
+    #[serde(rename = "ID")]
+    pub id: RevisionId,
+    /// When the revision was stored.
+    pub created_ms: UnixMs,
+    /// The revision that was stable at that time.
+    pub base: RevisionId,
+    /// The user, as the client names them.
+    pub author: String,
+    /// The accessor ID of the ACL token that stored the revision. Empty without ACLs.
+    #[serde(rename = "AccessorID")]
+    pub accessor: String,
+    /// The user's description of the change.
+    pub message: String,
+    /// The assignments in JSON.
+    pub manifest: BlobRef,
+}
 
-    /// The positions of the assignments that select a site. Sites with equal results have equal bundles.
-    pub fn selection(&self, site: &str, labels: &Labels) -> Vec<usize> {
-        (0..self.assignments.len()).filter(|at| selects(&self.assignments[*at].sites, site, labels)).collect()
-    }
-
-    /// The ID of the document that stores a revision.
-    pub fn document_id(id: RevisionId) -> String {
-        format!("{id:020}")
-    }
-
-    /// The document that stores this revision.
+impl RevisionHeader {
+    /// The document that stores this header.
     pub fn document(&self) -> Document {
         let text = serde_json::to_string(self).expect("strings and numbers can be serialized");
         Document::new(Collection::Revision, &Revision::document_id(self.id), text.into())
     }
 }
 
+impl Revision {
+    /// A revision with these assignments, in order of precedence.
+    pub fn new(id: RevisionId, mut assignments: Vec<Assignment>) -> Revision {
+        assignments.sort_by(|one, other| one.order().cmp(&other.order()));
+        Revision { id, created_ms: 0, assignments }
+    }
+
+    /// The desired state of one site.
+    pub fn bundle(&self, site: &str, labels: &Labels) -> Bundle {
+        Bundle { revision: self.id, items: self.merge(&self.selection(site, labels)) }
+    }
+
+    /// The positions of the assignments that select a site. Sites with equal results have equal bundles.
+    pub fn selection(&self, site: &str, labels: &Labels) -> Vec<usize> {
+        let mut selection = self.shared_selection(site, labels);
+        selection.extend(self.position(Tier::Site, site));
+        selection
+    }
+
+    /// The assignments that are not `site` blocks.
+    pub fn shared(&self) -> &[Assignment] {
+        &self.assignments[..self.assignments.partition_point(|assignment| assignment.tier < Tier::Site)]
+    }
+
+    /// As [`Revision::selection`], without the `site` block.
+    pub(super) fn shared_selection(&self, site: &str, labels: &Labels) -> Vec<usize> {
+        let shared = self.shared().iter().enumerate();
+        shared.filter(|(_, assignment)| assignment.selects(site, labels)).map(|(position, _)| position).collect()
+    }
+
+    pub(super) fn position(&self, tier: Tier, name: &str) -> Option<usize> {
+        self.assignments.binary_search_by(|assignment| assignment.order().cmp(&(tier, name))).ok()
+    }
+
+    /// The items that the assignments at these positions yield together.
+    pub(super) fn merge(&self, selection: &[usize]) -> Items {
+        let mut items = Items::new();
+        for (key, content) in selection.iter().flat_map(|position| self.assignments[*position].effects()) {
+            match content {
+                Some(content) => items.insert(key, content),
+                None => items.remove(&key),
+            };
+        }
+        items
+    }
+
+    /// The items of all assignments.
+    pub fn items(&self) -> impl Iterator<Item = &Item> {
+        self.assignments.iter().flat_map(|assignment| &assignment.items)
+    }
+
+    /// The content of the manifest blob.
+    pub fn manifest(&self) -> Vec<u8> {
+        serde_json::to_vec(&self.assignments).expect("strings and numbers can be serialized")
+    }
+
+    /// The ID of the document that stores a revision's header.
+    pub fn document_id(id: RevisionId) -> String {
+        format!("{id:020}")
+    }
+}
+
 impl State {
-    /// Decodes a revision. Topic: `documents` of [`Collection::Revision`].
+    /// Decodes a revision, which can have megabytes. Topic: `documents` of [`Collection::Revision`].
     pub fn revision(&self, id: RevisionId) -> Option<Revision> {
         if id == 0 {
             return Some(Revision::default());
         }
+        let RevisionHeader { created_ms, manifest, .. } = self.revision_header(id)?;
+        Some(Revision { id, created_ms, assignments: serde_json::from_slice(&self.blob(&manifest)?).ok()? })
+    }
+
+    /// The header of a stored revision.
+    pub fn revision_header(&self, id: RevisionId) -> Option<RevisionHeader> {
         serde_json::from_str(&self.document(Collection::Revision, &Revision::document_id(id)).value?.text).ok()
+    }
+
+    /// The headers of all stored revisions, oldest first.
+    pub fn revision_headers(&self) -> Vec<RevisionHeader> {
+        let documents = self.documents_below(Collection::Revision, "0");
+        documents.filter_map(|(_, document)| serde_json::from_str(&document.text).ok()).collect()
     }
 }

@@ -1,0 +1,201 @@
+//! Validates the structure of a revision: names, order, limits and conflicts. The content of items is not read here.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::limits::{ASSIGNMENTS_MAX, MANIFEST_BYTES_MAX, PLUGINS_MAX, REVISION_BYTES_MAX, Usage, check_item, cost};
+use super::{Assignment, ItemKind, Revision, Tier};
+use crate::fleet::blob::BlobRef;
+use crate::fleet::{Labels, check_selector, is_name};
+
+/// The labels of each site, by name.
+pub type Sites = BTreeMap<String, Labels>;
+
+/// A rule that a revision violates.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Violation {
+    /// The position of the assignment, unless the violation concerns the whole revision.
+    pub assignment: Option<usize>,
+    /// The item within that assignment.
+    pub item: Option<(ItemKind, String)>,
+    /// The position of an earlier assignment that conflicts with it.
+    pub other: Option<usize>,
+    /// The cause and the remedy.
+    pub message: String,
+}
+
+impl Violation {
+    fn new(assignment: Option<usize>, message: String) -> Violation {
+        Violation { assignment, item: None, other: None, message }
+    }
+}
+
+/// Validates a revision. Conflicts and the limits of a bundle are checked for `sites`, and for the sites that the
+/// selectors themselves describe.
+pub fn check(revision: &Revision, sites: &Sites) -> Vec<Violation> {
+    let mut violations: Vec<_> = check_totals(revision).map(|message| Violation::new(None, message)).collect();
+    if !violations.is_empty() {
+        return violations;
+    }
+    for (position, assignment) in revision.assignments.iter().enumerate() {
+        violations.extend(check_assignment(position, assignment));
+    }
+    if violations.is_empty() {
+        let mut reported = BTreeSet::new();
+        for (selection, group) in groups(revision, sites) {
+            let found = conflicts(revision, &selection, &group.example).into_iter();
+            let found = found.chain(check_usage(revision, &selection, &group));
+            violations.extend(found.filter(|one| reported.insert((one.assignment, one.other, one.item.clone()))));
+        }
+    }
+    violations
+}
+
+/// The distinct blobs of a revision, without its manifest.
+pub fn blobs(revision: &Revision) -> BTreeSet<BlobRef> {
+    revision.items().map(|item| item.content).collect()
+}
+
+fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
+    let manifest = BlobRef::of(&revision.manifest());
+    let bytes = blobs(revision).iter().map(cost).fold(cost(&manifest), u64::saturating_add);
+    let totals = [
+        (revision.shared().len() as u64, ASSIGNMENTS_MAX as u64, "assignment blocks: use site blocks for single sites"),
+        (manifest.size, MANIFEST_BYTES_MAX, "bytes for the list of its items: remove some items"),
+        (bytes, REVISION_BYTES_MAX, "bytes of storage: remove some plugins or keys"),
+    ];
+    let exceeded = totals.into_iter().filter(|(used, max, _)| used > max);
+    let unsorted = !revision.assignments.is_sorted_by(|one, next| one.order() < next.order());
+    exceeded
+        .map(|(used, max, unit)| format!("the revision needs {used} of at most {max} {unit}"))
+        .chain(unsorted.then(|| "the assignments must be unique, and sorted by tier and name".to_owned()))
+}
+
+/// Validates the name and the selector of an assignment.
+///
+/// # Errors
+/// One of them is invalid.
+pub fn check_heading(assignment: &Assignment) -> Result<(), String> {
+    if !is_name(&assignment.name) {
+        return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
+    }
+    if assignment.tier == Tier::Site && !assignment.sites.is_empty() {
+        return Err("a site block cannot have a selector".to_owned());
+    }
+    check_selector(&assignment.sites).map_err(|reason| format!("sites: {reason}"))
+}
+
+/// Validates the `nodes` selector of a definition. Its keys are node metadata, which may have uppercase letters.
+///
+/// # Errors
+/// A key or pattern is invalid.
+pub fn check_nodes(nodes: &Labels) -> Result<(), String> {
+    let lowercase = nodes.iter().map(|(key, pattern)| (key.to_ascii_lowercase(), pattern.clone())).collect();
+    check_selector(&lowercase).map_err(|reason| format!("nodes: {reason}"))
+}
+
+fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> {
+    let violation = |reason: String| Violation::new(Some(position), format!("{}: {reason}", assignment.title()));
+    let named = |kind| assignment.items.iter().filter(move |item| item.kind == kind).map(|item| item.name.as_str());
+    let prefixes: BTreeSet<&str> = named(ItemKind::Prefix).collect();
+    let mut violations: Vec<_> = check_heading(assignment).err().into_iter().map(violation).collect();
+    if named(ItemKind::Plugin).count() > PLUGINS_MAX || named(ItemKind::PluginFile).count() > 2 * PLUGINS_MAX {
+        violations.push(violation(format!("at most {PLUGINS_MAX} plugins are allowed")));
+    }
+    let concealable: BTreeSet<&str> = named(ItemKind::Prefix).chain(named(ItemKind::Template)).collect();
+    if !assignment.sensitive.iter().all(|name| concealable.contains(name.as_str())) {
+        violations.push(violation("a sensitive name is not one of its prefixes or templates".to_owned()));
+    }
+    let has_prefix = |key: &str| key.match_indices('/').any(|(slash, _)| prefixes.contains(&key[..=slash]));
+    let mut seen = BTreeSet::new();
+    for item in &assignment.items {
+        let reason = match check_item(item.kind, &item.name, item.content.size) {
+            Err(reason) => reason,
+            Ok(()) if !seen.insert((item.kind, &item.name)) => "the item is defined twice".to_owned(),
+            Ok(()) if item.kind == ItemKind::Key && !has_prefix(&item.name) => {
+                "the key is not below a prefix of this assignment".to_owned()
+            }
+            Ok(()) => continue,
+        };
+        let violation = violation(format!("{} {:?}: {reason}", item.kind.name(), item.name));
+        violations.push(Violation { item: Some((item.kind, item.name.clone())), ..violation });
+    }
+    violations
+}
+
+/// Sites that the same shared assignments select.
+struct Group {
+    /// Describes one of the sites.
+    example: String,
+    /// The positions of their `site` blocks.
+    site_blocks: Vec<usize>,
+}
+
+fn groups(revision: &Revision, sites: &Sites) -> BTreeMap<Vec<usize>, Group> {
+    let mut groups = BTreeMap::new();
+    let mut add = |selection: Vec<usize>, example: String, site_block: Option<usize>| {
+        let group = groups.entry(selection).or_insert(Group { example, site_blocks: Vec::new() });
+        group.site_blocks.extend(site_block);
+    };
+    let shared = revision.shared();
+    let unregistered = (shared.len()..revision.assignments.len()).map(|position| &revision.assignments[position].name);
+    let no_labels = Labels::new();
+    let unregistered = unregistered.filter(|name| !sites.contains_key(*name)).map(|name| (name, &no_labels));
+    for (name, labels) in sites.iter().chain(unregistered) {
+        add(revision.shared_selection(name, labels), format!("site {name}"), revision.position(Tier::Site, name));
+    }
+    // A site that matches a selector also matches every selector that is a subset of it.
+    for assignment in shared {
+        let is_implied = |other: &Assignment| other.sites.iter().all(|(key, is)| assignment.sites.get(key) == Some(is));
+        let selection = (0..shared.len()).filter(|position| is_implied(&shared[*position])).collect();
+        add(selection, format!("the sites of {}", assignment.title()), None);
+    }
+    groups
+}
+
+/// The items to which two selected assignments of the same tier give different content. The later assignment wins.
+pub fn conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<Violation> {
+    let (mut earlier, mut violations) = (BTreeMap::new(), Vec::new());
+    for &position in selection {
+        let assignment = &revision.assignments[position];
+        for (item, content) in assignment.effects() {
+            let Some((other, its_content)) = earlier.insert((assignment.tier, item.clone()), (position, content))
+            else {
+                continue;
+            };
+            if its_content != content {
+                let remedy = match assignment.tier {
+                    Tier::Ordinary => "narrow their selectors, or set override = true in one of them",
+                    Tier::Override | Tier::Site => "narrow their selectors, because both are overrides",
+                };
+                let (first, second) = (revision.assignments[other].title(), assignment.title());
+                let what = format!("{} {:?}", item.0.name(), item.1);
+                let message = format!("{first} and {second} give {sites} different content for {what}: {remedy}");
+                violations.push(Violation {
+                    assignment: Some(position),
+                    item: Some(item),
+                    other: Some(other),
+                    message,
+                });
+            }
+        }
+    }
+    violations
+}
+
+/// Merges the shared assignments once, so the cost of a `site` block depends only on its own items.
+fn check_usage(revision: &Revision, selection: &[usize], group: &Group) -> Vec<Violation> {
+    let items = revision.merge(selection);
+    let shared = Usage::of(&items);
+    if let Err(reason) = shared.check() {
+        return vec![Violation::new(selection.last().copied(), format!("{}: {reason}", group.example))];
+    }
+    let check_site = |&position: &usize| {
+        let (assignment, mut usage) = (&revision.assignments[position], shared);
+        for (key, content) in assignment.effects() {
+            usage.replace(key.0, items.get(&key), content.as_ref());
+        }
+        usage.check().err().map(|reason| Violation::new(Some(position), format!("{}: {reason}", assignment.title())))
+    };
+    group.site_blocks.iter().filter_map(check_site).collect()
+}

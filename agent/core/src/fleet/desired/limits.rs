@@ -1,0 +1,142 @@
+//! The permitted names and sizes of items, bundles and revisions.
+//!
+//! A site holds its bundle twice (as blobs, and as keys and plugin files), and two bundles while it changes to another
+//! revision. The limits of a bundle keep that below the memory of a 256 MB device.
+
+use super::{ItemKind, Items};
+use crate::fleet::blob::{BLOB_BYTES_MAX, BlobRef};
+use crate::fleet::is_name;
+use crate::state::kv::VALUE_BYTES_MAX;
+use crate::state::plugin::check_name;
+
+/// The KV prefix of lictor's own keys, such as plugin versions and reload locks.
+pub const RESERVED_PREFIX: &str = "lictor/";
+
+/// The length of an item's name, in bytes.
+pub const NAME_BYTES_MAX: usize = 480;
+
+/// The number of items of one site.
+pub const BUNDLE_ITEMS_MAX: u64 = 10_000;
+
+/// The size of one site's items together, except plugin files.
+pub const BUNDLE_BYTES_MAX: u64 = 8 << 20;
+
+/// The size of one site's plugin files together.
+pub const BUNDLE_PLUGIN_BYTES_MAX: u64 = 24 << 20;
+
+/// The number of assignments of a revision, except `site` blocks. Each is matched against every site.
+pub const ASSIGNMENTS_MAX: usize = 500;
+
+/// The number of plugin declarations in one assignment.
+pub const PLUGINS_MAX: usize = 64;
+
+/// The size of a manifest, which allows about 50,000 items.
+pub const MANIFEST_BYTES_MAX: u64 = 8 << 20;
+
+/// The storage of one revision, as [`cost`] counts it.
+pub const REVISION_BYTES_MAX: u64 = 48 << 20;
+
+/// The overhead of one document of a blob, in bytes.
+pub(super) const DOCUMENT_BYTES: u64 = 256;
+
+/// The storage that a blob takes: its content, and the overhead of its chunks and its seal.
+pub fn cost(blob: &BlobRef) -> u64 {
+    blob.size.saturating_add((u64::from(blob.chunks()) + 1) * DOCUMENT_BYTES)
+}
+
+/// The size limit of an item's content.
+pub fn bytes_max(kind: ItemKind) -> u64 {
+    match kind {
+        ItemKind::Prefix => 0,
+        ItemKind::PluginSignature => 1 << 10,
+        ItemKind::PluginFile => BLOB_BYTES_MAX,
+        ItemKind::Key => VALUE_BYTES_MAX as u64,
+        ItemKind::Policy | ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => 256 << 10,
+    }
+}
+
+/// Validates the name and size of an item.
+///
+/// # Errors
+/// The rule that the item violates.
+pub fn check_item(kind: ItemKind, name: &str, size: u64) -> Result<(), String> {
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
+        return Err(format!("the name must have 1 to {NAME_BYTES_MAX} bytes and no control characters"));
+    }
+    match kind {
+        ItemKind::Prefix => check_key(name.strip_suffix('/').ok_or("a prefix must end with a slash")?)?,
+        ItemKind::Key => check_key(name)?,
+        ItemKind::Policy if name == "global-management" => {
+            return Err("the built-in policy cannot be changed: choose another name".to_owned());
+        }
+        ItemKind::Policy if !is_name(name) => {
+            return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
+        }
+        ItemKind::PluginFile | ItemKind::PluginSignature | ItemKind::Plugin => check_name(name)?,
+        ItemKind::Template if !name.starts_with('/') || name.split('/').any(|part| part == "..") => {
+            return Err("destination must be an absolute path without \"..\"".to_owned());
+        }
+        ItemKind::Policy | ItemKind::Service | ItemKind::Check | ItemKind::Template => {}
+    }
+    match bytes_max(kind) {
+        max if size > max => Err(format!("the content has {size} bytes, but the limit is {max}")),
+        _ => Ok(()),
+    }
+}
+
+fn check_key(key: &str) -> Result<(), String> {
+    if key.split('/').any(|part| matches!(part, "" | "." | "..")) {
+        return Err("no part of the name between slashes may be empty, \".\" or \"..\"".to_owned());
+    }
+    if format!("{key}/").starts_with(RESERVED_PREFIX) {
+        return Err(format!("the prefix {RESERVED_PREFIX} is reserved for lictor's own keys: choose another prefix"));
+    }
+    Ok(())
+}
+
+/// Validates all items of a site, and their total size.
+///
+/// # Errors
+/// The first rule that the items violate.
+pub fn check_bundle(items: &Items) -> Result<(), String> {
+    for ((kind, name), content) in items {
+        check_item(*kind, name, content.size).map_err(|reason| format!("{} {name:?}: {reason}", kind.name()))?;
+    }
+    Usage::of(items).check()
+}
+
+/// The totals of a bundle.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    items: u64,
+    bytes: u64,
+    plugin_bytes: u64,
+}
+
+impl Usage {
+    pub(super) fn of(items: &Items) -> Usage {
+        let mut usage = Usage::default();
+        items.iter().for_each(|((kind, _), content)| usage.replace(*kind, None, Some(content)));
+        usage
+    }
+
+    /// Accounts for a change of one item. `old` must have been counted.
+    pub(super) fn replace(&mut self, kind: ItemKind, old: Option<&BlobRef>, new: Option<&BlobRef>) {
+        let size = |content: Option<&BlobRef>| content.map_or(0, |content| content.size.min(BLOB_BYTES_MAX));
+        let bytes = if kind == ItemKind::PluginFile { &mut self.plugin_bytes } else { &mut self.bytes };
+        *bytes = *bytes + size(new) - size(old);
+        self.items = self.items + u64::from(new.is_some()) - u64::from(old.is_some());
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        let totals = [
+            (self.items, BUNDLE_ITEMS_MAX, "items"),
+            (self.bytes, BUNDLE_BYTES_MAX, "bytes of keys, policies and definitions"),
+            (self.plugin_bytes, BUNDLE_PLUGIN_BYTES_MAX, "bytes of plugin files"),
+        ];
+        match totals.into_iter().find(|(used, max, _)| used > max) {
+            Some((used, max, unit)) => Err(format!("{used} {unit} exceed the limit of {max} for one site")),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The difference between two revisions, as the sites experience it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::check::Sites;
+use super::revision::Effects;
+use super::{Assignment, ItemKind, Items, Revision, Tier};
+use crate::fleet::blob::BlobRef;
+
+type ItemKey = (ItemKind, String);
+
+/// A change of one item. It is added if it has no old content, and removed if it has no new content.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Change {
+    /// The type of the item.
+    pub kind: ItemKind,
+    /// The name of the item.
+    pub name: String,
+    /// The content before the change.
+    pub old: Option<BlobRef>,
+    /// The content after the change.
+    pub new: Option<BlobRef>,
+}
+
+impl Change {
+    fn between(key: &ItemKey, old: Option<BlobRef>, new: Option<BlobRef>) -> Option<Change> {
+        (old != new).then(|| Change { kind: key.0, name: key.1.clone(), old, new })
+    }
+}
+
+/// The sites that a change affects.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Audience {
+    /// The number of sites.
+    pub count: usize,
+    /// One of the sites, if there are any.
+    pub example: String,
+}
+
+impl Audience {
+    fn add(&mut self, count: usize, example: &str) {
+        self.count += count;
+        if self.example.is_empty() {
+            example.clone_into(&mut self.example);
+        }
+    }
+}
+
+/// What changes if one revision replaces another.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// The changes. An item appears several times if its change differs between sites. A change of an assignment that
+    /// reaches no site has an empty audience.
+    pub changes: BTreeMap<Change, Audience>,
+    /// The number of sites whose bundle changes.
+    pub sites: usize,
+    /// Whether some site had items, and no site will have any.
+    pub removes_everything: bool,
+}
+
+/// A site, and the effects of its `site` block in the old and the new revision.
+type Member<'a> = (&'a str, [Effects; 2]);
+
+impl Plan {
+    /// Compares the bundles of all sites. Sites that the same shared assignments select are compared together.
+    pub fn new(old: &Revision, new: &Revision, sites: &Sites) -> Plan {
+        let mut groups: BTreeMap<[Vec<usize>; 2], Vec<Member>> = BTreeMap::new();
+        for (name, labels) in sites {
+            let own = |revision: &Revision| find(revision, Tier::Site, name).map(Assignment::effects);
+            let selections = [old, new].map(|revision| revision.shared_selection(name, labels));
+            groups.entry(selections).or_default().push((name, [old, new].map(|one| own(one).unwrap_or_default())));
+        }
+        let (mut plan, mut has_items) = (Plan::default(), [false; 2]);
+        for ([before, after], members) in &groups {
+            let shared = [old.merge(before), new.merge(after)];
+            for (side, has_items) in has_items.iter_mut().enumerate() {
+                *has_items |= !shared[side].is_empty() || members.iter().any(|(_, own)| !own[side].is_empty());
+            }
+            plan.add_group(&shared, members);
+        }
+        plan.removes_everything = has_items == [true, false];
+        plan.add_unused(old, new);
+        plan
+    }
+
+    fn add_group(&mut self, shared: &[Items; 2], members: &[Member]) {
+        let shared_change = |key| Change::between(key, shared[0].get(key).copied(), shared[1].get(key).copied());
+        let keys = shared.iter().flat_map(Items::keys);
+        let common: BTreeMap<&ItemKey, Change> = keys.filter_map(|key| Some((key, shared_change(key)?))).collect();
+        let mut overridden: BTreeMap<&ItemKey, BTreeSet<&str>> = BTreeMap::new();
+        for (site, own) in members {
+            let (mut inherited, mut is_changed) = (common.len(), false);
+            for key in own.iter().flat_map(Effects::keys).collect::<BTreeSet<_>>() {
+                let content = |side: usize| own[side].get(key).copied().unwrap_or(shared[side].get(key).copied());
+                if let Some(change) = Change::between(key, content(0), content(1)) {
+                    self.changes.entry(change).or_default().add(1, site);
+                    is_changed = true;
+                }
+                inherited -= usize::from(common.contains_key(key));
+                overridden.entry(key).or_default().insert(site);
+            }
+            self.sites += usize::from(is_changed || inherited > 0);
+        }
+        for (key, change) in common {
+            let exempt = overridden.remove(key).unwrap_or_default();
+            if let Some((site, _)) = members.iter().find(|(site, _)| !exempt.contains(site)) {
+                self.changes.entry(change).or_default().add(members.len() - exempt.len(), site);
+            }
+        }
+    }
+
+    /// Adds the edits that no current site receives, because they matter to future sites.
+    fn add_unused(&mut self, old: &Revision, new: &Revision) {
+        let content = |change: &Change| [(true, change.new), (false, change.old)].map(|side| (key(change), side));
+        let reached: BTreeSet<_> = self.changes.keys().flat_map(content).collect();
+        for pair in changed_assignments(old, new) {
+            let [before, after] = pair.map(|assignment| assignment.map(Assignment::effects).unwrap_or_default());
+            for item in before.keys().chain(after.keys()) {
+                let [old, new] = [&before, &after].map(|effects| effects.get(item).copied().flatten());
+                let is_reached = reached.contains(&(item.clone(), (new.is_some(), new.or(old))));
+                if let Some(change) = Change::between(item, old, new).filter(|_| !is_reached) {
+                    self.changes.entry(change).or_default();
+                }
+            }
+        }
+    }
+}
+
+fn key(change: &Change) -> ItemKey {
+    (change.kind, change.name.clone())
+}
+
+fn find<'a>(revision: &'a Revision, tier: Tier, name: &str) -> Option<&'a Assignment> {
+    revision.position(tier, name).map(|position| &revision.assignments[position])
+}
+
+/// The old and new versions of the assignments that differ.
+pub fn changed_assignments<'a>(old: &'a Revision, new: &'a Revision) -> Vec<[Option<&'a Assignment>; 2]> {
+    let mut pairs: BTreeMap<_, [Option<&Assignment>; 2]> = BTreeMap::new();
+    for (side, revision) in [old, new].into_iter().enumerate() {
+        for assignment in &revision.assignments {
+            pairs.entry((assignment.tier == Tier::Site, &assignment.name)).or_default()[side] = Some(assignment);
+        }
+    }
+    pairs.into_values().filter(|[before, after]| before != after).collect()
+}

@@ -1,0 +1,227 @@
+//! The hub's store of revisions and their blobs: uploads, retention and the deletion of unused blobs.
+//!
+//! Storing a revision and deleting blobs both increment a *guard* document with a check-and-set. A write that was
+//! computed from a state in which a blob existed, or was unused, therefore fails if that may have changed. Chunks are
+//! written only once, so the guard also proves that the chunks of a blob have not changed since they were hashed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::check::blobs;
+use super::limits::{DOCUMENT_BYTES, REVISION_BYTES_MAX, cost};
+use super::{Revision, RevisionHeader, RevisionId};
+use crate::fleet::blob::{self, BlobRef, CHUNK_BYTES, SealError};
+use crate::plugin::digest::Digest;
+use crate::state::State;
+use crate::state::document::{OPS_MAX, TEXT_BYTES_MAX};
+use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
+
+/// The number of revisions that are retained, in addition to those of the latest rollout.
+pub const REVISIONS_MAX: usize = 20;
+
+/// The storage of the retained revisions. It fits the newest revision and the two of the latest rollout.
+const RETAINED_BYTES_MAX: u64 = 3 * REVISION_BYTES_MAX;
+
+/// The storage of all blobs. The upload of a revision always fits after unused blobs have been deleted.
+pub const STORE_BYTES_MAX: u64 = RETAINED_BYTES_MAX + REVISION_BYTES_MAX + (8 << 20);
+
+/// An unused blob may belong to an upload in progress, so it survives until this many later revisions exist.
+const GRACE_REVISIONS: usize = 3;
+
+const GUARD_ID: &str = "guard";
+
+fn index_of(state: &State, collection: Collection, id: &str) -> Index {
+    state.document(collection, id).value.map_or(0, |document| document.modify_index)
+}
+
+fn unchanged(state: &State, collection: Collection, id: &str) -> DocumentOp {
+    DocumentOp::Expect { collection, id: id.to_owned(), index: index_of(state, collection, id) }
+}
+
+fn advance_guard(state: &State) -> DocumentOp {
+    let index = index_of(state, Collection::Revision, GUARD_ID);
+    let document = Document::new(Collection::Revision, GUARD_ID, format!("{{\"Previous\":{index}}}").into());
+    DocumentOp::Put { document: Box::new(document), cas: Some(index) }
+}
+
+/// The number of the newest revision. That revision is never deleted, so numbers are not reused.
+pub fn newest(state: &State) -> RevisionId {
+    state.revision_headers().last().map_or(0, |header| header.id)
+}
+
+/// The storage that all blobs take, in the unit of [`cost`].
+pub fn stored_bytes(state: &State) -> u64 {
+    let content = |text: &str| text.len().saturating_sub(64) as u64 * 3 / 4;
+    state.documents_below(Collection::Blob, "").map(|(_, document)| content(&document.text) + DOCUMENT_BYTES).sum()
+}
+
+/// Stores a revision whose blobs all exist in `state`.
+pub fn put_revision(state: &State, header: &RevisionHeader) -> Vec<DocumentOp> {
+    vec![advance_guard(state), DocumentOp::Put { document: Box::new(header.document()), cas: Some(0) }]
+}
+
+/// Stores consecutive chunks of a blob, except those that exist. `data` has at most five chunks.
+pub fn put_chunks(state: &State, digest: &Digest, first: u32, data: &[u8]) -> Vec<DocumentOp> {
+    let chunks = (first..).zip(data.chunks(CHUNK_BYTES));
+    let missing = chunks.filter(|(number, _)| state.blob_chunk(digest, *number).is_none());
+    let once = |op| match op {
+        DocumentOp::Put { document, .. } => DocumentOp::Put { document, cas: Some(0) },
+        other => other,
+    };
+    missing.flat_map(|(number, chunk)| blob::put_chunk(digest, number, chunk)).map(once).collect()
+}
+
+/// Stores blobs of at most one chunk each, in as few commands as possible.
+pub fn put_small(state: &State, contents: &[Vec<u8>], now_ms: UnixMs) -> Vec<Vec<DocumentOp>> {
+    let (mut commands, mut bytes): (Vec<Vec<DocumentOp>>, usize) = (Vec::new(), 0);
+    for content in contents.iter().filter(|content| !state.has_blob(&BlobRef::of(content))) {
+        let (ops, text_bytes) = (blob::put_small(content, now_ms), content.len().div_ceil(3) * 4 + 128);
+        match commands.last_mut() {
+            Some(last) if last.len() + ops.len() <= OPS_MAX && bytes + text_bytes <= TEXT_BYTES_MAX => last.extend(ops),
+            _ => {
+                commands.push(ops);
+                bytes = 0;
+            }
+        }
+        bytes += text_bytes;
+    }
+    commands
+}
+
+/// Hashes the chunks of a blob and seals it.
+///
+/// # Errors
+/// As [`blob::seal`].
+pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<Vec<DocumentOp>, SealError> {
+    Ok(vec![unchanged(state, Collection::Revision, GUARD_ID), blob::seal(state, blob, now_ms)?])
+}
+
+/// The blobs of a stored revision, with its manifest. `None` if the manifest cannot be decoded.
+fn blobs_of(state: &State, header: &RevisionHeader) -> Option<BTreeSet<BlobRef>> {
+    let mut all = blobs(&state.revision(header.id)?);
+    all.insert(header.manifest);
+    Some(all)
+}
+
+impl State {
+    /// The digests of the blobs that stored revisions use. This decodes every revision.
+    pub fn revision_blobs(&self) -> BTreeSet<Digest> {
+        let all = self.revision_headers().into_iter().filter_map(|header| blobs_of(self, &header));
+        all.flatten().map(|blob| blob.digest).collect()
+    }
+}
+
+/// The deletion of old revisions and unused blobs, in steps. It ends early if a revision is stored, or if a rollout of
+/// an expired revision starts. The next sweep completes the work.
+#[derive(Debug)]
+pub struct Sweep {
+    /// The newest revision when the sweep was planned.
+    newest: RevisionId,
+    revisions: Vec<RevisionId>,
+    blobs: Vec<Digest>,
+}
+
+impl Sweep {
+    /// The sweep after a revision has been stored. It spares recent uploads. This decodes every revision.
+    pub fn routine(state: &State) -> Sweep {
+        let headers = state.revision_headers();
+        let oldest_recent = headers.iter().rev().nth(GRACE_REVISIONS - 1);
+        let index = |header: &RevisionHeader| index_of(state, Collection::Revision, &Revision::document_id(header.id));
+        let recent = oldest_recent.map_or(0, index);
+        Sweep::plan(state, |_, written| written > recent)
+    }
+
+    /// The sweep of a full store. It spares only the blobs of one upload. This decodes every revision.
+    pub fn urgent(state: &State, upload: &BTreeSet<Digest>) -> Sweep {
+        Sweep::plan(state, |digest, _| upload.contains(digest))
+    }
+
+    /// Discards the chunks of an upload that did not match its digest.
+    pub fn damaged(state: &State, digest: Digest) -> Sweep {
+        let blobs = state.blob_seal(&digest).is_none().then_some(digest).into_iter().collect();
+        Sweep { newest: newest(state), revisions: Vec::new(), blobs }
+    }
+
+    fn plan(state: &State, is_spared: impl Fn(&Digest, Index) -> bool) -> Sweep {
+        let mut sweep = Sweep { newest: newest(state), revisions: Vec::new(), blobs: Vec::new() };
+        let pinned = state.rollout_head().unwrap_or_default().pinned();
+        let is_pinned = |id: RevisionId| id == sweep.newest || pinned.contains(&id);
+        let mut headers: Vec<_> = state.revision_headers().into_iter().rev().enumerate().collect();
+        headers.sort_by_key(|(_, header)| !is_pinned(header.id));
+        let (mut used, mut bytes, mut expired) = (BTreeSet::new(), 0, Vec::new());
+        for (age, header) in headers {
+            // A revision in a newer format may use any blob.
+            let Some(mut own) = blobs_of(state, &header) else { return sweep };
+            own.retain(|blob| !used.contains(&blob.digest));
+            let with_own = bytes + own.iter().map(cost).sum::<u64>();
+            if is_pinned(header.id) || age < REVISIONS_MAX && with_own <= RETAINED_BYTES_MAX {
+                used.extend(own.iter().map(|blob| blob.digest));
+                bytes = with_own;
+            } else {
+                expired.push(header.id);
+            }
+        }
+        sweep.revisions = expired;
+        let unused = last_writes(state).into_iter().filter(|(digest, _)| !used.contains(digest));
+        sweep.blobs = unused.filter(|(digest, index)| !is_spared(digest, *index)).map(|(digest, _)| digest).collect();
+        sweep
+    }
+
+    /// The next command, which is empty at the end. Call this with a new state after each attempt to write one.
+    pub fn next(&mut self, state: &State) -> Vec<DocumentOp> {
+        let pinned = state.rollout_head().unwrap_or_default().pinned();
+        if newest(state) != self.newest || self.revisions.iter().any(|id| pinned.contains(id)) {
+            return Vec::new();
+        }
+        self.revisions.retain(|id| state.revision_header(*id).is_some());
+        let mut ops = vec![advance_guard(state)];
+        if !self.revisions.is_empty() {
+            ops.push(unchanged(state, Collection::Rollout, "head"));
+            let delete =
+                |id| DocumentOp::Delete { collection: Collection::Revision, id: Revision::document_id(id), cas: None };
+            ops.extend(self.revisions.iter().copied().map(delete));
+        } else {
+            while self.blobs.last().is_some_and(|digest| blob::delete(state, digest).is_empty()) {
+                self.blobs.pop();
+            }
+            // Another upload may seal a blob again between two commands. It must not lose chunks afterward.
+            let delete = |digest: &Digest| {
+                [unchanged(state, Collection::Blob, &digest.hex())].into_iter().chain(blob::delete(state, digest))
+            };
+            ops.extend(self.blobs.iter().rev().flat_map(delete).take(OPS_MAX));
+        }
+        ops.truncate(if ops.len() == 1 { 0 } else { OPS_MAX });
+        ops
+    }
+}
+
+/// The index of the last write to each complete or incomplete blob.
+fn last_writes(state: &State) -> BTreeMap<Digest, Index> {
+    let mut writes = BTreeMap::new();
+    for (id, document) in state.documents_below(Collection::Blob, "") {
+        if let Ok(digest) = Digest::parse(id.split('/').next().unwrap_or(id)) {
+            let last = writes.entry(digest).or_default();
+            *last = document.modify_index.max(*last);
+        }
+    }
+    writes
+}
+
+impl Revision {
+    /// The documents that store this revision and its manifest, but not the content of its items. They bypass
+    /// validation and the guard, so they are only for tests and benchmarks.
+    pub fn documents(&self) -> Vec<Document> {
+        let content = self.manifest();
+        let manifest = BlobRef::of(&content);
+        let seal = blob::Seal { size: manifest.size, sealed_ms: self.created_ms };
+        let seal = serde_json::to_string(&seal).expect("numbers can be serialized");
+        let (author, accessor, message) = Default::default();
+        let header =
+            RevisionHeader { id: self.id, created_ms: self.created_ms, base: 0, author, accessor, message, manifest };
+        let chunks = put_chunks(&State::default(), &manifest.digest, 0, &content).into_iter();
+        let chunks =
+            chunks.filter_map(|op| if let DocumentOp::Put { document, .. } = op { Some(*document) } else { None });
+        chunks
+            .chain([Document::new(Collection::Blob, &manifest.digest.hex(), seal.into()), header.document()])
+            .collect()
+    }
+}
