@@ -43,6 +43,7 @@ mod error;
 mod lock;
 mod request;
 pub mod rollout;
+pub mod revision;
 pub mod site;
 pub mod snapshot;
 pub mod template_state;

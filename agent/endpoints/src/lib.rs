@@ -33,6 +33,7 @@ pub mod catalog;
 mod coordinate;
 mod encoded;
 mod event;
+pub mod fleet;
 pub mod gauges;
 mod health;
 mod identify;

@@ -185,6 +185,8 @@ const FAMILIES: &[&[Route]] = &[
     catalog::write::ROUTES,
     coordinate::ROUTES,
     event::ROUTES,
+    super::fleet::blob::ROUTES,
+    super::fleet::revision::ROUTES,
     health::ROUTES,
     invitation::ROUTES,
     wan::ROUTES,

@@ -2,12 +2,13 @@
 
 use agent_cli::command::Command;
 
-use super::{agent, docs, plugin, raft_recover, raft_verify, services};
+use super::{agent, docs, fleet, plugin, raft_recover, raft_verify, services};
 
 /// The commands that need the agent's configuration, its storage or the plugin runtime.
 const FAMILIES: &[&[Command]] = &[
     agent::COMMANDS,
     docs::COMMANDS,
+    fleet::COMMANDS,
     plugin::COMMANDS,
     raft_recover::COMMANDS,
     raft_verify::COMMANDS,

@@ -8,6 +8,7 @@ mod agent;
 pub mod commands;
 mod container;
 mod docs;
+mod fleet;
 pub mod help;
 mod plugin;
 pub mod raft_recover;

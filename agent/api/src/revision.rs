@@ -1,0 +1,58 @@
+//! The bodies of the endpoints that store and list fleet revisions.
+
+pub use agent_core::fleet::blob::BlobRef;
+pub use agent_core::fleet::desired::{Revision, RevisionHeader, RevisionId};
+use serde::{Deserialize, Serialize};
+
+/// The status with which `PUT /v1/fleet/revision` returns a list of [`MissingBlob`].
+pub const BLOBS_MISSING: u16 = 412;
+
+/// The most content in one upload request, in bytes.
+pub const UPLOAD_BYTES_MAX: usize = 5 * agent_core::fleet::blob::CHUNK_BYTES;
+
+/// The most blobs in one `PUT /v1/fleet/blobs`.
+pub const UPLOAD_BLOBS_MAX: usize = 256;
+
+/// The body of `PUT /v1/fleet/revision`. The response is a [`RevisionHeader`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub struct RevisionRequest {
+    /// The blob with the assignments: see [`Revision::manifest`].
+    pub manifest: BlobRef,
+    /// The stable revision that the caller expects. The request fails if another revision is stable.
+    pub base: RevisionId,
+    /// The user who makes the change.
+    #[serde(default)]
+    pub author: String,
+    /// A description of the change, in one line.
+    #[serde(default)]
+    pub message: String,
+    /// Permits a revision without items.
+    #[serde(default)]
+    pub allow_empty: bool,
+}
+
+impl RevisionRequest {
+    /// Validates the author and the message.
+    ///
+    /// # Errors
+    /// One of them is too long, or is not a single line.
+    pub fn check(&self) -> Result<(), String> {
+        for (field, text, max) in [("author", &self.author, 128), ("message", &self.message, 1024)] {
+            if text.len() > max || text.contains(char::is_control) {
+                return Err(format!("the {field} must be one line of at most {max} bytes"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A blob that the hub does not have completely.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct MissingBlob {
+    /// The blob.
+    pub blob: BlobRef,
+    /// The byte at which its upload continues.
+    pub offset: u64,
+}

@@ -1,0 +1,112 @@
+//! `fleet plan` and `fleet apply`.
+//!
+//! The hub stores a revision, and starts its rollout, only if the revision that the plan was compared with is still the
+//! stable one. Of two concurrent applies, one therefore fails.
+
+use agent_api::revision::RevisionRequest;
+use agent_api::rollout::{RolloutRequest, RolloutStatus};
+use agent_cli::command::{Failure, Invocation};
+use agent_cli::rollout;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::desired::plan::Plan;
+
+use super::directory::Directory;
+use super::hub::Hub;
+use super::plan::Report;
+use super::{load, rejection, warn};
+
+/// The exit code of `-detailed-exitcode` if there are changes.
+const HAS_CHANGES: u8 = 2;
+
+/// `fleet plan`.
+pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
+    let (directory, hub) = (load(run)?, Hub::new(run)?);
+    let status = status(run, &hub)?;
+    if let Some(text) = active_rollout(&status) {
+        warn(run, text);
+    }
+    match compare(run, &hub, &directory, status.stable)? && run.flags.bool("detailed-exitcode") {
+        true => Err(Failure { message: String::new(), code: HAS_CHANGES }),
+        false => Ok(()),
+    }
+}
+
+/// `fleet apply`.
+pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
+    let (options, store_only) = (rollout::options(run)?, run.flags.bool("store-only"));
+    if store_only && options != RolloutRequest::default() {
+        return Err(Failure::new("-store-only starts no rollout: pass the rollout's flags to `lictor rollout start`"));
+    }
+    let (directory, hub) = (load(run)?, Hub::new(run)?);
+    let (status, manifest) = (status(run, &hub)?, directory.revision.manifest());
+    let request = RevisionRequest {
+        manifest: BlobRef::of(&manifest),
+        base: status.stable,
+        author: run.flags.last("author").map(str::to_owned).or_else(|| (run.variable)("USER")).unwrap_or_default(),
+        message: run.flags.last("message").unwrap_or_default().trim().to_owned(),
+        allow_empty: run.flags.bool("allow-empty"),
+    };
+    request.check().map_err(|reason| Failure::new(format!("Invalid options: {reason}")))?;
+    if let Some(text) = active_rollout(&status).filter(|_| !store_only) {
+        return Err(Failure::new(format!("Cannot apply the directory: {text}")));
+    }
+    if !compare(run, &hub, &directory, request.base)? {
+        return Ok(());
+    }
+    let content =
+        |blob: &BlobRef| if *blob == request.manifest { Some(&manifest[..]) } else { directory.content(blob) };
+    let (revision, base) = (hub.store(run, &request, content)?.id, request.base);
+    if store_only {
+        run.line(&format!(
+            "Stored revision {revision}. Roll it out with `lictor rollout start -base={base} {revision}`."
+        ));
+        return Ok(());
+    }
+    run.line(&format!("Stored revision {revision}."));
+    rollout::start(run, &RolloutRequest { revision, base, ..options })
+}
+
+/// Reads the stable revision, and compares it with `-base`.
+fn status(run: &Invocation, hub: &Hub) -> Result<RolloutStatus, Failure> {
+    let status: RolloutStatus = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
+    match run.flags.uint("base") {
+        base if run.flags.is_set("base") && base != status.stable => Err(Failure::new(format!(
+            "The stable revision is {}, not {base}. Run `lictor fleet plan` and review the changes again.",
+            status.stable
+        ))),
+        _ => Ok(status),
+    }
+}
+
+fn active_rollout(status: &RolloutStatus) -> Option<String> {
+    let rollout = status.rollout.as_ref().filter(|rollout| rollout.phase.is_active())?;
+    Some(format!(
+        "the rollout of revision {} is {}: let it complete, or run `lictor rollout undo`",
+        rollout.to,
+        rollout.phase.name()
+    ))
+}
+
+/// Validates the directory against the hub's sites and prints the plan. Returns whether there are changes.
+fn compare(run: &mut Invocation, hub: &Hub, directory: &Directory, stable: RevisionId) -> Result<bool, Failure> {
+    let (old, sites) = (hub.revision(stable)?, hub.sites()?);
+    let errors = directory.check(&sites);
+    if !errors.is_empty() {
+        return Err(rejection(&errors));
+    }
+    match sites.is_empty() {
+        true => warn(run, "this datacenter has no sites: check that the agent belongs to the hub"),
+        false => directory.unmatched(&sites).into_iter().for_each(|warning| warn(run, warning)),
+    }
+    if old.assignments == directory.revision.assignments {
+        run.line(&format!("No changes. The directory matches revision {stable}."));
+        return Ok(false);
+    }
+    let plan = Plan::new(&old, &directory.revision, &sites);
+    Report::new(hub, &old, directory).print(run, &plan, sites.len())?;
+    if plan.removes_everything && !run.flags.bool("allow-empty") {
+        return Err(Failure::new("This plan removes every item from all sites. To accept it, pass -allow-empty."));
+    }
+    Ok(true)
+}

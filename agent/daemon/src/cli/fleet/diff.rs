@@ -1,0 +1,152 @@
+//! The changed lines of an item, without the fields that commonly hold secrets.
+
+use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem};
+use serde_json::Value;
+
+/// Stands for a value that is not shown.
+pub const CONCEALED: &str = "(sensitive)";
+
+/// A field is concealed, with everything inside it, if its name contains one of these.
+const SECRET_NAMES: [&str; 9] = ["token", "secret", "passw", "credential", "key", "auth", "header", "body", "config"];
+
+/// Comparing takes time and memory in proportion to the square of this.
+const LINES_MAX: usize = 2000;
+
+/// The number of unchanged lines that are shown around a change.
+const CONTEXT: usize = 2;
+
+/// A line. It differs from another one if only its concealed part differs.
+#[derive(PartialEq)]
+struct Line {
+    shown: String,
+    concealed: String,
+}
+
+fn plain(text: &str) -> Line {
+    Line { shown: text.to_owned(), concealed: String::new() }
+}
+
+/// The difference between two versions of an item. `None` if one is not text, or is too long.
+pub fn of_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
+    let (before, after) = (old.map_or(Some(Vec::new()), |old| lines(kind, old))?, lines(kind, new)?);
+    if old.is_some() && before == after {
+        return Some(vec!["(only the formatting or the final newline differs)".to_owned()]);
+    }
+    (before.len().max(after.len()) <= LINES_MAX).then(|| with_context(&edits(&before, &after)))
+}
+
+fn lines(kind: ItemKind, content: &[u8]) -> Option<Vec<Line>> {
+    let text = std::str::from_utf8(content).ok().filter(|text| !text.contains('\0'))?;
+    let mut lines = Vec::new();
+    match kind {
+        ItemKind::Key => lines.extend(text.split_terminator('\n').map(plain)),
+        ItemKind::Policy => {
+            let PolicyItem { description, rules } = serde_json::from_str(text).ok()?;
+            lines.extend(description.lines().map(|line| plain(&format!("# {line}"))).chain(rules.lines().map(plain)));
+        }
+        _ => {
+            let Definition { nodes, body } = serde_json::from_str(text).ok()?;
+            lines.extend(nodes.iter().map(|(key, pattern)| plain(&format!("nodes.{key} = {pattern:?}"))));
+            body.as_object()?.iter().for_each(|(name, value)| flatten(name, value, &mut lines));
+        }
+    }
+    Some(lines)
+}
+
+/// Adds a line such as `check.interval = "10s"` for each value.
+fn flatten(path: &str, value: &Value, lines: &mut Vec<Line>) {
+    let is_secret = || SECRET_NAMES.iter().any(|name| path.to_ascii_lowercase().contains(name));
+    let line = |shown: &str| Line { shown: format!("{path} = {shown}"), concealed: value.to_string() };
+    match value {
+        Value::Object(fields) => {
+            fields.iter().for_each(|(name, inner)| flatten(&format!("{path}.{name}"), inner, lines))
+        }
+        Value::Array(items) => {
+            items.iter().enumerate().for_each(|(index, inner)| flatten(&format!("{path}[{index}]"), inner, lines));
+        }
+        _ if is_secret() => lines.push(line(CONCEALED)),
+        Value::String(text) if path == "contents" => {
+            lines.push(plain("contents:"));
+            lines.extend(text.split_terminator('\n').map(|line| plain(&format!("  {line}"))));
+        }
+        Value::String(text) => lines.push(line(&format!("{:?}", without_credentials(text)))),
+        _ => lines.push(line(&value.to_string())),
+    }
+}
+
+/// Conceals the user information and the query of a URL.
+fn without_credentials(text: &str) -> String {
+    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    let (address, query) =
+        rest.split_once('?').map_or((rest, String::new()), |(rest, _)| (rest, format!("?{CONCEALED}")));
+    match (rest.contains('@'), address.rsplit_once('@')) {
+        (_, Some((_, host))) => format!("{scheme}://{CONCEALED}@{host}{query}"),
+        // A question mark may be part of a password.
+        (true, None) => format!("{scheme}://{CONCEALED}"),
+        (false, None) => format!("{scheme}://{address}{query}"),
+    }
+}
+
+/// All lines of both versions, marked by their longest common subsequence.
+fn edits<'a>(old: &'a [Line], new: &'a [Line]) -> Vec<(char, &'a Line)> {
+    let mut common = vec![vec![0_u16; new.len() + 1]; old.len() + 1];
+    for i in (0..old.len()).rev() {
+        for j in (0..new.len()).rev() {
+            common[i][j] =
+                if old[i] == new[j] { common[i + 1][j + 1] + 1 } else { common[i + 1][j].max(common[i][j + 1]) };
+        }
+    }
+    let (mut i, mut j, mut edits) = (0, 0, Vec::new());
+    while i < old.len() || j < new.len() {
+        let (sign, line) = match (old.get(i), new.get(j)) {
+            (Some(before), Some(after)) if before == after => (' ', before),
+            (Some(before), after) if after.is_none() || common[i + 1][j] >= common[i][j + 1] => ('-', before),
+            _ => ('+', &new[j]),
+        };
+        edits.push((sign, line));
+        (i, j) = (i + usize::from(sign != '+'), j + usize::from(sign != '-'));
+    }
+    edits
+}
+
+fn with_context(edits: &[(char, &Line)]) -> Vec<String> {
+    let (mut lines, mut was_shown) = (Vec::new(), true);
+    for (index, (sign, line)) in edits.iter().enumerate() {
+        let near = &edits[index.saturating_sub(CONTEXT)..edits.len().min(index + CONTEXT + 1)];
+        let is_shown = near.iter().any(|(sign, _)| *sign != ' ');
+        if is_shown {
+            lines.push(format!("{sign} {}", line.shown));
+        } else if was_shown {
+            lines.push("  ...".to_owned());
+        }
+        was_shown = is_shown;
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn text_is_compared_by_line_and_binary_content_is_not() {
+        let diff = of_item(ItemKind::Key, Some(b"1\n2\n3\n4\n5\n6\n"), b"1\n2\n3\n4\nfive\n6\n7\n");
+        assert_eq!(diff.unwrap(), ["  ...", "  3", "  4", "- 5", "+ five", "  6", "+ 7"]);
+        assert_eq!(of_item(ItemKind::Key, Some(b"a"), b"\xff"), None);
+    }
+
+    #[test]
+    fn a_changed_secret_is_marked_but_not_shown() {
+        let service = |secret: &str| {
+            let url = format!("https://user:{secret}@host/health?code={secret}");
+            let check = json!({"HTTP": url, "Header": {"X-Code": [secret]}, "Config": {"dsn": secret}});
+            json!({"Body": {"name": "web", "checks": [check]}}).to_string().into_bytes()
+        };
+        let diff = of_item(ItemKind::Service, Some(&service("hunter1")), &service("hunter2")).unwrap().join("\n");
+        assert!(!diff.contains("hunter"), "{diff}");
+        assert!(diff.contains("+ checks[0].Header.X-Code[0] = (sensitive)"), "{diff}");
+        assert!(diff.contains("+ checks[0].HTTP = \"https://(sensitive)@host/health?(sensitive)\""), "{diff}");
+    }
+}

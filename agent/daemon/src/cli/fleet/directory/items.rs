@@ -1,0 +1,232 @@
+//! Turns the blocks inside an assignment into items.
+
+use std::collections::BTreeMap;
+
+use agent_compat::hcl::outline::Node;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::limits::{REVISION_BYTES_MAX, bytes_max};
+use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem, check_item};
+use agent_core::plugin::release::store_name;
+use agent_endpoints::fleet::content::{self, TEMPLATE_NAME};
+use agent_wasm::Host;
+use serde::Serialize;
+
+use super::syntax::{Block, LineError, each, error, labeled, unknown};
+use super::tree::Tree;
+
+/// A plugin file or a release, and its signature.
+type SignedBlob = (BlobRef, Option<BlobRef>);
+
+/// The content of all items.
+#[derive(Default)]
+pub(super) struct Contents {
+    blobs: BTreeMap<BlobRef, Vec<u8>>,
+    bytes: u64,
+    /// The file and the release at each path, so that many blocks can name a large plugin.
+    plugins: BTreeMap<String, (SignedBlob, Option<SignedBlob>)>,
+}
+
+impl Contents {
+    pub(super) fn get(&self, blob: &BlobRef) -> Option<&[u8]> {
+        self.blobs.get(blob).map(Vec::as_slice)
+    }
+
+    /// Content beyond the limit of a revision is dropped, because the directory will be rejected.
+    fn add(&mut self, content: Vec<u8>) -> BlobRef {
+        let blob = BlobRef::of(&content);
+        if self.bytes <= REVISION_BYTES_MAX && self.blobs.insert(blob, content).is_none() {
+            self.bytes += blob.size;
+        }
+        blob
+    }
+}
+
+/// The items of the assignment that is being read.
+pub(super) struct Draft<'a> {
+    tree: &'a Tree,
+    contents: &'a mut Contents,
+    /// The content and the line of each item.
+    pub(super) items: BTreeMap<(ItemKind, String), (BlobRef, usize)>,
+    pub(super) sensitive: Vec<String>,
+    pub(super) errors: Vec<LineError>,
+    pub(super) warnings: Vec<LineError>,
+    pub(super) plugin_uses: Vec<(usize, String)>,
+}
+
+impl<'a> Draft<'a> {
+    pub(super) fn new(tree: &'a Tree, contents: &'a mut Contents) -> Self {
+        let (items, sensitive, errors, warnings, plugin_uses) = Default::default();
+        Draft { tree, contents, items, sensitive, errors, warnings, plugin_uses }
+    }
+
+    /// Reads one field of the assignment.
+    pub(super) fn read(&mut self, name: &str, node: Node) {
+        match name {
+            "keys" => self.read_labeled(node, "keys", Draft::keys),
+            "policy" => self.read_labeled(node, "policy", Draft::policy),
+            "plugin" | "plugins" => self.read_labeled(node, "plugin", Draft::plugin),
+            "service" | "services" => self.read_definitions(node, ItemKind::Service),
+            "check" | "checks" => self.read_definitions(node, ItemKind::Check),
+            "template" | "templates" => self.read_definitions(node, ItemKind::Template),
+            _ => {
+                let known = "keys, plugin, policy, service, check or template, or in an assignment sites or override";
+                self.errors.push(unknown(name, &node, known));
+            }
+        }
+    }
+
+    fn read_labeled(&mut self, node: Node, what: &str, read: fn(&mut Self, &str, Block) -> Result<(), LineError>) {
+        for (name, block) in labeled(node, what).map_err(|error| self.errors.push(error)).unwrap_or_default() {
+            if let Err(LineError { line, message }) = read(self, &name, block) {
+                self.errors.push(error(line, format!("{what} {name:?}: {message}")));
+            }
+        }
+    }
+
+    fn read_definitions(&mut self, node: Node, kind: ItemKind) {
+        for node in each(node) {
+            let result = Block::open(node, "the definition").and_then(|block| self.definition(kind, block));
+            if let Err(LineError { line, message }) = result {
+                let prefix =
+                    if message.starts_with(kind.name()) { String::new() } else { format!("{}: ", kind.name()) };
+                self.errors.push(error(line, prefix + &message));
+            }
+        }
+    }
+
+    fn insert(&mut self, kind: ItemKind, name: &str, content: BlobRef, line: usize) -> Result<(), LineError> {
+        check_item(kind, name, content.size).map_err(|reason| error(line, reason))?;
+        match self.items.insert((kind, name.to_owned()), (content, line)) {
+            Some((_, first)) => Err(error(line, format!("{name:?} is already defined in line {first}"))),
+            None => Ok(()),
+        }
+    }
+
+    fn insert_json(
+        &mut self,
+        kind: ItemKind,
+        name: &str,
+        value: &impl Serialize,
+        line: usize,
+    ) -> Result<(), LineError> {
+        let content = self.contents.add(serde_json::to_vec(value).expect("JSON values can be serialized"));
+        self.insert(kind, name, content, line)
+    }
+
+    fn keys(&mut self, prefix: &str, mut block: Block) -> Result<(), LineError> {
+        let (source, values, line) = (block.text("source")?, block.entries("values")?, block.line);
+        let is_sensitive = block.flag("sensitive")?;
+        block.finish("source, values or sensitive")?;
+        let empty = self.contents.add(Vec::new());
+        self.insert(ItemKind::Prefix, prefix, empty, line)?;
+        self.sensitive.extend(is_sensitive.then(|| prefix.to_owned()));
+        if let Some((line, directory)) = source {
+            if directory.is_empty() {
+                return Err(error(line, "source must name a directory"));
+            }
+            for file in self.tree.list(&directory, None).map_err(|reason| error(line, reason))? {
+                let path = format!("{}/{file}", directory.trim_end_matches('/'));
+                self.key(&format!("{prefix}{file}"), self.tree.read(&path, bytes_max(ItemKind::Key)), line);
+            }
+        }
+        values.into_iter().for_each(|(line, key, value)| self.key(&format!("{prefix}{key}"), Ok(value.into()), line));
+        Ok(())
+    }
+
+    fn key(&mut self, key: &str, value: Result<Vec<u8>, String>, line: usize) {
+        let content = value.map(|value| self.contents.add(value)).map_err(|reason| error(line, reason));
+        if let Err(LineError { message, .. }) = content.and_then(|blob| self.insert(ItemKind::Key, key, blob, line)) {
+            self.errors.push(error(line, format!("key {key:?}: {message}")));
+        }
+    }
+
+    fn policy(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
+        let (description, rules, source) = (block.text("description")?, block.text("rules")?, block.text("source")?);
+        let line = block.line;
+        block.finish("description, rules or source")?;
+        let (rules_line, origin, rules) = match (rules, source) {
+            (Some((line, rules)), None) => (line, "rules".to_owned(), rules),
+            (None, Some((line, path))) => {
+                let text = self.tree.read_text(&path, bytes_max(ItemKind::Policy));
+                (line, path, text.map_err(|reason| error(line, reason))?.replace("\r\n", "\n"))
+            }
+            _ => return Err(error(line, "set either rules or source")),
+        };
+        let policy = PolicyItem { description: description.unwrap_or_default().1, rules };
+        content::check_policy(&policy).map_err(|reason| error(rules_line, format!("{origin}: {reason}")))?;
+        self.insert_json(ItemKind::Policy, name, &policy, line)
+    }
+
+    fn definition(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {
+        block.check_repeats()?;
+        let (nodes, is_template) = (block.selector("nodes")?, kind == ItemKind::Template);
+        let (source, is_sensitive) =
+            if is_template { (block.text("source")?, block.flag("sensitive")?) } else { (None, false) };
+        let mut definition = Definition { nodes, body: block.value() };
+        if let Some((line, path)) = &source {
+            if definition.body.get("contents").is_some() {
+                return Err(error(*line, "source and contents are mutually exclusive: set only one of them"));
+            }
+            let text = self.tree.read_text(path, bytes_max(kind)).map_err(|reason| error(*line, reason))?;
+            if text.is_empty() {
+                return Err(error(*line, format!("{path} is empty")));
+            }
+            definition.body["contents"] = text.into();
+        }
+        let summary = content::check_definition(kind, &definition).map_err(|reason| {
+            match (reason.strip_prefix(&format!("template: {TEMPLATE_NAME}:")), &source) {
+                (Some(rest), Some((line, path))) => error(*line, format!("{}:{rest}", self.tree.display(path))),
+                _ => block.locate(&reason),
+            }
+        })?;
+        self.insert_json(kind, &summary.name, &definition, block.line)?;
+        self.warnings.extend(summary.warnings.iter().map(|warning| block.locate(warning)));
+        self.plugin_uses.extend(summary.plugins.into_iter().map(|plugin| (block.line, plugin)));
+        self.sensitive.extend(is_sensitive.then_some(summary.name));
+        Ok(())
+    }
+
+    fn plugin(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
+        block.check_repeats()?;
+        let (nodes, source) = (block.selector("nodes")?, block.text("source")?);
+        let definition = Definition { nodes, body: block.value() };
+        content::check_plugin(name, &definition, source.is_some()).map_err(|reason| block.locate(&reason))?;
+        self.insert_json(ItemKind::Plugin, name, &definition, block.line)?;
+        let Some((line, path)) = source else { return Ok(()) };
+        let (plugin, release) = self.package(&path).map_err(|reason| error(line, reason))?;
+        for (name, (file, signature)) in
+            [(name.to_owned(), plugin)].into_iter().chain(release.map(|it| (store_name(name), it)))
+        {
+            self.insert(ItemKind::PluginFile, &name, file, line)?;
+            signature.map(|signature| self.insert(ItemKind::PluginSignature, &name, signature, line)).transpose()?;
+        }
+        Ok(())
+    }
+
+    /// Reads a plugin, and the release and signatures next to it, as `plugin push` does.
+    fn package(&mut self, path: &str) -> Result<(SignedBlob, Option<SignedBlob>), String> {
+        if let Some(package) = self.contents.plugins.get(path) {
+            return Ok(*package);
+        }
+        let (plugin, release) = (self.signed_file(path, None)?, format!("{path}.release"));
+        let release = self.tree.exists(&release).then(|| self.signed_file(&release, Some(plugin.0))).transpose()?;
+        self.contents.plugins.insert(path.to_owned(), (plugin, release));
+        Ok((plugin, release))
+    }
+
+    /// `component` is set if the file is the release of that component.
+    fn signed_file(&mut self, path: &str, component: Option<BlobRef>) -> Result<SignedBlob, String> {
+        let (file, beside) = (self.tree.read(path, bytes_max(ItemKind::PluginFile))?, format!("{path}.sig"));
+        let signature =
+            self.tree.exists(&beside).then(|| self.tree.read_text(&beside, bytes_max(ItemKind::PluginSignature)));
+        let signature = signature.transpose()?.map(|text| format!("{}\n", text.trim()).into_bytes());
+        content::check_plugin_file(&file, signature.as_deref(), component.map(|blob| blob.digest), &[])
+            .map_err(|reason| format!("{path}: {reason}"))?;
+        // Compiling would take seconds. Reading the sections is enough to find a truncated file.
+        if component.is_none() && !Host::is_compiled(&file) {
+            let damage = wasmparser::Parser::new(0).parse_all(&file).find_map(Result::err);
+            damage.map_or(Ok(()), |error| Err(format!("{path}: the component is damaged: {error}")))?;
+        }
+        Ok((self.contents.add(file), signature.map(|text| self.contents.add(text))))
+    }
+}

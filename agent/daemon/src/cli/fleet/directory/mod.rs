@@ -1,0 +1,219 @@
+//! Turns a fleet directory into a revision and its content.
+//!
+//! The result depends only on what the files say, not on their names, order or line endings. Reading continues after
+//! an error, so that one run reports an error for every invalid block.
+
+mod items;
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::Path;
+
+use agent_compat::hcl::outline::{self, Node};
+use agent_compat::hcl::{ParseError, SIZE_BYTES_MAX};
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::check::{Sites, Violation, check, check_heading};
+use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, Tier};
+
+use items::{Contents, Draft};
+use syntax::{Block, LineError, error, labeled, unknown};
+use tree::Tree;
+
+/// The subdirectory whose `.hcl` and `.json` files are content instead of configuration.
+const CONTENT_DIRECTORY: &str = "files";
+
+/// A line of a file. Line 0 stands for the whole file or directory.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Location {
+    file: String,
+    line: usize,
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.line == 0 { f.write_str(&self.file) } else { write!(f, "{}:{}", self.file, self.line) }
+    }
+}
+
+impl Location {
+    fn at(&self, line: usize) -> Location {
+        Location { file: self.file.clone(), line }
+    }
+
+    fn says(&self, message: impl Into<String>) -> Diagnostic {
+        Diagnostic { location: self.clone(), message: message.into() }
+    }
+}
+
+/// An error or a warning.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[error("{location}: {message}")]
+pub struct Diagnostic {
+    location: Location,
+    message: String,
+}
+
+/// Where an assignment and its items are written.
+struct Origin {
+    location: Location,
+    lines: BTreeMap<(ItemKind, String), usize>,
+}
+
+/// A valid fleet directory.
+pub struct Directory {
+    /// The revision, without a number.
+    pub revision: Revision,
+    /// The warnings, sorted by file and line.
+    pub warnings: Vec<Diagnostic>,
+    root: Location,
+    /// In the order of the assignments.
+    origins: Vec<Origin>,
+    contents: Contents,
+}
+
+impl Directory {
+    /// Reads and validates a directory.
+    ///
+    /// # Errors
+    /// All errors, sorted by file and line.
+    pub fn load(path: &Path) -> Result<Directory, Vec<Diagnostic>> {
+        let root = Location { file: path.display().to_string(), line: 0 };
+        let tree = Tree::open(path).map_err(|message| vec![root.says(message)])?;
+        let files = tree.list("", Some(CONTENT_DIRECTORY)).map_err(|message| vec![root.says(message)])?;
+        let mut reader = Reader::default();
+        files.iter().for_each(|file| reader.read_file(&tree, file));
+        let Reader { blocks, mut errors, mut warnings, plugin_uses, contents } = reader;
+        let (assignments, origins) = blocks.into_values().unzip();
+        let revision = Revision { assignments, ..Revision::default() };
+        let plugins = revision.items().filter(|item| item.kind == ItemKind::Plugin);
+        let plugins: BTreeSet<&String> = plugins.map(|item| &item.name).collect();
+        warnings.extend(plugin_uses.iter().filter(|(_, name)| !plugins.contains(name)).map(|(location, name)| {
+            location
+                .says(format!("the directory assigns no plugin {name:?}: each site must declare it and allow its use"))
+        }));
+        warnings.sort();
+        let directory = Directory { revision, warnings, root, origins, contents };
+        errors.extend(directory.check(&Sites::new()));
+        errors.sort();
+        if errors.is_empty() { Ok(directory) } else { Err(errors) }
+    }
+
+    /// The content of an item.
+    pub fn content(&self, blob: &BlobRef) -> Option<&[u8]> {
+        self.contents.get(blob)
+    }
+
+    /// The conflicts and exceeded limits at these sites.
+    pub fn check(&self, sites: &Sites) -> Vec<Diagnostic> {
+        let diagnose = |Violation { assignment, item, other, message }| {
+            let locate = |position: usize| {
+                let Origin { location, lines } = &self.origins[position];
+                location.at(item.as_ref().and_then(|item| lines.get(item)).copied().unwrap_or(location.line))
+            };
+            let other = other.map(|other| format!(" (see {})", locate(other))).unwrap_or_default();
+            assignment.map_or_else(|| self.root.clone(), locate).says(format!("{message}{other}"))
+        };
+        check(&self.revision, sites).into_iter().map(diagnose).collect()
+    }
+
+    /// A warning for each block that selects none of these sites.
+    pub fn unmatched(&self, sites: &Sites) -> Vec<Diagnostic> {
+        let is_matched = |assignment: &Assignment| match assignment.tier {
+            Tier::Site => sites.contains_key(&assignment.name),
+            Tier::Ordinary | Tier::Override => sites.iter().any(|(name, labels)| assignment.selects(name, labels)),
+        };
+        let unmatched = self.revision.assignments.iter().zip(&self.origins).filter(|(one, _)| !is_matched(one));
+        unmatched.map(|(one, origin)| origin.location.says(format!("{} matches no site", one.title()))).collect()
+    }
+}
+
+/// The results of the files that have been read so far.
+#[derive(Default)]
+struct Reader {
+    /// In the order of a revision's assignments.
+    blocks: BTreeMap<(Tier, String), (Assignment, Origin)>,
+    errors: Vec<Diagnostic>,
+    warnings: Vec<Diagnostic>,
+    /// The plugins that checks and templates name.
+    plugin_uses: Vec<(Location, String)>,
+    contents: Contents,
+}
+
+impl Reader {
+    fn read_file(&mut self, tree: &Tree, path: &str) {
+        let parse = match path.rsplit_once('.').map(|(_, extension)| extension.to_ascii_lowercase()).as_deref() {
+            Some("hcl") => outline::parse,
+            Some("json") => outline::from_json,
+            _ => return,
+        };
+        let file = Location { file: tree.display(path), line: 0 };
+        let text = tree.read_text(path, SIZE_BYTES_MAX as u64).map_err(|message| error(0, message));
+        // Git may check a file out with CRLF, which must not change the content of its heredocs.
+        let parsed = text.and_then(|text| {
+            parse(&text.replace("\r\n", "\n")).map_err(|ParseError { line, message, .. }| error(line, message))
+        });
+        let document = self.report(&file, parsed.and_then(|node| Block::open(node, "the file")));
+        for (name, node) in document.into_iter().flat_map(|document| document.fields) {
+            let blocks = match name.as_str() {
+                "assignment" | "site" => labeled(node, &name),
+                _ => Err(misplaced(&name, &node)),
+            };
+            for (label, block) in self.report(&file, blocks).unwrap_or_default() {
+                self.read_block(tree, &file.at(block.line), name == "site", label, block);
+            }
+        }
+    }
+
+    fn report<T>(&mut self, file: &Location, result: Result<T, LineError>) -> Option<T> {
+        result.map_err(|LineError { line, message }| self.errors.push(file.at(line).says(message))).ok()
+    }
+
+    fn read_block(&mut self, tree: &Tree, location: &Location, is_site: bool, name: String, mut block: Block) {
+        let heading = self.report(location, heading(is_site, name, &mut block));
+        let mut draft = Draft::new(tree, &mut self.contents);
+        block.fields.into_iter().for_each(|(name, node)| draft.read(&name, node));
+        let Draft { items, mut sensitive, errors, warnings, plugin_uses, .. } = draft;
+        let diagnose = |LineError { line, message }| location.at(line).says(message);
+        self.errors.extend(errors.into_iter().map(diagnose));
+        self.warnings.extend(warnings.into_iter().map(diagnose));
+        self.plugin_uses.extend(plugin_uses.into_iter().map(|(line, name)| (location.at(line), name)));
+        let Some(heading) = heading else { return };
+        let tiers = if is_site { &[Tier::Site][..] } else { &[Tier::Ordinary, Tier::Override] };
+        if let Some((_, first)) = tiers.iter().find_map(|tier| self.blocks.get(&(*tier, heading.name.clone()))) {
+            return self.errors.push(location.says(format!(
+                "{} is already defined at {}",
+                heading.title(),
+                first.location
+            )));
+        }
+        let lines = items.iter().map(|(item, (_, line))| (item.clone(), *line)).collect();
+        let items = items.into_iter().map(|((kind, name), (content, _))| Item { kind, name, content }).collect();
+        sensitive.sort();
+        let (key, origin) = ((heading.tier, heading.name.clone()), Origin { location: location.clone(), lines });
+        self.blocks.insert(key, (Assignment { items, sensitive, ..heading }, origin));
+    }
+}
+
+fn misplaced(name: &str, node: &Node) -> LineError {
+    unknown(
+        name,
+        node,
+        &format!("an assignment or site block. If this file is content, move it below {CONTENT_DIRECTORY}/"),
+    )
+}
+
+/// An assignment without its items.
+fn heading(is_site: bool, name: String, block: &mut Block) -> Result<Assignment, LineError> {
+    let mut assignment = Assignment { name, tier: Tier::Site, ..Assignment::default() };
+    if !is_site {
+        let (is_override, sites) = (block.flag("override"), block.selector("sites"));
+        assignment.tier = if is_override? { Tier::Override } else { Tier::Ordinary };
+        assignment.sites = sites?;
+    }
+    check_heading(&assignment).map_err(|reason| error(block.line, format!("{}: {reason}", assignment.title())))?;
+    Ok(assignment)
+}

@@ -1,0 +1,166 @@
+//! Reads blocks and attributes from a parsed file. Each error has a line.
+
+use agent_compat::hcl::outline::{Content, Node};
+use agent_core::fleet::Labels;
+use serde_json::Value;
+
+/// An error in the file that is being read.
+pub(super) struct LineError {
+    pub(super) line: usize,
+    pub(super) message: String,
+}
+
+pub(super) fn error(line: usize, message: impl Into<String>) -> LineError {
+    LineError { line, message: message.into() }
+}
+
+/// An object whose fields are taken one by one.
+pub(super) struct Block {
+    pub(super) line: usize,
+    pub(super) fields: Vec<(String, Node)>,
+}
+
+impl Block {
+    /// Opens an object, or a list of one object. Field names are not case-sensitive, as in the agent's configuration.
+    pub(super) fn open(node: Node, what: &str) -> Result<Block, LineError> {
+        let mut block = Block::verbatim(node, what)?;
+        block.fields.iter_mut().for_each(|(name, _)| name.make_ascii_lowercase());
+        Ok(block)
+    }
+
+    /// Opens an object whose field names are data.
+    fn verbatim(node: Node, what: &str) -> Result<Block, LineError> {
+        match node.content {
+            Content::Object(fields) => Ok(Block { line: node.line, fields }),
+            Content::List(mut items) if items.len() == 1 => Block::verbatim(items.remove(0), what),
+            Content::List(_) | Content::Scalar(_) => Err(error(node.line, format!("{what} must be a block in braces"))),
+        }
+    }
+
+    fn take(&mut self, name: &str) -> Result<Option<Node>, LineError> {
+        let mut found = self.fields.extract_if(.., |(key, _)| key == name).map(|(_, node)| node);
+        match (found.next(), found.next()) {
+            (Some(first), Some(second)) => Err(repeated(name, &first, &second)),
+            (first, _) => Ok(first),
+        }
+    }
+
+    /// A string and its line.
+    pub(super) fn text(&mut self, name: &str) -> Result<Option<(usize, String)>, LineError> {
+        self.take(name)?.map(|node| Ok((node.line, text(name, node)?))).transpose()
+    }
+
+    pub(super) fn flag(&mut self, name: &str) -> Result<bool, LineError> {
+        match self.take(name)? {
+            None => Ok(false),
+            Some(Node { content: Content::Scalar(Value::Bool(flag)), .. }) => Ok(flag),
+            Some(node) => Err(error(node.line, format!("{name} must be true or false, without quotes"))),
+        }
+    }
+
+    /// The entries of a map of strings, each with its line.
+    pub(super) fn entries(&mut self, name: &str) -> Result<Vec<(usize, String, String)>, LineError> {
+        let Some(node) = self.take(name)? else { return Ok(Vec::new()) };
+        let entry = |(key, node): (String, Node)| Ok((node.line, key.clone(), text(&format!("{name}.{key}"), node)?));
+        Block::verbatim(node, name)?.fields.into_iter().map(entry).collect()
+    }
+
+    pub(super) fn selector(&mut self, name: &str) -> Result<Labels, LineError> {
+        let mut selector = Labels::new();
+        for (line, key, pattern) in self.entries(name)? {
+            if selector.insert(key.clone(), pattern).is_some() {
+                return Err(error(line, format!("{name}.{key} is set twice: use one pattern for each key")));
+            }
+        }
+        Ok(selector)
+    }
+
+    /// Rejects the fields that have not been taken.
+    pub(super) fn finish(self, known: &str) -> Result<(), LineError> {
+        self.fields.first().map_or(Ok(()), |(name, node)| Err(unknown(name, node, known)))
+    }
+
+    /// Rejects an attribute that is set twice. The agent's parser would silently use the last value.
+    pub(super) fn check_repeats(&self) -> Result<(), LineError> {
+        let mut seen = std::collections::BTreeMap::new();
+        for (name, node) in self.fields.iter().filter(|(_, node)| matches!(node.content, Content::Scalar(_))) {
+            if let Some(first) = seen.insert(name, node) {
+                return Err(repeated(name, first, node));
+            }
+        }
+        Ok(())
+    }
+
+    /// The remaining fields, as the agent's parser would return them.
+    pub(super) fn value(&self) -> Value {
+        Node { line: self.line, content: Content::Object(self.fields.clone()) }.into()
+    }
+
+    /// Attaches the message of one of the agent's decoders to the field that it names, or else to the block.
+    pub(super) fn locate(&self, message: &str) -> LineError {
+        let words = message.strip_prefix("invalid config key ").unwrap_or(message);
+        let (mut line, mut scope) = (self.line, self.fields.iter().collect::<Vec<_>>());
+        for word in words.split(|c: char| !c.is_alphanumeric() && c != '_') {
+            let mut found = Vec::new();
+            scope.iter().for_each(|field| find_fields(field, word, &mut found));
+            match found[..] {
+                [] => {}
+                [(_, node)] => (line, scope) = (node.line, fields_of(node)),
+                _ => scope = found.into_iter().flat_map(|(_, node)| fields_of(node)).collect(),
+            }
+        }
+        // Some of Consul's messages are lists with several lines.
+        error(line, message.split_whitespace().collect::<Vec<_>>().join(" "))
+    }
+}
+
+fn fields_of(node: &Node) -> Vec<&(String, Node)> {
+    match &node.content {
+        Content::Object(fields) => fields.iter().collect(),
+        Content::List(items) => items.iter().flat_map(fields_of).collect(),
+        Content::Scalar(_) => Vec::new(),
+    }
+}
+
+fn find_fields<'a>(field: &'a (String, Node), name: &str, found: &mut Vec<&'a (String, Node)>) {
+    match field.0.eq_ignore_ascii_case(name) {
+        true => found.push(field),
+        false => fields_of(&field.1).into_iter().for_each(|inner| find_fields(inner, name, found)),
+    }
+}
+
+fn repeated(name: &str, first: &Node, second: &Node) -> LineError {
+    error(second.line, format!("{name} is already set in line {}", first.line))
+}
+
+/// A number is not converted, because `0600` or `1.10` would not keep its spelling.
+fn text(name: &str, node: Node) -> Result<String, LineError> {
+    match node.content {
+        Content::Scalar(Value::String(text)) => Ok(text),
+        _ => Err(error(node.line, format!("{name} must be a string in quotes"))),
+    }
+}
+
+pub(super) fn unknown(name: &str, node: &Node, known: &str) -> LineError {
+    error(node.line, format!("unknown field {name:?}: expected {known}"))
+}
+
+/// The elements of a list, or else the node itself. JSON writes repeated blocks as a list.
+pub(super) fn each(node: Node) -> Vec<Node> {
+    match node.content {
+        Content::List(items) => items,
+        Content::Object(_) | Content::Scalar(_) => vec![node],
+    }
+}
+
+/// The names and bodies of blocks such as `plugin "NAME" {}`.
+pub(super) fn labeled(node: Node, what: &str) -> Result<Vec<(String, Block)>, LineError> {
+    let (line, mut blocks) = (node.line, Vec::new());
+    let unnamed = || error(line, format!("the block needs a name, as in {what} \"NAME\" {{ ... }}"));
+    for node in each(node) {
+        for (name, body) in Block::verbatim(node, what)?.fields {
+            blocks.push((name, Block::open(body, what).map_err(|_| unnamed())?));
+        }
+    }
+    Ok(blocks)
+}

@@ -1,0 +1,211 @@
+//! Fleet directories on disk: their items, their errors, and the files that they cannot reach.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use agent_core::fleet::Labels;
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::release::Release;
+use agent_core::plugin::signature::SigningKey;
+use agent_endpoints::fleet::content::check_revision;
+use agent_local::plugin::trust::sig_file;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::*;
+
+/// An empty component.
+const COMPONENT: &[u8] = b"\0asm\x0d\0\x01\0";
+
+fn tree(files: &[(&str, &[u8])]) -> TempDir {
+    let root = tempfile::tempdir().unwrap();
+    for (name, content) in files {
+        let path = root.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+    root
+}
+
+fn lines(root: &TempDir, diagnostics: &[Diagnostic]) -> Vec<String> {
+    let prefix = format!("{}/", root.path().display());
+    diagnostics.iter().map(|diagnostic| diagnostic.to_string().replace(&prefix, "")).collect()
+}
+
+fn load(root: &TempDir) -> Directory {
+    Directory::load(root.path()).unwrap_or_else(|errors| panic!("{:#?}", lines(root, &errors)))
+}
+
+fn errors(root: &TempDir) -> Vec<String> {
+    lines(root, &Directory::load(root.path()).err().unwrap_or_default())
+}
+
+fn content(directory: &Directory, site: &str, kind: ItemKind, name: &str) -> Vec<u8> {
+    let items = directory.revision.bundle(site, &Labels::new()).items;
+    directory.content(&items[&(kind, name.to_owned())]).unwrap().to_vec()
+}
+
+#[test]
+fn every_type_of_block_becomes_items_that_the_hub_accepts() {
+    let key = SigningKey::from_seed(&[1; 32]).0;
+    let release = Release::new(Digest::of(COMPONENT), "p", "1", "").encode().unwrap();
+    let [signature, release_signature] = [COMPONENT, &release].map(|file| sig_file(&key.sign(&Digest::of(file))));
+    let fleet = br#"
+        assignment "all" {
+          keys "c/" { source = "files/keys" values = { Name = "all" } }
+          plugin "p" { source = "files/p.wasm" nodes = { Role = "till" } }
+          policy "read" { source = "files/read.hcl" }
+          service { name = "web" id = "web-1" check { plugin = "p" interval = "1s" } }
+          check { name = "disk" plugin = "other" interval = "1s" }
+          template { source = "files/t.tpl" destination = "/etc/t" command = "reload" }
+        }"#;
+    let root = tree(&[
+        ("fleet.hcl", fleet),
+        ("sites/shop.json", br#"{"site": {"shop": {"keys": {"c/": {"values": {"Name": "shop"}}}}}}"#),
+        ("files/keys/sub/app.json", b"\xff\r\n"),
+        ("files/keys/.gitkeep", b""),
+        ("files/p.wasm", COMPONENT),
+        ("files/p.wasm.sig", signature.as_bytes()),
+        ("files/p.wasm.release", &release),
+        ("files/p.wasm.release.sig", release_signature.as_bytes()),
+        ("files/read.hcl", b"key \"c/\" { policy = \"read\" }"),
+        ("files/t.tpl", b"\xef\xbb\xbf{{ key \"c/Name\" }}"),
+        (".git/broken.json", b"{"),
+        ("README.md", b"{"),
+    ]);
+    let directory = load(&root);
+    let items: Vec<_> = directory.revision.shared()[0].items.iter().map(|item| item.name.as_str()).collect();
+    let plugin = ["p", "p--release", "p", "p--release", "p"];
+    assert_eq!(
+        items,
+        [&["c/", "c/Name", "c/sub/app.json", "read"][..], &plugin, &["web-1", "disk", "/etc/t"]].concat()
+    );
+    assert_eq!(content(&directory, "shop", ItemKind::Key, "c/Name"), b"shop");
+    assert_eq!(content(&directory, "shop", ItemKind::Key, "c/sub/app.json"), b"\xff\r\n");
+    let template: Value = serde_json::from_slice(&content(&directory, "x", ItemKind::Template, "/etc/t")).unwrap();
+    assert_eq!(
+        template["Body"],
+        json!({"contents": "{{ key \"c/Name\" }}", "destination": "/etc/t", "command": "reload"})
+    );
+    let [warning] = &lines(&root, &directory.warnings)[..] else { panic!("{:?}", directory.warnings) };
+    assert!(warning.starts_with("fleet.hcl:7: the directory assigns no plugin \"other\""), "{warning}");
+
+    let at_hub =
+        |trusted| check_revision(&directory.revision, |blob| Some(directory.content(blob)?.to_vec()), &[trusted]);
+    assert_eq!(at_hub(key.sign(&Digest::of(b"")).key), [""; 0]);
+    assert_eq!(at_hub(agent_core::plugin::signature::PublicKey([2; 32])).len(), 2);
+}
+
+#[test]
+fn every_invalid_block_is_reported_with_its_line() {
+    let cases = [
+        ("service {\nname = \"a\"\nprot = 1 }", 2, "invalid config key prot"),
+        ("service { name = \"b\"\ncheck {\nttl = \"soon\" } }", 2, "ttl: invalid duration"),
+        ("service { name = \"c\"\nport = 1\nport = 2 }", 2, "port is already set in line"),
+        ("service { name = \"d\"\ntoken = \"hunter2\" }", 1, "token is not allowed"),
+        ("service { name = \"e\" }\nservice { name = \"e\" }", 1, "\"e\" is already defined"),
+        ("check { id = \"a\" interval = \"1s\"\nargs = [\"/bin/sh\"] }", 1, "args must be the name of a command"),
+        ("template { destination = \"/a\"\ncontents = \"{{ nope }}\" }", 1, "function \"nope\" not defined"),
+        ("template { destination = \"/a\"\nsource = \"files/bad.tpl\" }", 1, "files/bad.tpl:2"),
+        ("template { contents = \"x\"\ndestination = \"/a/../b\" }", 1, "destination must be"),
+        ("template { contents = \"x\" destination = \"/a\"\ncommand = \"rm -r /\" }", 1, "name of a command"),
+        ("policy \"p\" {\nrules = \"key \\\"a\\\" { policy = \\\"all\\\" }\" }", 1, "policy \"p\": rules: "),
+        ("plugin \"a\" {\nallow {\nnetwrk = [] } }", 2, "unknown key allow.netwrk"),
+        ("plugin \"b\" {\nsource = \"files/bad.tpl\" }", 1, "not a WebAssembly component"),
+        ("plugin \"c\" {\nsource = \"files/cut.wasm\" }", 1, "the component is damaged"),
+        ("plugin \"d\" {\nsource = \"files/p.wasm\" }", 1, "signature does not match"),
+        ("plugin { source = \"files/p.wasm\" }", 0, "needs a name"),
+        ("keys \"lictor/\" {}", 0, "reserved"),
+        ("keys \"c\" {}", 0, "must end with a slash"),
+        ("keys \"d/\" { values = {\nmode = 0600 } }", 1, "values.mode must be a string"),
+        ("keys \"e/\" { values = { a = \"1\"\na = \"2\" } }", 1, "already defined"),
+        ("keys \"f/\" {\nsource = \"absent\" }", 1, "no such file or directory"),
+        ("site = { ring = \"1\" }", 0, "unknown field \"site\""),
+    ];
+    let text = format!("assignment \"all\" {{\n{}\n}}", cases.map(|(block, _, _)| block).join("\n"));
+    let signature = sig_file(&SigningKey::from_seed(&[1; 32]).0.sign(&Digest::of(b"other")));
+    let found = errors(&tree(&[
+        ("fleet.hcl", text.as_bytes()),
+        ("files/bad.tpl", b"\n{{ end }}"),
+        ("files/cut.wasm", &[COMPONENT, b"\0\x7f"].concat()),
+        ("files/p.wasm", COMPONENT),
+        ("files/p.wasm.sig", signature.as_bytes()),
+    ]));
+    assert_eq!(found.len(), cases.len(), "{found:#?}");
+    let mut start = 2;
+    for ((block, offset, expected), error) in cases.iter().zip(&found) {
+        let place = format!("fleet.hcl:{}: ", start + offset);
+        assert!(error.starts_with(&place) && error.contains(expected) && !error.contains("hunter2"), "{place}{error}");
+        start += block.lines().count();
+    }
+}
+
+#[test]
+fn errors_across_files_name_both_places() {
+    let found = errors(&tree(&[
+        ("a.hcl", b"assignment \"a\" {\nkeys \"c/\" { values = { k = \"1\" } } }\nsite \"s\" {}"),
+        (
+            "b.json",
+            br#"{"site": {"s": {}},
+            "assignment": [{"b": {"sites": {"ring": "1"},
+            "keys": {"c/": {"values": {"k": "2"}}}}}]}"#,
+        ),
+        ("c.hcl", b"\nassignment \"c\" { sites = { ring = 1 } }"),
+        ("d.hcl", b"\n\nassignment \"d\" {"),
+        ("e/app.json", b"{\"port\": 1}"),
+    ]));
+    let expected = [
+        ("b.json:1: ", "site \"s\" is already defined at a.hcl:3"),
+        (
+            "b.json:3: ",
+            "different content for key \"c/k\": narrow their selectors, or set override = true in one of them (see a.hcl:2)",
+        ),
+        ("c.hcl:2: ", "sites.ring must be a string"),
+        ("d.hcl:3: ", "expected a key"),
+        ("e/app.json:1: ", "move it below files/"),
+    ];
+    assert_eq!(found.len(), expected.len(), "{found:#?}");
+    for (error, (place, text)) in found.iter().zip(expected) {
+        assert!(error.starts_with(place) && error.contains(text), "{error}");
+    }
+}
+
+#[test]
+fn paths_and_links_stay_inside_the_directory() {
+    let outside = tree(&[("secret", b"x")]);
+    let secret = outside.path().join("secret");
+    let with_source = |source: &str, target: &Path| {
+        let text = format!("assignment \"a\" {{ keys \"c/\" {{ source = {source:?} }} }}");
+        let root = tree(&[("fleet.hcl", text.as_bytes()), ("files/keys/a", b"1"), (".git/config", b"x")]);
+        symlink(target, root.path().join("files/keys/link")).unwrap();
+        errors(&root).join("\n")
+    };
+    for (source, target, expected) in [
+        ("files/keys", secret.as_path(), "outside the fleet directory"),
+        ("files/keys", outside.path(), "outside the fleet directory"),
+        ("files/keys", Path::new("../../.git/config"), "hidden"),
+        ("files/keys", Path::new("."), "loop of symbolic links"),
+        ("files/keys", Path::new("absent"), "no such file"),
+        (".git", Path::new("a"), "hidden"),
+        ("../x", Path::new("a"), "must be relative"),
+        (outside.path().to_str().unwrap(), Path::new("a"), "must be relative"),
+    ] {
+        let found = with_source(source, target);
+        assert!(found.starts_with("fleet.hcl:1: ") && found.contains(expected), "{source} {target:?}: {found}");
+    }
+    assert_eq!(with_source("./files/keys/", Path::new("a")), "");
+}
+
+#[test]
+fn the_revision_does_not_depend_on_encoding_syntax_or_order() {
+    let text =
+        "assignment \"a\" {\nservice { port = 1 name = \"é\" }\nkeys \"c/\" { values = { k = <<EOF\nv\nEOF\n} } }\n";
+    let json =
+        r#"{"assignment": {"a": {"keys": {"c/": {"values": {"k": "v\n"}}}, "services": [{"Name": "é", "port": 1}]}}}"#;
+    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let expected = load(&tree(&[("a.hcl", text.as_bytes())])).revision;
+    for file in [("b.HCL", windows.as_bytes()), ("c/d.hcl", &utf16), ("e.json", json.as_bytes())] {
+        assert_eq!(load(&tree(&[file])).revision, expected, "{}", file.0);
+    }
+}

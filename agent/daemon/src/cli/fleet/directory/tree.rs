@@ -1,0 +1,113 @@
+//! Reads the files of a fleet directory, and no others.
+//!
+//! A directory may come from a pull request, and its content is sent to sites. Paths and symbolic links therefore cannot
+//! leave it, or lead to hidden files such as `.git/config`.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::{Component, Path, PathBuf};
+
+use agent_compat::go::io_error;
+use agent_compat::text;
+
+/// The number of directory entries that one listing visits.
+const ENTRIES_MAX: usize = 100_000;
+
+/// The depth of subdirectories, which also ends a loop of symbolic links.
+const DEPTH_MAX: usize = 24;
+
+/// The root of a fleet directory. All other paths are relative to it.
+pub(super) struct Tree {
+    /// The path as the user wrote it.
+    given: PathBuf,
+    canonical: PathBuf,
+}
+
+fn is_hidden(name: &std::ffi::OsStr) -> bool {
+    name.as_encoded_bytes().starts_with(b".")
+}
+
+impl Tree {
+    pub(super) fn open(path: &Path) -> Result<Tree, String> {
+        match path.canonicalize().map_err(|error| io_error(&error))? {
+            canonical if canonical.is_dir() => Ok(Tree { given: path.to_owned(), canonical }),
+            _ => Err("not a directory: specify the directory that contains the fleet's files".to_owned()),
+        }
+    }
+
+    /// A path for messages.
+    pub(super) fn display(&self, path: &str) -> String {
+        self.given.join(path).display().to_string()
+    }
+
+    /// Whether anything has this path, even a broken link.
+    pub(super) fn exists(&self, path: &str) -> bool {
+        self.canonical.join(path).symlink_metadata().is_ok()
+    }
+
+    fn resolve(&self, path: &str) -> Result<PathBuf, String> {
+        let outside = || format!("{path} is outside the fleet directory: copy it into the directory");
+        if Path::new(path).components().any(|part| !matches!(part, Component::Normal(_) | Component::CurDir)) {
+            return Err(format!("{path} must be relative to the root of the fleet directory, without \"..\""));
+        }
+        let resolved = self.canonical.join(path).canonicalize().map_err(|error| {
+            let hint = if path.contains('\\') { "; separate directories with /" } else { "" };
+            format!("{path}: {} (paths are relative to the root of the fleet directory{hint})", io_error(&error))
+        })?;
+        if resolved.strip_prefix(&self.canonical).map_err(|_| outside())?.iter().any(is_hidden) {
+            return Err(format!("{path} leads to a hidden file or directory: use a name without a leading dot"));
+        }
+        Ok(resolved)
+    }
+
+    pub(super) fn read(&self, path: &str, bytes_max: u64) -> Result<Vec<u8>, String> {
+        let resolved = self.resolve(path)?;
+        // Opening a FIFO would block.
+        if !resolved.is_file() {
+            return Err(format!("{path} is not a regular file"));
+        }
+        let mut bytes = Vec::new();
+        File::open(resolved)
+            .and_then(|file| file.take(bytes_max + 1).read_to_end(&mut bytes))
+            .map_err(|error| format!("{path}: {}", io_error(&error)))?;
+        if bytes.len() as u64 > bytes_max {
+            return Err(format!("{path} is larger than the limit of {bytes_max} bytes"));
+        }
+        Ok(bytes)
+    }
+
+    pub(super) fn read_text(&self, path: &str, bytes_max: u64) -> Result<String, String> {
+        Ok(text::decode(&self.read(path, bytes_max)?).map_err(|error| format!("{path}: {error}"))?.into_owned())
+    }
+
+    /// The files below a directory, sorted and relative to it. Omits hidden names, and the subdirectory `except`.
+    pub(super) fn list(&self, directory: &str, except: Option<&str>) -> Result<Vec<String>, String> {
+        let (mut files, mut pending, mut visited) = (Vec::new(), vec![(String::new(), 0)], 0);
+        while let Some((below, depth)) = pending.pop() {
+            let path = Path::new(directory).join(&below).display().to_string();
+            let failed = |error| format!("{path}: {}", io_error(&error));
+            for entry in fs::read_dir(self.resolve(&path)?).map_err(failed)? {
+                let entry = entry.map_err(failed)?;
+                visited += 1;
+                if visited > ENTRIES_MAX || depth > DEPTH_MAX {
+                    return Err(format!(
+                        "{path}: at most {ENTRIES_MAX} files in {DEPTH_MAX} levels of directories are allowed: check \
+                         for a loop of symbolic links"
+                    ));
+                }
+                if is_hidden(&entry.file_name()) {
+                    continue;
+                }
+                let name = entry.file_name().into_string();
+                let name = below.clone() + &name.map_err(|name| format!("{path}: the name {name:?} is not UTF-8"))?;
+                match entry.path().is_dir() {
+                    true if Some(name.as_str()) == except => {}
+                    true => pending.push((name + "/", depth + 1)),
+                    false => files.push(name),
+                }
+            }
+        }
+        files.sort();
+        Ok(files)
+    }
+}

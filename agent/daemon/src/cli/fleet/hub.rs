@@ -1,0 +1,142 @@
+//! The requests of the fleet commands.
+//!
+//! Every request here is idempotent, so one with an unknown outcome is retried. The hub reports which blobs it lacks,
+//! so an upload resumes even in a later run of the command.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use agent_api::revision::{BLOBS_MISSING, MissingBlob, RevisionRequest, UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
+use agent_api::site::{SiteStatus, SiteView};
+use agent_api::{Error, RawResponse};
+use agent_cli::client::{Call, Client};
+use agent_cli::command::{Failure, Invocation};
+use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
+use agent_core::fleet::desired::check::Sites;
+use agent_core::fleet::desired::{Revision, RevisionHeader, RevisionId};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::count;
+
+/// The number of attempts of one request, which covers the election of a new leader.
+const ATTEMPTS_MAX: u32 = 20;
+
+/// The backoff after a failure.
+const BACKOFF: Duration = Duration::from_secs(1);
+
+/// A revision takes three rounds: its manifest, its content, and its header. More are needed if a concurrent apply
+/// deletes the uploaded blobs.
+const ROUNDS_MAX: u32 = 10;
+
+/// A client of the hub.
+pub struct Hub {
+    client: Client,
+    /// Whether a request has succeeded. Until then, an error probably means a wrong address or setting.
+    has_responded: Cell<bool>,
+}
+
+impl Hub {
+    pub fn new(run: &Invocation) -> Result<Hub, Failure> {
+        Ok(Hub { client: run.client()?, has_responded: Cell::new(false) })
+    }
+
+    /// Repeats a request until its response is not a server error.
+    fn send(&self, call: &Call) -> Result<RawResponse, Error> {
+        for _ in 1..ATTEMPTS_MAX {
+            let result = self.client.wait_for(self.client.api().send(call.clone()));
+            let is_final = result.as_ref().is_ok_and(|response| response.status < 500 && response.status != 429);
+            if !self.has_responded.replace(true) || is_final {
+                return result;
+            }
+            self.client.wait_for(async { tokio::time::sleep(BACKOFF).await });
+        }
+        self.client.wait_for(self.client.api().send(call.clone()))
+    }
+
+    /// `action` completes "Error ...".
+    pub fn get<T: DeserializeOwned>(&self, action: &str, path: &str) -> Result<T, Failure> {
+        self.send(&Call::get(path)).and_then(|response| response.json()).map_err(|error| failure(action, &error))
+    }
+
+    pub fn revision(&self, id: RevisionId) -> Result<Revision, Failure> {
+        self.get(&format!("reading revision {id}"), &format!("/v1/fleet/revision/{id}"))
+    }
+
+    /// The admitted sites.
+    pub fn sites(&self) -> Result<Sites, Failure> {
+        let all: Vec<SiteView> = self.get("listing the sites", "/v1/sites")?;
+        let admitted = all.into_iter().filter(|site| matches!(site.status, SiteStatus::Online | SiteStatus::Offline));
+        Ok(admitted.map(|site| (site.name, site.labels)).collect())
+    }
+
+    /// The content of an item. `None` if the token may not read it.
+    pub fn content(&self, blob: &BlobRef) -> Result<Option<Vec<u8>>, Failure> {
+        match self.send(&Call::get(format!("/v1/fleet/blob/{}", blob.digest))).and_then(RawResponse::ok) {
+            Ok(response) => Ok(Some(response.body.to_vec())),
+            Err(error) if error.status() == Some(403) => Ok(None),
+            Err(error) => Err(failure("reading the content of the stable revision", &error)),
+        }
+    }
+
+    /// Uploads the blobs that the hub lacks, and stores the revision.
+    pub fn store<'a>(
+        &self,
+        run: &mut Invocation,
+        request: &RevisionRequest,
+        content: impl Fn(&BlobRef) -> Option<&'a [u8]>,
+    ) -> Result<RevisionHeader, Failure> {
+        let call = Call::new("PUT", "/v1/fleet/revision").json(&json!(request));
+        let failed = |error| failure("storing the revision", &error);
+        for _ in 0..ROUNDS_MAX {
+            let response = self.send(&call).map_err(failed)?;
+            if response.status != BLOBS_MISSING {
+                return response.json().map_err(failed);
+            }
+            let missing: Vec<MissingBlob> = RawResponse { status: 200, ..response }.json().map_err(failed)?;
+            let uploads = missing.iter().map(|missing| Some((*missing, content(&missing.blob)?)));
+            let uploads: Vec<_> = uploads.collect::<Option<_>>().ok_or_else(|| {
+                Failure::new("Error storing the revision: the hub requested a blob that is not part of the revision")
+            })?;
+            if missing.iter().any(|missing| missing.blob != request.manifest) {
+                let bytes: u64 = missing.iter().map(|one| one.blob.size.saturating_sub(one.offset)).sum();
+                run.line(&format!("Uploading the content of {} ({bytes} bytes)", count(missing.len(), "item")));
+            }
+            match self.upload(&uploads) {
+                // The next round frees storage, or restarts a damaged upload.
+                Err(error) if error.status() == Some(409) => run.eprint_line(&format!("Retrying: {error}")),
+                result => result.map_err(|error| failure("uploading the revision", &error))?,
+            }
+        }
+        Err(Failure::new("Error storing the revision: concurrent applies keep deleting its upload. Try again later."))
+    }
+
+    fn upload(&self, uploads: &[(MissingBlob, &[u8])]) -> Result<(), Error> {
+        let put = |call: Call| self.send(&call)?.ok().map(drop);
+        let put_batch = |batch: Vec<Value>| put(Call::new("PUT", "/v1/fleet/blobs").json(&batch.into()));
+        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+        for (MissingBlob { blob, offset }, content) in uploads {
+            if content.len() <= CHUNK_BYTES {
+                if batch.len() == UPLOAD_BLOBS_MAX || batch_bytes + content.len() > UPLOAD_BYTES_MAX {
+                    put_batch(std::mem::take(&mut batch))?;
+                    batch_bytes = 0;
+                }
+                batch.push(STANDARD.encode(content).into());
+                batch_bytes += content.len();
+                continue;
+            }
+            let call = Call::new("PUT", format!("/v1/fleet/blob/{}", blob.digest)).with("size", blob.size.to_string());
+            for start in (*offset as usize..content.len()).step_by(UPLOAD_BYTES_MAX) {
+                let data = content[start..content.len().min(start + UPLOAD_BYTES_MAX)].to_vec();
+                put(call.clone().with("offset", start.to_string()).body(data))?;
+            }
+        }
+        if batch.is_empty() { Ok(()) } else { put_batch(batch) }
+    }
+}
+
+fn failure(action: &str, error: &Error) -> Failure {
+    Failure::new(format!("Error {action}: {error}"))
+}

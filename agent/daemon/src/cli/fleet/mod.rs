@@ -1,0 +1,167 @@
+//! `fleet`: validates a fleet directory, compares it with the hub's stable revision, and applies it.
+//!
+//! [`directory`] turns the files into a revision, [`hub`] sends the requests, and [`plan`] prints the difference.
+
+mod apply;
+mod diff;
+mod directory;
+mod hub;
+mod plan;
+mod show;
+
+use agent_cli::command::{BASE, Command, Failure, GROUP, Invocation, too_many};
+use agent_cli::options::Http;
+use agent_cli::rollout;
+use agent_compat::goflag::FlagSpec;
+
+use directory::{Diagnostic, Directory};
+
+const ALLOW_EMPTY: FlagSpec = FlagSpec::bool(
+    "allow-empty",
+    "Accept a directory that assigns nothing, or that removes every item from all sites.",
+);
+
+const BASE_REVISION: FlagSpec =
+    FlagSpec::uint("base", "Fail unless this revision is the stable one. Use the number that `fleet plan` printed.");
+
+const DIFF: FlagSpec = FlagSpec::bool("diff", "Show the changed lines of small text items. The default is true.");
+
+const FORMAT: FlagSpec = FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
+
+const WITH_DIRECTORY: Command = Command { arguments: "[options] DIRECTORY", ..BASE };
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "fleet",
+        synopsis: "Manage the desired state of this hub's sites",
+        about: "A fleet directory assigns keys, plugins, ACL policies, services, checks and templates to the sites\n\
+            of a hub. Each applied version of the directory is a numbered revision.",
+        examples: &["fleet plan ./fleet", "fleet apply ./fleet"],
+        ..GROUP
+    },
+    Command {
+        name: "fleet validate",
+        synopsis: "Check a fleet directory without contacting the hub",
+        about: "Checks the files of a fleet directory, and prints each error with its file and line.",
+        examples: &["fleet validate ./fleet"],
+        http: Http::No,
+        flags: &[ALLOW_EMPTY],
+        run: Some(validate),
+        ..WITH_DIRECTORY
+    },
+    Command {
+        name: "fleet plan",
+        synopsis: "Show what applying a fleet directory would change",
+        about: "Compares a fleet directory with the hub's stable revision. Lists the items that would be added (+),\n\
+            changed (~) and removed (-), with the number of affected sites. Changes nothing.",
+        examples: &["fleet plan ./fleet", "fleet plan -detailed-exitcode -diff=false ./fleet"],
+        flags: &[
+            ALLOW_EMPTY,
+            BASE_REVISION,
+            FlagSpec::bool("detailed-exitcode", "Exit with 2 instead of 0 if there are changes."),
+            DIFF,
+        ],
+        run: Some(apply::plan),
+        ..WITH_DIRECTORY
+    },
+    Command {
+        name: "fleet apply",
+        synopsis: "Store a fleet directory as a revision and roll it out",
+        about: "Prints the plan, uploads the content that the hub does not have, stores a new revision and starts\n\
+            its rollout. Does not ask for confirmation. If nothing has changed, no revision is stored.\n\n\
+            The exit code is 2 if the rollout halts or is undone.",
+        examples: &["fleet apply ./fleet", "fleet apply -base=41 -stages=ring=0,10% -message='New prices' ./fleet"],
+        flags: &[
+            ALLOW_EMPTY,
+            FlagSpec::value("author", "string", "The author to record. The default is the USER environment variable."),
+            BASE_REVISION,
+            DIFF,
+            FlagSpec::value("message", "string", "A description of the change in one line, such as a Git commit."),
+            FlagSpec::bool("store-only", "Store the revision without starting its rollout."),
+            rollout::STAGES,
+            rollout::WAIT,
+            rollout::TIMEOUT,
+            rollout::FAILURES,
+            rollout::ON_FAILURE,
+            rollout::DETACH,
+        ],
+        run: Some(apply::apply),
+        ..WITH_DIRECTORY
+    },
+    Command {
+        name: "fleet revisions",
+        synopsis: "List the stored revisions",
+        about: "Lists the revisions that the hub retains, newest first.",
+        examples: &["fleet revisions"],
+        flags: &[FORMAT],
+        run: Some(show::revisions),
+        ..BASE
+    },
+    Command {
+        name: "fleet show",
+        synopsis: "List the items that a site should have",
+        arguments: "[options] SITE",
+        about: "Lists the items of the revision that a site should run, and the block that each comes from.\n\
+            `lictor site read` shows which revision the site has applied.",
+        examples: &["fleet show shop-17", "fleet show -revision=41 shop-17"],
+        flags: &[FORMAT, FlagSpec::uint("revision", "Show this revision instead of the site's current one.")],
+        run: Some(show::site),
+        ..BASE
+    },
+];
+
+/// The only argument.
+fn argument(run: &Invocation, what: &str) -> Result<String, Failure> {
+    match run.args() {
+        [only] if !only.is_empty() => Ok(only.clone()),
+        [] | [_] => Err(Failure::new(format!("Missing {what} argument"))),
+        words => Err(too_many(1, words.len())),
+    }
+}
+
+/// Escapes the characters that would control a terminal or reorder its text.
+fn printable(text: &str) -> String {
+    let is_control =
+        |c: char| c.is_control() && c != '\t' || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars().map(|c| if is_control(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
+fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+fn warn(run: &mut Invocation, warning: impl ToString) {
+    run.eprint_line(&format!("Warning: {}", printable(&warning.to_string())));
+}
+
+fn rejection(errors: &[Diagnostic]) -> Failure {
+    let lines: String = errors.iter().map(|error| printable(&error.to_string()) + "\n").collect();
+    Failure::new(format!("{lines}The fleet directory has {}.", count(errors.len(), "error")))
+}
+
+/// Reads and validates the directory that the argument names.
+fn load(run: &mut Invocation) -> Result<Directory, Failure> {
+    let path = argument(run, "DIRECTORY")?;
+    let directory = Directory::load(path.as_ref()).map_err(|errors| rejection(&errors))?;
+    directory.warnings.iter().for_each(|warning| warn(run, warning));
+    if directory.revision.items().next().is_none() && !run.flags.bool("allow-empty") {
+        return Err(Failure::new(format!(
+            "The directory {path} assigns nothing. Check the path, or pass -allow-empty to remove every item from \
+             all sites."
+        )));
+    }
+    Ok(directory)
+}
+
+fn validate(run: &mut Invocation) -> Result<(), Failure> {
+    let revision = load(run)?.revision;
+    let (assignments, items) = (revision.shared().len(), revision.items().count());
+    run.line(&format!(
+        "The fleet directory is valid: {}, {}, {}.",
+        count(assignments, "assignment"),
+        count(revision.assignments.len() - assignments, "site block"),
+        count(items, "item")
+    ));
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! Prints a plan.
+
+use std::collections::BTreeSet;
+
+use agent_cli::command::{Failure, Invocation};
+use agent_core::fleet::desired::plan::{Audience, Change, Plan, changed_assignments};
+use agent_core::fleet::desired::{Assignment, ItemKind, Revision, Tier};
+
+use super::directory::Directory;
+use super::hub::Hub;
+use super::{count, diff, printable};
+
+/// Larger content is shown only by its size and digest.
+const DIFF_BYTES_MAX: u64 = 32 << 10;
+
+/// The two sides of a plan.
+pub struct Report<'a> {
+    hub: &'a Hub,
+    old: &'a Revision,
+    directory: &'a Directory,
+    /// The prefixes and templates that either side marks as sensitive, for any site.
+    sensitive: BTreeSet<&'a str>,
+}
+
+impl<'a> Report<'a> {
+    pub fn new(hub: &'a Hub, old: &'a Revision, directory: &'a Directory) -> Self {
+        let assignments = old.assignments.iter().chain(&directory.revision.assignments);
+        let sensitive = assignments.flat_map(|assignment| &assignment.sensitive).map(String::as_str).collect();
+        Report { hub, old, directory, sensitive }
+    }
+
+    /// `sites` is the number of all sites.
+    pub fn print(&self, run: &mut Invocation, plan: &Plan, sites: usize) -> Result<(), Failure> {
+        let shows_diffs = !run.flags.is_set("diff") || run.flags.bool("diff");
+        run.line(&format!("Changes from revision {}:\n", self.old.id));
+        for pair in changed_assignments(self.old, &self.directory.revision) {
+            if let Some(line) = heading_change(pair) {
+                run.line(&printable(&line));
+            }
+        }
+        for (change, audience) in &plan.changes {
+            let (sign, kind) = (sign(change), change.kind.name());
+            run.line(&printable(&format!("{sign} {kind} {} ({})", change.name, describe(audience))));
+            if shows_diffs {
+                self.details(change)?.iter().for_each(|line| run.line(&printable(&format!("    {line}"))));
+            }
+        }
+        let [added, changed, removed] =
+            ['+', '~', '-'].map(|of| plan.changes.keys().filter(|it| sign(it) == of).count());
+        run.line(&format!(
+            "\nPlan: {added} to add, {changed} to change, {removed} to remove, at {} of {}.",
+            plan.sites,
+            count(sites, "site")
+        ));
+        Ok(())
+    }
+
+    fn is_sensitive(&self, Change { kind, name, .. }: &Change) -> bool {
+        match kind {
+            ItemKind::Key => name.match_indices('/').any(|(slash, _)| self.sensitive.contains(&name[..=slash])),
+            ItemKind::Template => self.sensitive.contains(name.as_str()),
+            _ => false,
+        }
+    }
+
+    fn details(&self, change: &Change) -> Result<Vec<String>, Failure> {
+        let Some(new) = change.new.filter(|_| !matches!(change.kind, ItemKind::Prefix | ItemKind::PluginSignature))
+        else {
+            return Ok(Vec::new());
+        };
+        if self.is_sensitive(change) {
+            return Ok(vec![diff::CONCEALED.to_owned()]);
+        }
+        let summary = vec![format!("({} bytes, {})", new.size, new.digest)];
+        if change.kind == ItemKind::PluginFile || change.old.iter().chain([&new]).any(|it| it.size > DIFF_BYTES_MAX) {
+            return Ok(summary);
+        }
+        let old = match change.old.map(|old| self.hub.content(&old)).transpose()? {
+            Some(None) => return Ok(vec!["(showing the changed lines needs acl = \"write\")".to_owned()]),
+            old => old.flatten(),
+        };
+        let lines = self.directory.content(&new).and_then(|new| diff::of_item(change.kind, old.as_deref(), new));
+        Ok(lines.unwrap_or(summary))
+    }
+}
+
+fn sign(change: &Change) -> char {
+    match (change.old, change.new) {
+        (None, _) => '+',
+        (_, None) => '-',
+        _ => '~',
+    }
+}
+
+fn describe(audience: &Audience) -> String {
+    match audience.count {
+        0 => "no sites".to_owned(),
+        1 => format!("1 site: {}", audience.example),
+        sites => count(sites, "site"),
+    }
+}
+
+/// Describes a change of a block itself, as opposed to its items.
+fn heading_change([old, new]: [Option<&Assignment>; 2]) -> Option<String> {
+    let scope = |assignment: &Assignment| {
+        let pairs: Vec<_> = assignment.sites.iter().map(|(key, pattern)| format!("{key}={pattern}")).collect();
+        let sites = if pairs.is_empty() { "all sites".to_owned() } else { pairs.join(",") };
+        let scope = match assignment.tier {
+            Tier::Ordinary => sites,
+            Tier::Override => format!("override for {sites}"),
+            Tier::Site => "override".to_owned(),
+        };
+        assignment.sensitive.iter().fold(scope, |scope, name| format!("{scope}, sensitive {name}"))
+    };
+    match (old, new) {
+        (None, Some(new)) => Some(format!("+ {} ({})", new.title(), scope(new))),
+        (Some(old), None) => Some(format!("- {} ({})", old.title(), scope(old))),
+        (Some(old), Some(new)) if scope(old) != scope(new) => {
+            Some(format!("~ {} ({} -> {})", new.title(), scope(old), scope(new)))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,81 @@
+//! `fleet revisions` and `fleet show`.
+
+use std::collections::BTreeMap;
+
+use agent_api::rollout::RolloutStatus;
+use agent_api::site::{Labels, timestamp};
+use agent_cli::command::{Failure, Invocation};
+use agent_cli::table::columns;
+use agent_compat::go::escape_path;
+use agent_core::fleet::desired::check::conflicts;
+use agent_core::fleet::desired::{RevisionHeader, RevisionId};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::hub::Hub;
+use super::{argument, printable, warn};
+
+/// Prints `value` or the table, as `-format` selects.
+fn print(run: &mut Invocation, value: &Value, title: &str, rows: &[Vec<String>]) -> Result<(), Failure> {
+    let cells = |row: &Vec<String>| row.iter().map(|cell| printable(cell)).collect();
+    let text = match run.flags.last("format").unwrap_or("pretty") {
+        "pretty" => format!("{title}{}", columns(&rows.iter().map(cells).collect::<Vec<_>>())),
+        "json" => format!("{value:#}"),
+        other => return Err(Failure::new(format!("Unknown -format {other:?}: use pretty or json"))),
+    };
+    text.lines().for_each(|line| run.line(line.trim_end()));
+    Ok(())
+}
+
+/// `fleet revisions`.
+pub fn revisions(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let hub = Hub::new(run)?;
+    let headers: Vec<RevisionHeader> = hub.get("listing the revisions", "/v1/fleet/revisions")?;
+    let RolloutStatus { stable, rollout } = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
+    let mut rows = vec![["Revision", "Status", "Created", "Author", "Message"].map(String::from).to_vec()];
+    let mut listed = Vec::new();
+    for header in &headers {
+        let RevisionHeader { id, created_ms, author, message, .. } = header.clone();
+        let phase = rollout.as_ref().filter(|rollout| rollout.to == id).map(|rollout| rollout.phase.name());
+        let status = if id == stable { "stable" } else { phase.unwrap_or("stored") };
+        rows.push(vec![id.to_string(), status.to_owned(), timestamp(created_ms), author, message]);
+        let mut fields = json!(header);
+        fields["Status"] = status.into();
+        listed.push(fields);
+    }
+    print(run, &listed.into(), "", &rows)
+}
+
+/// The fields of a site that determine its bundle.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Target {
+    name: String,
+    labels: Labels,
+    desired_revision: Option<RevisionId>,
+}
+
+/// `fleet show`.
+pub fn site(run: &mut Invocation) -> Result<(), Failure> {
+    let (name, hub) = (argument(run, "SITE")?, Hub::new(run)?);
+    let site: Target = hub.get("reading the site", &format!("/v1/site/{}", escape_path(&name)))?;
+    let id = if run.flags.is_set("revision") { run.flags.uint("revision") } else { site.desired_revision.unwrap_or(0) };
+    let revision = hub.revision(id)?;
+    let (selection, mut sources) = (revision.selection(&site.name, &site.labels), BTreeMap::new());
+    for conflict in conflicts(&revision, &selection, "this site") {
+        warn(run, conflict);
+    }
+    for assignment in selection.iter().map(|position| &revision.assignments[*position]) {
+        sources.extend(assignment.items.iter().map(|item| ((item.kind, item.name.clone()), assignment.title())));
+    }
+    let mut rows = vec![["Type", "Name", "Bytes", "From"].map(String::from).to_vec()];
+    let mut items = Vec::new();
+    for (item, content) in revision.bundle(&site.name, &site.labels).items {
+        let (source, (kind, name)) = (sources.remove(&item).unwrap_or_default(), item);
+        items.push(json!({"Kind": kind, "Name": name, "Content": content, "From": source}));
+        rows.push(vec![kind.name().to_owned(), name, content.size.to_string(), source]);
+    }
+    let value = json!({"Site": site.name, "Revision": id, "Items": items});
+    print(run, &value, &format!("Revision {id} for site {}:\n\n", site.name), &rows)
+}

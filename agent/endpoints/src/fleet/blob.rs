@@ -1,0 +1,152 @@
+//! Uploads and downloads the content of revisions. The rules are in [`agent_core::fleet::desired::store`].
+
+use agent_api::revision::{UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
+use agent_core::fleet::blob::{BLOB_BYTES_MAX, BlobRef, CHUNK_BYTES, SealError};
+use agent_core::fleet::desired::limits::cost;
+use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
+use agent_core::plugin::digest::Digest;
+use agent_core::state::State;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper::StatusCode;
+
+use crate::ServerApi;
+use crate::routes::{Reach, Route, route};
+use crate::site::update;
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!(GET "/v1/fleet/blob/" => download).needs(Access::Read, Resource::Operator).reaching(Reach::Ours),
+    route!(PUT "/v1/fleet/blob/" => upload).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
+    route!(PUT "/v1/fleet/blobs" => upload_small).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
+];
+
+/// Runs `work` on the current state. Unless it reads only a few `bytes`, it runs off the runtime.
+pub(super) async fn compute<T: Send + 'static>(
+    api: &ServerApi,
+    bytes: u64,
+    work: impl FnOnce(&State) -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    let state = api.store.snapshot();
+    if bytes <= CHUNK_BYTES as u64 {
+        return Ok(work(&state));
+    }
+    tokio::task::spawn_blocking(move || work(&state)).await.map_err(|error| ApiError::internal(error.to_string()))
+}
+
+/// Authorizes a write, and waits until this server's state is current.
+///
+/// A revision can contain ACL policies, so writing one needs `acl:write`. A site stores the blobs of its own hub in the
+/// same collection, where a sweep would delete them.
+pub(super) async fn begin_write(api: &ServerApi, request: &Request) -> Result<(), ApiError> {
+    request.require(Access::Write, Resource::Acl)?;
+    api.server().barrier().await?;
+    match api.store.read(|state| state.hubs().next().map(|(hub, _)| hub.to_owned())) {
+        None => Ok(()),
+        Some(hub) => Err(ApiError::bad_request(format!(
+            "datacenter {} is a site of {hub}, so it cannot store revisions: send the request to an agent of the hub",
+            api.identity.datacenter
+        ))),
+    }
+}
+
+/// Writes the commands of a sweep until it ends.
+pub(super) async fn sweep(api: &ServerApi, mut sweep: Sweep) -> Result<(), ApiError> {
+    loop {
+        let ops = api.store.read(|state| sweep.next(state));
+        if ops.is_empty() {
+            return Ok(());
+        }
+        api.server().write_documents(ops).await?;
+    }
+}
+
+fn check_capacity(api: &ServerApi, bytes: u64) -> Result<(), ApiError> {
+    if api.store.read(store::stored_bytes) + bytes <= STORE_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!(
+        "the hub's blobs would exceed {} MiB: run `lictor fleet apply` again, which deletes abandoned uploads",
+        STORE_BYTES_MAX >> 20
+    );
+    Err(ApiError::new(StatusCode::CONFLICT, message))
+}
+
+/// The content may hold secrets, so reading it needs the permission that also reveals the secrets of tokens.
+async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Write, Resource::Acl)?;
+    let digest = Digest::parse(request.rest()).map_err(ApiError::bad_request)?;
+    api.server().barrier().await?;
+    let unknown = || ApiError::not_found(format!("there is no blob with the digest {digest}"));
+    let size = api.store.read(|state| state.blob_seal(&digest)).ok_or_else(unknown)?.size;
+    let content = compute(api, size, move |state| state.blob(&BlobRef { digest, size })).await?.ok_or_else(unknown)?;
+    let mut response = Response::text(StatusCode::OK, content);
+    response.set_header("content-type", "application/octet-stream");
+    Ok(response)
+}
+
+/// Stores whole chunks of a blob, and seals the blob if it is complete. Repeating a request has no effect.
+async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    begin_write(api, request).await?;
+    let number = |name: &str| {
+        let number = request.parameter(name).and_then(|text| text.parse().ok()).filter(|n| *n <= BLOB_BYTES_MAX);
+        number.ok_or_else(|| ApiError::bad_request(format!("the ?{name}= parameter must be 0 to {BLOB_BYTES_MAX}")))
+    };
+    let blob = BlobRef { digest: Digest::parse(request.rest()).map_err(ApiError::bad_request)?, size: number("size")? };
+    let (offset, data, chunk_bytes) = (number("offset")?, &request.body[..], CHUNK_BYTES as u64);
+    let end = offset + data.len() as u64;
+    let is_aligned = offset.is_multiple_of(chunk_bytes) && (end.is_multiple_of(chunk_bytes) || end == blob.size);
+    if !is_aligned || end > blob.size || data.len() > UPLOAD_BYTES_MAX {
+        return Err(ApiError::bad_request(format!(
+            "the body must be whole chunks of the blob, of {CHUNK_BYTES} bytes each and at most {UPLOAD_BYTES_MAX} \
+             bytes together"
+        )));
+    }
+    check_capacity(api, cost(&BlobRef { size: data.len() as u64, ..blob }))?;
+    update(api, |state| match state.blob_seal(&blob.digest) {
+        Some(_) => Ok(Vec::new()),
+        None => Ok(store::put_chunks(state, &blob.digest, (offset / chunk_bytes) as u32, data)),
+    })
+    .await?;
+    seal(api, blob).await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+async fn seal(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
+    let is_due =
+        move |state: &State| state.blob_seal(&blob.digest).is_none() && state.first_missing_chunk(&blob).is_none();
+    while api.store.read(is_due) {
+        let now_ms = api.env.clock.wall_ms();
+        match compute(api, blob.size, move |state| store::seal(state, &blob, now_ms)).await? {
+            Ok(ops) => _ = api.server().write_documents(ops).await?,
+            Err(SealError::Missing(_)) => break,
+            Err(SealError::Mismatch) => {
+                sweep(api, api.store.read(|state| Sweep::damaged(state, blob.digest))).await?;
+                let message = format!("the chunks of {} do not match that digest: upload the blob again", blob.digest);
+                return Err(ApiError::new(StatusCode::CONFLICT, message));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Stores many blobs of one chunk each.
+async fn upload_small(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    begin_write(api, request).await?;
+    // The decoder's error would quote the body.
+    let texts = serde_json::from_slice::<Vec<String>>(&request.body).ok().filter(|all| all.len() <= UPLOAD_BLOBS_MAX);
+    let decode = |text: &String| STANDARD.decode(text).ok().filter(|content| content.len() <= CHUNK_BYTES);
+    let contents: Vec<_> = texts.and_then(|texts| texts.iter().map(decode).collect()).ok_or_else(|| {
+        ApiError::bad_request(format!(
+            "the body must be a JSON list of at most {UPLOAD_BLOBS_MAX} base64 strings, each for at most \
+             {CHUNK_BYTES} bytes"
+        ))
+    })?;
+    check_capacity(api, contents.iter().map(|content| cost(&BlobRef::of(content))).sum())?;
+    let now_ms = api.env.clock.wall_ms();
+    for ops in api.store.read(|state| store::put_small(state, &contents, now_ms)) {
+        api.server().write_documents(ops).await?;
+    }
+    Ok(Response::json(request, api.limits.pretty, &true))
+}

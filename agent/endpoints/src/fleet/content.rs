@@ -1,0 +1,269 @@
+//! Validates the content of a revision's items with the decoders that an agent uses for its own configuration.
+//!
+//! The fleet commands call this for each block of a directory, and the hub calls it again for the whole revision. It
+//! also rejects the settings that no site accepts from a hub. What one site's configuration permits is checked there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use agent_api::definition::{self, Defaults, Source};
+use agent_core::acl::rules::{self, Notation};
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::check::check_nodes;
+use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, PolicyItem, Revision};
+use agent_core::fleet::is_name;
+use agent_core::health::spec::{CheckKind, CheckSpec};
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::release::{Release, store_name};
+use agent_core::plugin::signature::{self, PublicKey};
+use agent_local::plugin::settings::{self, Origin};
+use agent_local::plugin::trust::{distrust_text, parse_sig_file};
+use agent_render::{Dialect, Template};
+use agent_wasm::Host;
+use serde_json::{Map, Value};
+
+/// The name of an inline template in its error messages.
+pub const TEMPLATE_NAME: &str = "contents";
+
+/// The template fields that a hub cannot set.
+const LOCAL_TEMPLATE_FIELDS: [&str; 7] =
+    ["source", "exec", "template_group", "for_each", "user", "group", "sandbox_path"];
+
+/// What validation has learned about a definition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// The name of its item.
+    pub name: String,
+    /// The plugins that it uses.
+    pub plugins: Vec<String>,
+    /// Warnings about accepted fields.
+    pub warnings: Vec<String>,
+}
+
+/// Validates a service, check or template.
+///
+/// # Errors
+/// The first invalid field.
+pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Summary, String> {
+    check_nodes(&definition.nodes)?;
+    let body = std::slice::from_ref(&definition.body);
+    let (name, checks, warnings) = match kind {
+        ItemKind::Template => return check_template(&definition.body),
+        ItemKind::Service => {
+            let decoded = definition::decode_services(&body[0], &Defaults::file());
+            let services = decoded.map_err(|error| error.to_string())?;
+            if services.iter().any(|service| !service.token.is_empty()) {
+                return Err(local_only("token"));
+            }
+            let name = services.first().map(|spec| spec.service.id.clone()).unwrap_or_default();
+            let checks = services.into_iter().flat_map(|service| service.checks).collect();
+            (name, checks, definition::warnings_of(body, &[], Source::File))
+        }
+        _ => {
+            let check = definition::decode_check(&body[0], &Defaults::file()).map_err(|error| error.to_string())?;
+            (check.id.clone(), vec![check], definition::warnings_of(&[], body, Source::File))
+        }
+    };
+    let plugins = checks.iter().filter_map(|check| check_check(check).transpose()).collect::<Result<_, _>>()?;
+    Ok(Summary { name, plugins, warnings })
+}
+
+fn local_only(field: &str) -> String {
+    format!("{field} is not allowed in a fleet: remove it, or move the block to the site's own configuration")
+}
+
+fn check_command(field: &str, words: &[String], example: &str) -> Result<(), String> {
+    match words {
+        [name] if is_name(name) => Ok(()),
+        _ => Err(format!(
+            "{field} must be the name of a command in the site's own fleet.commands setting, such as {example}"
+        )),
+    }
+}
+
+/// Returns the plugin that the check uses.
+fn check_check(check: &CheckSpec) -> Result<Option<String>, String> {
+    if !check.token.is_empty() {
+        return Err(local_only("token"));
+    }
+    if check.deregister_critical_service_after_ms > 0 {
+        return Err(local_only("deregister_critical_service_after"));
+    }
+    match &check.kind {
+        CheckKind::Docker { .. } => Err(local_only("docker_container_id")),
+        CheckKind::Script { args } => check_command("args", args, "[\"check-printer\"]").map(|()| None),
+        CheckKind::Plugin { plugin, .. } => Ok(Some(plugin.clone())),
+        _ => Ok(None),
+    }
+}
+
+fn check_template(body: &Value) -> Result<Summary, String> {
+    if let Some(field) = LOCAL_TEMPLATE_FIELDS.into_iter().find(|field| body.get(field).is_some()) {
+        return Err(local_only(field));
+    }
+    let mut settings = agent_template::settings::of_agent(Map::from_iter([("template".to_owned(), body.clone())]))?;
+    let (Some(template), true) = (settings.templates.pop(), body.is_object()) else {
+        return Err("a template must be a block".to_owned());
+    };
+    if let Some(exec) = &template.exec {
+        check_command("command", &exec.command, "\"reload-nginx\"")?;
+    }
+    if let Some(check) = &template.check {
+        check_command("check", std::slice::from_ref(check), "\"test-nginx\"")?;
+    }
+    if template.perms.is_some_and(|mode| mode > 0o777) {
+        return Err("perms must be at most 0777".to_owned());
+    }
+    let path = template.destination.strip_prefix('/');
+    if path.is_none_or(|path| path.split('/').any(|part| part.is_empty() || part.starts_with('.'))) {
+        return Err("destination must be the absolute path of a file, and no name in it may start with a dot".into());
+    }
+    let plugins: Vec<_> = Some(template.renderer).filter(|renderer| !renderer.is_empty()).into_iter().collect();
+    if plugins.is_empty() {
+        Template::parse(TEMPLATE_NAME, template.contents, &template.delimiters, &Dialect::ConsulTemplate)
+            .map_err(|error| error.to_string())?;
+    }
+    Ok(Summary { name: template.destination, plugins, warnings: settings.warnings })
+}
+
+/// Validates a `plugin` block. `has_file` tells whether its assignment also has the plugin's file.
+///
+/// # Errors
+/// The first invalid field.
+pub fn check_plugin(name: &str, definition: &Definition, has_file: bool) -> Result<(), String> {
+    check_nodes(&definition.nodes)?;
+    if name.contains("--") {
+        return Err("the name must not contain \"--\", which the names of releases use".to_owned());
+    }
+    match settings::settings(&definition.body)?.origin {
+        Origin::File(_) => Err("path is not allowed in a fleet: set source to a file in the fleet directory".into()),
+        Origin::Digest(_) if has_file => Err("digest cannot be combined with source".to_owned()),
+        Origin::Bundled if has_file => Err("bundled cannot be combined with source".to_owned()),
+        Origin::Digest(_) | Origin::Bundled | Origin::Published => Ok(()),
+    }
+}
+
+/// Validates an ACL policy.
+///
+/// # Errors
+/// The rules are invalid.
+pub fn check_policy(policy: &PolicyItem) -> Result<(), String> {
+    rules::validate(&policy.rules, Notation::Current)
+}
+
+/// Validates a plugin file and its signature. `component` is set if the file is the release of that component.
+///
+/// # Errors
+/// The file has another format, or its signature is wrong or not trusted.
+pub fn check_plugin_file(
+    content: &[u8],
+    signature: Option<&[u8]>,
+    component: Option<Digest>,
+    trusted: &[PublicKey],
+) -> Result<(), String> {
+    let is_component = matches!(content, [0, b'a', b's', b'm', _, _, 1, 0, ..]);
+    match component {
+        Some(digest) if Release::decode(content)?.manifest().component != digest => {
+            return Err("the release belongs to another version of the plugin: delete the release, or run `lictor \
+                plugin sign -release` again"
+                .to_owned());
+        }
+        None if !is_component && !Host::is_compiled(content) => {
+            return Err("the file is not a WebAssembly component or a precompiled plugin".to_owned());
+        }
+        None if !is_component && signature.is_none() => {
+            return Err("a precompiled plugin needs a signature: run `lictor plugin sign`".to_owned());
+        }
+        Some(_) | None => {}
+    }
+    let signature = signature.map(|text| parse_sig_file(&String::from_utf8_lossy(text))).transpose()?;
+    signature::check(&Digest::of(content), signature.as_ref(), trusted).map_err(|error| distrust_text(&error))
+}
+
+/// Validates the content of every item, and returns the errors. If `trusted` has keys, plugins must be signed by one.
+pub fn check_revision(
+    revision: &Revision,
+    content: impl Fn(&BlobRef) -> Option<Vec<u8>>,
+    trusted: &[PublicKey],
+) -> Vec<String> {
+    let (mut errors, mut checked) = (Vec::new(), BTreeSet::new());
+    for assignment in &revision.assignments {
+        let plugins = PluginItems::of(assignment);
+        for item in assignment.items.iter().filter(|item| !matches!(item.kind, ItemKind::Prefix | ItemKind::Key)) {
+            let result =
+                plugins.role(item).and_then(|role| match checked.insert((item.kind, &item.name, item.content, role)) {
+                    true => check_content(item, role, &content, trusted),
+                    false => Ok(()),
+                });
+            if let Err(reason) = result {
+                errors.push(format!("{}: {} {:?}: {reason}", assignment.title(), item.kind.name(), item.name));
+            }
+        }
+    }
+    errors
+}
+
+/// The other items on which the validity of an item depends.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Role {
+    /// The file of a plugin block, or the component of a release.
+    file: Option<BlobRef>,
+    /// The signature of a plugin file.
+    signature: Option<BlobRef>,
+}
+
+/// The plugin blocks, files and signatures of an assignment.
+struct PluginItems<'a>(BTreeMap<(ItemKind, &'a str), BlobRef>);
+
+impl<'a> PluginItems<'a> {
+    fn of(assignment: &'a Assignment) -> Self {
+        let kinds = [ItemKind::Plugin, ItemKind::PluginFile, ItemKind::PluginSignature];
+        let items = assignment.items.iter().filter(|item| kinds.contains(&item.kind));
+        PluginItems(items.map(|item| ((item.kind, item.name.as_str()), item.content)).collect())
+    }
+
+    fn role(&self, item: &Item) -> Result<Role, String> {
+        let find = |kind, name: &str| self.0.get(&(kind, name)).copied();
+        let (file, signature) = (find(ItemKind::PluginFile, &item.name), find(ItemKind::PluginSignature, &item.name));
+        match item.kind {
+            ItemKind::Plugin => Ok(Role { file, signature: None }),
+            ItemKind::PluginSignature if file.is_none() => Err("the assignment has no such plugin file".to_owned()),
+            ItemKind::PluginFile if find(ItemKind::Plugin, &item.name).is_some() => Ok(Role { file: None, signature }),
+            ItemKind::PluginFile => {
+                let owner =
+                    self.0.keys().find(|(kind, name)| *kind == ItemKind::Plugin && store_name(name) == item.name);
+                let component = owner.and_then(|(_, name)| find(ItemKind::PluginFile, name));
+                Ok(Role { file: Some(component.ok_or("the assignment has no such plugin")?), signature })
+            }
+            _ => Ok(Role::default()),
+        }
+    }
+}
+
+fn check_content(
+    item: &Item,
+    role: Role,
+    content: impl Fn(&BlobRef) -> Option<Vec<u8>>,
+    trusted: &[PublicKey],
+) -> Result<(), String> {
+    let read = |blob: &BlobRef| content(blob).ok_or_else(|| format!("the blob {} is missing", blob.digest));
+    let bytes = read(&item.content)?;
+    // The decoder's error would quote the content.
+    let malformed = |_| "the content is not the JSON of such an item".to_owned();
+    match item.kind {
+        ItemKind::Prefix | ItemKind::Key | ItemKind::PluginSignature => Ok(()),
+        ItemKind::Policy => check_policy(&serde_json::from_slice(&bytes).map_err(malformed)?),
+        ItemKind::PluginFile => {
+            let signature = role.signature.as_ref().map(read).transpose()?;
+            check_plugin_file(&bytes, signature.as_deref(), role.file.map(|file| file.digest), trusted)
+        }
+        ItemKind::Plugin => {
+            check_plugin(&item.name, &serde_json::from_slice(&bytes).map_err(malformed)?, role.file.is_some())
+        }
+        ItemKind::Service | ItemKind::Check | ItemKind::Template => {
+            match check_definition(item.kind, &serde_json::from_slice(&bytes).map_err(malformed)?)?.name {
+                name if name == item.name => Ok(()),
+                name => Err(format!("the item must be named {name:?}, after its definition")),
+            }
+        }
+    }
+}

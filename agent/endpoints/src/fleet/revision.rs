@@ -1,0 +1,181 @@
+//! Stores, lists and reads revisions.
+//!
+//! A client repeats `PUT /v1/fleet/revision` and uploads the blobs that the response lists: first the manifest, and
+//! then the content of the items. The server validates all of them before it stores the revision.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use agent_api::revision::{MissingBlob, RevisionRequest};
+use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
+use agent_core::fleet::desired::check::{self, Sites};
+use agent_core::fleet::desired::limits::{MANIFEST_BYTES_MAX, cost};
+use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
+use agent_core::fleet::desired::{Revision, RevisionHeader};
+use agent_core::fleet::registry::Site;
+use agent_core::plugin::signature::PublicKey;
+use agent_core::state::tables::{Collection, DocumentOp};
+use agent_core::state::{QueryResult, State};
+use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+
+use super::blob::{begin_write, compute, sweep};
+use super::content;
+use crate::ServerApi;
+use crate::read::{ReadOptions, read};
+use crate::routes::{Reach, Route, route};
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!(GET "/v1/fleet/revisions" => list).needs(Access::Read, Resource::Operator),
+    route!(GET "/v1/fleet/revision/" => show).needs(Access::Read, Resource::Operator).reaching(Reach::Ours),
+    route!(PUT "/v1/fleet/revision" => create).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
+];
+
+/// The number of errors in one response.
+const ERRORS_MAX: usize = 20;
+
+async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    if !options.filter.is_empty() {
+        return Err(ApiError::bad_request("?filter= is not supported for revisions"));
+    }
+    let query = |state: &State| QueryResult {
+        index: state.documents_changed(Collection::Revision),
+        value: state.revision_headers().into_iter().rev().collect::<Vec<_>>(),
+    };
+    let found = read(api, &options, || vec![Topic::documents(Collection::Revision)], query).await?;
+    Ok(found.json(api, request, &found.value))
+}
+
+/// A short value can be guessed from its digest, so `operator:read` alone does not reveal digests.
+async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Read, Resource::Acl)?;
+    let id = request.rest().parse().map_err(|_| ApiError::bad_request("the path must end with a revision number"))?;
+    api.server().barrier().await?;
+    let bytes = api.store.read(|state| state.revision_header(id)).map_or(0, |header| header.manifest.size);
+    let encode = move |state: &State| serde_json::to_vec(&state.revision(id)?).ok();
+    let unknown = || ApiError::not_found(format!("there is no revision {id}: run `lictor fleet revisions`"));
+    Ok(Response::encoded_json(compute(api, bytes, encode).await?.ok_or_else(unknown)?))
+}
+
+/// A request to store a revision.
+struct Submission {
+    request: RevisionRequest,
+    accessor: String,
+    trusted: Vec<PublicKey>,
+    now_ms: u64,
+}
+
+/// The next step of a [`Submission`].
+enum Step {
+    /// The client must upload blobs. There is a sweep if they do not fit yet.
+    Upload(Vec<MissingBlob>, Option<Sweep>),
+    Store(RevisionHeader, Vec<DocumentOp>),
+    Exists(RevisionHeader),
+}
+
+async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    begin_write(api, request).await?;
+    let body: RevisionRequest = serde_json::from_slice(&request.body)
+        .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
+    body.check().map_err(ApiError::bad_request)?;
+    if body.manifest.size > MANIFEST_BYTES_MAX {
+        return Err(ApiError::bad_request(format!("the manifest exceeds {MANIFEST_BYTES_MAX} bytes")));
+    }
+    let accessor = request.authorizer.resolved().map(|token| token.accessor.clone()).unwrap_or_default();
+    let (trusted, now_ms) = (api.limits.plugin_trust.clone(), api.env.clock.wall_ms());
+    let submission = Arc::new(Submission { request: body, accessor, trusted, now_ms });
+    let bytes = api.store.read(store::stored_bytes);
+    let header = loop {
+        let submission = Arc::clone(&submission);
+        match compute(api, bytes, move |state| submission.step(state)).await?? {
+            Step::Exists(header) => return Ok(Response::json(request, api.limits.pretty, &header)),
+            Step::Store(header, ops) => {
+                if api.server().write_documents(ops).await? {
+                    break header;
+                }
+            }
+            Step::Upload(missing, urgent) => {
+                if let Some(urgent) = urgent {
+                    sweep(api, urgent).await?;
+                }
+                let mut response = Response::json(request, false, &missing);
+                response.status = StatusCode::PRECONDITION_FAILED;
+                return Ok(response);
+            }
+        }
+    };
+    tracing::info!(revision = header.id, author = header.author, accessor = header.accessor, "stored a fleet revision");
+    if let Err(error) = async { sweep(api, compute(api, bytes, Sweep::routine).await?).await }.await {
+        tracing::warn!(%error, "could not delete old fleet revisions; the next apply will try again");
+    }
+    Ok(Response::json(request, api.limits.pretty, &header))
+}
+
+impl Submission {
+    fn step(&self, state: &State) -> Result<Step, ApiError> {
+        let RevisionRequest { manifest, base, author, message, .. } = self.request.clone();
+        let head = state.rollout_head().unwrap_or_default();
+        if head.stable != base {
+            let message = format!("the stable revision is {}, not {base}: review the plan again", head.stable);
+            return Err(ApiError::new(StatusCode::CONFLICT, message));
+        }
+        let Some(text) = state.blob(&manifest) else { return Ok(upload(state, &[manifest].into())) };
+        let revision = self.decode(state, &text)?;
+        let mut blobs = check::blobs(&revision);
+        blobs.insert(manifest);
+        if !blobs.iter().all(|blob| state.has_blob(blob)) {
+            return Ok(upload(state, &blobs));
+        }
+        reject(content::check_revision(&revision, |blob| state.blob(blob), &self.trusted))?;
+        let (id, accessor) = (store::newest(state) + 1, self.accessor.clone());
+        let header = RevisionHeader { id, created_ms: self.now_ms, base, author, accessor, message, manifest };
+        let stable = state.revision_header(base).filter(|stable| stable.manifest == manifest);
+        // A repeated request finds its revision. One that has been rolled out is not reused, because sites may have
+        // rejected it under that number.
+        let repeated = state.revision_header(id - 1).filter(|newest| {
+            newest.id != head.rollout.to
+                && *newest == RevisionHeader { id: newest.id, created_ms: newest.created_ms, ..header.clone() }
+        });
+        let ops = store::put_revision(state, &header);
+        Ok(stable.or(repeated).map_or(Step::Store(header, ops), Step::Exists))
+    }
+
+    /// Decodes the manifest and validates its structure.
+    fn decode(&self, state: &State, text: &[u8]) -> Result<Revision, ApiError> {
+        let assignments = serde_json::from_slice(text)
+            .map_err(|error| ApiError::bad_request(format!("the manifest is not a list of assignments: {error}")))?;
+        let revision = Revision { assignments, ..Revision::default() };
+        if revision.items().next().is_none() && !self.request.allow_empty {
+            return Err(ApiError::bad_request("the revision has no items: set AllowEmpty to store it anyway"));
+        }
+        reject(check::check(&revision, &sites(state)))?;
+        Ok(revision)
+    }
+}
+
+fn sites(state: &State) -> Sites {
+    let all = state.site_documents().filter_map(|(name, document)| Some((name, Site::decode(document)?)));
+    all.filter(|(_, site)| site.device.is_some()).map(|(name, site)| (name.to_owned(), site.labels)).collect()
+}
+
+fn reject(errors: Vec<impl ToString>) -> Result<(), ApiError> {
+    let lines: Vec<_> = errors.iter().take(ERRORS_MAX).map(ToString::to_string).collect();
+    if lines.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(format!("the revision is invalid: {}", lines.join("\n"))))
+}
+
+fn upload(state: &State, blobs: &BTreeSet<BlobRef>) -> Step {
+    // The last chunk is sent again if only the seal is missing.
+    let chunk = |blob: &BlobRef| state.first_missing_chunk(blob).unwrap_or(blob.chunks().saturating_sub(1));
+    let missing = blobs.iter().filter(|blob| !state.has_blob(blob));
+    let missing: Vec<_> =
+        missing.map(|blob| MissingBlob { blob: *blob, offset: u64::from(chunk(blob)) * CHUNK_BYTES as u64 }).collect();
+    let bytes = store::stored_bytes(state) + missing.iter().map(|missing| cost(&missing.blob)).sum::<u64>();
+    let urgent = || Sweep::urgent(state, &blobs.iter().map(|blob| blob.digest).collect());
+    Step::Upload(missing, (bytes > STORE_BYTES_MAX).then(urgent))
+}
