@@ -168,14 +168,14 @@ impl Sweep {
 
     /// The next command, which is empty at the end. Call this with a new state after each attempt to write one.
     pub fn next(&mut self, state: &State) -> Vec<DocumentOp> {
-        let pinned = state.rollout_head().unwrap_or_default().pinned();
-        if newest(state) != self.newest || self.revisions.iter().any(|id| pinned.contains(id)) {
+        let head = state.rollout_head().unwrap_or_default();
+        if newest(state) != self.newest || self.revisions.iter().any(|id| head.pinned().contains(id)) {
             return Vec::new();
         }
         self.revisions.retain(|id| state.revision_header(*id).is_some());
         let mut ops = vec![advance_guard(state)];
         if !self.revisions.is_empty() {
-            ops.push(unchanged(state, Collection::Rollout, "head"));
+            ops.push(head.expect_unchanged());
             let delete =
                 |id| DocumentOp::Delete { collection: Collection::Revision, id: Revision::document_id(id), cas: None };
             ops.extend(self.revisions.iter().copied().map(delete));

@@ -10,7 +10,6 @@ use super::store::{self, REVISIONS_MAX, Sweep};
 use super::*;
 use crate::fleet::Labels;
 use crate::fleet::blob::{BlobRef, CHUNK_BYTES, SealError};
-use crate::fleet::rollout::Head;
 use crate::state::tables::{Collection, Document, DocumentOp};
 use crate::state::{Command, Proposal, Reply, State, apply};
 
@@ -180,7 +179,7 @@ fn hub(revisions: usize) -> State {
 }
 
 fn make_stable(state: &mut State, stable: RevisionId) {
-    let head = serde_json::to_string(&Head { stable, ..Head::default() }).unwrap();
+    let head = format!("{{\"Stable\": {stable}}}");
     let document = Box::new(Document::new(Collection::Rollout, "head", head.into()));
     assert!(write(state, vec![DocumentOp::Put { document, cas: None }]));
 }

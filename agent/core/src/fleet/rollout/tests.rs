@@ -70,12 +70,9 @@ impl Hub {
         let mut hub = Hub { state, controller, now, reports, devices: (0..sites).map(device).collect() };
         for (id, sites) in [(1, Labels::new()), (2, ring(1))] {
             let items = vec![Item { kind: ItemKind::Key, name: "k".into(), content: BlobRef::of(b"v") }];
-            let revision = Revision {
-                id,
-                assignments: vec![Assignment { sites, items, ..Assignment::default() }],
-                ..Revision::default()
-            };
-            assert!(hub.write(vec![DocumentOp::Put { document: Box::new(revision.document()), cas: None }]));
+            let documents = Revision::new(id, vec![Assignment { sites, items, ..Assignment::default() }]).documents();
+            let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };
+            assert!(hub.write(documents.into_iter().map(put).collect()));
         }
         hub.run(1);
         hub
