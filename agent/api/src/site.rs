@@ -1,45 +1,20 @@
 //! The bodies of the site and invitation endpoints.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use agent_compat::go::format_time;
 pub use agent_core::fleet::Labels;
+use agent_core::fleet::desired::RevisionId;
 pub use agent_core::fleet::policy::SitePolicy;
+pub use agent_core::fleet::report::{
+    CauseKind, Health, Problem, ProblemKind, RejectedRevision, ServiceHealth, SiteStatus,
+};
 use serde::{Deserialize, Serialize};
 
 /// Formats Unix milliseconds as RFC 3339.
 pub fn timestamp(unix_ms: u64) -> String {
     format_time(i64::try_from(unix_ms).unwrap_or(i64::MAX), "2006-01-02T15:04:05Z07:00")
-}
-
-/// The status of a name in the site registry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum SiteStatus {
-    /// The site is connected.
-    Online,
-    /// The site is admitted but not connected.
-    #[default]
-    Offline,
-    /// No device is admitted, and at least one waits for approval.
-    Pending,
-    /// No device is admitted or waiting.
-    Removed,
-}
-
-impl SiteStatus {
-    /// All statuses.
-    pub const ALL: [SiteStatus; 4] = [Self::Online, Self::Offline, Self::Pending, Self::Removed];
-
-    /// The name in JSON and in `?status=`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Online => "online",
-            Self::Offline => "offline",
-            Self::Pending => "pending",
-            Self::Removed => "removed",
-        }
-    }
 }
 
 /// A device that holds or requests a site name.
@@ -84,6 +59,94 @@ pub struct SiteView {
     pub clock_skew_ms: Option<i64>,
     /// The address of a second device that has recently presented the same key.
     pub duplicate: Option<SocketAddr>,
+    /// The health according to the last report.
+    pub health: Health,
+    /// The revision that the site should run; `None` if the hub has no desired state.
+    pub desired_revision: Option<RevisionId>,
+    /// Whether the site has not reported that it applied the desired revision.
+    pub behind: bool,
+    /// The last report; `None` if the site has sent none.
+    pub report: Option<ReportView>,
+}
+
+/// The last report of a site. The site wrote all of its strings, so show them as text.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ReportView {
+    /// When the hub received the report. A site reports only changes, so an old report of an online site is current.
+    pub received: String,
+    /// The time since then.
+    pub age_seconds: u64,
+    /// The revision that the site has applied; 0 for none.
+    pub applied_revision: RevisionId,
+    /// Whether every live node runs that revision, and the report includes the first results of its checks.
+    pub converged: bool,
+    /// The desired revision, if the site has rejected it.
+    pub rejected: Option<RejectedRevision>,
+    /// The number of critical checks, without those in maintenance mode.
+    pub checks_critical: u32,
+    /// The number of services, including those that are not listed.
+    pub service_count: u32,
+    /// The services, those with failing instances first. `/v1/sites` omits healthy services that the request does not
+    /// name.
+    pub services: Vec<ServiceHealth>,
+    /// The number of problems, including those that are not listed.
+    pub problem_count: u32,
+    /// The first problems.
+    pub problems: Vec<Problem>,
+}
+
+/// The response of `/v1/sites/summary`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FleetSummary {
+    /// Whether this datacenter is a hub.
+    pub is_hub: bool,
+    /// The number of connected sites.
+    pub online: usize,
+    /// The number of admitted sites that are not connected.
+    pub offline: usize,
+    /// The number of devices that wait for approval.
+    pub pending: usize,
+    /// The number of online sites whose health is `failing`.
+    pub failing: usize,
+    /// The number of online sites whose health is `warning`.
+    pub warning: usize,
+    /// The number of sites, online or offline, that have not applied their desired revision.
+    pub behind: usize,
+    /// The number of sites by applied revision.
+    pub revisions: BTreeMap<RevisionId, usize>,
+    /// The number of sites by lictor version, for the 20 most common versions.
+    pub versions: BTreeMap<String, usize>,
+    /// The number of causes, including those that are not listed.
+    pub cause_count: usize,
+    /// The 50 causes that affect the most online sites.
+    pub causes: Vec<CauseView>,
+}
+
+/// One thing that is failing at one or more sites.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct CauseView {
+    /// The value of `?cause=` that lists the sites, such as `service:till`.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The type of the failing part.
+    pub kind: CauseKind,
+    /// Its name; empty for `node`.
+    pub name: String,
+    /// A sentence, such as `till is failing at 14 sites since revision 42`.
+    pub text: String,
+    /// The number of sites.
+    pub site_count: usize,
+    /// The first 10 sites.
+    pub sites: Vec<String>,
+    /// When the first of the sites reported the failure.
+    pub since: String,
+    /// The revision after which the failure started at the most sites, if it started right after one.
+    pub since_revision: Option<RevisionId>,
+    /// The check output or error message at one of the sites.
+    pub detail: String,
 }
 
 /// The body of `PUT /v1/operator/invitation`. Unset fields are omitted, because 0.6 rejects those it does not know.

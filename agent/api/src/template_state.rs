@@ -1,46 +1,92 @@
 //! The status of an agent's templates, as `/v1/agent/templates` reports it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use serde::Serialize;
+use tokio::sync::watch;
 
-/// How a template does, as clients see it.
+/// The status of one template.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TemplateState {
     /// The file with the template, or the plugin that renders.
     pub source: String,
-    /// Where it goes.
+    /// The output file.
     pub destination: String,
-    /// When it was rendered last; empty before the first time.
+    /// When it was last rendered; empty before the first time.
     pub rendered: String,
-    /// When its file last changed by that.
+    /// When a rendering last changed its file.
     pub changed: String,
-    /// What it reads and is not known, as messages call it.
+    /// The data that it needs and does not have yet.
     pub waits_for: Vec<String>,
-    /// What went wrong the last time; empty when nothing did.
+    /// Why the last rendering or the last command failed; empty if both succeeded.
     pub error: String,
+    /// Why the last command failed. The command does not run again until the file changes, so the error outlives
+    /// renderings that change nothing.
+    #[serde(skip)]
+    pub command_error: String,
+    /// Whether the current runner has written the file and run its command, or has failed to.
+    #[serde(skip)]
+    pub has_result: bool,
 }
 
-/// How the templates of an agent do, in the order of its configuration.
+impl TemplateState {
+    /// Whether [`TemplateState::error`] describes a complete attempt of the current runner.
+    pub fn is_settled(&self) -> bool {
+        self.has_result
+    }
+}
+
+/// The status of a runner's templates, in the order of its configuration.
 #[derive(Debug, Default)]
-pub struct TemplateStates(Mutex<Vec<TemplateState>>);
+pub struct TemplateStates(watch::Sender<Vec<TemplateState>>);
 
 impl TemplateStates {
-    /// Begins with these.
+    /// Replaces all states.
     pub fn replace(&self, states: Vec<TemplateState>) {
-        *self.all() = states;
+        self.0.send_replace(states);
     }
 
-    /// Changes one.
+    /// Starts a run of the templates with these sources and destinations. A template keeps its error until it succeeds,
+    /// because a runner restarts after a fatal error.
+    pub fn begin(&self, templates: impl Iterator<Item = (String, String)>) {
+        self.0.send_modify(|states| {
+            let state = |(source, destination): (String, String)| {
+                let known = states.iter().find(|known| known.source == source && known.destination == destination);
+                known.cloned().unwrap_or(TemplateState { source, destination, ..TemplateState::default() })
+            };
+            *states = templates.map(state).collect();
+        });
+    }
+
+    /// Marks all templates as not settled, before a runner with new settings starts. Their errors stay.
+    pub fn unsettle(&self) {
+        self.0.send_modify(|states| states.iter_mut().for_each(|state| state.has_result = false));
+    }
+
+    /// Records the error that stopped a runner, for each template that has no result. If all have one and none has an
+    /// error, the first gets it.
+    pub fn stopped(&self, reason: &str) {
+        self.0.send_modify(|states| {
+            let is_unexplained = states.iter().all(|state| state.has_result && state.error.is_empty());
+            for (place, state) in states.iter_mut().enumerate() {
+                if !state.has_result || is_unexplained && place == 0 {
+                    (state.error, state.has_result) = (reason.to_owned(), true);
+                }
+            }
+        });
+    }
+
+    /// Changes one state.
     pub fn note(&self, place: usize, change: impl FnOnce(&mut TemplateState)) {
-        if let Some(state) = self.all().get_mut(place) {
-            change(state);
-        }
+        self.0.send_if_modified(|states| states.get_mut(place).map(change).is_some());
     }
 
     /// Locks and returns all states.
-    pub fn all(&self) -> MutexGuard<'_, Vec<TemplateState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn all(&self) -> watch::Ref<'_, Vec<TemplateState>> {
+        self.0.borrow()
+    }
+
+    /// Signals each later change.
+    pub fn changes(&self) -> watch::Receiver<Vec<TemplateState>> {
+        self.0.subscribe()
     }
 }

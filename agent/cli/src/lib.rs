@@ -45,6 +45,7 @@ pub mod rollout;
 mod rtt;
 mod signals;
 mod site;
+mod site_status;
 mod snapshot;
 pub mod table;
 mod template;
@@ -90,6 +91,7 @@ const FAMILIES: &[&[Command]] = &[
     rollout::COMMANDS,
     rtt::COMMANDS,
     site::COMMANDS,
+    site_status::COMMANDS,
     snapshot::COMMANDS,
     template::COMMANDS,
     version::COMMANDS,

@@ -8,27 +8,30 @@ use super::client::{Call, Client};
 use super::command::{BASE, Command, Failure, Invocation};
 use super::signals::Signals;
 
+/// The flags of every command that streams a log.
+pub(crate) const FLAGS: &[FlagSpec] = &[
+    FlagSpec::bool("log-json", "Print log lines as JSON."),
+    FlagSpec::value("log-level", "string", "The lowest log level to show."),
+];
+
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "monitor",
     synopsis: "Stream an agent's log",
     about: "Prints the agent's log as it is written, until interrupted.",
     examples: &["monitor -log-level=debug"],
-    flags: &[
-        FlagSpec::bool("log-json", "Print log lines as JSON."),
-        FlagSpec::value("log-level", "string", "The lowest log level to show."),
-    ],
-    run: Some(monitor),
+    flags: FLAGS,
+    run: Some(|run| monitor(run, "/v1/agent/monitor")),
     ..BASE
 }];
 
 /// What Consul says when the log ends without us.
 const ENDED: &str = "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.";
 
-/// `monitor`.
-fn monitor(run: &mut Invocation) -> Result<(), Failure> {
+/// Streams the log at `path`.
+pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
     let level = run.flags.last("log-level").unwrap_or("INFO");
-    let mut call = Call::new("GET", "/v1/agent/monitor");
+    let mut call = Call::new("GET", path);
     if !level.is_empty() {
         call = call.with("loglevel", level);
     }

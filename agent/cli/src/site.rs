@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_api::site::{DeviceView, InvitationView, Labels, SitePolicy, SiteView};
+use agent_api::site::{InvitationView, Labels, SitePolicy, SiteView};
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use serde::Serialize;
@@ -12,7 +12,6 @@ use serde_json::json;
 use crate::acl::text_of;
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation};
-use crate::table::{columns, pairs};
 
 pub(crate) const FORMAT: FlagSpec =
     FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
@@ -24,7 +23,7 @@ const FINGERPRINT: FlagSpec = FlagSpec::value(
     the fingerprints.",
 );
 
-const NAMED: Command = Command { arguments: "[options] name", ..BASE };
+pub(crate) const NAMED: Command = Command { arguments: "[options] name", ..BASE };
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -35,33 +34,6 @@ pub const COMMANDS: &[Command] = &[
             a site has no permissions in the hub.\n\
             Add sites with `lictor invite -site`.",
         ..GROUP
-    },
-    Command {
-        name: "site list",
-        synopsis: "List the sites and their status",
-        about: "Lists online, offline and pending sites. Removed sites are listed only with -status=removed.",
-        examples: &["site list", "site list -status=offline -label=ring=2"],
-        flags: &[
-            FlagSpec::value(
-                "status",
-                "string",
-                "List only sites with this status: online, offline, pending or removed.",
-            ),
-            FlagSpec::pair("label", "List only sites with this label. May be repeated.").repeated(),
-            FORMAT,
-        ],
-        run: Some(list),
-        ..BASE
-    },
-    Command {
-        name: "site read",
-        synopsis: "Show one site",
-        about: "Shows a site's device (the machine that runs the site), its connection to the hub, and\n\
-            any devices that are waiting for approval.",
-        examples: &["site read shop-17"],
-        flags: &[FORMAT],
-        run: Some(read),
-        ..NAMED
     },
     Command {
         name: "site approve",
@@ -207,64 +179,12 @@ pub(crate) fn show_labels(labels: &Labels) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
-fn call(method: &'static str, prefix: &str, name: &str) -> Call {
+pub(crate) fn call(method: &'static str, prefix: &str, name: &str) -> Call {
     Call::new(method, format!("{prefix}/{}", escape_path(name)))
 }
 
-fn with_flag(run: &Invocation, call: Call, flag: &'static str) -> Call {
+pub(crate) fn with_flag(run: &Invocation, call: Call, flag: &'static str) -> Call {
     run.flags.last(flag).into_iter().fold(call, |call, value| call.with(flag, value))
-}
-
-fn list(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
-    let call = with_flag(run, Call::get("/v1/sites"), "status");
-    let call =
-        labels_of(run, "label")?.iter().fold(call, |call, (key, value)| call.with("label", format!("{key}={value}")));
-    let sites: Vec<SiteView> = request(run, "listing sites", call)?;
-    let header = ["Site", "Status", "Since", "Address", "Version", "Labels", "Notes"].map(String::from).to_vec();
-    print(run, &sites, |sites| columns(&[header].into_iter().chain(sites.iter().map(row)).collect::<Vec<_>>()))
-}
-
-fn row(site: &SiteView) -> Vec<String> {
-    let device = site.device.as_ref().or(site.pending.first());
-    let others = site.pending.iter().filter(|pending| Some(*pending) != device);
-    let mut notes: Vec<String> =
-        others.map(|pending| format!("new device at {} awaits approval", pending.address)).collect();
-    notes.extend(site.duplicate.map(|address| format!("duplicate device at {address} uses this site's key")));
-    vec![
-        site.name.clone(),
-        site.status.name().to_owned(),
-        site.since.clone().or(device.map(|device| device.since.clone())).unwrap_or_default(),
-        device.map(|device| device.address.to_string()).unwrap_or_default(),
-        device.map(|device| device.version.clone()).unwrap_or_default(),
-        show_labels(&site.labels),
-        notes.join(", "),
-    ]
-}
-
-fn read(run: &mut Invocation) -> Result<(), Failure> {
-    let site: SiteView = request(run, "reading the site", call("GET", "/v1/site", &argument(run, "site name")?))?;
-    print(run, &site, details)
-}
-
-fn details(site: &SiteView) -> String {
-    let describe = |DeviceView { fingerprint, node, version, address, since, .. }: &DeviceView| {
-        format!("{fingerprint} (node {node}, version {version}, at {address}, since {since})")
-    };
-    let rows = [
-        ("Name", Some(site.name.clone())),
-        ("Status", Some(site.status.name().to_owned())),
-        ("Since", site.since.clone()),
-        ("Labels", Some(show_labels(&site.labels))),
-        ("Device", site.device.as_ref().map(describe)),
-        ("Invitation", site.device.as_ref().and_then(|device| device.invitation.clone())),
-        ("Hub server", site.hub_server.clone()),
-        ("Transport", site.transport.clone()),
-        ("Clock skew", site.clock_skew_ms.map(|ms| format!("{:+.1}s", ms as f64 / 1000.0))),
-        ("Duplicate at", site.duplicate.map(|address| address.to_string())),
-    ];
-    let rows = rows.into_iter().chain(site.pending.iter().map(|device| ("Pending device", Some(describe(device)))));
-    pairs(&rows.filter_map(|(key, value)| Some((format!("{key}:"), value?))).collect::<Vec<_>>())
 }
 
 fn admit(run: &mut Invocation, action: &str) -> Result<(), Failure> {

@@ -25,12 +25,14 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "watch",
     synopsis: "Run a command when data changes",
     arguments: "[options] [child...]",
-    about: "Watches keys, services, nodes, checks or events. Without a command, prints the current\n\
+    about: "Watches keys, services, nodes, checks, events or sites. Without a command, prints the current\n\
         data and exits. Otherwise runs the command on every change, with the data as JSON on\n\
         standard input and the index in CONSUL_INDEX.",
     examples: &["watch -type=key -key=app/color", "watch -type=service -service=web ./reload-proxy"],
     http: Http::Servers,
     flags: &[
+        FlagSpec::bool("failing", "Watch only sites that are failing. Only for type sites."),
+        FlagSpec::value("filter", "string", "Watch only sites that match this filter expression. Only for type sites."),
         FlagSpec::value("key", "string", "The key to watch. Only for type key."),
         FlagSpec::value("name", "string", "The name of events to watch. Only for type event."),
         FlagSpec::value(
@@ -39,7 +41,7 @@ pub const COMMANDS: &[Command] = &[Command {
             "Watch only instances whose checks pass. Only for type service.",
         ),
         FlagSpec::value("prefix", "string", "Prefix of the keys to watch. Only for type keyprefix."),
-        FlagSpec::value("service", "string", "The service to watch. For types service and checks."),
+        FlagSpec::value("service", "string", "The service to watch. For types service, checks and sites."),
         FlagSpec::bool("shell", "Run the command in a shell. The default is true."),
         FlagSpec::value("state", "string", "The state of checks to watch. Only for type checks."),
         FlagSpec::value(
@@ -51,7 +53,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::value(
             "type",
             "string",
-            "Type of data to watch: key, keyprefix, services, nodes, service, checks or event.",
+            "Type of data to watch: key, keyprefix, services, nodes, service, checks, event or sites.",
         ),
     ],
     run: Some(watch),
@@ -59,7 +61,7 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 /// The flags that become fields of a plan as they are.
-const TEXTS: [&str; 7] = ["type", "key", "prefix", "service", "state", "name", "token"];
+const TEXTS: [&str; 8] = ["type", "key", "prefix", "service", "state", "name", "filter", "token"];
 
 /// `watch`.
 fn watch(run: &mut Invocation) -> Result<(), Failure> {
@@ -81,6 +83,9 @@ fn plan(run: &Invocation) -> Result<Plan, Failure> {
     }
     if run.flags.last("type").unwrap_or_default().is_empty() {
         return Err(Failure::new(format!("Watch type must be specified\n\n{}", run.help)));
+    }
+    if run.flags.bool("failing") {
+        fields.set("failing", true);
     }
     let tags = run.flags.all("tag");
     if !tags.is_empty() {

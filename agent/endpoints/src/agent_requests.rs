@@ -24,6 +24,7 @@ use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::{Counter, RequestId};
 use bytes::Bytes;
 
+use crate::site::node_status;
 use crate::{ServerApi, respond_to_agent};
 
 /// What a server answers other agents with.
@@ -91,8 +92,8 @@ impl RpcHandlers for AgentRequests {
             return Box::pin(std::future::ready(Err(error)));
         }
         let (catalog, who, token) = (Arc::clone(&self.catalog), who.cloned(), token.to_owned());
-        let datacenter = self.api.identity.datacenter.clone();
-        Box::pin(async move { answer_agent(&catalog, who.as_ref(), &token, &datacenter, head, &payload).await })
+        let api = Arc::clone(&self.api);
+        Box::pin(async move { answer_agent(&api, &catalog, who.as_ref(), &token, head, payload).await })
     }
 
     fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
@@ -214,12 +215,12 @@ fn remote_target(
 /// # Errors
 /// Nothing was done, because it asked for what agents must not do here.
 async fn answer_agent(
+    api: &ServerApi,
     catalog: &RaftCatalog,
     who: Option<&Principal>,
     token: &str,
-    datacenter: &str,
     head: CatalogHead,
-    payload: &[u8],
+    payload: Bytes,
 ) -> Result<Vec<u8>, String> {
     // The certificate of one node proves that its agent asks, which needs no token for its own.
     let own_node = who.and_then(|who| match who {
@@ -228,7 +229,7 @@ async fn answer_agent(
     });
     let answer = match head {
         CatalogHead::Write => {
-            let command = postcard::from_bytes(payload)
+            let command = postcard::from_bytes(&payload)
                 .map_err(|error| format!("could not decode a catalog update from a client agent: {error}"))?;
             let node = match &command {
                 Command::Register(register) => &register.node.name,
@@ -239,12 +240,15 @@ async fn answer_agent(
                     );
                 }
             };
-            if !who.is_none_or(|who| may(who, RpcOperation::Records { node }, datacenter)) {
+            if !who.is_none_or(|who| may(who, RpcOperation::Records { node }, &api.identity.datacenter)) {
                 return Err(format!("the calling agent's certificate is not valid for node {node}"));
             }
             postcard::to_allocvec(&catalog.write_as(command, token, own_node).await)
         }
         CatalogHead::Read { node, past } => postcard::to_allocvec(&catalog.read_as(&node, past, token, own_node).await),
+        CatalogHead::Status { node, is_forwarded } => postcard::to_allocvec(
+            &Box::pin(node_status::receive(api, (who, token), (&node, is_forwarded), payload)).await,
+        ),
     };
     answer.map_err(|error| error.to_string())
 }

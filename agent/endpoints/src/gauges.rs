@@ -4,6 +4,7 @@
 //! dashboards keep working.
 
 use agent_cluster::wan::{Fleet, LinkView};
+use agent_core::fleet::report::SiteState;
 use agent_core::gossip::{Counters, Stats};
 use agent_core::leader::autopilot::Report;
 use agent_core::state::State;
@@ -115,16 +116,32 @@ pub fn of_links(links: &[LinkView]) -> Vec<Gauge> {
     gauges.collect()
 }
 
-/// Whether each site and hub is connected. An offline site keeps its series until it is removed.
-pub fn of_fleet(fleet: &Fleet, is_hub: bool) -> Vec<Gauge> {
-    let up = |metric: &'static str, label: &'static str, name: String| Gauge {
+/// The connection and the report of each site, and the connection to each hub. An offline site keeps its series until
+/// it is removed.
+pub fn of_fleet(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
+    let labeled = |metric: &'static str, label: &'static str, name: &str, value: u64| Gauge {
         name: metric.into(),
-        value: f64::from(fleet.is_connected(&name)),
-        labels: vec![(label.into(), name)],
+        labels: vec![(label.into(), name.to_owned())],
+        value: value as f64,
     };
-    let sites = fleet.sites().into_iter().map(|name| up("site.up", "site", name));
-    let hubs = fleet.hubs().into_iter().map(|name| up("hub.up", "hub", name));
-    sites.chain(hubs).chain(is_hub.then(|| plain("site.pending", fleet.pending_devices() as f64))).collect()
+    let sites = fleet.site_states();
+    let of_site = |site: &SiteState| {
+        let values = [
+            ("site.up", Some(site.connection.is_some().into())),
+            ("site.behind", Some(site.is_behind().into())),
+            ("site.checks_critical", site.last_report().map(|report| report.checks_critical.into())),
+            ("site.problems", site.last_report().map(|report| report.problem_count.into())),
+            ("site.report_age", site.report.as_ref().map(|stored| stored.age_seconds(now_ms))),
+            ("site.bytes", fleet.site_bytes(&site.name)),
+        ];
+        values.map(|(metric, value)| Some(labeled(metric, "site", &site.name, value?)))
+    };
+    let mut gauges: Vec<Gauge> =
+        sites.iter().filter(|site| site.record.device.is_some()).flat_map(of_site).flatten().collect();
+    gauges.extend(fleet.hubs().iter().map(|name| labeled("hub.up", "hub", name, fleet.is_connected(name).into())));
+    let pending: usize = sites.iter().map(|site| site.record.pending.len()).sum();
+    gauges.extend(is_hub.then(|| plain("site.pending", pending as f64)));
+    gauges
 }
 
 /// Seconds until each certificate in use expires; negative once it has.

@@ -81,6 +81,7 @@ pub use agent::process::gauges_now;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
 pub use encoded::{BodyCache, key as question_of};
 pub use limits::{Limits, MeshSwitches};
+pub use site::node_status::run as report_node_status;
 pub use stream::shared::NextEvents;
 pub use ui::Ui;
 pub use ui::sessions::Sessions;
@@ -125,6 +126,11 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
         return Box::pin(std::future::ready(error.last_response()));
     }
     api.shedding.record_input(request.body.len() as u64);
+    if site::pass_through::is_from_hub(&request) {
+        return Box::pin(async {
+            site::pass_through::at_site(api, request).await.unwrap_or_else(|error| error.response())
+        });
+    }
     if api.shedding.is_sheddable(&request) {
         return Box::pin(async move {
             let response = api.shedding.run_sheddable(pin!(routes::dispatch_for_agent(&api, &mut request))).await;

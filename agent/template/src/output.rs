@@ -65,7 +65,7 @@ impl<'a> Output<'a> {
     /// The mistake.
     pub fn failed(&self, place: usize, reason: String) -> Result<(), String> {
         if let Some(states) = &self.runner.states {
-            states.note(place, |state| state.error.clone_from(&reason));
+            states.note(place, |state| (state.error, state.has_result) = (reason.clone(), true));
         }
         if self.runner.settings.templates[place].error_fatal {
             return Err(reason);
@@ -79,7 +79,18 @@ impl<'a> Output<'a> {
             states.note(place, |state| {
                 state.rendered = now();
                 state.waits_for.clear();
-                state.error.clear();
+            });
+        }
+    }
+
+    /// Records that a template's file is current. `command` is the result of its command, if that has just run.
+    fn note_written(&self, place: usize, command: Option<&Result<(), String>>) {
+        if let Some(states) = &self.runner.states {
+            states.note(place, |state| {
+                if let Some(result) = command {
+                    state.command_error = result.clone().err().unwrap_or_default();
+                }
+                (state.error, state.has_result) = (state.command_error.clone(), true);
             });
         }
     }
@@ -116,8 +127,9 @@ impl<'a> Output<'a> {
             match written {
                 Ok(is_changed) => {
                     self.done[place] = true;
-                    if is_changed {
-                        changed.push(place);
+                    match is_changed {
+                        true => changed.push(place),
+                        false => self.note_written(place, None),
                     }
                 }
                 Err(reason) => {
@@ -134,18 +146,26 @@ impl<'a> Output<'a> {
 
     /// Runs the commands of templates whose files have changed.
     async fn run_commands(&self, changed: &[usize]) -> Result<(), String> {
-        let mut ran: Vec<&[String]> = Vec::new();
+        // Templates with the same command need it once.
+        let mut ran: BTreeMap<&[String], Result<(), String>> = BTreeMap::new();
         for place in changed {
             self.note_changed(*place);
             let template = &self.runner.settings.templates[*place];
-            // Templates with the same command need it once.
-            let Some(exec) = template.exec.as_ref().filter(|exec| !ran.contains(&&exec.command[..])) else { continue };
-            ran.push(&exec.command);
+            let Some(exec) = &template.exec else {
+                self.note_written(*place, Some(&Ok(())));
+                continue;
+            };
+            if let Some(result) = ran.get(&exec.command[..]) {
+                self.note_written(*place, Some(result));
+                continue;
+            }
             let command = format!("{:?} from {}", exec.command, shown(template));
             (self.runner.report)(Level::Info, &format!("executing command {command}"));
-            if let Err(reason) = program::run(exec, &self.runner.variables).await {
-                self.failed(*place, format!("failed to execute command {command}: {reason}"))?;
-            }
+            let result = program::run(exec, &self.runner.variables).await;
+            let result = result.map_err(|reason| format!("failed to execute command {command}: {reason}"));
+            self.note_written(*place, Some(&result));
+            ran.insert(&exec.command, result.clone());
+            result.or_else(|reason| self.failed(*place, reason))?;
         }
         Ok(())
     }
@@ -164,7 +184,10 @@ impl<'a> Output<'a> {
         let is_changed = match outcome {
             Ok(is_changed) => {
                 places.iter().for_each(|place| self.done[*place] = true);
-                self.run_commands(if is_changed { &places } else { &[] }).await?;
+                match is_changed {
+                    true => self.run_commands(&places).await?,
+                    false => places.iter().for_each(|place| self.note_written(*place, None)),
+                }
                 is_changed
             }
             Err(reason) => {

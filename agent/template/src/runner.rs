@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
 
-use agent_api::template_state::{TemplateState, TemplateStates};
+use agent_api::template_state::TemplateStates;
 use agent_compat::go::io_error;
 use agent_compat::text;
 use agent_core::Instant;
@@ -109,6 +109,17 @@ struct Followed {
 impl Runner {
     /// Renders until it is finished or stopped.
     pub async fn run(&self, controls: &mut mpsc::Receiver<Control>) -> Exit {
+        let Some(states) = &self.states else { return self.run_session(controls).await };
+        let templates = self.settings.templates.iter();
+        states.begin(templates.map(|template| (template.name().to_owned(), template.destination.clone())));
+        let exit = self.run_session(controls).await;
+        if let Exit::Failed(reason) = &exit {
+            states.stopped(reason);
+        }
+        exit
+    }
+
+    async fn run_session(&self, controls: &mut mpsc::Receiver<Control>) -> Exit {
         let settings = Arc::clone(&self.settings);
         let identity = self.renderers.as_ref().map(|renderers| (renderers.node.clone(), renderers.datacenter.clone()));
         let prepared = spawn_blocking(move || prepare(&settings, identity)).await;
@@ -118,14 +129,6 @@ impl Runner {
         };
         if self.settings.parse_only {
             return Exit::Done;
-        }
-        if let Some(states) = &self.states {
-            let state = |template: &TemplateSettings| TemplateState {
-                source: template.name().to_owned(),
-                destination: template.destination.clone(),
-                ..TemplateState::default()
-            };
-            states.replace(self.settings.templates.iter().map(state).collect());
         }
         let mut program = None;
         let ended = self.follow_all(prepared, &mut program, controls).await.unwrap_or_else(Exit::Failed);

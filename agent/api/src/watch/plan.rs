@@ -34,6 +34,15 @@ pub enum Kind {
     Checks(String),
     /// User events of a name; all for an empty one.
     Event(String),
+    /// The sites of a hub.
+    Sites {
+        /// Only the sites with this service; empty for all.
+        service: String,
+        /// Only the sites that are failing, or where that service is failing.
+        failing: bool,
+        /// A filter expression; empty for none.
+        filter: String,
+    },
 }
 
 /// The query of a watch.
@@ -76,6 +85,11 @@ impl Plan {
                 (_, state) => Kind::Checks(state),
             },
             "event" => Kind::Event(fields.text("name")?),
+            "sites" => Kind::Sites {
+                service: fields.text("service")?,
+                failing: fields.bool("failing")?,
+                filter: fields.text("filter")?,
+            },
             other => return Err(format!("Unsupported watch type: {other}")),
         };
         let stale = fields.bool("stale")?;
@@ -109,6 +123,12 @@ impl Plan {
                 }
                 "/v1/event/list".to_owned()
             }
+            Kind::Sites { service, failing, filter } => {
+                let failing = if *failing { "true" } else { "" };
+                let parameters = [("service", service.as_str()), ("failing", failing), ("filter", filter)];
+                parameters.iter().filter(|(_, value)| !value.is_empty()).for_each(|(name, value)| with(name, value));
+                "/v1/sites".to_owned()
+            }
         };
         if !self.datacenter.is_empty() {
             with("dc", &self.datacenter);
@@ -129,6 +149,7 @@ impl Plan {
     fn decode(&self, raw: &RawResponse) -> Result<Value, Error> {
         match self.kind {
             Kind::Key(_) | Kind::KeyPrefix(_) => raw.optional().map(Option::unwrap_or_default),
+            Kind::Sites { .. } => raw.json().map(without_ages),
             _ => raw.json(),
         }
     }
@@ -146,6 +167,13 @@ impl Plan {
 
 fn required(fields: &mut Fields, name: &str, missing: &str) -> Result<String, String> {
     Some(fields.text(name)?).filter(|text| !text.is_empty()).ok_or_else(|| missing.to_owned())
+}
+
+/// The age of a report differs in every response, which would run the handler although nothing has changed.
+fn without_ages(mut sites: Value) -> Value {
+    let reports = sites.as_array_mut().into_iter().flatten().filter_map(|site| site.get_mut("Report")?.as_object_mut());
+    reports.for_each(|report| report.retain(|field, _| field != "AgeSeconds"));
+    sites
 }
 
 /// A key that nobody holds has an empty session for handlers, and none in the API.
@@ -200,6 +228,7 @@ mod tests {
             (json!({"type": "checks", "state": "critical"}), "/v1/health/state/critical?index=7"),
             (json!({"type": "checks", "service": "web"}), "/v1/health/checks/web?index=7"),
             (json!({"type": "event", "name": "deploy"}), "/v1/event/list?index=7&name=deploy"),
+            (json!({"type": "sites", "service": "web", "failing": true}), "/v1/sites?failing=true&index=7&service=web"),
         ];
         for (written, expected) in cases {
             assert_eq!(plan(written).expect(expected).call().with("index", "7").target(), expected);

@@ -3,17 +3,34 @@
 //! A delivery runs in its own task, so failures are queued while a receiver hangs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_core::alert::Notifier;
 use agent_core::alert::settings::NotifierSettings;
+use agent_core::fleet::rollout::Targets;
 use agent_core::plugin::notification::Notification;
 use agent_core::state::tables::Collection;
+use agent_core::store::Watch;
 use agent_core::watch::Topic;
 use agent_raft::{Leadership, ReadMode};
+use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::supervisor::{Deps, RETRY_AFTER};
+
+/// The least time between two passes over all sites.
+const SITES_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Resolves at or after `earliest`, once a site's record, connection or report has changed. Cancelling it is safe.
+async fn sites_changed(sites: &mut watch::Receiver<u64>, records: &mut Watch, earliest: Instant) {
+    sleep_until(earliest).await;
+    tokio::select! {
+        biased;
+        _ = sites.changed() => {}
+        () = records => {}
+    }
+}
 
 /// Runs until the task is aborted. `leadership` is the term in which this server is the leader.
 pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSettings, leadership: Leadership) {
@@ -21,9 +38,15 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
     // A reload may have happened since this task was spawned.
     let settings = reloaded.borrow_and_update().get(&name).cloned().unwrap_or(settings);
     let mut machine = Notifier::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
-    let mut changed = deps.store.watch(&[Topic::Checks, Topic::documents(Collection::Alert)]);
+    let mut changed = deps.store.watch(&[Topic::Checks, Topic::documents(Collection::Alert), Targets::topic()]);
+    let (mut sites, mut records) = (deps.fleet.site_changes(), deps.store.watch(&[Topic::documents(Collection::Site)]));
+    let (mut has_sites, mut sites_read_at) = (settings.sources.has_sites(), None);
     let mut delivery = JoinSet::new();
     loop {
+        let next_sites = *sites_read_at.get_or_insert_with(|| {
+            machine.set_sites(if has_sites { deps.fleet.site_states() } else { Vec::new() });
+            Instant::now()
+        }) + SITES_INTERVAL;
         let (now, state) = (deps.env.now(), deps.store.snapshot());
         let ops = machine.plan(now, deps.env.clock.wall_ms(), &state);
         if let Some(message) = machine.start_delivery(now, &state) {
@@ -45,8 +68,10 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
             Ok(()) = reloaded.changed() => {
                 if let Some(settings) = reloaded.borrow_and_update().get(&name) {
                     machine.configure(settings);
+                    (has_sites, sites_read_at) = (settings.sources.has_sites(), None);
                 }
             }
+            () = sites_changed(&mut sites, &mut records, next_sites), if has_sites => sites_read_at = None,
             () = &mut changed => {}
             () = sleep_until(deps.env.deadline(deadline.unwrap_or(now))), if deadline.is_some() => {}
         }

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 
 use super::{Notifiers, runner};
 use crate::leader::levels::FeatureLevels;
+use crate::wan::Fleet;
 use crate::{Server, ServerError};
 
 /// The delay after a failed read or write of the replicated state.
@@ -30,6 +31,8 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Deps {
     /// The notifiers.
     pub notifiers: Arc<Notifiers>,
+    /// The sites of a hub.
+    pub fleet: Arc<Fleet>,
     /// This server's node ID.
     pub node_id: String,
     /// This server's node name.

@@ -106,6 +106,13 @@ pub enum CatalogHead {
         /// The index that is known; zero answers at once.
         past: u64,
     },
+    /// Gives the leader a node's status, for the report of a site. The response comes when the node should send it again.
+    Status {
+        /// The node.
+        node: String,
+        /// Whether a server has forwarded the request, so that it must not be forwarded again.
+        is_forwarded: bool,
+    },
 }
 
 /// How a DNS question came to a client agent, and how that agent wants it answered. The payload is the packet.

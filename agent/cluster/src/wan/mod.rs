@@ -65,7 +65,7 @@ use crate::rpc::RpcHandlers;
 pub use cache::RemoteDnsQuery;
 use cache::SharedRemoteCache;
 use connector::Join;
-pub use fleet::{Fleet, FleetDeps, FleetSettings, SiblingRequest};
+pub use fleet::{Fleet, FleetDeps, FleetSettings, RefreshError, SiblingRequest, handles_statuses};
 use links::Links;
 pub use names::RemoteQueryResult;
 pub use peers::PEER_PARAMETERS;

@@ -2,8 +2,8 @@
 //!
 //! The leader runs one [`Notifier`] for each `notify` block. It has three stages:
 //!
-//! 1. A source turns changes of the state into [`tracker::Observation`]s. [`checks`] is the source for health checks.
-//!    The later stages do not depend on it.
+//! 1. A source turns changes of the state into [`tracker::Observation`]s. [`checks`] is the source for health checks,
+//!    and [`sites`] for a hub's fleet. The later stages do not depend on them.
 //! 2. The [`tracker`] applies the `for` delay and flap suppression, and decides which messages to add to the [`queue`].
 //! 3. [`delivery`] sends the oldest message, retries it, and then removes it from the queue.
 //!
@@ -16,12 +16,14 @@ pub mod declarations;
 pub mod delivery;
 pub mod queue;
 pub mod settings;
+pub mod sites;
 pub mod status;
 #[cfg(test)]
 mod tests;
 pub mod tracker;
 
 use crate::Instant;
+use crate::fleet::report::SiteState;
 use crate::plugin::notification::Notification;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, UnixMs};
@@ -29,6 +31,7 @@ use checks::CheckSource;
 use delivery::Delivery;
 use queue::Queue;
 use settings::NotifierSettings;
+use sites::FleetSource;
 use status::Progress;
 use tracker::Tracker;
 
@@ -36,6 +39,7 @@ use tracker::Tracker;
 pub struct Notifier {
     name: String,
     checks: CheckSource,
+    fleet: FleetSource,
     tracker: Tracker,
     delivery: Delivery,
 }
@@ -45,7 +49,8 @@ impl Notifier {
     pub fn new(name: &str, datacenter: &str, settings: &NotifierSettings, seed: u64) -> Notifier {
         Notifier {
             name: name.to_owned(),
-            checks: CheckSource::new(datacenter, settings.filter.clone()),
+            checks: CheckSource::new(datacenter, settings.check_filter()),
+            fleet: FleetSource::new(datacenter, settings.sources, settings.policy.offline_after),
             tracker: Tracker::new(settings.policy, seed),
             delivery: Delivery::default(),
         }
@@ -53,9 +58,15 @@ impl Notifier {
 
     /// Applies reloaded settings. Running timers continue, and a failed delivery is retried at once.
     pub fn configure(&mut self, settings: &NotifierSettings) {
-        self.checks.set_filter(settings.filter.clone());
+        self.checks.set_filter(settings.check_filter());
+        self.fleet.configure(settings.sources, settings.policy.offline_after);
         self.tracker.set_policy(settings.policy);
         self.delivery.retry_now();
+    }
+
+    /// Replaces the sites of a hub. If the notifier watches sites, call it before the first [`Notifier::plan`].
+    pub fn set_sites(&mut self, sites: Vec<SiteState>) {
+        self.fleet.set_sites(sites);
     }
 
     /// Reads the changes since the last call, and returns the next write, which may be empty.
@@ -65,8 +76,10 @@ impl Notifier {
         let queue = Queue::new(state, &self.name);
         if self.tracker.read_alerts(now, &queue) {
             self.checks.rescan();
+            self.fleet.rescan();
         }
         self.checks.observe(state, |key, observation| self.tracker.observe(now, key, observation));
+        self.fleet.observe(now, state, &queue, |key, observation| self.tracker.observe(now, key, observation));
         let mut ops = self.tracker.plan(now, wall_ms, &queue);
         ops.extend(self.delivery.acknowledgment(&queue));
         ops
@@ -84,7 +97,7 @@ impl Notifier {
 
     /// When to call [`Notifier::plan`] and [`Notifier::start_delivery`] again if the state does not change.
     pub fn deadline(&self) -> Option<Instant> {
-        self.tracker.deadline().into_iter().chain(self.delivery.deadline()).min()
+        [self.tracker.deadline(), self.delivery.deadline(), self.fleet.deadline()].into_iter().flatten().min()
     }
 
     /// The part of the status that is not replicated.

@@ -25,10 +25,59 @@ pub struct NotifierSettings {
     pub plugin: String,
     /// The plugin's config.
     pub config: SecretConfig,
+    /// What the notifier watches.
+    pub sources: Sources,
     /// Selects the checks.
     pub filter: CheckFilter,
     /// The delays and the queue size.
     pub policy: Policy,
+}
+
+impl NotifierSettings {
+    /// Selects the checks that the notifier watches, which may be none.
+    pub(super) fn check_filter(&self) -> CheckFilter {
+        if self.sources.checks { self.filter.clone() } else { CheckFilter(None) }
+    }
+}
+
+/// The subjects that a notifier watches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sources {
+    /// The health checks of this datacenter.
+    pub checks: bool,
+    /// The sites that are not connected to this hub.
+    pub offline_sites: bool,
+    /// The sites that report problems.
+    pub unhealthy_sites: bool,
+    /// The rollouts that a gate has stopped.
+    pub rollouts: bool,
+}
+
+impl Default for Sources {
+    fn default() -> Sources {
+        Sources { checks: true, offline_sites: false, unhealthy_sites: false, rollouts: false }
+    }
+}
+
+impl Sources {
+    /// Reads the `sources` setting.
+    ///
+    /// # Errors
+    /// The list is empty or has an unknown name.
+    pub fn parse(names: &[String]) -> Result<Sources, String> {
+        const NAMES: [&str; 4] = ["checks", "offline-sites", "unhealthy-sites", "rollouts"];
+        if names.is_empty() || names.iter().any(|name| !NAMES.contains(&name.as_str())) {
+            return Err(format!("sources must list one or more of {}", NAMES.join(", ")));
+        }
+        let [checks, offline_sites, unhealthy_sites, rollouts] =
+            NAMES.map(|known| names.iter().any(|name| name == known));
+        Ok(Sources { checks, offline_sites, unhealthy_sites, rollouts })
+    }
+
+    /// Whether the notifier needs the state of the sites.
+    pub fn has_sites(self) -> bool {
+        self.offline_sites || self.unhealthy_sites
+    }
 }
 
 /// When messages are queued.
@@ -40,20 +89,25 @@ pub struct Policy {
     pub flap_window: Duration,
     /// The queue length at which only recoveries are still added.
     pub queue_size: u64,
+    /// How long a site must be disconnected before it counts as failing. It covers the reconnection of all sites after
+    /// a hub server has restarted.
+    pub offline_after: Duration,
 }
 
 impl Default for Policy {
     fn default() -> Policy {
-        Policy { delay: Duration::from_secs(30), flap_window: Duration::from_secs(120), queue_size: 1000 }
+        Policy {
+            delay: Duration::from_secs(30),
+            flap_window: Duration::from_secs(120),
+            queue_size: 1000,
+            offline_after: Duration::from_secs(120),
+        }
     }
 }
 
 /// A compiled filter for health checks. Filters with the same text are equal.
 #[derive(Clone, Debug)]
-pub struct CheckFilter {
-    text: String,
-    filter: Filter,
-}
+pub struct CheckFilter(Option<(String, Filter)>);
 
 impl CheckFilter {
     /// Compiles a filter. An empty one selects every check.
@@ -61,18 +115,18 @@ impl CheckFilter {
     /// # Errors
     /// The expression is invalid.
     pub fn compile(text: &str) -> Result<CheckFilter, FilterError> {
-        Ok(CheckFilter { text: text.to_owned(), filter: Filter::compile(Family::Checks, text)? })
+        Ok(CheckFilter(Some((text.to_owned(), Filter::compile(Family::Checks, text)?))))
     }
 
     /// Whether the filter selects `check`.
     pub fn matches(&self, check: &Check) -> bool {
-        self.filter.matches(check)
+        self.0.as_ref().is_some_and(|(_, filter)| filter.matches(check))
     }
 }
 
 impl PartialEq for CheckFilter {
     fn eq(&self, other: &CheckFilter) -> bool {
-        self.text == other.text
+        self.0.as_ref().map(|(text, _)| text) == other.0.as_ref().map(|(text, _)| text)
     }
 }
 

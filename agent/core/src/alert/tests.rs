@@ -7,7 +7,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::declarations::{Cleanup, DEPARTED_GRACE, after_restore, declare};
-use super::settings::{CheckFilter, Policy, SecretConfig};
+use super::settings::{CheckFilter, Policy, SecretConfig, Sources};
 use super::tracker::Condition;
 use super::*;
 use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
@@ -38,10 +38,20 @@ struct World {
 
 impl World {
     fn new(filter: &str, delay_s: u64, queue_size: u64) -> World {
-        let policy =
-            Policy { delay: Duration::from_secs(delay_s), flap_window: Duration::from_secs(WINDOW_S), queue_size };
+        let policy = Policy {
+            delay: Duration::from_secs(delay_s),
+            flap_window: Duration::from_secs(WINDOW_S),
+            queue_size,
+            ..Policy::default()
+        };
         let filter = CheckFilter::compile(filter).unwrap();
-        let settings = NotifierSettings { plugin: "webhook".into(), config: SecretConfig::default(), filter, policy };
+        let settings = NotifierSettings {
+            plugin: "webhook".into(),
+            config: SecretConfig::default(),
+            sources: Sources::default(),
+            filter,
+            policy,
+        };
         World {
             trial: Trial::new(),
             notifier: Notifier::new(NAME, "dc1", &settings, 0),

@@ -24,6 +24,8 @@ pub enum Family {
     Login,
     /// `/v1/connect/intentions`: [`crate::mesh::intention::Intention`].
     Intentions,
+    /// `/v1/sites`: [`crate::fleet::report::SiteState`].
+    Sites,
 }
 
 impl Family {
@@ -36,6 +38,7 @@ impl Family {
             Family::Health => &HEALTH,
             Family::Login => &LOGIN,
             Family::Intentions => &INTENTION,
+            Family::Sites => &SITE,
         }
     }
 }
@@ -201,5 +204,34 @@ const INTENTION: Shape = Shape::Record(&[
     ("Precedence", INT),
     ("Meta", TEXT_MAP),
 ]);
+
+const SITE: Shape = Shape::Record(&[
+    ("Name", TEXT),
+    ("Status", TEXT),
+    ("Health", TEXT),
+    ("Behind", BOOL),
+    ("DesiredRevision", INT),
+    ("Labels", TEXT_MAP),
+    ("HubServer", TEXT),
+    ("Transport", TEXT),
+    ("Device", &Shape::Record(&[("Node", TEXT), ("Version", TEXT)])),
+    ("Report", &SITE_REPORT),
+]);
+
+const SITE_REPORT: Shape = Shape::Record(&[
+    ("AppliedRevision", INT),
+    ("Converged", BOOL),
+    ("Rejected", &Shape::Record(&[("Revision", INT), ("Error", TEXT)])),
+    ("ChecksCritical", INT),
+    ("ServiceCount", INT),
+    ("ProblemCount", INT),
+    ("Services", &Shape::Records(&SITE_SERVICE)),
+    ("Problems", &Shape::Records(&SITE_PROBLEM)),
+]);
+
+const SITE_SERVICE: Shape = Shape::Record(&[("Name", TEXT), ("Passing", INT), ("Warning", INT), ("Critical", INT)]);
+
+const SITE_PROBLEM: Shape =
+    Shape::Record(&[("Kind", TEXT), ("Node", TEXT), ("Service", TEXT), ("Name", TEXT), ("Detail", TEXT)]);
 
 const HEALTH: Shape = Shape::Record(&[("Node", &NODE), ("Service", &SERVICE), ("Checks", &Shape::Records(&CHECK))]);

@@ -109,6 +109,8 @@ pub enum SiteRequest {
     Ping,
     /// A request of a client.
     Call(Call),
+    /// The site's reports follow as [`super::report::ReportUpdate`]s, for as long as the connection lasts.
+    Reports,
 }
 
 /// A client's request for another datacenter.

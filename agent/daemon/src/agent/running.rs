@@ -45,6 +45,7 @@ impl Running {
     pub fn run_configured(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
         self.enforce_limit(settings.memory_bytes_max, api, dns);
         self.send_metrics(settings.collectors.clone(), api);
+        self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
         self.follow_containers(&settings.containers, &api.local);
         if let Some(plugins) = api.plugins.clone() {
             let local = api.local.clone();

@@ -245,6 +245,7 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
     running.spawn_until_stopped(Arc::clone(&api.replication).run(copying));
     running.spawn_until_stopped(notify::run(notify::Deps {
         notifiers: Arc::clone(&api.notifiers),
+        fleet: Arc::clone(&api.fleet),
         node_id: api.identity.node_id.clone(),
         node_name: api.identity.node_name.clone(),
         datacenter: api.identity.datacenter.clone(),

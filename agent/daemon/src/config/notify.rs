@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use agent_api::definition::{DecodeError, Fields, Source};
 use agent_compat::duration;
-use agent_core::alert::settings::{CheckFilter, NotifierDeclarations, NotifierSettings, Policy, SecretConfig};
+use agent_core::alert::settings::{CheckFilter, NotifierDeclarations, NotifierSettings, Policy, SecretConfig, Sources};
 use agent_core::state::plugin::check_name;
 use agent_local::plugin::PluginDeclarations;
 use serde_json::Value;
 
 use super::build::Reader;
 
-const KEYS: [&str; 6] = ["plugin", "config", "filter", "for", "flap_window", "queue_size"];
+const KEYS: [&str; 8] = ["plugin", "config", "sources", "filter", "for", "flap_window", "offline_after", "queue_size"];
 const NOTIFIERS_MAX: usize = 64;
 const QUEUE_SIZE_MAX: u64 = 100_000;
 
@@ -72,12 +72,20 @@ fn settings(body: &Value, plugins: &PluginDeclarations) -> Result<NotifierSettin
     let policy = Policy {
         delay: delay(&fields, "for", default.delay)?,
         flap_window: delay(&fields, "flap_window", default.flap_window)?,
+        offline_after: delay(&fields, "offline_after", default.offline_after)?,
         queue_size: queue_size
             .filter(|size| (1..=QUEUE_SIZE_MAX).contains(size))
             .ok_or_else(|| format!("queue_size must be a number from 1 to {QUEUE_SIZE_MAX}"))?,
     };
+    let sources = match fields.get("sources") {
+        None => Sources::default(),
+        Some(_) => Sources::parse(&fields.strings("sources").map_err(describe)?)?,
+    };
+    if !sources.checks && !filter.is_empty() {
+        return Err("filter selects health checks only: add \"checks\" to sources, or remove filter".to_owned());
+    }
     let filter = CheckFilter::compile(&filter).map_err(|error| format!("filter: {error}"))?;
-    Ok(NotifierSettings { plugin, config: SecretConfig::new(config.collect()), filter, policy })
+    Ok(NotifierSettings { plugin, config: SecretConfig::new(config.collect()), sources, filter, policy })
 }
 
 fn delay(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, String> {
@@ -106,13 +114,24 @@ mod tests {
             notify "a" { plugin = "hook" }
             notify "b" {
               plugin = "hook" for = "0s" flap_window = "5m" queue_size = 7
+              sources = ["offline-sites", "rollouts"] offline_after = "10m"
               config = { url = "https://example.com/secret", labels = { team = "ops" } }
             }"#,
         )
         .unwrap();
         let (a, b) = (&loaded.config.notifiers["a"], &loaded.config.notifiers["b"]);
         assert_eq!((a.policy, a.config.expose().as_str()), (Policy::default(), "{}"));
-        assert_eq!(b.policy, Policy { delay: Duration::ZERO, flap_window: Duration::from_secs(300), queue_size: 7 });
+        assert_eq!(
+            b.policy,
+            Policy {
+                delay: Duration::ZERO,
+                flap_window: Duration::from_secs(300),
+                queue_size: 7,
+                offline_after: Duration::from_secs(600)
+            }
+        );
+        assert_eq!(a.sources, Sources::default());
+        assert_eq!(b.sources, Sources { checks: false, offline_sites: true, unhealthy_sites: false, rollouts: true });
         let config: Value = serde_json::from_str(&b.config.expose()).unwrap();
         assert_eq!(config, serde_json::json!({"url": "https://example.com/secret", "labels": {"team": "ops"}}));
         assert!(!format!("{loaded:?}").contains("example.com"));
@@ -126,6 +145,9 @@ mod tests {
             (r#"notify "a" {}"#, r#"notify "a": plugin is required"#),
             (r#"notify "a" { plugin = "other" }"#, r#"plugin "other" is not declared"#),
             (r#"notify "a" { plugin = "hook" after = "1s" }"#, "unknown key after; valid keys are plugin, config"),
+            (r#"notify "a" { plugin = "hook" sources = ["sites"] }"#, "sources must list one or more of checks"),
+            (r#"notify "a" { plugin = "hook" sources = [] }"#, "sources must list one or more of checks"),
+            (r#"notify "a" { plugin = "hook" sources = ["rollouts"] filter = "Node == x" }"#, "filter selects health"),
             (r#"notify "a" { plugin = "hook" for = 30 }"#, "for must be a duration with a unit"),
             (r#"notify "a" { plugin = "hook" flap_window = "-1s" }"#, "flap_window must be a duration"),
             (r#"notify "a" { plugin = "hook" queue_size = 0 }"#, "queue_size must be a number from 1 to"),

@@ -62,7 +62,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
             let report = consensus.leadership().is_self.then(|| autopilot::report(server));
             found.extend(gauges::of_server(&state, consensus.stats(), report.as_ref()));
             found.extend(gauges::of_links(&[server.wan.links(), server.fleet.links(false)].concat()));
-            found.extend(gauges::of_fleet(&server.fleet, state.is_hub()));
+            found.extend(gauges::of_fleet(&server.fleet, state.is_hub(), api.env.clock.wall_ms()));
             found.extend(crate::notify::gauges(&server.notifiers, &state));
         }
         Api::Client(client) => found.push(gauges::plain("client.servers", client.servers.count() as f64)),

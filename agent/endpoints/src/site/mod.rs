@@ -1,11 +1,14 @@
 //! The site registry and the site policies of a hub.
 
 mod convert;
+pub(crate) mod node_status;
+pub(crate) mod pass_through;
+mod query;
 pub(crate) mod scope;
 
-use agent_api::site::{Labels, SiteStatus, SiteView};
+use agent_api::site::Labels;
 use agent_core::fleet::registry::{self, ChangeError};
-use agent_core::fleet::{hub, policy, selects};
+use agent_core::fleet::{hub, policy};
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
 use agent_http::message::authorize::{Access, Resource};
@@ -26,8 +29,9 @@ const fn writes(route: Route) -> Route {
 }
 
 pub(crate) const ROUTES: &[Route] = &[
-    reads(route!(GET "/v1/sites" => list)),
-    reads(route!(GET "/v1/site/" => show)),
+    reads(route!(GET "/v1/sites" => query::list)),
+    reads(route!(GET "/v1/sites/summary" => query::summary)),
+    route!(GET "/v1/site/" => show),
     writes(route!(DELETE "/v1/site/" => remove)),
     writes(route!(PUT "/v1/sites/approve/" => approve)),
     writes(route!(PUT "/v1/sites/replace/" => replace)),
@@ -72,36 +76,11 @@ fn require_acl_write(request: &Request) -> Result<(), ApiError> {
     request.require(Access::Write, Resource::Acl)
 }
 
-async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let options = ReadOptions::parse(api, request)?;
-    if !options.filter.is_empty() {
-        return Err(ApiError::bad_request("?filter= is not supported for sites: use ?status= and ?label="));
-    }
-    let status = request.parameter("status").map(|name| {
-        let status = SiteStatus::ALL.into_iter().find(|status| status.name() == name);
-        status
-            .ok_or_else(|| ApiError::bad_request("the ?status= parameter must be online, offline, pending or removed"))
-    });
-    let status = status.transpose()?;
-    let selector =
-        request.parameters("label").map(|pair| pair.split_once('=').map(|(key, value)| (key.into(), value.into())));
-    let selector: Labels = selector
-        .collect::<Option<_>>()
-        .ok_or_else(|| ApiError::bad_request("the ?label= parameter must be KEY=VALUE"))?;
-    barrier(api, options.consistency).await?;
-    let has_status = |site: &SiteView| match status {
-        None => site.status != SiteStatus::Removed,
-        Some(SiteStatus::Pending) => !site.pending.is_empty(),
-        Some(status) => site.status == status,
-    };
-    let mut sites = api.fleet.views();
-    sites.retain(|site| has_status(site) && selects(&selector, &site.name, &site.labels));
-    Ok(Response::json(request, api.limits.pretty, &sites))
-}
-
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    barrier(api, ReadOptions::parse(api, request)?.consistency).await?;
-    site_response(api, request)
+    match request.rest().split_once("/agent/") {
+        Some((site, endpoint)) => pass_through::at_hub(api, request, site, endpoint).await,
+        None => query::show(api, request).await,
+    }
 }
 
 fn site_response(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {

@@ -23,7 +23,7 @@ use agent_core::plugin::release::Platform;
 use agent_core::state::tables::Status;
 use agent_wasm::{Host, HostSettings, Plugin, SystemLookup};
 use arc_swap::ArcSwap;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
 pub use catalog::AgentCatalog;
 pub use history::Histories;
@@ -62,6 +62,7 @@ pub struct Plugins {
     /// Made for the first plugin: an agent without plugins does without an engine.
     host: OnceCell<Host>,
     slots: ArcSwap<BTreeMap<String, Arc<Slot>>>,
+    changes: watch::Sender<()>,
     measured: Measurements,
     /// The recent values of each check.
     pub histories: Histories,
@@ -100,12 +101,14 @@ impl<'a> Run<'a> {
 impl Plugins {
     /// The plugins that are declared; none of them has a version yet.
     pub fn new(options: HostOptions, declared: PluginDeclarations) -> Arc<Plugins> {
-        let slots = declared.into_iter().map(|(name, settings)| (name.clone(), Slot::new(name, settings))).collect();
-        let slots = ArcSwap::from_pointee(slots);
+        let changes = watch::Sender::default();
+        let slot = |(name, settings): (String, _)| (name.clone(), Slot::new(name, settings, changes.clone()));
+        let slots = ArcSwap::from_pointee(declared.into_iter().map(slot).collect());
         Arc::new(Plugins {
             options,
             host: OnceCell::new(),
             slots,
+            changes,
             measured: Measurements::default(),
             histories: Histories::default(),
             discoverers: ArcSwap::default(),
@@ -118,11 +121,17 @@ impl Plugins {
         let slot = |(name, settings): (String, _)| {
             let slot = match old.get(&name) {
                 Some(slot) => slot.with(settings),
-                None => Slot::new(name.clone(), settings),
+                None => Slot::new(name.clone(), settings, self.changes.clone()),
             };
             (name, slot)
         };
         self.slots.store(Arc::new(declared.into_iter().map(slot).collect()));
+        self.changes.send_replace(());
+    }
+
+    /// Signals each later change of the declarations or of a plugin's [`State`].
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
     }
 
     /// The settings of the plugin host.

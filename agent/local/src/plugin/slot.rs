@@ -52,19 +52,21 @@ pub struct Slot {
     state: watch::Sender<State>,
     /// Carries the operator's requests to retry a rejected version, with the flag `force`.
     retries: watch::Sender<bool>,
+    /// Signals a change of the state of any plugin.
+    changes: watch::Sender<()>,
 }
 
 impl Slot {
-    pub(super) fn new(name: String, settings: PluginSettings) -> Arc<Slot> {
+    pub(super) fn new(name: String, settings: PluginSettings, changes: watch::Sender<()>) -> Arc<Slot> {
         let (state, retries) = Default::default();
-        Arc::new(Slot { name, settings, serving: Arc::default(), swaps: Arc::default(), state, retries })
+        Arc::new(Slot { name, settings, serving: Arc::default(), swaps: Arc::default(), state, retries, changes })
     }
 
     /// The same plugin declared in another way.
     pub(super) fn with(&self, settings: PluginSettings) -> Arc<Slot> {
         let (name, serving, swaps) = (self.name.clone(), Arc::clone(&self.serving), Arc::clone(&self.swaps));
         let (state, retries) = (watch::Sender::new(self.state()), watch::Sender::default());
-        Arc::new(Slot { name, settings, serving, swaps, state, retries })
+        Arc::new(Slot { name, settings, serving, swaps, state, retries, changes: self.changes.clone() })
     }
 
     /// The active version.
@@ -91,6 +93,7 @@ impl Slot {
     /// Updates the reported state.
     pub fn note(&self, change: impl FnOnce(&mut State)) {
         self.state.send_modify(change);
+        self.changes.send_replace(());
     }
 
     /// Stops using the active version.

@@ -92,6 +92,7 @@ fn declarations() -> NotifierDeclarations {
         plugin: "simulated".to_owned(),
         config: SecretConfig::default(),
         filter: CheckFilter::compile("Node == device").expect("a valid filter"),
+        sources: Default::default(),
         policy: Policy { delay: Duration::ZERO, flap_window: FLAP_WINDOW, ..Policy::default() },
     };
     [OPS, HANGING].map(|name| (name.to_owned(), settings.clone())).into()

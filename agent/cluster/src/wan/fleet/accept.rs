@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::fleet::admission::{Applicant, Decision, Rejection, decide};
+use agent_core::fleet::report::Presence;
 use agent_core::fleet::wire::{Hello, Verdict, Welcome};
 use agent_core::fleet::{PinnedCa, is_name};
 use agent_core::plugin::digest::Digest;
@@ -15,7 +16,7 @@ use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
 use super::Fleet;
-use super::connections::Presence;
+use super::connections::presence;
 use super::inbound::{self, Remote};
 use super::siblings::Challenge;
 use crate::ServerError;
@@ -93,7 +94,7 @@ async fn admit(links: &Links, uplink: &Uplink, hello: &Hello) -> Result<Accepted
         return Ok(AcceptedSite { name: name.clone(), ca, presence: None });
     }
     let presence =
-        Presence { instance: hello.instance, ..Presence::new(fleet, uplink, hello.server.clone(), hello.wall_ms) };
+        Presence { instance: hello.instance, ..presence(fleet, uplink, hello.server.clone(), hello.wall_ms) };
     for route in fleet.connections.routes(name) {
         if fleet.challenge(&route, Challenge::new(name, &presence)).await {
             return Err(Rejection::Duplicate.into());

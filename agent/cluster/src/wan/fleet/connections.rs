@@ -4,50 +4,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, Weak};
 
+use agent_core::fleet::report::Presence;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
 use agent_uplink::{Transport, Uplink};
-use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::lock;
 use super::quota::FORWARDED_TO_MAX;
 use crate::wan::links::Name;
 
-/// The facts about a connection that all local servers know.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Presence {
-    /// The local server that holds the connection.
-    pub holder: String,
-    /// The server at the other end.
-    pub server: ServerInfo,
-    /// See [`agent_core::fleet::wire::Hello::instance`].
-    pub instance: u64,
-    pub address: SocketAddr,
-    pub is_tcp: bool,
-    pub since_ms: UnixMs,
-    /// How far the other end's clock was ahead during the handshake.
-    pub clock_skew_ms: i64,
-    /// The last address and time at which another device presented the same key.
-    pub duplicate: Option<(SocketAddr, UnixMs)>,
-}
-
-impl Presence {
-    /// Describes a new connection. `wall_ms` is the other end's clock.
-    pub fn new(fleet: &super::Fleet, uplink: &Uplink, server: ServerInfo, wall_ms: UnixMs) -> Presence {
-        let since_ms = fleet.env.clock.wall_ms();
-        Presence {
-            holder: fleet.identity.node.clone(),
-            server,
-            instance: 0,
-            address: uplink.address(),
-            is_tcp: uplink.transport() == Transport::Tcp,
-            since_ms,
-            clock_skew_ms: wall_ms.checked_signed_diff(since_ms).unwrap_or(i64::MAX),
-            duplicate: None,
-        }
+/// Describes a new connection. `wall_ms` is the other end's clock.
+pub(super) fn presence(fleet: &super::Fleet, uplink: &Uplink, server: ServerInfo, wall_ms: UnixMs) -> Presence {
+    let since_ms = fleet.env.clock.wall_ms();
+    Presence {
+        holder: fleet.identity.node.clone(),
+        server,
+        instance: 0,
+        address: uplink.address(),
+        is_tcp: uplink.transport() == Transport::Tcp,
+        since_ms,
+        clock_skew_ms: wall_ms.checked_signed_diff(since_ms).unwrap_or(i64::MAX),
+        duplicate: None,
     }
 }
 
@@ -65,7 +45,7 @@ pub(super) struct Route {
     pub forwarding: Arc<Semaphore>,
 }
 
-/// The names whose local connections have changed since another local server was last told.
+/// The names whose local connections or reports have changed since another local server was last told.
 #[derive(Default)]
 pub(super) struct Subscription {
     names: Mutex<BTreeSet<Name>>,
@@ -73,6 +53,12 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
+    /// Records a change.
+    pub fn add(&self, name: &Name) {
+        lock(&self.names).insert(Arc::clone(name));
+        self.wake.notify_one();
+    }
+
     /// Waits for a changed name.
     pub async fn next(&self) -> Name {
         loop {
@@ -98,12 +84,7 @@ struct Table {
 
 impl Table {
     fn announce(&mut self, name: &Name) {
-        self.subscriptions.retain(|subscription| {
-            let Some(subscription) = subscription.upgrade() else { return false };
-            lock(&subscription.names).insert(Arc::clone(name));
-            subscription.wake.notify_one();
-            true
-        });
+        self.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(name)).is_some());
     }
 }
 
@@ -111,11 +92,19 @@ pub(super) struct Connections {
     env: Env,
     started: Instant,
     table: Mutex<Table>,
+    /// Grows with each change of a connection or a report. It follows the clock, so it also grows across restarts.
+    pub changes: watch::Sender<u64>,
 }
 
 impl Connections {
     pub fn new(env: Env) -> Connections {
-        Connections { env, started: Instant::now(), table: Mutex::default() }
+        let changes = watch::Sender::new(env.clock.wall_ms().max(1));
+        Connections { env, started: Instant::now(), table: Mutex::default(), changes }
+    }
+
+    /// Signals a change of a connection or a report.
+    pub fn note_change(&self) {
+        self.changes.send_modify(|count| *count = self.env.clock.wall_ms().max(*count + 1));
     }
 
     /// Adds a connection of this server, and closes its predecessor. Dropping the result closes the new one.
@@ -196,6 +185,7 @@ impl Connections {
             Arc::make_mut(&mut route.presence).duplicate = Some((address, self.env.clock.wall_ms()));
         }
         table.announce(&name.into());
+        self.note_change();
     }
 
     /// Subscribes to this server's connections, starting with all that are open.
@@ -244,6 +234,7 @@ impl Registration<'_> {
         } else {
             table.routes.insert(name, routes);
         }
+        self.connections.note_change();
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Fleet;
 use super::accept::DECISION_TIMEOUT;
-use super::connections::Presence;
+use super::connections::presence;
 use super::inbound::{self, Remote};
 use crate::ServerError;
 use crate::wan::FailureView;
@@ -195,7 +195,7 @@ impl HubConnection {
             let written = fleet.server().update_documents(vec![op]).await;
             written.map_err(|error| failed(format!("could not store the hub's CA and addresses: {error}")))?;
         }
-        let presence = Presence::new(fleet, uplink, welcome.server, welcome.wall_ms);
+        let presence = presence(fleet, uplink, welcome.server, welcome.wall_ms);
         let _registration = fleet.connections.add_local(name, uplink, presence);
         fleet.attempts.send_modify(|attempts| _ = attempts.failures.remove(name));
         tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
@@ -205,6 +205,7 @@ impl HubConnection {
         let reason = tokio::select! {
             biased;
             reason = inbound::serve(&self.links, uplink, Remote::Hub) => reason,
+            never = super::reporting::run(&self.links, name, uplink) => match never {},
             reason = uplink.close_when_silent(fleet.settings.keep_alive), if has_alternative => reason,
         };
         self.report(&uplink.address().to_string(), format!("the connection was lost: {reason}"));

@@ -4,8 +4,8 @@
 //! `wan.hub_policy` at a site. The ordinary handlers then run with a temporary token for the intersection.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
 use agent_core::token_bucket::TokenBucket;
@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 
 use super::quota::{self, Allowance, transfer};
 use super::reply::{BODY_BYTES_MAX, NO_PATH, Reply, ReplyStart, write_response};
+use super::reports::StreamEnd;
 use crate::rpc::HttpHead;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress};
 use crate::wan::exchange::{read_exactly, taken, write};
@@ -57,6 +58,8 @@ struct Connection {
     /// The bytes that have yet to be counted against the request rate.
     transferred: AtomicUsize,
     forwarding: Semaphore,
+    /// Limits the rate of a site's reports.
+    reports: Mutex<TokenBucket>,
 }
 
 /// Serves a connection until it must end, and returns the reason.
@@ -72,6 +75,7 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -
         buffers: Allowance::of_site(),
         transferred: AtomicUsize::new(0),
         forwarding: Semaphore::new(quota::FORWARDED_FROM_MAX),
+        reports: Mutex::default(),
     });
     let (mut requests, mut bucket) = (JoinSet::new(), TokenBucket::default());
     loop {
@@ -139,8 +143,18 @@ impl Connection {
         match taken(&message).map_err(ServeError::Malformed)? {
             (SiteRequest::Ping, _) => write(&mut stream, &(), &[]).await?,
             (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
+            (SiteRequest::Reports, body) if body.is_empty() => Box::pin(self.serve_reports(stream)).await?,
+            (SiteRequest::Reports, _) => return Err(ServeError::Malformed("a report stream has no payload".into())),
         }
         Ok(())
+    }
+
+    async fn serve_reports(&self, stream: Box<dyn Stream>) -> Result<(), ServeError> {
+        let Remote::Site(name) = &self.remote else { return Ok(()) };
+        Err(match self.links.deps.fleet.receive_reports(name, &self.reports, stream).await {
+            StreamEnd::Malformed(cause) => ServeError::Malformed(cause),
+            StreamEnd::Lost(error) => error.into(),
+        })
     }
 
     /// A read starts again if the site's permissions change while it blocks. A tunnel is closed if it is no longer

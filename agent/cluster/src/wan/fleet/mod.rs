@@ -11,6 +11,8 @@
 //! reply.rs        encodes responses, and filters received ones
 //! quota.rs        limits on what one site can use
 //! records.rs      decoded registry records and policies
+//! reporting.rs    the site builds and sends its report
+//! reports.rs      the hub receives, shares and saves reports
 //! status.rs       the sites as operators see them
 //! upkeep.rs       the hub's periodic work
 //! ```
@@ -25,6 +27,8 @@ mod outbound;
 mod quota;
 mod records;
 mod reply;
+mod reporting;
+mod reports;
 mod siblings;
 mod status;
 mod upkeep;
@@ -52,6 +56,8 @@ use crate::leader::levels::FeatureLevels;
 
 pub(super) use accept::{AcceptedSite, handshake};
 pub(super) use outbound::Destination;
+pub use reporting::handles_statuses;
+pub use reports::RefreshError;
 pub use siblings::SiblingRequest;
 
 /// The `wan` block of the configuration.
@@ -117,6 +123,9 @@ pub struct Fleet {
     instance: u64,
     connections: connections::Connections,
     records: records::RecordCache,
+    reports: reports::Reports,
+    statuses: reporting::ReceivedStatuses,
+    views: status::ViewCache,
     buffers: quota::Allowance,
     /// Serializes admissions, which would otherwise compete for their invitation's record.
     admissions: tokio::sync::Mutex<()>,
@@ -138,6 +147,9 @@ impl Fleet {
             instance: wan.env.random.u64(),
             connections: connections::Connections::new(wan.env.clone()),
             records: records::RecordCache::default(),
+            reports: reports::Reports::default(),
+            statuses: reporting::ReceivedStatuses::default(),
+            views: status::ViewCache::default(),
             buffers: quota::Allowance::shared(),
             admissions: tokio::sync::Mutex::default(),
             endpoint: watch::Sender::default(),

@@ -1,6 +1,7 @@
 //! The responses on a site connection. A response is untrusted input: it reaches the hub's clients and their browsers.
 
 use std::io;
+use std::time::Duration;
 
 use agent_core::fleet::wire::{Call, Operation};
 use agent_http::message::Response;
@@ -10,12 +11,15 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::quota::transfer;
 use crate::rpc::forward::header_map;
 use crate::wan::exchange::{read_exactly, taken, write, write_stream_head};
 use crate::wan::remote::body_of;
+use crate::wan::serving::ended;
 
 /// The status for a datacenter that does not exist, or that the site may not know about.
 pub(super) const NO_PATH: StatusCode = StatusCode::MISDIRECTED_REQUEST;
@@ -25,6 +29,10 @@ pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
 
 /// The largest response of a site that the hub forwards or may parse: everything except its own KV reads.
 const SITE_BYTES_MAX: usize = 2 << 20;
+
+/// A site's log ends after this much data or time, because a forgotten client would use up a metered uplink.
+const LOG_BYTES_MAX: u64 = 16 << 20;
+const LOG_DURATION_MAX: Duration = Duration::from_secs(3600);
 
 /// The largest [`ReplyStart`].
 pub(super) const START_BYTES_MAX: usize = 4 << 10;
@@ -50,7 +58,7 @@ pub(super) enum Reply {
 /// The message that starts a reply. Variants are only appended.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ReplyStart<'a> {
-    /// The body follows. Only a snapshot, which has its own checksum, has no length.
+    /// The body follows. Only a log and a snapshot, which has its own checksum, have no length.
     Http {
         status: u16,
         #[serde(borrow)]
@@ -72,7 +80,9 @@ pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Respo
         }
         Content::Stream(mut chunks) => {
             transfer(0, write(stream, &head(None), &[])).await?;
-            while let Some(chunk) = chunks.recv().await {
+            while let Some(chunk) =
+                tokio::select! { biased; () = ended(stream) => None, chunk = chunks.recv() => chunk }
+            {
                 transfer(chunk.len(), stream.write_all(&chunk)).await?;
             }
         }
@@ -102,11 +112,25 @@ impl Reply {
                 Content::Whole(transfer(length, read_exactly(&mut stream, length)).await?)
             }
             None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/snapshot?")) => body_of(stream).await?,
+            None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/agent/monitor?")) => log_body(stream),
             _ => return Err(io::Error::other(format!("the response exceeds {} MiB", bytes_max >> 20))),
         };
         let status = StatusCode::from_u16(status).map_err(io::Error::other)?;
         Ok(Reply::Http(Response { status, headers: safe_headers(&header_map(&headers, message)), body }))
     }
+}
+
+/// Passes a log on as it arrives, until the client leaves or a limit is reached.
+fn log_body(stream: Box<dyn Stream>) -> Content {
+    let (tx, rx) = mpsc::channel(1);
+    tokio::spawn(timeout(LOG_DURATION_MAX, async move {
+        let (mut stream, mut buffer) = (stream.take(LOG_BYTES_MAX), vec![0; 8 << 10]);
+        while let Ok(length @ 1..) =
+            tokio::select! { biased; () = tx.closed() => Ok(0), read = stream.read(&mut buffer) => read }
+            && tx.send(Bytes::copy_from_slice(&buffer[..length])).await.is_ok()
+        {}
+    }));
+    Content::Stream(rx.into())
 }
 
 /// Drops the headers with which a site could set cookies, redirect clients or run scripts in the hub's origin.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::fleet::admission::Rejection;
+use agent_core::fleet::report::Presence;
 use agent_core::fleet::wire::SiteRequest;
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
@@ -18,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Fleet;
-use super::connections::{Presence, Route};
+use super::connections::Route;
 use crate::wan::exchange::{Envelope, WanRequest, read_up_to, taken, write};
 use crate::wan::links::Name;
 
@@ -39,6 +40,10 @@ pub enum SiblingRequest {
     Relay(String),
     /// Asks whether this server's connection to a site still works. If not, it is closed.
     Challenge(Challenge),
+    /// Streams the reports of sites: first all that this server has, then each that it receives.
+    Reports,
+    /// Asks a site that is connected to this server for its report, and returns it.
+    RefreshReport(String),
 }
 
 /// A second connection of a site.
@@ -55,7 +60,7 @@ impl Challenge {
     }
 }
 
-async fn request(sibling: &Uplink, request: SiblingRequest) -> io::Result<Box<dyn Stream>> {
+pub(super) async fn request(sibling: &Uplink, request: SiblingRequest) -> io::Result<Box<dyn Stream>> {
     let mut stream = sibling.open().await.map_err(io::Error::other)?;
     write(&mut stream, &Envelope { through: Vec::new(), asks: WanRequest::Sibling(request) }, &[]).await?;
     Ok(stream)
@@ -76,17 +81,29 @@ impl Route {
 }
 
 impl Fleet {
-    /// Tracks the connections of another local server until the connection to it ends. A 0.6 server ends the stream at
-    /// once.
+    /// Tracks the connections and reports of another local server until the connection to it ends. A 0.6 server ends
+    /// the stream at once.
     pub(in crate::wan) async fn follow_sibling(self: Arc<Self>, sibling: Uplink) {
-        let Ok(mut stream) = request(&sibling, SiblingRequest::Subscribe).await else { return };
-        let (mut registration, mut conflicts) = (self.connections.add_sibling(&sibling), JoinSet::new());
+        let reports = async {
+            let _ = self.follow_reports(&sibling).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = self.follow_connections(&sibling) => {}
+            () = reports => {}
+        }
+    }
+
+    async fn follow_connections(self: &Arc<Self>, sibling: &Uplink) {
+        let Ok(mut stream) = request(sibling, SiblingRequest::Subscribe).await else { return };
+        let (mut registration, mut conflicts) = (self.connections.add_sibling(sibling), JoinSet::new());
         while let Ok((name, presence)) = receive::<(Name, Option<Presence>)>(&mut stream).await {
             let is_conflict = presence.is_some() && self.connections.local(&name).is_some();
             registration.set(Arc::clone(&name), presence);
             while conflicts.try_join_next().is_some() {}
             if is_conflict && self.site(&name).is_some() {
-                conflicts.spawn(Arc::clone(&self).resolve_conflict(name));
+                conflicts.spawn(Arc::clone(self).resolve_conflict(name));
             }
         }
     }
@@ -153,6 +170,8 @@ impl Fleet {
                 copy_bidirectional(&mut stream, &mut route.open(&name).await?).await.map(drop)
             }
             SiblingRequest::Challenge(challenge) => write(&mut stream, &self.defend(&challenge).await, &[]).await,
+            SiblingRequest::Reports => self.share_reports(&mut stream).await,
+            SiblingRequest::RefreshReport(site) => write(&mut stream, &self.request_report(&site).await, &[]).await,
         }
     }
 }

@@ -2,19 +2,64 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 
-use agent_api::site::{DeviceView, SiteStatus, SiteView, timestamp};
+use agent_api::site::{DeviceView, ReportView, ServiceHealth, SiteView, timestamp};
 use agent_core::fleet::registry::{Device, Site};
+use agent_core::fleet::report::{SiteState, StoredReport};
+use agent_core::fleet::rollout::Targets;
 use agent_core::fleet::wire::ServerInfo;
+use agent_core::state::State;
+use agent_core::state::tables::{Collection, Index, UnixMs};
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
+use tokio::sync::watch;
 
-use super::Fleet;
+use super::{Fleet, lock};
 use crate::wan::{FailureView, LinkView};
 
 /// How long a duplicate stays listed. A rejected device tries again within 15 minutes.
 const DUPLICATE_MS: u64 = 20 * 60 * 1000;
+
+/// How far the clock of another hub server may be ahead.
+const SKEW_MS_MAX: u64 = 60 * 60 * 1000;
+
+/// What would be too slow to compute for each site in each query.
+#[derive(Default)]
+pub(super) struct ViewCache {
+    targets: Mutex<(Index, Option<Arc<Targets>>)>,
+    /// Each view has the record that it was computed from.
+    devices: Mutex<BTreeMap<String, (Weak<Site>, DeviceView)>>,
+}
+
+impl ViewCache {
+    fn device(&self, site: &SiteState) -> Option<DeviceView> {
+        let (mut devices, record) = (lock(&self.devices), Arc::downgrade(&site.record));
+        if let Some((_, view)) = devices.get(&site.name).filter(|(known, _)| known.ptr_eq(&record)) {
+            return Some(view.clone());
+        }
+        let view = device_view(site.record.device.as_ref()?);
+        devices.insert(site.name.clone(), (record, view.clone()));
+        Some(view)
+    }
+}
+
+fn report_view(stored: &StoredReport, now_ms: UnixMs, is_listed: impl Fn(&str) -> bool) -> ReportView {
+    let report = &*stored.report;
+    let is_shown = |service: &&ServiceHealth| service.critical > 0 || service.warning > 0 || is_listed(&service.name);
+    ReportView {
+        received: timestamp(stored.received_ms),
+        age_seconds: stored.age_seconds(now_ms),
+        applied_revision: report.applied,
+        converged: report.converged,
+        rejected: report.rejected.clone(),
+        checks_critical: report.checks_critical,
+        service_count: report.service_count,
+        services: report.services.iter().filter(is_shown).cloned().collect(),
+        problem_count: report.problem_count,
+        problems: report.problems.clone(),
+    }
+}
 
 fn device_view(device: &Device) -> DeviceView {
     DeviceView {
@@ -47,36 +92,87 @@ fn member(datacenter: &str, server: &ServerInfo, address: SocketAddr) -> Server 
 }
 
 impl Fleet {
-    /// Every name in the registry.
-    pub fn views(&self) -> Vec<SiteView> {
-        self.all_records().into_iter().map(|(name, site)| self.describe(name, &site)).collect()
+    /// Ticks when a report or a connection changes on any local server.
+    pub fn site_changes(&self) -> watch::Receiver<u64> {
+        self.connections.changes.subscribe()
+    }
+
+    /// The index of fleet queries on this server. It passes a plausible index that a client has from another server.
+    pub fn query_index(&self, of_client: Index) -> Index {
+        let replicated =
+            self.deps.store.read(|state| state.documents_changed(Collection::Site) + Targets::index(state));
+        let (theirs, changes) = (of_client.saturating_sub(replicated), &self.connections.changes);
+        let is_plausible = theirs <= self.env.clock.wall_ms() + SKEW_MS_MAX;
+        changes.send_if_modified(|count| {
+            *count = if is_plausible && theirs > *count { theirs + 1 } else { *count };
+            false
+        });
+        replicated + *changes.borrow()
+    }
+
+    fn current_targets(&self, state: &State) -> Option<Arc<Targets>> {
+        let (mut cached, index) = (lock(&self.views.targets), Targets::index(state));
+        if cached.0 != index {
+            *cached = (index, Targets::load(state).map(Arc::new));
+        }
+        cached.1.clone()
+    }
+
+    fn state_of(&self, state: &State, targets: Option<&Targets>, name: String, record: Arc<Site>) -> SiteState {
+        let is_admitted = record.device.is_some();
+        SiteState {
+            connection: self.connections.presence(&name).filter(|_| is_admitted),
+            desired: targets.filter(|_| is_admitted).map(|targets| targets.revision(&name)),
+            report: self.reports.current(state, &name, &record),
+            name,
+            record,
+        }
+    }
+
+    /// Every name in the registry, sorted.
+    pub fn site_states(&self) -> Vec<SiteState> {
+        let state = self.deps.store.snapshot();
+        let targets = self.current_targets(&state);
+        let records = self.all_records().into_iter();
+        records.map(|(name, record)| self.state_of(&state, targets.as_deref(), name, record)).collect()
     }
 
     /// One name in the registry.
-    pub fn view(&self, name: &str) -> Option<SiteView> {
-        Some(self.describe(name.to_owned(), &*self.record(name)?))
+    pub fn site_state(&self, name: &str) -> Option<SiteState> {
+        let state = self.deps.store.snapshot();
+        Some(self.state_of(&state, self.current_targets(&state).as_deref(), name.to_owned(), self.record(name)?))
     }
 
-    fn describe(&self, name: String, site: &Site) -> SiteView {
+    /// One name in the registry, with all its services.
+    pub fn view(&self, name: &str) -> Option<SiteView> {
+        Some(self.describe(&self.site_state(name)?, |_| true))
+    }
+
+    /// Describes a site. A healthy service is listed only if `is_listed` selects its name.
+    pub fn describe(&self, site: &SiteState, is_listed: impl Fn(&str) -> bool) -> SiteView {
+        let (record, now_ms) = (&site.record, self.env.clock.wall_ms());
         let mut view = SiteView {
-            status: if site.pending.is_empty() { SiteStatus::Removed } else { SiteStatus::Pending },
-            labels: site.labels.clone(),
-            device: site.device.as_ref().map(device_view),
-            pending: site.pending.iter().map(|pending| device_view(&pending.device)).collect(),
-            name,
+            name: site.name.clone(),
+            status: site.status(),
+            labels: record.labels.clone(),
+            device: self.views.device(site),
+            pending: record.pending.iter().map(|pending| device_view(&pending.device)).collect(),
+            health: site.health(),
+            desired_revision: site.desired,
+            behind: site.is_behind(),
+            report: site.report.as_ref().map(|stored| report_view(stored, now_ms, is_listed)),
             ..SiteView::default()
         };
-        let (Some(device), Some(stored)) = (&mut view.device, &site.device) else { return view };
-        let Some(presence) = self.connections.presence(&view.name) else {
-            let since_ms = self.connections.offline_since(&view.name, site.offline_since_ms).max(stored.since_ms);
-            return SiteView { status: SiteStatus::Offline, since: Some(timestamp(since_ms)), ..view };
+        let (Some(device), Some(stored)) = (&mut view.device, &record.device) else { return view };
+        let Some(presence) = &site.connection else {
+            let since_ms = self.connections.offline_since(&view.name, record.offline_since_ms).max(stored.since_ms);
+            return SiteView { since: Some(timestamp(since_ms)), ..view };
         };
         let ServerInfo { node, version, .. } = presence.server.clone();
         let address = self.connections.local(&view.name).map_or(presence.address, |route| route.uplink.address());
         (device.node, device.version, device.address) = (node, version, address);
-        let duplicate = presence.duplicate.filter(|(_, at_ms)| self.env.clock.wall_ms() < at_ms + DUPLICATE_MS);
+        let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_MS);
         SiteView {
-            status: SiteStatus::Online,
             since: Some(timestamp(presence.since_ms)),
             hub_server: Some(presence.holder.clone()),
             transport: Some(if presence.is_tcp { "tcp" } else { "quic" }.to_owned()),
@@ -84,6 +180,12 @@ impl Fleet {
             duplicate: duplicate.map(|(address, _)| address),
             ..view
         }
+    }
+
+    /// The bytes that this server's connection to a site has carried in both directions, without UDP and IP headers.
+    pub fn site_bytes(&self, name: &str) -> Option<u64> {
+        let counts = self.connections.local(name)?.uplink.counts();
+        Some(counts.bytes_sent + counts.bytes_received)
     }
 
     /// The names of the admitted sites.

@@ -31,7 +31,7 @@ impl Fleet {
 
     pub(super) async fn upkeep(&self) {
         self.until_hub().await;
-        tokio::join!(self.write_checkpoints(), self.watch_isolation());
+        tokio::join!(self.write_checkpoints(), self.watch_isolation(), self.maintain_reports());
     }
 
     async fn write_checkpoints(&self) {

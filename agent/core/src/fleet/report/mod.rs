@@ -1,8 +1,39 @@
 //! The reported state of a site. A hub treats it as untrusted input.
+//!
+//! ```text
+//! nodes.rs    the status that each node sends to the site's leader
+//! build.rs    the leader builds a report from those statuses and the catalog
+//! limits.rs   the size of a report, and the text that it may contain
+//! pacing.rs   when the leader sends a report
+//! delta.rs    what it sends: the difference from the previous report
+//! stored.rs   a report at the hub, and when the hub writes it to Raft
+//! cause.rs    groups the problems of all sites by cause
+//! listing.rs  selects sites for a fleet query
+//! ```
+
+mod build;
+mod cause;
+mod delta;
+mod limits;
+mod listing;
+mod nodes;
+mod pacing;
+mod stored;
+#[cfg(test)]
+mod tests;
 
 use serde::{Deserialize, Serialize};
 
 use super::desired::RevisionId;
+
+pub use build::{SiteFacts, build};
+pub use cause::{Cause, CauseGroup, CauseKind, group_by_cause};
+pub use delta::{Delta, ReportUpdate};
+pub use limits::{InvalidReport, REPORT_BYTES_MAX};
+pub use listing::{Presence, SiteQuery, SiteState, SiteStatus};
+pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};
+pub use pacing::{Pacer, Step};
+pub use stored::{Onset, SavedReport, StoredReport};
 
 /// The part of a site that has a problem. Variants are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -36,7 +67,14 @@ pub struct Problem {
     pub detail: String,
 }
 
-/// The instances of one service, by their worst check status.
+impl Problem {
+    /// Identifies the failing part. The detail may change while the problem stays the same.
+    pub fn identity(&self) -> (ProblemKind, &str, &str, &str) {
+        (self.kind, &self.node, &self.service, &self.name)
+    }
+}
+
+/// The instances of one service, by their worst check status. Instances in maintenance mode are not counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceHealth {
@@ -77,6 +115,50 @@ pub struct Report {
     pub problems: Vec<Problem>,
     /// The number of problems, including those that are not listed.
     pub problem_count: u32,
+    /// The number of services, including those that are not listed.
+    pub service_count: u32,
+    /// The number of critical checks, without those in maintenance mode.
+    pub checks_critical: u32,
+}
+
+/// The health of a site, according to its last report.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    /// The site has sent no report.
+    #[default]
+    Unknown,
+    /// Nothing is failing.
+    Passing,
+    /// A service instance has a warning.
+    Warning,
+    /// The site has a problem, or has rejected its revision.
+    Failing,
+}
+
+impl Health {
+    /// The name in JSON and in filters.
+    pub fn name(self) -> &'static str {
+        match self {
+            Health::Unknown => "unknown",
+            Health::Passing => "passing",
+            Health::Warning => "warning",
+            Health::Failing => "failing",
+        }
+    }
+}
+
+impl Report {
+    /// Summarizes the report.
+    pub fn health(&self) -> Health {
+        if self.problem_count > 0 || self.rejected.is_some() {
+            Health::Failing
+        } else if self.services.iter().any(|service| service.warning > 0) {
+            Health::Warning
+        } else {
+            Health::Passing
+        }
+    }
 }
 
 /// What one node has done with the definitions from the hub.

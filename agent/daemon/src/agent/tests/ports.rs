@@ -228,6 +228,7 @@ fn head(name: &str) -> Option<Head<'static>> {
     let catalog = || match detail {
         "Read" => CatalogHead::Read { node: "caller".into(), past: 0 },
         "Write" | "Write+other" => CatalogHead::Write,
+        "Status" => CatalogHead::Status { node: "caller".into(), is_forwarded: false },
         other => panic!("add a sample of {other}"),
     };
     Some(match kind {

@@ -1,0 +1,254 @@
+//! The `site` commands that show what sites report: `list`, `read`, `summary`, and the pass-through to one site.
+
+use agent_api::site::{DeviceView, FleetSummary, Problem, ReportView, SiteView};
+use agent_compat::go::escape_path;
+use agent_compat::goflag::FlagSpec;
+
+use crate::client::Call;
+use crate::command::{BASE, Command, Failure, Invocation};
+use crate::monitor;
+use crate::site::{FORMAT, NAMED, argument, call, labels_of, print, request, show_labels, with_flag};
+use crate::table::{columns, pairs};
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "site list",
+        synopsis: "List the sites with their status and health",
+        about: "Lists online, offline and pending sites. Removed sites are listed only with -status=removed.\n\
+            Health and revision come from each site's last report. The command contacts no site.",
+        examples: &["site list", "site list -status=offline -label=ring=2", "site list -failing -service=till"],
+        flags: &[
+            FlagSpec::bool("behind", "List only sites that have not applied their desired revision."),
+            FlagSpec::value("cause", "string", "List only sites with this cause, as `site summary` prints it."),
+            FlagSpec::bool("failing", "List only sites that are failing. With -service, that service must be failing."),
+            FlagSpec::value("filter", "string", "List only sites that match this filter expression."),
+            FlagSpec::pair("label", "List only sites with this label. May be repeated.").repeated(),
+            FlagSpec::value("search", "string", "List only sites whose name or labels contain each of these words."),
+            FlagSpec::value("service", "name", "List only sites that have this service."),
+            FlagSpec::value(
+                "status",
+                "string",
+                "List only sites with this status: online, offline, pending or removed.",
+            ),
+            FORMAT,
+        ],
+        run: Some(list),
+        ..BASE
+    },
+    Command {
+        name: "site read",
+        synopsis: "Show one site",
+        about: "Shows a site's device (the machine that runs the site), its connection to the hub, its last\n\
+            report, and any devices that are waiting for approval.",
+        examples: &["site read shop-17"],
+        flags: &[FORMAT],
+        run: Some(read),
+        ..NAMED
+    },
+    Command {
+        name: "site summary",
+        synopsis: "Count the sites and group their problems by cause",
+        about: "Counts the sites by status, revision and version, and groups the problems of the online sites by\n\
+            cause. `site list -cause` lists the sites of one cause.",
+        examples: &["site summary"],
+        flags: &[FORMAT],
+        run: Some(summary),
+        ..BASE
+    },
+    Command {
+        name: "site metrics",
+        synopsis: "Print the metrics of a site's leader",
+        about: "Prints the metrics of a site's leader in the Prometheus text format. The site must be online.",
+        examples: &["site metrics shop-17"],
+        run: Some(|run| pass_through(run, "metrics", ("format", "prometheus"))),
+        ..NAMED
+    },
+    Command {
+        name: "site monitor",
+        synopsis: "Stream the log of a site's leader",
+        about: "Prints the log of a site's leader as it is written. The hub ends the stream after 1 hour or 16 MiB.",
+        examples: &["site monitor -log-level=debug shop-17"],
+        flags: monitor::FLAGS,
+        run: Some(|run| monitor::monitor(run, &agent_path(run, "monitor")?)),
+        ..NAMED
+    },
+    Command {
+        name: "site plugins",
+        synopsis: "Print the plugin status of a site's leader",
+        about: "Prints the status of the plugins on a site's leader as JSON. The site must be online.",
+        examples: &["site plugins shop-17"],
+        run: Some(|run| pass_through(run, "plugins", ("pretty", ""))),
+        ..NAMED
+    },
+    Command {
+        name: "site templates",
+        synopsis: "Print the template status of a site's leader",
+        about: "Prints the status of the templates on a site's leader as JSON. The site must be online.",
+        examples: &["site templates shop-17"],
+        run: Some(|run| pass_through(run, "templates", ("pretty", ""))),
+        ..NAMED
+    },
+];
+
+fn list(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let mut call = Call::get("/v1/sites");
+    for flag in ["status", "cause", "filter", "search", "service"] {
+        call = with_flag(run, call, flag);
+    }
+    for flag in ["failing", "behind"].into_iter().filter(|flag| run.flags.bool(flag)) {
+        call = call.with(flag, "true");
+    }
+    for (key, value) in labels_of(run, "label")? {
+        call = call.with("label", format!("{key}={value}"));
+    }
+    let sites: Vec<SiteView> = request(run, "listing sites", call)?;
+    let header = ["Site", "Status", "Since", "Health", "Revision", "Reported", "Address", "Version", "Labels", "Notes"];
+    let header = header.map(String::from).to_vec();
+    print(run, &sites, |sites| columns(&[header].into_iter().chain(sites.iter().map(row)).collect::<Vec<_>>()))
+}
+
+/// The age of a report in its largest unit, such as `5m ago`.
+fn age(report: &ReportView) -> String {
+    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
+    let (size, unit) = units.into_iter().find(|(size, _)| report.age_seconds >= *size).unwrap_or((1, 's'));
+    format!("{}{unit} ago", report.age_seconds / size)
+}
+
+/// The applied revision, and the desired one if it differs.
+fn revision(site: &SiteView) -> String {
+    let applied = site.report.as_ref().map(|report| report.applied_revision).filter(|applied| *applied > 0);
+    let applied = applied.map_or_else(|| "none".to_owned(), |applied| applied.to_string());
+    match site.desired_revision {
+        Some(desired) if site.behind => format!("{applied} (desired: {desired})"),
+        _ => applied,
+    }
+}
+
+fn describe_problem(Problem { kind, node, service, name, .. }: &Problem) -> String {
+    let service = if service.is_empty() { String::new() } else { format!(" of service {service}") };
+    match name.as_str() {
+        "" => format!("node {node}"),
+        _ => format!("{} {name}{service} on {node}", kind.name()),
+    }
+}
+
+fn row(site: &SiteView) -> Vec<String> {
+    let device = site.device.as_ref().or(site.pending.first());
+    let others = site.pending.iter().filter(|pending| Some(*pending) != device);
+    let mut notes: Vec<String> =
+        others.map(|pending| format!("new device at {} awaits approval", pending.address)).collect();
+    notes.extend(site.duplicate.map(|address| format!("duplicate device at {address} uses this site's key")));
+    if let Some(report) = &site.report {
+        notes.extend(report.rejected.iter().map(|rejected| format!("rejected revision {}", rejected.revision)));
+        notes.extend(report.problems.first().map(describe_problem));
+        let unlisted = report.problem_count.saturating_sub(report.problems.len().min(1) as u32);
+        notes.extend((unlisted > 0).then(|| format!("{unlisted} more")));
+    }
+    vec![
+        site.name.clone(),
+        site.status.name().to_owned(),
+        site.since.clone().or(device.map(|device| device.since.clone())).unwrap_or_default(),
+        site.health.name().to_owned(),
+        revision(site),
+        site.report.as_ref().map_or_else(|| "never".to_owned(), age),
+        device.map(|device| device.address.to_string()).unwrap_or_default(),
+        device.map(|device| device.version.clone()).unwrap_or_default(),
+        show_labels(&site.labels),
+        notes.join(", "),
+    ]
+}
+
+fn read(run: &mut Invocation) -> Result<(), Failure> {
+    let site: SiteView = request(run, "reading the site", call("GET", "/v1/site", &argument(run, "site name")?))?;
+    print(run, &site, |site| {
+        let sections = [details(site)].into_iter().chain(site.report.iter().flat_map(report_sections));
+        sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")
+    })
+}
+
+fn details(site: &SiteView) -> String {
+    let describe = |DeviceView { fingerprint, node, version, address, since, .. }: &DeviceView| {
+        format!("{fingerprint} (node {node}, version {version}, at {address}, since {since})")
+    };
+    let report = site.report.as_ref();
+    let starting = if report.is_some_and(|report| !report.converged) { ", still starting on some nodes" } else { "" };
+    let rows = [
+        ("Name", Some(site.name.clone())),
+        ("Status", Some(site.status.name().to_owned())),
+        ("Since", site.since.clone()),
+        ("Labels", Some(show_labels(&site.labels))),
+        ("Device", site.device.as_ref().map(describe)),
+        ("Invitation", site.device.as_ref().and_then(|device| device.invitation.clone())),
+        ("Hub server", site.hub_server.clone()),
+        ("Transport", site.transport.clone()),
+        ("Clock skew", site.clock_skew_ms.map(|ms| format!("{:+.1}s", ms as f64 / 1000.0))),
+        ("Duplicate at", site.duplicate.map(|address| address.to_string())),
+        ("Reported", report.map(|report| format!("{} ({})", report.received, age(report)))),
+        ("Health", site.device.as_ref().map(|_| site.health.name().to_owned())),
+        ("Revision", site.desired_revision.map(|_| format!("{}{starting}", revision(site)))),
+        (
+            "Rejected",
+            report
+                .and_then(|report| report.rejected.as_ref())
+                .map(|it| format!("revision {}: {}", it.revision, it.error)),
+        ),
+    ];
+    let rows = rows.into_iter().chain(site.pending.iter().map(|device| ("Pending device", Some(describe(device)))));
+    pairs(&rows.filter_map(|(key, value)| Some((format!("{key}:"), value?))).collect::<Vec<_>>())
+}
+
+/// A table, followed by the number of entries that it lacks. `None` if there are no entries.
+fn table(header: &[&str], rows: Vec<Vec<String>>, total: usize) -> Option<String> {
+    let unlisted = total.saturating_sub(rows.len());
+    let rows: Vec<_> = [header.iter().map(|cell| (*cell).to_owned()).collect()].into_iter().chain(rows).collect();
+    let more = if unlisted > 0 { format!("\n({unlisted} more are not listed)") } else { String::new() };
+    (total > 0).then(|| format!("{}{more}", columns(&rows).trim_end()))
+}
+
+fn report_sections(report: &ReportView) -> impl Iterator<Item = String> {
+    let problems = report.problems.iter().map(|problem| vec![describe_problem(problem), problem.detail.clone()]);
+    let services = report.services.iter().map(|service| {
+        let counts = [service.passing, service.warning, service.critical].map(|count| count.to_string());
+        [service.name.clone()].into_iter().chain(counts).collect()
+    });
+    let problems = table(&["Problem", "Detail"], problems.collect(), report.problem_count as usize);
+    let header = ["Service", "Passing", "Warning", "Critical"];
+    problems.into_iter().chain(table(&header, services.collect(), report.service_count as usize))
+}
+
+fn summary(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let summary: FleetSummary = request(run, "summarizing the sites", Call::get("/v1/sites/summary"))?;
+    print(run, &summary, |summary| {
+        let FleetSummary { online, offline, pending, failing, warning, behind, .. } = summary;
+        let revisions = summary.revisions.iter().map(|(revision, count)| format!("{revision} ({count})"));
+        let versions = summary.versions.iter().map(|(version, count)| format!("{version} ({count})"));
+        let counts = [
+            ("Online:", format!("{online} ({failing} failing, {warning} with warnings)")),
+            ("Offline:", offline.to_string()),
+            ("Pending devices:", pending.to_string()),
+            ("Behind:", behind.to_string()),
+            ("Revisions:", revisions.collect::<Vec<_>>().join(", ")),
+            ("Versions:", versions.collect::<Vec<_>>().join(", ")),
+        ];
+        let causes =
+            summary.causes.iter().map(|cause| vec![cause.id.clone(), cause.text.clone(), cause.detail.clone()]);
+        let causes = table(&["Cause", "Summary", "Example"], causes.collect(), summary.cause_count);
+        let counts = pairs(&counts.map(|(key, value)| (key.to_owned(), value)));
+        format!("{}\n\n{}", counts.trim_end(), causes.unwrap_or_default())
+    })
+}
+
+fn agent_path(run: &Invocation, endpoint: &str) -> Result<String, Failure> {
+    Ok(format!("/v1/site/{}/agent/{endpoint}", escape_path(&argument(run, "site name")?)))
+}
+
+/// Prints a site's response. The hub has removed its control characters.
+fn pass_through(run: &mut Invocation, endpoint: &str, (name, value): (&str, &str)) -> Result<(), Failure> {
+    let response = run.client()?.execute(Call::get(agent_path(run, endpoint)?).with(name, value));
+    let response = response.map_err(|error| Failure::new(format!("Error reading the site's {endpoint}: {error}")))?;
+    run.line(String::from_utf8_lossy(&response.body).trim_end());
+    Ok(())
+}

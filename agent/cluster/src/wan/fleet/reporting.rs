@@ -1,0 +1,203 @@
+//! The site's side of reports: its leader collects the statuses of the nodes, and sends a report to each hub.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use agent_core::acl::{Default as DefaultPolicy, Permissions};
+use agent_core::fleet::report::{
+    NodeMessage, NodeState, NodeStatuses, Pacer, Report, ReportUpdate, SiteFacts, Step, build,
+};
+use agent_core::fleet::wire::SiteRequest;
+use agent_core::gossip::{Member, Status};
+use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS};
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use agent_uplink::Uplink;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until, timeout};
+
+use super::{Fleet, lock};
+use crate::gossip::Roster;
+use crate::wan::exchange::{read_up_to, taken, write};
+use crate::wan::links::Links;
+
+/// How long the leader holds a node's request. The node then sends its status again.
+const HOLD: Duration = Duration::from_secs(600);
+
+/// Changes within this time share one report. It also bounds the CPU time that a busy catalog costs.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+
+/// How often the report is rebuilt while the status of a node is overdue.
+const TIMER_INTERVAL: Duration = Duration::from_secs(1);
+
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// The statuses that this server has received as the leader.
+#[derive(Default)]
+pub(super) struct ReceivedStatuses {
+    /// The Raft term, and the statuses of that term.
+    table: Mutex<(u64, NodeStatuses)>,
+    changed: watch::Sender<()>,
+}
+
+impl ReceivedStatuses {
+    /// Returns `None` if a later term has begun.
+    fn in_term<T>(&self, term: u64, work: impl FnOnce(&mut NodeStatuses) -> T) -> Option<T> {
+        let mut table = lock(&self.table);
+        if table.0 < term {
+            *table = (term, NodeStatuses::default());
+        }
+        (table.0 == term).then(|| work(&mut table.1))
+    }
+}
+
+/// Records the end of a node's request, even if the node disconnects.
+struct OpenRequest<'a> {
+    fleet: &'a Fleet,
+    node: &'a str,
+    term: u64,
+}
+
+impl Drop for OpenRequest<'_> {
+    fn drop(&mut self) {
+        let statuses = &self.fleet.statuses;
+        statuses.in_term(self.term, |table| table.request_ended(self.node, self.fleet.env.now()));
+        statuses.changed.send_replace(());
+    }
+}
+
+/// Whether an agent's version sends and receives node statuses.
+pub fn handles_statuses(member: &Member) -> bool {
+    member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) >= Some(ROLLOUTS)
+}
+
+/// A report, and what else the sender needs to know.
+struct Snapshot {
+    report: Report,
+    /// Whether a node's status may still be on its way.
+    is_incomplete: bool,
+    /// Whether the report may change with time alone.
+    has_timers: bool,
+}
+
+impl Fleet {
+    /// Stores a node's status, and returns when the node should send it again. Returns false at once unless this server
+    /// is the leader.
+    pub async fn hold_node_status(&self, node: &str, message: NodeMessage) -> bool {
+        let leadership = self.deps.consensus.leadership();
+        if !leadership.is_self {
+            return false;
+        }
+        self.statuses.in_term(leadership.term, |table| table.request_started(node, message, self.env.now()));
+        let _request = OpenRequest { fleet: self, node, term: leadership.term };
+        self.statuses.changed.send_replace(());
+        // A timeout is the normal outcome.
+        let _ = timeout(HOLD, self.deps.consensus.leadership_changed(&leadership)).await;
+        true
+    }
+
+    /// The members that have not left, and whether their states may change with time alone.
+    fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
+        let now = self.env.now();
+        self.statuses.in_term(self.deps.consensus.leadership().term, |table| {
+            let state = |member: &Member| {
+                let state = match member.status {
+                    Status::Leaving | Status::Left => return None,
+                    Status::Failed => NodeState::Failed,
+                    Status::Alive if handles_statuses(member) => table.state(&member.profile.name, now),
+                    Status::Alive => NodeState::TooOld,
+                };
+                Some((member.profile.name.to_string(), state))
+            };
+            let nodes: BTreeMap<String, NodeState> = roster.members.iter().filter_map(state).collect();
+            table.retain(|node| matches!(nodes.get(node), Some(NodeState::Silent(_) | NodeState::Reported(_))));
+            (nodes, table.has_timers(now, SiteFacts::SILENCE_LIMIT))
+        })
+    }
+
+    fn build_report(&self, hub: &str, roster: &Roster) -> Option<Snapshot> {
+        let (nodes, has_timers) = self.node_states(roster)?;
+        let state = self.deps.store.snapshot();
+        let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
+        let facts = SiteFacts {
+            applied: 0,
+            rejected: None,
+            nodes: &nodes,
+            has_definitions: &|_| hub.is_empty(),
+            hub_policy: policy.as_ref(),
+        };
+        Some(Snapshot { report: build(&state, &facts), is_incomplete: facts.awaits_statuses(), has_timers })
+    }
+}
+
+/// Sends reports to a hub for as long as the connection lasts.
+pub(super) async fn run(links: &Links, hub: &str, uplink: &Uplink) -> Infallible {
+    loop {
+        let Err(error) = Box::pin(stream_reports(links, hub, uplink)).await;
+        tracing::debug!(hub, %error, "could not send this site's report to the hub; retrying");
+        sleep(RETRY_AFTER).await;
+    }
+}
+
+async fn stream_reports(links: &Links, hub: &str, uplink: &Uplink) -> io::Result<Infallible> {
+    // A new leader may not have applied all earlier writes yet.
+    links.deps.fleet.server().barrier().await.map_err(io::Error::other)?;
+    let (mut from_hub, mut to_hub) = tokio::io::split(uplink.open().await.map_err(io::Error::other)?);
+    write(&mut to_hub, &SiteRequest::Reports, &[]).await?;
+    let (requests_tx, requests_rx) = watch::channel(0);
+    tokio::select! {
+        biased;
+        error = receive_requests(&mut from_hub, requests_tx) => error,
+        error = send_reports(links, hub, &mut to_hub, requests_rx) => error,
+    }
+}
+
+async fn receive_requests(from_hub: &mut (impl AsyncRead + Unpin), tx: watch::Sender<u64>) -> io::Result<Infallible> {
+    loop {
+        tx.send_replace(taken(&read_up_to(from_hub, 16).await?).map_err(io::Error::other)?.0);
+    }
+}
+
+async fn send_reports(
+    links: &Links,
+    hub: &str,
+    to_hub: &mut (impl AsyncWrite + Unpin),
+    mut requests: watch::Receiver<u64>,
+) -> io::Result<Infallible> {
+    let (fleet, gossip) = (&links.deps.fleet, &links.deps.gossip);
+    let topics = [Topic::Checks, Topic::Services, Topic::Nodes, Topic::documents(Collection::Applied)];
+    let (mut changed, mut statuses) = (fleet.deps.store.watch(&topics), fleet.statuses.changed.subscribe());
+    let (mut pacer, mut answered, complete_by) = (Pacer::default(), 0, fleet.env.now() + SiteFacts::STATUS_DELAY);
+    loop {
+        statuses.mark_unchanged();
+        let (request, roster, now) = (*requests.borrow_and_update(), gossip.roster(), fleet.env.now());
+        let snapshot = fleet.build_report(hub, &roster).ok_or_else(|| io::Error::other("the leader has changed"))?;
+        let step = if request != std::mem::replace(&mut answered, request) {
+            Step::Send(pacer.send(now, snapshot.report))
+        } else if pacer.is_new() && snapshot.is_incomplete && now < complete_by {
+            // The report would lack the problems of some nodes, which the hub would take for a recovery.
+            Step::Idle
+        } else {
+            pacer.plan(now, snapshot.report)
+        };
+        let due = match step {
+            Step::Send(delta) => write(to_hub, &ReportUpdate { request, delta }, &[]).await.map(|()| None)?,
+            Step::Wait(due) => Some(due),
+            Step::Idle => None,
+        };
+        let due = due.into_iter().chain(snapshot.has_timers.then(|| now + TIMER_INTERVAL)).min();
+        tokio::select! {
+            biased;
+            _ = requests.changed() => {}
+            () = &mut changed => {}
+            _ = statuses.changed() => {}
+            _ = gossip.roster_changed(roster.version) => {}
+            () = sleep_until(fleet.env.deadline(due.unwrap_or(now))), if due.is_some() => {}
+        }
+        sleep(BATCH_DELAY).await;
+    }
+}

@@ -1,0 +1,338 @@
+//! The hub's side of reports: receives them, shares them between the hub's servers, and writes them to Raft seldom.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use agent_core::fleet::registry::Site;
+use agent_core::fleet::report::{REPORT_BYTES_MAX, Report, ReportUpdate, SavedReport, StoredReport};
+use agent_core::state::State;
+use agent_core::state::tables::{Collection, DocumentOp, Index, UnixMs};
+use agent_core::token_bucket::{Rate, TokenBucket};
+use agent_core::watch::Topic;
+use agent_runtime::env::Stream;
+use agent_uplink::Uplink;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::connections::Subscription;
+use super::siblings::{SiblingRequest, request};
+use super::{Fleet, lock};
+use crate::wan::exchange::{read_exactly, read_up_to, taken, write};
+use crate::wan::links::Name;
+
+/// How fast the hub reads the reports of one site, apart from those that it requests. An honest site sends fewer.
+const RATE: Rate = Rate { per_second: 0.2, burst: 30.0 };
+
+/// A delta adds a few bytes to each entry of a report.
+const UPDATE_BYTES_MAX: usize = 2 * REPORT_BYTES_MAX;
+
+/// A stored report also lists its causes.
+const SHARED_BYTES_MAX: usize = 8 * REPORT_BYTES_MAX;
+
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The least time between two passes of the leader over all reports.
+const SAVE_DELAY: Duration = Duration::from_secs(15);
+
+/// The reports in one Raft entry. Together they stay below the size limit of a command.
+const BATCH: usize = 12;
+
+/// Why a site did not send its report on request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RefreshError {
+    /// The site is not connected.
+    #[error("the site is offline")]
+    Offline,
+    /// The site did not respond in time, or its connection was lost.
+    #[error("the site did not respond to a request for its report")]
+    NoResponse,
+}
+
+/// The numbers of the last request for a report on one stream, and of the last one that the site has answered.
+#[derive(Default)]
+struct Requests {
+    sent: watch::Sender<u64>,
+    answered: watch::Sender<u64>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// The reports that a hub server has received since it started.
+    received: BTreeMap<Name, StoredReport>,
+    /// The decoded documents, with their indexes.
+    saved: BTreeMap<Name, (Index, SavedReport)>,
+    /// The report streams that this server holds.
+    streams: BTreeMap<Name, Weak<Requests>>,
+    subscriptions: Vec<Weak<Subscription>>,
+}
+
+impl Table {
+    fn saved(&mut self, state: &State, name: &str) -> Option<&SavedReport> {
+        let document = state.report_document(name)?;
+        if self.saved.get(name).is_none_or(|(index, _)| *index != document.modify_index) {
+            let mut saved = SavedReport::decode(&document)?;
+            // Equal reports share their memory.
+            if let Some(received) = self.received.get(name).filter(|received| **received == saved.stored) {
+                saved.stored = received.clone();
+            }
+            self.saved.insert(name.into(), (document.modify_index, saved));
+        }
+        self.saved.get(name).map(|(_, saved)| saved)
+    }
+
+    fn current(&mut self, state: &State, name: &str, site: &Site) -> Option<StoredReport> {
+        let received = self.received.get(name).filter(|stored| stored.belongs_to(site)).cloned();
+        let saved = self.saved(state, name).map(|saved| &saved.stored).filter(|stored| stored.belongs_to(site));
+        saved.filter(|saved| received.as_ref().is_none_or(|received| saved.supersedes(received))).cloned().or(received)
+    }
+}
+
+/// The reports of all sites, as this server knows them.
+#[derive(Default)]
+pub(super) struct Reports(Mutex<Table>);
+
+impl Reports {
+    /// The last report of a site's current device.
+    pub fn current(&self, state: &State, name: &str, site: &Site) -> Option<StoredReport> {
+        lock(&self.0).current(state, name, site)
+    }
+}
+
+/// Why a report stream ended.
+pub(super) enum StreamEnd {
+    Malformed(String),
+    Lost(io::Error),
+}
+
+impl From<io::Error> for StreamEnd {
+    fn from(error: io::Error) -> StreamEnd {
+        StreamEnd::Lost(error)
+    }
+}
+
+impl Fleet {
+    /// The last report of a site. Every hub server has it, whichever holds the connection.
+    pub fn report(&self, site: &str) -> Option<StoredReport> {
+        self.reports.current(&self.deps.store.snapshot(), site, &*self.site(site)?)
+    }
+
+    /// Asks a site for a report that it builds now, regardless of its pacing.
+    ///
+    /// # Errors
+    /// See [`RefreshError`].
+    pub async fn refresh_report(&self, site: &str) -> Result<Arc<Report>, RefreshError> {
+        let route = self.site(site).and_then(|_| self.connections.routes(site).into_iter().next());
+        let route = route.ok_or(RefreshError::Offline)?;
+        let refreshed = async {
+            if route.is_local {
+                return self.request_report(site).await;
+            }
+            let mut stream = request(&route.uplink, SiblingRequest::RefreshReport(site.to_owned())).await.ok()?;
+            let message = read_up_to(&mut stream, SHARED_BYTES_MAX).await.ok()?;
+            let stored = taken::<Option<StoredReport>>(&message).ok()?.0?;
+            self.store_shared(site.into(), stored.clone());
+            Some(stored)
+        };
+        let stored = timeout(REFRESH_TIMEOUT, refreshed).await.ok().flatten();
+        Ok(stored.ok_or(RefreshError::NoResponse)?.report)
+    }
+
+    /// Requests a report on a stream that this server holds.
+    pub(super) async fn request_report(&self, site: &str) -> Option<StoredReport> {
+        let exchange = async {
+            let (mut answered, number) = loop {
+                let requests = lock(&self.reports.0).streams.get(site).and_then(Weak::upgrade);
+                if let Some(requests) = requests {
+                    requests.sent.send_modify(|number| *number += 1);
+                    break (requests.answered.subscribe(), *requests.sent.borrow());
+                }
+                // The site opens its stream right after the handshake.
+                self.connections.local(site)?;
+                sleep(Duration::from_millis(100)).await;
+            };
+            answered.wait_for(|answered| *answered >= number).await.ok()?;
+            self.report(site)
+        };
+        timeout(REFRESH_TIMEOUT, exchange).await.ok()?
+    }
+
+    /// Serves the report stream of a site. A newer stream of the same site replaces it.
+    pub(super) async fn receive_reports(
+        &self,
+        site: &str,
+        bucket: &Mutex<TokenBucket>,
+        stream: Box<dyn Stream>,
+    ) -> StreamEnd {
+        let requests = Arc::<Requests>::default();
+        lock(&self.reports.0).streams.insert(site.into(), Arc::downgrade(&requests));
+        let (mut from_site, mut to_site) = tokio::io::split(stream);
+        let Err(end) = tokio::select! {
+            biased;
+            end = self.read_updates(site, bucket, &mut from_site, &requests) => end,
+            end = write_requests(&mut to_site, requests.sent.subscribe()) => end,
+        };
+        end
+    }
+
+    async fn read_updates(
+        &self,
+        site: &str,
+        bucket: &Mutex<TokenBucket>,
+        from_site: &mut (impl AsyncRead + Unpin),
+        requests: &Arc<Requests>,
+    ) -> Result<std::convert::Infallible, StreamEnd> {
+        let revoked = || io::Error::from(io::ErrorKind::PermissionDenied);
+        let device_ms = self.site(site).and_then(|site| Some(site.device.as_ref()?.since_ms)).ok_or_else(revoked)?;
+        let mut report = Arc::<Report>::default();
+        loop {
+            let length = from_site.read_u32().await? as usize;
+            if length > UPDATE_BYTES_MAX {
+                return Err(StreamEnd::Malformed(format!("the site's report is too large ({length} bytes)")));
+            }
+            let update: ReportUpdate = taken(&read_exactly(from_site, length).await?).map_err(StreamEnd::Malformed)?.0;
+            let answered = update.request.min(*requests.sent.borrow());
+            while answered <= *requests.answered.borrow() && !lock(bucket).try_take(RATE, self.env.now()) {
+                sleep(Duration::from_secs(1)).await;
+            }
+            let next = update.delta.apply(&report).map_err(|error| StreamEnd::Malformed(error.to_string()))?;
+            if next != *report {
+                report = Arc::new(next);
+            }
+            self.store_received(site, &report, device_ms, requests).ok_or_else(revoked)?;
+            requests.answered.send_modify(|known| *known = answered.max(*known));
+        }
+    }
+
+    /// Returns `None` if the stream or the device has been replaced.
+    fn store_received(
+        &self,
+        name: &str,
+        report: &Arc<Report>,
+        device_ms: UnixMs,
+        stream: &Arc<Requests>,
+    ) -> Option<()> {
+        let (site, state) = (self.site(name)?, self.deps.store.snapshot());
+        let mut table = lock(&self.reports.0);
+        let previous = table.current(&state, name, &site);
+        let stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms());
+        if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
+            return None;
+        }
+        let name = Name::from(name);
+        table.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(&name)).is_some());
+        table.received.insert(name, stored);
+        self.connections.note_change();
+        Some(())
+    }
+
+    /// The site's record may not have reached this server yet, so the device is checked when the report is read.
+    fn store_shared(&self, name: Name, stored: StoredReport) {
+        let current_ms = self.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
+        let received = &mut lock(&self.reports.0).received;
+        let is_newer = |known: &StoredReport| {
+            stored.supersedes(known) || known.device_ms != stored.device_ms && current_ms == Some(stored.device_ms)
+        };
+        if received.get(&name).is_none_or(is_newer) {
+            received.insert(name, stored);
+            self.connections.note_change();
+        }
+    }
+
+    /// Sends another hub server all reports that this one has in memory, and then each that it receives from a site.
+    pub(super) async fn share_reports(&self, stream: &mut Box<dyn Stream>) -> io::Result<()> {
+        let subscription = Arc::<Subscription>::default();
+        {
+            let mut table = lock(&self.reports.0);
+            table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
+            table.subscriptions.push(Arc::downgrade(&subscription));
+            table.received.keys().for_each(|name| subscription.add(name));
+        }
+        loop {
+            let name = subscription.next().await;
+            let stored = lock(&self.reports.0).received.get(&name).cloned();
+            if let Some(stored) = stored {
+                write(stream, &(name, stored), &[]).await?;
+            }
+        }
+    }
+
+    /// Receives the reports of another hub server until the connection to it ends.
+    pub(super) async fn follow_reports(&self, sibling: &Uplink) -> io::Result<()> {
+        self.until_hub().await;
+        let mut stream = request(sibling, SiblingRequest::Reports).await?;
+        loop {
+            let (name, stored) = taken(&read_up_to(&mut stream, SHARED_BYTES_MAX).await?).map_err(io::Error::other)?.0;
+            self.store_shared(name, stored);
+        }
+    }
+
+    /// Evicts the reports of removed and replaced devices. The leader also writes the reports that are due.
+    pub(super) async fn maintain_reports(&self) {
+        let mut changes = self.site_changes();
+        let mut records = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
+        loop {
+            sleep(SAVE_DELAY).await;
+            changes.mark_unchanged();
+            let leadership = self.deps.consensus.leadership();
+            self.evict_reports();
+            let (ops, mut delay) = if leadership.is_self { self.report_writes() } else { (Vec::new(), None) };
+            for batch in ops.chunks(BATCH) {
+                if let Err(error) = self.server().write_documents(batch.to_vec()).await {
+                    tracing::warn!(%error, "could not store the reports of the sites; retrying");
+                    delay = Some(SAVE_DELAY);
+                    break;
+                }
+            }
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                () = &mut records => {}
+                _ = self.deps.consensus.leadership_changed(&leadership) => {}
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
+            }
+        }
+    }
+
+    fn evict_reports(&self) {
+        let (state, mut table) = (self.deps.store.snapshot(), lock(&self.reports.0));
+        table.streams.retain(|_, stream| stream.strong_count() > 0);
+        table.saved.retain(|name, _| state.report_document(name).is_some());
+        // The record of a connected site may still be on its way to this server.
+        let is_current =
+            |name: &str, stored: &StoredReport| self.site(name).is_some_and(|site| stored.belongs_to(&site));
+        table.received.retain(|name, stored| is_current(name, stored) || self.is_connected(name));
+    }
+
+    /// The writes that are due, and the time until the next one.
+    fn report_writes(&self) -> (Vec<DocumentOp>, Option<Duration>) {
+        let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
+        let (mut ops, mut next_ms) = (Vec::new(), None::<UnixMs>);
+        for (name, site) in self.all_records() {
+            let (was_online, mut table) = (self.is_connected(&name), lock(&self.reports.0));
+            let Some(stored) = table.current(&state, &name, &site) else {
+                ops.extend(state.report_document(&name).map(|_| SavedReport::delete(&name)));
+                continue;
+            };
+            match table.saved(&state, &name).map_or(Some(0), |saved| saved.replace_at(&stored, was_online, now_ms)) {
+                Some(due_ms) if due_ms > now_ms => next_ms = Some(next_ms.map_or(due_ms, |next| next.min(due_ms))),
+                Some(_) => ops.push(SavedReport { stored, written_ms: now_ms, was_online }.put(&name)),
+                None => {}
+            }
+        }
+        (ops, next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms)))
+    }
+}
+
+async fn write_requests(
+    to_site: &mut (impl AsyncWrite + Unpin),
+    mut sent: watch::Receiver<u64>,
+) -> Result<std::convert::Infallible, StreamEnd> {
+    let mut written = 0;
+    loop {
+        written = *sent.wait_for(|number| *number > written).await.map_err(io::Error::other)?;
+        write(to_site, &written, &[]).await?;
+    }
+}

@@ -1,0 +1,192 @@
+//! Builds the report of a site from its catalog and the statuses of its nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Cause, NodeState, Problem, ProblemKind, RejectedRevision, Report, ServiceHealth};
+use crate::acl::{Access, Permissions, Resource};
+use crate::fleet::desired::RevisionId;
+use crate::leader::reconcile::SERVER_SERVICE;
+use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
+use crate::state::State;
+use crate::state::catalog::SERF_HEALTH;
+use crate::state::tables::{Check, Status, fold};
+
+/// What a site's leader knows in addition to its catalog.
+pub struct SiteFacts<'a> {
+    /// The revision in the site's Raft log.
+    pub applied: RevisionId,
+    /// The revision that the site has rejected.
+    pub rejected: Option<RejectedRevision>,
+    /// The members that have not left. Read them before the state, so that the state has the check results of every
+    /// settled node.
+    pub nodes: &'a BTreeMap<String, NodeState>,
+    /// Whether the applied revision has a definition for a node.
+    pub has_definitions: &'a dyn Fn(&str) -> bool,
+    /// The site's `wan.hub_policy`. The report counts, but does not list, what the hub may not read.
+    pub hub_policy: Option<&'a Permissions>,
+}
+
+impl SiteFacts<'_> {
+    /// After this long, a node without a status is taken to have the default one.
+    pub const STATUS_DELAY: Duration = Duration::from_secs(10);
+
+    /// After this long, a node that should have sent a status is a problem.
+    pub const SILENCE_LIMIT: Duration = Duration::from_secs(60);
+
+    /// Whether a status may still be on its way, as after an election.
+    pub fn awaits_statuses(&self) -> bool {
+        self.nodes.values().any(|node| matches!(node, NodeState::Silent(silence) if *silence < Self::STATUS_DELAY))
+    }
+
+    fn is_converged(&self) -> bool {
+        self.nodes.values().all(|node| match node {
+            NodeState::Failed | NodeState::TooOld => true,
+            NodeState::Silent(silence) => self.applied == 0 && *silence >= Self::STATUS_DELAY,
+            NodeState::Reported(status) => status.revision == self.applied && status.settled,
+        })
+    }
+
+    fn may_read(&self, resource: Resource<'_>) -> bool {
+        self.hub_policy.is_none_or(|policy| policy.allows(Access::Read, resource))
+    }
+
+    /// The part of a problem that the hub may see. The hub wrote the definitions, so it sees their errors.
+    fn disclosed(&self, mut problem: Problem) -> Option<Problem> {
+        let is_local = matches!(problem.kind, ProblemKind::Template | ProblemKind::Plugin);
+        if is_local && !self.may_read(Resource::Agent(&problem.node)) {
+            "the error is hidden because the site's wan.hub_policy lacks agent:read".clone_into(&mut problem.detail);
+        }
+        let sees_node = self.may_read(Resource::Node(&problem.node));
+        if problem.kind == ProblemKind::Definition {
+            return Some(if sees_node { problem } else { Problem { node: String::new(), ..problem } });
+        }
+        (sees_node && (problem.service.is_empty() || self.may_read(Resource::Service(&problem.service))))
+            .then_some(problem)
+    }
+}
+
+#[derive(Default)]
+struct Findings {
+    services: BTreeMap<String, ServiceHealth>,
+    problems: Vec<Problem>,
+    omitted: u32,
+    checks_critical: u32,
+}
+
+fn node_problem(kind: ProblemKind, node: &str, detail: String) -> Problem {
+    Problem { kind, node: node.to_owned(), service: String::new(), name: String::new(), detail }
+}
+
+fn failed_node(node: &str) -> Problem {
+    node_problem(ProblemKind::Node, node, "the node does not respond".to_owned())
+}
+
+fn is_in_maintenance(state: &State, node: &str) -> bool {
+    state.checks.get(&(fold(node), NODE_MAINTENANCE_ID.to_owned())).is_some()
+}
+
+impl Findings {
+    fn add_member(&mut self, facts: &SiteFacts<'_>, name: &str, node: &NodeState) {
+        let definition = |detail| node_problem(ProblemKind::Definition, name, detail);
+        match node {
+            NodeState::Failed => self.problems.push(failed_node(name)),
+            NodeState::TooOld if (facts.has_definitions)(name) => {
+                self.problems.push(definition("the node cannot run definitions: upgrade it to lictor 0.7".to_owned()));
+            }
+            NodeState::Silent(silence) if facts.applied > 0 && *silence >= SiteFacts::SILENCE_LIMIT => {
+                let detail = "the node does not report its status: see its log, and check that its agent token has \
+                    node:write on the node";
+                self.problems.push(definition(detail.to_owned()));
+            }
+            NodeState::TooOld | NodeState::Silent(_) => {}
+            NodeState::Reported(status) => {
+                self.problems.extend(status.problems.iter().cloned());
+                self.omitted = self.omitted.saturating_add(status.omitted);
+            }
+        }
+    }
+
+    /// A failed node is one problem, because the results of its checks are stale.
+    fn add_catalog_node(&mut self, state: &State, folded: &String, name: &str, has_failed_in_gossip: bool) {
+        let mut checks: BTreeMap<&str, Vec<&Check>> = BTreeMap::new();
+        state.checks_of(folded).for_each(|check| checks.entry(&check.service_id).or_default().push(check));
+        let of_node = checks.remove("").unwrap_or_default();
+        let is_paused = is_in_maintenance(state, name);
+        let has_failed = has_failed_in_gossip
+            || of_node.iter().any(|check| check.id == SERF_HEALTH && check.status == Status::Critical);
+        if !is_paused {
+            self.problems.extend((has_failed && !has_failed_in_gossip).then(|| failed_node(name)));
+            self.add_checks(&of_node, has_failed);
+        }
+        for service in state.services_of(folded).filter(|service| service.name != SERVER_SERVICE) {
+            let own = checks.get(service.id.as_str()).map_or(&[][..], Vec::as_slice);
+            let new = || ServiceHealth { name: service.name.clone(), ..ServiceHealth::default() };
+            let health = self.services.entry(service.name.clone()).or_insert_with(new);
+            if is_paused || own.iter().any(|check| check.id.starts_with(SERVICE_MAINTENANCE_PREFIX)) {
+                continue;
+            }
+            let has = |status| of_node.iter().chain(own).any(|check| check.status == status);
+            match (has_failed || has(Status::Critical), has(Status::Warning)) {
+                (true, _) => health.critical += 1,
+                (false, true) => health.warning += 1,
+                (false, false) => health.passing += 1,
+            }
+            self.add_checks(own, has_failed);
+        }
+    }
+
+    fn add_checks(&mut self, checks: &[&Check], are_stale: bool) {
+        for check in checks.iter().filter(|check| check.status == Status::Critical) {
+            self.checks_critical += 1;
+            self.problems.extend((!are_stale).then(|| Problem {
+                kind: ProblemKind::Check,
+                node: check.node.clone(),
+                service: check.service_name.clone(),
+                name: check.id.clone(),
+                detail: check.output.clone(),
+            }));
+        }
+    }
+}
+
+/// Puts one problem of each cause first, so that one cause with many instances does not hide the others.
+fn interleaved(mut problems: Vec<Problem>) -> Vec<Problem> {
+    problems.sort_by(|one, other| one.identity().cmp(&other.identity()));
+    let mut counts: BTreeMap<Cause, usize> = BTreeMap::new();
+    let rank = |problem: Problem| {
+        let count = counts.entry(Cause::of(&problem)).or_default();
+        *count += 1;
+        (*count, problem)
+    };
+    let mut ranked: Vec<_> = problems.into_iter().map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, problem)| problem).collect()
+}
+
+/// The current report, within its size limit.
+pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
+    let mut found = Findings::default();
+    for (name, node) in facts.nodes.iter().filter(|(name, _)| !is_in_maintenance(state, name)) {
+        found.add_member(facts, name, node);
+    }
+    for (folded, node) in &state.nodes {
+        found.add_catalog_node(state, folded, &node.name, facts.nodes.get(&node.name) == Some(&NodeState::Failed));
+    }
+    let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
+    let (problem_count, service_count) = (count(found.problems.len()), count(found.services.len()));
+    let services = found.services.into_values().filter(|service| facts.may_read(Resource::Service(&service.name)));
+    let mut services: Vec<ServiceHealth> = services.collect();
+    services.sort_by_key(|service| (service.critical == 0, service.warning == 0));
+    let report = Report {
+        applied: facts.applied,
+        converged: facts.is_converged(),
+        rejected: facts.rejected.clone(),
+        services,
+        problems: interleaved(found.problems.into_iter().filter_map(|problem| facts.disclosed(problem)).collect()),
+        problem_count: problem_count.saturating_add(found.omitted),
+        service_count,
+        checks_critical: found.checks_critical,
+    };
+    report.truncated()
+}

@@ -1,0 +1,163 @@
+//! Groups the problems of all sites by what is failing.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Problem, ProblemKind, Report, SiteState};
+use crate::fleet::desired::RevisionId;
+use crate::state::tables::UnixMs;
+
+/// The type of a [`Cause`]. Variants are only appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CauseKind {
+    /// A service has a critical instance.
+    Service,
+    /// A node check is critical.
+    Check,
+    /// A node has failed.
+    Node,
+    /// A template fails.
+    Template,
+    /// A plugin fails.
+    Plugin,
+    /// A node cannot use a definition.
+    Definition,
+    /// The site has rejected a revision.
+    Revision,
+}
+
+const KINDS: [(CauseKind, &str); 7] = [
+    (CauseKind::Service, "service"),
+    (CauseKind::Check, "check"),
+    (CauseKind::Node, "node"),
+    (CauseKind::Template, "template"),
+    (CauseKind::Plugin, "plugin"),
+    (CauseKind::Definition, "definition"),
+    (CauseKind::Revision, "revision"),
+];
+
+/// Something that can fail in the same way at many sites. It prints as `KIND:NAME`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Cause {
+    /// The type.
+    pub kind: CauseKind,
+    /// The service name, check ID, template destination, plugin name, definition name or revision.
+    pub name: String,
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", KINDS[self.kind as usize].1, self.name)
+    }
+}
+
+impl Cause {
+    /// Parses `KIND:NAME`.
+    pub fn parse(text: &str) -> Option<Cause> {
+        let (kind, name) = text.split_once(':')?;
+        Some(Cause { kind: KINDS.iter().find(|(_, known)| *known == kind)?.0, name: name.to_owned() })
+    }
+
+    /// The cause of a problem.
+    pub fn of(problem: &Problem) -> Cause {
+        let (kind, name) = match problem.kind {
+            ProblemKind::Check if !problem.service.is_empty() => (CauseKind::Service, problem.service.as_str()),
+            ProblemKind::Check => (CauseKind::Check, problem.name.as_str()),
+            ProblemKind::Node => (CauseKind::Node, ""),
+            ProblemKind::Template => (CauseKind::Template, problem.name.as_str()),
+            ProblemKind::Plugin => (CauseKind::Plugin, problem.name.as_str()),
+            ProblemKind::Definition => (CauseKind::Definition, problem.name.as_str()),
+        };
+        Cause { kind, name: name.to_owned() }
+    }
+
+    /// The causes in a report. A service also fails with its node, and when its problem did not fit into the report.
+    pub(super) fn all_of(report: &Report) -> BTreeSet<Cause> {
+        let services = report.services.iter().filter(|service| service.critical > 0);
+        let services = services.map(|service| Cause { kind: CauseKind::Service, name: service.name.clone() });
+        let rejected = report.rejected.iter();
+        let rejected =
+            rejected.map(|rejected| Cause { kind: CauseKind::Revision, name: rejected.revision.to_string() });
+        report.problems.iter().map(Cause::of).chain(services).chain(rejected).collect()
+    }
+
+    /// Says what is wrong, such as `till is failing`.
+    pub fn description(&self) -> String {
+        let name = &self.name;
+        match self.kind {
+            CauseKind::Service => format!("{name} is failing"),
+            CauseKind::Check => format!("check {name} is failing"),
+            CauseKind::Node => "a node has failed".to_owned(),
+            CauseKind::Template => format!("template {name} is failing"),
+            CauseKind::Plugin => format!("plugin {name} is failing"),
+            CauseKind::Definition if name.is_empty() => "a node does not run its definitions".to_owned(),
+            CauseKind::Definition => format!("definition {name} cannot be used"),
+            CauseKind::Revision => format!("revision {name} is rejected"),
+        }
+    }
+
+    /// The check output or error message of this cause in a report.
+    pub fn detail<'a>(&self, report: &'a Report) -> Option<&'a str> {
+        match self.kind {
+            CauseKind::Revision => Some(&report.rejected.as_ref()?.error),
+            _ => Some(&report.problems.iter().find(|problem| Cause::of(problem) == *self)?.detail),
+        }
+    }
+}
+
+/// The sites at which one cause occurs.
+#[derive(Debug)]
+pub struct CauseGroup<'a> {
+    /// The cause.
+    pub cause: &'a Cause,
+    /// The sites.
+    pub sites: Vec<&'a SiteState>,
+    /// The earliest onset.
+    pub since_ms: UnixMs,
+    /// The number of sites by the revision after which the failure started there.
+    revisions: BTreeMap<RevisionId, usize>,
+}
+
+impl CauseGroup<'_> {
+    /// The revision after which the failure started at the most sites, and their number.
+    pub fn since_revision(&self) -> Option<(RevisionId, usize)> {
+        let most = self.revisions.iter().max_by_key(|(_, count)| **count).map(|(revision, count)| (*revision, *count));
+        most.filter(|_| self.cause.kind != CauseKind::Revision)
+    }
+
+    /// A sentence, such as `till is failing at 14 sites since revision 42`.
+    pub fn text(&self) -> String {
+        let count = self.sites.len();
+        let since = match self.since_revision() {
+            None => String::new(),
+            Some((revision, sites)) if sites == count => format!(" since revision {revision}"),
+            Some((revision, sites)) => format!(" ({sites} since revision {revision})"),
+        };
+        format!("{} at {count} site{}{since}", self.cause.description(), if count == 1 { "" } else { "s" })
+    }
+}
+
+/// The causes at the online sites, the most widespread first. The problems of an offline site may be long gone.
+pub fn group_by_cause(sites: &[SiteState]) -> Vec<CauseGroup<'_>> {
+    let mut groups: BTreeMap<&Cause, CauseGroup<'_>> = BTreeMap::new();
+    for site in sites.iter().filter(|site| site.connection.is_some()) {
+        for onset in site.report.iter().flat_map(|stored| stored.onsets.iter()) {
+            let (cause, since_ms) = (&onset.cause, onset.since_ms);
+            let new = || CauseGroup { cause, sites: Vec::new(), since_ms, revisions: BTreeMap::new() };
+            let group = groups.entry(cause).or_insert_with(new);
+            group.sites.push(site);
+            group.since_ms = group.since_ms.min(since_ms);
+            if let Some(revision) = onset.revision {
+                *group.revisions.entry(revision).or_default() += 1;
+            }
+        }
+    }
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort_by_key(|group| Reverse(group.sites.len()));
+    groups
+}

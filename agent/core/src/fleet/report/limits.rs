@@ -1,0 +1,101 @@
+//! The size of a report, and the text that it may contain. The site applies the limits, and the hub enforces them.
+
+use super::{Problem, Report, ServiceHealth};
+
+/// The largest encoded report.
+pub const REPORT_BYTES_MAX: usize = 4 << 10;
+
+/// The most problems and services that a report lists.
+pub(super) const PROBLEMS_MAX: usize = 32;
+pub(super) const SERVICES_MAX: usize = 256;
+
+const NAME_BYTES_MAX: usize = 128;
+const DETAIL_BYTES_MAX: usize = 160;
+const REJECTION_BYTES_MAX: usize = 400;
+
+/// The part of a report that problems may use. Services use the rest.
+const PROBLEMS_BYTES_MAX: usize = 2560;
+
+/// Covers the numbers and lengths of a report, and of a problem.
+const REPORT_OVERHEAD_BYTES: usize = 48;
+const PROBLEM_OVERHEAD_BYTES: usize = 9;
+
+/// Why a hub rejects a report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidReport {
+    /// It exceeds a limit.
+    #[error("the site's report is too large")]
+    TooLarge,
+    /// Its delta does not fit the previous report.
+    #[error("the site's report refers to entries that its previous report did not have")]
+    Mismatch,
+}
+
+/// Whether a character can move the cursor, or reorder the text around it.
+fn is_unsafe(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Shortens text, and makes it safe to print on one line. The result is never longer than the input.
+fn clean(text: &mut String, bytes_max: usize) {
+    if text.len() > bytes_max || text.contains(is_unsafe) {
+        *text = text[..text.floor_char_boundary(bytes_max)].replace(is_unsafe, " ").trim_end().to_owned();
+    }
+}
+
+impl Problem {
+    pub(super) fn clean(&mut self) {
+        [&mut self.node, &mut self.service, &mut self.name].into_iter().for_each(|name| clean(name, NAME_BYTES_MAX));
+        clean(&mut self.detail, DETAIL_BYTES_MAX);
+    }
+
+    /// Assumes the longest detail, so that a change of check output never changes which problems fit.
+    fn reserved_bytes(&self) -> usize {
+        self.node.len() + self.service.len() + self.name.len() + DETAIL_BYTES_MAX + PROBLEM_OVERHEAD_BYTES
+    }
+}
+
+fn encoded_bytes(value: &impl serde::Serialize) -> usize {
+    postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default()).unwrap_or(usize::MAX)
+}
+
+/// Keeps the first items that fit, and returns their size.
+fn keep_fitting<T>(items: &mut Vec<T>, count_max: usize, bytes_max: usize, size: impl Fn(&T) -> usize) -> usize {
+    let totals = items.iter().take(count_max).scan(0, |total, item| {
+        *total += size(item);
+        Some(*total)
+    });
+    let (count, bytes) = (1..).zip(totals).take_while(|(_, total)| *total <= bytes_max).last().unwrap_or((0, 0));
+    items.truncate(count);
+    bytes
+}
+
+impl Report {
+    fn clean(&mut self) {
+        self.problems.iter_mut().for_each(Problem::clean);
+        self.services.iter_mut().for_each(|service| clean(&mut service.name, NAME_BYTES_MAX));
+        self.rejected.iter_mut().for_each(|rejected| clean(&mut rejected.error, REJECTION_BYTES_MAX));
+    }
+
+    /// Drops the last problems and services until the report fits. The counts stay.
+    pub(super) fn truncated(mut self) -> Report {
+        self.problems.truncate(PROBLEMS_MAX);
+        self.clean();
+        let problems = keep_fitting(&mut self.problems, PROBLEMS_MAX, PROBLEMS_BYTES_MAX, Problem::reserved_bytes);
+        let rejection = self.rejected.as_ref().map_or(0, |rejected| rejected.error.len());
+        let remaining = REPORT_BYTES_MAX - REPORT_OVERHEAD_BYTES - problems - rejection;
+        keep_fitting(&mut self.services, SERVICES_MAX, remaining, |service: &ServiceHealth| encoded_bytes(service));
+        self
+    }
+
+    /// Makes a received report safe to store and to print. Its entries keep their positions.
+    pub(super) fn sanitized(mut self) -> Result<Report, InvalidReport> {
+        if encoded_bytes(&self) > REPORT_BYTES_MAX {
+            return Err(InvalidReport::TooLarge);
+        }
+        self.clean();
+        self.problem_count = self.problem_count.max(self.problems.len() as u32);
+        self.service_count = self.service_count.max(self.services.len() as u32);
+        Ok(self)
+    }
+}

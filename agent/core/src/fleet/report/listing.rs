@@ -1,0 +1,254 @@
+//! What a hub knows about each site, and the conditions by which a fleet query selects sites.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Cause, Health, Problem, ProblemKind, Report, ServiceHealth, StoredReport};
+use crate::filter::{Filter, Selectable, Value};
+use crate::fleet::desired::RevisionId;
+use crate::fleet::registry::Site;
+use crate::fleet::wire::ServerInfo;
+use crate::fleet::{Labels, selects};
+use crate::state::tables::UnixMs;
+
+/// The status of a name in the site registry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SiteStatus {
+    /// The site is connected.
+    Online,
+    /// The site is admitted but not connected.
+    #[default]
+    Offline,
+    /// No device is admitted, and at least one waits for approval.
+    Pending,
+    /// No device is admitted or waiting.
+    Removed,
+}
+
+impl SiteStatus {
+    /// All statuses.
+    pub const ALL: [SiteStatus; 4] = [Self::Online, Self::Offline, Self::Pending, Self::Removed];
+
+    /// The name in JSON and in `?status=`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Online => "online",
+            Self::Offline => "offline",
+            Self::Pending => "pending",
+            Self::Removed => "removed",
+        }
+    }
+}
+
+/// The facts about a site connection that all local servers know.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Presence {
+    /// The local server that holds the connection.
+    pub holder: String,
+    /// The server at the other end.
+    pub server: ServerInfo,
+    /// See [`crate::fleet::wire::Hello::instance`].
+    pub instance: u64,
+    /// The address of the other end during the handshake.
+    pub address: SocketAddr,
+    /// Whether it uses TCP instead of QUIC.
+    pub is_tcp: bool,
+    /// When it was opened.
+    pub since_ms: UnixMs,
+    /// How far the other end's clock was ahead during the handshake.
+    pub clock_skew_ms: i64,
+    /// The last address and time at which another device presented the same key.
+    pub duplicate: Option<(SocketAddr, UnixMs)>,
+}
+
+/// One name in the registry, with its connection and its last report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SiteState {
+    /// The name.
+    pub name: String,
+    /// The registry record.
+    pub record: Arc<Site>,
+    /// The connection of an admitted site, on any hub server.
+    pub connection: Option<Arc<Presence>>,
+    /// The revision that an admitted site should run, if the hub has a desired state.
+    pub desired: Option<RevisionId>,
+    /// The last report of the current device.
+    pub report: Option<StoredReport>,
+}
+
+impl SiteState {
+    /// The status.
+    pub fn status(&self) -> SiteStatus {
+        match (&self.record.device, &self.connection) {
+            (Some(_), Some(_)) => SiteStatus::Online,
+            (Some(_), None) => SiteStatus::Offline,
+            (None, _) if self.record.pending.is_empty() => SiteStatus::Removed,
+            (None, _) => SiteStatus::Pending,
+        }
+    }
+
+    /// The content of the last report.
+    pub fn last_report(&self) -> Option<&Report> {
+        Some(&self.report.as_ref()?.report)
+    }
+
+    /// The health according to the last report.
+    pub fn health(&self) -> Health {
+        self.last_report().map_or(Health::Unknown, Report::health)
+    }
+
+    /// Whether the site has not reported that it applied its desired revision.
+    pub fn is_behind(&self) -> bool {
+        self.desired.is_some_and(|desired| desired != self.last_report().map_or(0, |report| report.applied))
+    }
+
+    /// The server that is connected, or that was connected last.
+    pub fn server(&self) -> Option<&ServerInfo> {
+        let connected = self.connection.as_ref().map(|connection| &connection.server);
+        connected.or(self.record.device.as_ref().map(|device| &device.server))
+    }
+
+    fn has_cause(&self, is_wanted: impl Fn(&Cause) -> bool) -> bool {
+        self.report.iter().flat_map(|stored| stored.onsets.iter()).any(|onset| is_wanted(&onset.cause))
+    }
+}
+
+/// The conditions of a fleet query. A site must meet all of them.
+#[derive(Debug, Default)]
+pub struct SiteQuery {
+    /// The status; `None` for any except removed. Pending also matches a site with a replacement device.
+    pub status: Option<SiteStatus>,
+    /// A label selector.
+    pub labels: Labels,
+    /// Lowercase words, each of which must be part of the name or of a label's `key=value`.
+    pub search: Vec<String>,
+    /// Whether the site must be failing. With `service`, that service must be failing.
+    pub failing: bool,
+    /// Whether the site must be behind.
+    pub behind: bool,
+    /// A service that the site must have.
+    pub service: Option<String>,
+    /// A cause that must occur at the site.
+    pub cause: Option<Cause>,
+    /// A filter of the family [`crate::filter::Family::Sites`].
+    pub filter: Option<Filter>,
+}
+
+impl SiteQuery {
+    /// Whether a site meets the conditions.
+    pub fn matches(&self, site: &SiteState) -> bool {
+        let has_status = match self.status {
+            None => site.status() != SiteStatus::Removed,
+            Some(SiteStatus::Pending) => !site.record.pending.is_empty(),
+            Some(status) => site.status() == status,
+        };
+        let is_found = |word: &String| {
+            let mut labels = site.record.labels.iter();
+            site.name.contains(word)
+                || labels.any(|(key, value)| format!("{key}={value}").to_lowercase().contains(word))
+        };
+        has_status
+            && selects(&self.labels, &site.name, &site.record.labels)
+            && self.search.iter().all(is_found)
+            && (!self.behind || site.is_behind())
+            && self.matches_health(site)
+            && self.cause.as_ref().is_none_or(|wanted| site.has_cause(|cause| cause == wanted))
+            && self.filter.as_ref().is_none_or(|filter| filter.matches(site))
+    }
+
+    /// Whether this is the service that the query names. As in the catalog, letter case is ignored.
+    pub fn names(&self, service: &str) -> bool {
+        self.service.as_ref().is_some_and(|wanted| wanted.eq_ignore_ascii_case(service))
+    }
+
+    fn matches_health(&self, site: &SiteState) -> bool {
+        if self.service.is_none() {
+            return !self.failing || site.health() == Health::Failing;
+        }
+        let mut services = site.last_report().into_iter().flat_map(|report| &report.services);
+        site.has_cause(|cause| cause.kind == super::CauseKind::Service && self.names(&cause.name))
+            || !self.failing && services.any(|service| self.names(&service.name))
+    }
+}
+
+fn int<'a>(number: u64) -> Value<'a> {
+    Value::Int(i64::try_from(number).unwrap_or(i64::MAX))
+}
+
+impl Selectable for SiteState {
+    fn select(&self, path: &[String]) -> Value<'_> {
+        let path: Vec<&str> = path.iter().map(String::as_str).collect();
+        let connection = self.connection.as_deref();
+        let selected = match path[..] {
+            ["Name"] => Some(self.name.as_str().into()),
+            ["Status"] => Some(self.status().name().into()),
+            ["Health"] => Some(self.health().name().into()),
+            ["Behind"] => Some(Value::Bool(self.is_behind())),
+            ["DesiredRevision"] => self.desired.map(int),
+            ["Labels"] => Some(Value::TextMap(&self.record.labels)),
+            ["Labels", key] => Some(self.record.labels.get(key).map_or(Value::Missing, |value| value.as_str().into())),
+            ["HubServer"] => connection.map(|connection| connection.holder.as_str().into()),
+            ["Transport"] => connection.map(|connection| if connection.is_tcp { "tcp" } else { "quic" }.into()),
+            ["Device", "Node"] => self.server().map(|server| server.node.as_str().into()),
+            ["Device", "Version"] => self.server().map(|server| server.version.as_str().into()),
+            ["Report", "Services" | "Problems", _] if self.report.is_none() => Some(Value::Each(Vec::new())),
+            ["Report", ref rest @ ..] => self.last_report().and_then(|report| select_report(report, rest)),
+            _ => None,
+        };
+        selected.unwrap_or(Value::Unset)
+    }
+}
+
+fn select_report<'a>(report: &'a Report, path: &[&str]) -> Option<Value<'a>> {
+    Some(match *path {
+        ["AppliedRevision"] => int(report.applied),
+        ["Converged"] => Value::Bool(report.converged),
+        ["Rejected", "Revision"] => int(report.rejected.as_ref()?.revision),
+        ["Rejected", "Error"] => report.rejected.as_ref()?.error.as_str().into(),
+        ["ChecksCritical"] => int(report.checks_critical.into()),
+        ["ServiceCount"] => int(report.service_count.into()),
+        ["ProblemCount"] => int(report.problem_count.into()),
+        ["Services"] => Value::Count(report.services.len()),
+        ["Problems"] => Value::Count(report.problems.len()),
+        ["Services", field] => Value::Each(report.services.iter().map(|one| select_service(one, field)).collect()),
+        ["Problems", field] => Value::Each(report.problems.iter().map(|one| select_problem(one, field)).collect()),
+        _ => return None,
+    })
+}
+
+fn select_service<'a>(service: &'a ServiceHealth, field: &str) -> Value<'a> {
+    match field {
+        "Name" => service.name.as_str().into(),
+        "Passing" => int(service.passing.into()),
+        "Warning" => int(service.warning.into()),
+        "Critical" => int(service.critical.into()),
+        _ => Value::Unset,
+    }
+}
+
+fn select_problem<'a>(problem: &'a Problem, field: &str) -> Value<'a> {
+    match field {
+        "Kind" => problem.kind.name().into(),
+        "Node" => problem.node.as_str().into(),
+        "Service" => problem.service.as_str().into(),
+        "Name" => problem.name.as_str().into(),
+        "Detail" => problem.detail.as_str().into(),
+        _ => Value::Unset,
+    }
+}
+
+impl ProblemKind {
+    /// The name in JSON and in filters.
+    pub fn name(self) -> &'static str {
+        match self {
+            ProblemKind::Node => "node",
+            ProblemKind::Check => "check",
+            ProblemKind::Template => "template",
+            ProblemKind::Plugin => "plugin",
+            ProblemKind::Definition => "definition",
+        }
+    }
+}

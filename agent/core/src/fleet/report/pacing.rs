@@ -1,0 +1,141 @@
+//! Decides when a site sends its report on one connection.
+//!
+//! Changes are sent at most every 10 seconds. Every report adds to a debt that time pays off, and the interval doubles
+//! as the debt grows, so a flapping check costs one report in 5 minutes. The progress of a revision is sent at once,
+//! and a problem that is new to the hub does not wait for the longer interval.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{Delta, Problem, Report};
+use crate::Instant;
+use crate::token_bucket::{Rate, TokenBucket};
+
+const INTERVAL_MIN: Duration = Duration::from_secs(10);
+const INTERVAL_MAX: Duration = Duration::from_secs(300);
+
+/// The debt of one report. The interval grows only while reports are more frequent than this.
+const COST: Duration = Duration::from_secs(600);
+
+/// The debt, in reports, above which the interval doubles with each report, and the largest debt.
+const FREE_REPORTS: u32 = 2;
+const DEBT_REPORTS_MAX: u32 = 8;
+
+/// Limits the reports that skip the backoff, other than those of a new revision. A node in a crash loop, or checks
+/// with ever new IDs, would otherwise defeat the backoff.
+const EXCEPTIONS: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
+
+/// The most problems that are remembered as recently sent.
+const RECENT_MAX: usize = 256;
+
+/// What to do with the current report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The hub has it.
+    Idle,
+    /// Call again at this time, or when the report changes.
+    Wait(Instant),
+    /// Send this now.
+    Send(Delta),
+}
+
+/// The reports that one connection has carried.
+#[derive(Debug, Default)]
+pub struct Pacer {
+    /// The hub's copy.
+    sent: Option<Report>,
+    sent_at: Instant,
+    /// The debt at `sent_at`.
+    debt: Duration,
+    exceptions: TokenBucket,
+    /// The problems, without details, and the highest problem count that the hub has seen during this backoff.
+    recent: BTreeSet<Problem>,
+    recent_count: u32,
+    /// Whether no problem has appeared since the site converged on its revision.
+    awaits_first_problem: bool,
+}
+
+fn without_detail(problem: &Problem) -> Problem {
+    Problem { detail: String::new(), ..problem.clone() }
+}
+
+/// Gives the problems that the hub already has their old details. A check that had no output yet gets its first.
+fn keep_details(report: &mut Report, sent: &Report) {
+    for problem in &mut report.problems {
+        let known = sent.problems.iter().find(|known| known.identity() == problem.identity());
+        if let Some(known) = known.filter(|known| !known.detail.is_empty()) {
+            problem.detail.clone_from(&known.detail);
+        }
+    }
+}
+
+fn is_other_revision(report: &Report, sent: &Report) -> bool {
+    let rejected = |report: &Report| report.rejected.as_ref().map(|rejected| rejected.revision);
+    report.applied != sent.applied || rejected(report) != rejected(sent)
+}
+
+impl Pacer {
+    /// Whether the hub has no report from this connection yet.
+    pub fn is_new(&self) -> bool {
+        self.sent.is_none()
+    }
+
+    /// Decides about the current report.
+    pub fn plan(&mut self, now: Instant, mut report: Report) -> Step {
+        let Some(sent) = &self.sent else { return Step::Send(self.send(now, report)) };
+        keep_details(&mut report, sent);
+        if report == *sent {
+            return Step::Idle;
+        }
+        if is_other_revision(&report, sent) {
+            return Step::Send(self.send(now, report));
+        }
+        let has_new_problem = self.has_new_problem(&report);
+        let is_prompt = report.converged != sent.converged || has_new_problem && self.awaits_first_problem;
+        let (earliest, paced) = (self.sent_at + INTERVAL_MIN, self.sent_at + self.interval());
+        let is_exception = is_prompt || has_new_problem && now >= earliest;
+        if now >= paced || is_exception && self.exceptions.try_take(EXCEPTIONS, now) {
+            if !is_prompt {
+                self.debt = (self.debt_at(now) + COST).min(COST * DEBT_REPORTS_MAX);
+                self.sent_at = now;
+            }
+            return Step::Send(self.send(now, report));
+        }
+        Step::Wait(if has_new_problem && now < earliest { earliest } else { paced })
+    }
+
+    /// Sends a report regardless of the pacing, as when the hub asks for it.
+    pub fn send(&mut self, now: Instant, report: Report) -> Delta {
+        let sent = self.sent.take().unwrap_or_default();
+        let is_new_revision = is_other_revision(&report, &sent);
+        if is_new_revision {
+            self.exceptions = TokenBucket::default();
+        }
+        let is_progress = is_new_revision || report.converged && !sent.converged;
+        self.awaits_first_problem = is_progress && report.applied > 0
+            || self.awaits_first_problem && !(report.converged && self.has_new_problem(&report));
+        (self.debt, self.sent_at) = (self.debt_at(now), now);
+        if is_progress || self.debt <= COST || self.recent.len() > RECENT_MAX {
+            (self.recent, self.recent_count) = Default::default();
+        }
+        self.recent.extend(report.problems.iter().map(without_detail));
+        self.recent_count = self.recent_count.max(report.problem_count);
+        let delta = Delta::between(&sent, &report);
+        self.sent = Some(report);
+        delta
+    }
+
+    fn has_new_problem(&self, report: &Report) -> bool {
+        report.problem_count > self.recent_count
+            || report.problems.iter().any(|problem| !self.recent.contains(&without_detail(problem)))
+    }
+
+    fn debt_at(&self, now: Instant) -> Duration {
+        self.debt.saturating_sub(now.saturating_since(self.sent_at))
+    }
+
+    fn interval(&self) -> Duration {
+        let reports = (self.debt.as_secs() / COST.as_secs()) as u32;
+        (INTERVAL_MIN * (1 << reports.saturating_sub(FREE_REPORTS))).min(INTERVAL_MAX)
+    }
+}

@@ -1,0 +1,141 @@
+//! A report at the hub. Hub servers share reports in memory, and the leader writes them to Raft only seldom.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Cause, Report};
+use crate::fleet::desired::RevisionId;
+use crate::fleet::registry::Site;
+use crate::state::State;
+use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
+
+const PREFIX: &str = "report/";
+
+/// A failure that starts within this time after a revision is attributed to the revision.
+const ATTRIBUTION_MS: u64 = 10 * 60 * 1000;
+
+/// The least time between two writes of one site's report, while the site is online and while it is offline.
+const ONLINE_INTERVAL_MS: u64 = 60 * 60 * 1000;
+const OFFLINE_INTERVAL_MS: u64 = 10 * 60 * 1000;
+
+/// When a cause first appeared in the reports of a site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Onset {
+    /// What is failing.
+    pub cause: Cause,
+    /// When the hub received the first report with it.
+    pub since_ms: UnixMs,
+    /// The revision that the site had just applied, if any.
+    pub revision: Option<RevisionId>,
+}
+
+/// The last report of a site. All times are from the hub's clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct StoredReport {
+    /// The report.
+    pub report: Arc<Report>,
+    /// When the hub received it.
+    pub received_ms: UnixMs,
+    /// Orders the reports of a site, even if the hub's clock is set back.
+    pub sequence: u64,
+    /// When the reporting device was admitted. It distinguishes the device from its replacement.
+    pub device_ms: UnixMs,
+    /// When the applied revision last changed, if the hub saw that.
+    pub applied_ms: Option<UnixMs>,
+    /// The causes of the report's problems, sorted.
+    pub onsets: Arc<[Onset]>,
+}
+
+impl StoredReport {
+    /// Records a report that has just arrived from the device that was admitted at `device_ms`.
+    pub fn new(previous: Option<&StoredReport>, report: Arc<Report>, device_ms: UnixMs, now_ms: UnixMs) -> Self {
+        let applied_ms = previous.and_then(|previous| {
+            if previous.report.applied == report.applied { previous.applied_ms } else { Some(now_ms) }
+        });
+        let is_recent = applied_ms.is_some_and(|applied_ms| now_ms.saturating_sub(applied_ms) < ATTRIBUTION_MS);
+        let revision = (is_recent && report.applied > 0).then_some(report.applied);
+        let onset = |cause: Cause| {
+            let known = previous.and_then(|previous| previous.onsets.iter().find(|onset| onset.cause == cause));
+            known.cloned().unwrap_or(Onset { cause, since_ms: now_ms, revision })
+        };
+        let onsets = Cause::all_of(&report).into_iter().map(onset).collect();
+        let sequence = previous.map_or(0, |previous| previous.sequence.saturating_add(1)).max(now_ms);
+        StoredReport { report, received_ms: now_ms, sequence, device_ms, applied_ms, onsets }
+    }
+
+    /// Whether the report is from the site's current device.
+    pub fn belongs_to(&self, site: &Site) -> bool {
+        site.device.as_ref().is_some_and(|device| device.since_ms == self.device_ms)
+    }
+
+    /// Whether the report replaces `other`.
+    pub fn supersedes(&self, other: &StoredReport) -> bool {
+        self.sequence > other.sequence
+    }
+
+    /// The seconds since the hub received it.
+    pub fn age_seconds(&self, now_ms: UnixMs) -> u64 {
+        now_ms.saturating_sub(self.received_ms) / 1000
+    }
+}
+
+/// A report in the hub's replicated state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SavedReport {
+    /// The report.
+    pub stored: StoredReport,
+    /// When it was written.
+    pub written_ms: UnixMs,
+    /// Whether the site was online then.
+    pub was_online: bool,
+}
+
+impl SavedReport {
+    /// Decodes a document of [`State::report_documents`].
+    pub fn decode(document: &Document) -> Option<SavedReport> {
+        serde_json::from_str(&document.text).ok()
+    }
+
+    /// When to write `current` in place of this report; `None` if their content is the same.
+    pub fn replace_at(&self, current: &StoredReport, is_online: bool, now_ms: UnixMs) -> Option<UnixMs> {
+        if self.stored.device_ms != current.device_ms {
+            return Some(0);
+        }
+        let interval_ms = match (is_online, self.was_online) {
+            (true, _) => ONLINE_INTERVAL_MS,
+            (false, true) => 0,
+            (false, false) => OFFLINE_INTERVAL_MS,
+        };
+        // A time in the future comes from a clock that was wrong.
+        let due_ms = if self.written_ms > now_ms { 0 } else { self.written_ms + interval_ms };
+        (self.stored.report != current.report).then_some(due_ms)
+    }
+
+    /// Writes the report of a site.
+    pub fn put(&self, site: &str) -> DocumentOp {
+        let text = serde_json::to_string(self).expect("strings and numbers can be serialized");
+        let document = Document::new(Collection::Site, &format!("{PREFIX}{site}"), text.into());
+        DocumentOp::Put { document: Box::new(document), cas: None }
+    }
+
+    /// Deletes the report of a site.
+    pub fn delete(site: &str) -> DocumentOp {
+        DocumentOp::Delete { collection: Collection::Site, id: format!("{PREFIX}{site}"), cas: None }
+    }
+}
+
+impl State {
+    /// The undecoded report of a site.
+    pub fn report_document(&self, site: &str) -> Option<Arc<Document>> {
+        self.document(Collection::Site, &format!("{PREFIX}{site}")).value
+    }
+
+    /// The undecoded reports, by site name.
+    pub fn report_documents(&self) -> impl Iterator<Item = (&str, &Arc<Document>)> {
+        self.documents_below(Collection::Site, PREFIX)
+    }
+}

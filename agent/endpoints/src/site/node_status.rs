@@ -1,0 +1,207 @@
+//! Carries each node's status to its leader, which builds the site's report from it.
+//!
+//! A node authenticates as it does for its catalog records: with its certificate, or with its agent token.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::template_state::TemplateStates;
+use agent_cluster::acl::TokenUse;
+use agent_cluster::client::RetryPolicy;
+use agent_cluster::rpc::{CatalogHead, Head, Lane};
+use agent_cluster::wan::handles_statuses;
+use agent_core::ca::identity::{Principal, RpcOperation, may};
+use agent_core::fleet::report::{NodeMessage, NodeProgress, NodeStatus, Problem, ProblemKind};
+use agent_core::gossip::{Member, Status};
+use agent_http::message::authorize::{Access, Resource};
+use agent_local::plugin::Slot;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::{Api, ServerApi};
+
+/// The largest encoded [`NodeMessage`] is below this.
+const MESSAGE_BYTES_MAX: usize = 32 << 10;
+
+/// Changes within this time share one message.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+
+/// The longest backoff after a failure, in seconds.
+const BACKOFF_SECONDS_MAX: u64 = 30;
+
+/// Why the leader does not have a node's status. Variants are only appended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum StatusError {
+    #[error("the agent token needs node:write on this node")]
+    Denied,
+    #[error("the leader does not know this node yet")]
+    UnknownNode,
+    #[error("no leader is reachable")]
+    NoLeader,
+    #[error("the status is malformed")]
+    Malformed,
+}
+
+/// Sends this node's status after each change, and to each new leader. Runs until the future is dropped.
+pub async fn run(api: Arc<Api>) {
+    let mut templates = api.templates.changes();
+    let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
+    let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
+    // A server is the only node of most sites, and its report should not wait for a status that never comes.
+    let mut is_needed = api.identity.server;
+    loop {
+        (message.sequence, message.status) = (message.sequence + 1, status(&api));
+        is_needed |= !message.status.is_default();
+        let outdated = async {
+            while !status(&api).differs_from(&message.status) {
+                tokio::select! {
+                    biased;
+                    _ = templates.changed() => {}
+                    Some(_) = async { Some(plugins.as_mut()?.changed().await) } => {}
+                }
+                sleep(BATCH_DELAY).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = outdated => {}
+            () = deliver(&api, &message), if is_needed => {}
+        }
+    }
+}
+
+fn problem(kind: ProblemKind, name: &str, detail: String) -> Problem {
+    Problem { kind, node: String::new(), service: String::new(), name: name.to_owned(), detail }
+}
+
+fn template_problems(states: &TemplateStates) -> Vec<Problem> {
+    let states = states.all();
+    let failing = states.iter().filter(|state| !state.error.is_empty());
+    failing.map(|state| problem(ProblemKind::Template, &state.destination, state.error.clone())).collect()
+}
+
+fn plugin_problem(slot: &Slot) -> Option<Problem> {
+    let state = slot.state();
+    let rejection = state.refused.map(|(_, reason)| format!("the selected version was rejected: {reason}"));
+    Some(problem(ProblemKind::Plugin, &slot.name, rejection.or(state.source_error)?))
+}
+
+/// The progress is read first, so that a settled status includes the results of the templates and plugins.
+fn status(api: &Api) -> NodeStatus {
+    let progress = NodeProgress::default();
+    let mut problems = template_problems(&api.templates);
+    let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
+    problems.extend(slots.values().filter_map(|slot| plugin_problem(slot)));
+    NodeStatus::new(&api.identity.node_name, progress, problems)
+}
+
+/// Keeps one request open at the leader.
+async fn deliver(api: &Api, message: &NodeMessage) {
+    let mut failures = 0;
+    loop {
+        until_servers_are_upgraded(api).await;
+        match send(api, message).await {
+            Ok(()) => failures = 0,
+            Err(error) => {
+                failures += 1;
+                if failures == 3 && error == StatusError::Denied && message.status.revision > 0 {
+                    tracing::warn!("could not report this node's status for the hub: {error}");
+                } else {
+                    tracing::debug!(%error, "could not report this node's status to the leader");
+                }
+            }
+        }
+        // The delay spreads the requests of many nodes after an election.
+        let limit_ms = (250 << failures.min(8)).min(1000 * BACKOFF_SECONDS_MAX);
+        let delay = sleep(Duration::from_millis(limit_ms / 2 + api.env.random.u64() % (limit_ms / 2)));
+        match api {
+            Api::Server(server) => {
+                let leadership = server.consensus.leadership();
+                tokio::select! {
+                    biased;
+                    _ = server.consensus.leadership_changed(&leadership) => {}
+                    () = delay => {}
+                }
+            }
+            Api::Client(_) => delay.await,
+        }
+    }
+}
+
+/// A 0.6 server would log each request as an error.
+async fn until_servers_are_upgraded(api: &Api) {
+    let is_old_server = |member: &Member| {
+        member.status == Status::Alive
+            && member.profile.tags.get("role").is_some_and(|role| role == "consul")
+            && !handles_statuses(member)
+    };
+    let mut roster = api.gossip.roster();
+    while roster.members.iter().any(is_old_server) {
+        roster = api.gossip.roster_changed(roster.version).await;
+    }
+}
+
+async fn send(api: &Api, message: &NodeMessage) -> Result<(), StatusError> {
+    let (node, token) = (&api.identity.node_name, api.access.token(TokenUse::Agent));
+    let payload = Bytes::from(postcard::to_allocvec(message).map_err(|_| StatusError::Malformed)?);
+    match api {
+        Api::Server(server) => hold(server, node, &token, payload, false).await,
+        Api::Client(client) => {
+            let head = Head::CatalogAs(&token, CatalogHead::Status { node: node.clone(), is_forwarded: false });
+            let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
+            let servers = &client.servers;
+            decode(servers.ask(retry_policy, |to| servers.pool.ask(to, Lane::Requests, &head, payload.clone())).await)
+        }
+    }
+}
+
+fn decode<E>(response: Result<Bytes, E>) -> Result<(), StatusError> {
+    postcard::from_bytes(&response.map_err(|_| StatusError::NoLeader)?).map_err(|_| StatusError::Malformed)?
+}
+
+/// Serves the request of another agent. `who` is the identity in its certificate, if it has one.
+pub(crate) async fn receive(
+    api: &ServerApi,
+    (who, token): (Option<&Principal>, &str),
+    (node, is_forwarded): (&str, bool),
+    payload: Bytes,
+) -> Result<(), StatusError> {
+    let is_verified = match who {
+        Some(who) if !may(who, RpcOperation::Records { node }, &api.identity.datacenter) => {
+            return Err(StatusError::Denied);
+        }
+        // A server has authorized the request that it forwards.
+        Some(Principal::Server { .. } | Principal::Client { node: Some(_), .. }) => true,
+        Some(Principal::Client { node: None, .. } | Principal::Anonymous) | None => false,
+    };
+    if !is_verified {
+        let authorizer = crate::identify::authorizer(api, token).await.map_err(|_| StatusError::Denied)?;
+        if !authorizer.allows(Access::Write, Resource::Node(node)) {
+            return Err(StatusError::Denied);
+        }
+    }
+    if payload.len() > MESSAGE_BYTES_MAX {
+        return Err(StatusError::Malformed);
+    }
+    if !api.gossip.roster().members.iter().any(|member| *member.profile.name == *node) {
+        return Err(StatusError::UnknownNode);
+    }
+    hold(api, node, token, payload, is_forwarded).await
+}
+
+/// Returns when the leader changes, or when the node should send its status again.
+async fn hold(api: &ServerApi, node: &str, token: &str, payload: Bytes, is_forwarded: bool) -> Result<(), StatusError> {
+    let leadership = api.consensus.leadership();
+    if leadership.is_self {
+        let message = postcard::from_bytes(&payload).map_err(|_| StatusError::Malformed)?;
+        return api.fleet.hold_node_status(node, message).await.then_some(()).ok_or(StatusError::NoLeader);
+    }
+    let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;
+    let head = Head::CatalogAs(token, CatalogHead::Status { node: node.to_owned(), is_forwarded: true });
+    tokio::select! {
+        biased;
+        _ = api.consensus.leadership_changed(&leadership) => Ok(()),
+        response = api.servers.ask(leader.address, Lane::Requests, &head, payload) => decode(response),
+    }
+}

@@ -1,0 +1,134 @@
+//! `/v1/site/NAME/agent/...`: reads the metrics, log, plugins or templates of a site's leader from the hub.
+//!
+//! The site authorizes the request with the caller's permissions and its own `wan.hub_policy`.
+
+use std::sync::Arc;
+
+use agent_cluster::acl::{is_delegated, is_from_site};
+use agent_compat::go::encode_query;
+use agent_core::fleet::registry::ChangeError;
+use agent_core::wan::target::RemoteTarget;
+use agent_http::message::response::Content;
+use agent_http::message::{ApiError, Request, Response};
+use bytes::Bytes;
+use hyper::header::CONTENT_TYPE;
+use hyper::{Method, StatusCode};
+use tokio::sync::mpsc;
+
+use crate::routes::{Handler, check, route_of};
+use crate::{Api, ServerApi};
+
+const PREFIX: &str = "/v1/agent/";
+const ENDPOINTS: [&str; 4] = ["metrics", "monitor", "plugins", "templates"];
+const PARAMETERS: [&str; 4] = ["format", "loglevel", "logjson", "pretty"];
+
+/// The hub's side. `endpoint` is the path below `/v1/agent/`.
+pub(super) async fn at_hub(
+    api: &ServerApi,
+    request: &Request,
+    site: &str,
+    endpoint: &str,
+) -> Result<Response, ApiError> {
+    // The other datacenters of a federation cannot reach a hub's sites.
+    if request.is_remote_origin {
+        return Err(ApiError::denied());
+    }
+    if !ENDPOINTS.contains(&endpoint) {
+        return Err(ApiError::not_found(format!("a site offers only these agent endpoints: {}", ENDPOINTS.join(", "))));
+    }
+    api.fleet.site(site).ok_or_else(|| super::api_error(ChangeError::Unknown(site.to_owned())))?;
+    let mut query = request.query.clone();
+    query.retain(|(name, _)| PARAMETERS.contains(&name.as_str()));
+    let target = format!("{PREFIX}{endpoint}?{}", encode_query(&query));
+    let forwarded = crate::own_api::request(Method::GET, &target, request.authorizer.token(), Bytes::new())?;
+    let response = api.wan.http(RemoteTarget::Datacenter(site), &forwarded, false).await;
+    let response = response.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
+    // The response is the site's own text, so a 5xx status must not look like a failure of this server.
+    let status = if response.status.is_success() || response.status.is_client_error() {
+        response.status
+    } else {
+        StatusCode::BAD_GATEWAY
+    };
+    let body = match response.body {
+        Content::Whole(bytes) => Content::Whole(ControlFilter::default().apply(&bytes)),
+        Content::Stream(mut chunks) => {
+            let (tx, rx) = mpsc::channel(1);
+            tokio::spawn(async move {
+                let mut filter = ControlFilter::default();
+                while let Some(chunk) =
+                    tokio::select! { biased; () = tx.closed() => None, chunk = chunks.recv() => chunk }
+                    && tx.send(filter.apply(&chunk)).await.is_ok()
+                {}
+            });
+            Content::Stream(rx.into())
+        }
+    };
+    let is_json = response.headers.get(CONTENT_TYPE).is_some_and(|sent| sent == "application/json");
+    let is_prometheus = status.is_success() && request.parameter("format") == Some("prometheus");
+    let mut safe = Response { body, ..Response::empty(status) };
+    safe.set_header(
+        "content-type",
+        match (is_json, is_prometheus) {
+            (true, _) => "application/json",
+            (false, true) => "text/plain; version=0.0.4; charset=utf-8",
+            (false, false) => "text/plain; charset=utf-8",
+        },
+    );
+    safe.set_header("x-content-type-options", "nosniff");
+    safe.set_header("content-security-policy", "sandbox; default-src 'none'");
+    Ok(safe)
+}
+
+/// Replaces the control characters of UTF-8 text, except newlines and tabs, so that a site cannot control a terminal.
+#[derive(Default)]
+struct ControlFilter {
+    previous: u8,
+}
+
+impl ControlFilter {
+    fn apply(&mut self, chunk: &[u8]) -> Bytes {
+        let replaced = chunk.iter().map(|byte| match (std::mem::replace(&mut self.previous, *byte), *byte) {
+            (_, b'\n' | b'\t') => *byte,
+            (_, 0..0x20 | 0x7f) => b' ',
+            // U+0080 to U+009F become a no-break space.
+            (0xc2, 0x80..0xa0) => 0xa0,
+            _ => *byte,
+        });
+        replaced.collect()
+    }
+}
+
+/// Whether a forwarded request is a hub's request for one of this agent's endpoints.
+pub(crate) fn is_from_hub(request: &Request) -> bool {
+    let token = request.authorizer.token();
+    request.is_remote_origin
+        && request.method == Method::GET
+        && is_delegated(token)
+        && !is_from_site(token)
+        && request.path.strip_prefix(PREFIX).is_some_and(|endpoint| ENDPOINTS.contains(&endpoint))
+}
+
+/// The site's side. The caller's permissions apply even if ACLs are disabled here.
+pub(crate) async fn at_site(server: Arc<ServerApi>, mut request: Request) -> Result<Response, ApiError> {
+    if server.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration"));
+    }
+    let route = route_of(&request.method, &request.path).ok_or_else(ApiError::denied)?;
+    let Handler::Here(handler) = route.handler else { return Err(ApiError::denied()) };
+    request.rest_at = request.path.len();
+    crate::identify::identify(&server, &mut request, route).await?;
+    check(&server, &request, route)?;
+    handler(&Api::Server(server), &request).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_are_replaced_even_across_chunks() {
+        let (text, mut filter) = ("a\x1b[2J\r\u{9b}31m\tä€\n".as_bytes(), ControlFilter::default());
+        let filtered: Vec<u8> = text.chunks(1).flat_map(|chunk| filter.apply(chunk)).collect();
+        assert_eq!(String::from_utf8(filtered).unwrap(), "a [2J \u{a0}31m\tä€\n");
+    }
+}

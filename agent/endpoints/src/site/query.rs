@@ -1,0 +1,184 @@
+//! Fleet queries: `/v1/sites`, `/v1/site/NAME` and `/v1/sites/summary`. They read the hub's memory and contact no site.
+//!
+//! Connections and reports are not in Raft, so each server has its own index. A blocking query whose index is current
+//! waits until its own result changes. Any other index returns at once.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use agent_api::site::{CauseView, FleetSummary, Health, Labels, SiteStatus, SiteView, timestamp};
+use agent_core::filter::{Family, Filter};
+use agent_core::fleet::registry::ChangeError;
+use agent_core::fleet::report::{Cause, CauseGroup, SiteQuery, SiteState, group_by_cause};
+use agent_core::state::tables::{Collection, Index};
+use agent_core::state::{QueryResult, State};
+use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use tokio::time::{Instant, sleep_until};
+
+use crate::ServerApi;
+use crate::read::{ReadOptions, ReadResult, barrier, read};
+
+/// The least time between two evaluations of a blocking query. Some site of a large fleet is always changing.
+const BATCH_DELAY: Duration = Duration::from_millis(500);
+
+const CAUSES_MAX: usize = 50;
+const SITES_PER_CAUSE_MAX: usize = 10;
+const VERSIONS_MAX: usize = 20;
+
+/// Runs a query, after waiting for its result to change if the client asked for that.
+async fn blocking<T: PartialEq>(
+    api: &ServerApi,
+    options: &ReadOptions,
+    query: impl Fn() -> T,
+) -> Result<ReadResult<T>, ApiError> {
+    let deadline = Instant::now() + options.wait;
+    let mut sites = api.fleet.site_changes();
+    let mut records = api.store.watch(&[Topic::documents(Collection::Site), Topic::documents(Collection::Rollout)]);
+    let evaluate = || -> (Index, T) { (api.fleet.query_index(options.index), query()) };
+    if options.index > 0 {
+        barrier(api, options.consistency).await?;
+        let (index, first) = evaluate();
+        let _waiting = api.metrics.waiting();
+        while index == options.index && Instant::now() < deadline {
+            let earliest = Instant::now() + BATCH_DELAY;
+            tokio::select! {
+                biased;
+                () = sleep_until(deadline) => break,
+                _ = sites.changed() => {}
+                () = &mut records => {}
+            }
+            sleep_until(earliest.min(deadline)).await;
+            sites.mark_unchanged();
+            if query() != first {
+                break;
+            }
+        }
+    }
+    let options = ReadOptions { index: 0, index_min: 0, ..options.clone() };
+    let answer = |_: &State| {
+        let (index, value) = evaluate();
+        QueryResult { index, value }
+    };
+    read(api, &options, Vec::new, answer).await
+}
+
+fn flag(request: &Request, name: &str) -> Result<bool, ApiError> {
+    match request.parameter(name) {
+        None | Some("false") => Ok(false),
+        Some("" | "true") => Ok(true),
+        Some(_) => Err(ApiError::bad_request(format!("the ?{name}= parameter must be true or false"))),
+    }
+}
+
+/// A parameter that is parsed if it is present.
+fn parsed<T>(
+    request: &Request,
+    name: &str,
+    expected: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<Option<T>, ApiError> {
+    let invalid = || ApiError::bad_request(format!("the ?{name}= parameter must be {expected}"));
+    request.parameter(name).map(|text| parse(text).ok_or_else(invalid)).transpose()
+}
+
+fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, ApiError> {
+    let pairs =
+        request.parameters("label").map(|pair| pair.split_once('=').map(|(key, value)| (key.into(), value.into())));
+    let labels: Option<Labels> = pairs.collect();
+    let status = |name: &str| SiteStatus::ALL.into_iter().find(|status| status.name() == name);
+    let words = |text: &str| {
+        let words: Vec<String> = text.split_whitespace().map(str::to_lowercase).collect();
+        (words.len() <= 10).then_some(words)
+    };
+    let filter = Filter::compile(Family::Sites, &options.filter);
+    Ok(SiteQuery {
+        status: parsed(request, "status", "online, offline, pending or removed", status)?,
+        labels: labels.ok_or_else(|| ApiError::bad_request("the ?label= parameter must be KEY=VALUE"))?,
+        search: parsed(request, "search", "at most 10 words", words)?.unwrap_or_default(),
+        failing: flag(request, "failing")?,
+        behind: flag(request, "behind")?,
+        service: parsed(request, "service", "a service name", |name| (!name.is_empty()).then(|| name.to_owned()))?,
+        cause: parsed(request, "cause", "KIND:NAME, such as service:web", Cause::parse)?,
+        filter: Some(filter.map_err(|error| ApiError::bad_request(error.to_string()))?),
+    })
+}
+
+pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    let query = parse_query(request, &options)?;
+    let limit = parsed(request, "limit", "a positive number", |text| text.parse().ok().filter(|limit| *limit > 0))?;
+    let after = request.parameter("after").unwrap_or_default();
+    let page = || {
+        let mut sites = api.fleet.site_states();
+        sites.retain(|site| query.matches(site));
+        let total = sites.len();
+        let page = sites.into_iter().skip_while(|site| site.name.as_str() <= after).take(limit.unwrap_or(usize::MAX));
+        (total, page.collect::<Vec<_>>())
+    };
+    let found = blocking(api, &options, page).await?;
+    let (total, sites) = &found.value;
+    let views: Vec<SiteView> = sites.iter().map(|site| api.fleet.describe(site, |name| query.names(name))).collect();
+    let mut response = found.json(api, request, &views);
+    response.set_header("x-lictor-total", &total.to_string());
+    Ok(response)
+}
+
+pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Read, Resource::Operator)?;
+    let found = blocking(api, &ReadOptions::parse(api, request)?, || api.fleet.site_state(request.rest())).await?;
+    let site = found.value.as_ref().ok_or_else(|| super::api_error(ChangeError::Unknown(request.rest().into())))?;
+    Ok(found.json(api, request, &api.fleet.describe(site, |_| true)))
+}
+
+pub(super) async fn summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let current = || summarize(&api.fleet.site_states(), api.store.read(State::is_hub));
+    let found = blocking(api, &ReadOptions::parse(api, request)?, current).await?;
+    Ok(found.json(api, request, &found.value))
+}
+
+fn summarize(sites: &[SiteState], is_hub: bool) -> FleetSummary {
+    let mut summary = FleetSummary { is_hub, ..FleetSummary::default() };
+    let mut versions: BTreeMap<&str, usize> = BTreeMap::new();
+    for site in sites {
+        let health = (site.status() == SiteStatus::Online).then(|| site.health());
+        summary.online += usize::from(health.is_some());
+        summary.offline += usize::from(site.status() == SiteStatus::Offline);
+        summary.pending += site.record.pending.len();
+        summary.failing += usize::from(health == Some(Health::Failing));
+        summary.warning += usize::from(health == Some(Health::Warning));
+        summary.behind += usize::from(site.is_behind());
+        if let Some(report) = site.last_report() {
+            *summary.revisions.entry(report.applied).or_default() += 1;
+        }
+        if let Some(server) = site.server() {
+            *versions.entry(&server.version).or_default() += 1;
+        }
+    }
+    let mut versions: Vec<_> = versions.into_iter().collect();
+    versions.sort_by_key(|(_, count)| Reverse(*count));
+    summary.versions = versions.into_iter().take(VERSIONS_MAX).map(|(name, count)| (name.to_owned(), count)).collect();
+    let groups = group_by_cause(sites);
+    FleetSummary {
+        cause_count: groups.len(),
+        causes: groups.iter().take(CAUSES_MAX).map(cause_view).collect(),
+        ..summary
+    }
+}
+
+fn cause_view(group: &CauseGroup<'_>) -> CauseView {
+    let listed = || group.sites.iter().take(SITES_PER_CAUSE_MAX);
+    CauseView {
+        id: group.cause.to_string(),
+        kind: group.cause.kind,
+        name: group.cause.name.clone(),
+        text: group.text(),
+        site_count: group.sites.len(),
+        sites: listed().map(|site| site.name.clone()).collect(),
+        since: timestamp(group.since_ms),
+        since_revision: group.since_revision().map(|(revision, _)| revision),
+        detail: listed().find_map(|site| group.cause.detail(site.last_report()?)).unwrap_or_default().to_owned(),
+    }
+}
