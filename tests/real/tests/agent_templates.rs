@@ -293,6 +293,18 @@ impl Drop for Proxy {
     }
 }
 
+/// The path of a daemon's PID file. The daemon is stopped when this is dropped.
+struct Daemon(String);
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        if let Some(pid) = fs::read_to_string(&self.0).ok().and_then(|text| Pid::from_raw(text.trim().parse().ok()?)) {
+            // It may have ended already.
+            let _ = kill_process(pid, Signal::TERM);
+        }
+    }
+}
+
 /// Asks until exactly these instances have answered among twenty requests in a row.
 fn wait_for_instances(address: SocketAddr, expected: &[&str]) {
     until(PATIENCE, &format!("{expected:?} behind {address}"), || {
@@ -326,7 +338,15 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     };
     let nginx_reload =
         format!("test ! -e {shown}/nginx.pid || PATH=$PATH:/usr/sbin nginx -e stderr -c {shown}/nginx.conf -s reload");
-    let haproxy_reload = format!("test ! -e {shown}/haproxy.pid || kill -USR2 $(cat {shown}/haproxy.pid)");
+    let haproxy = format!(
+        "defaults\n    mode http\n    timeout connect 1s\n    timeout client 5s\n    timeout server 5s\nfrontend all\n    bind {address}:8081\n    default_backend web\n"
+    );
+    let haproxy = config_file(folder, "haproxy.cfg", &haproxy);
+    // HAProxy ignores SIGUSR2 while it is reloading. This command returns only when the new process runs.
+    let haproxy_reload = format!(
+        "PATH=$PATH:/usr/sbin haproxy -D -p {shown}/haproxy.pid -f {haproxy} -f {shown}/backends.cfg -sf $(cat {shown}/haproxy.pid)"
+    );
+    let _haproxy = Daemon(config_file(folder, "haproxy.pid", ""));
     let config = [
         plugin("nginx-upstreams"),
         plugin("haproxy-backends"),
@@ -348,17 +368,8 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     let nginx = format!(
         "daemon off;\npid {shown}/nginx.pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ access_log off; include {shown}/upstreams.conf; server {{ listen {address}:8080; location / {{ proxy_pass http://web; }} }} }}\n"
     );
-    let haproxy = format!(
-        "defaults\n    mode http\n    timeout connect 1s\n    timeout client 5s\n    timeout server 5s\nfrontend all\n    bind {address}:8081\n    default_backend web\n"
-    );
-    let (nginx, haproxy) = (config_file(folder, "nginx.conf", &nginx), config_file(folder, "haproxy.cfg", &haproxy));
-    let started = |command: &mut Command| Proxy(command.spawn().expect("run tests/setup first"));
-    let _nginx = started(installed("nginx").args(["-e", "stderr", "-c", &nginx]));
-    let _haproxy = started(
-        installed("haproxy")
-            .args(["-W", "-p", &format!("{shown}/haproxy.pid"), "-f", &haproxy, "-f"])
-            .arg(folder.join("backends.cfg")),
-    );
+    let nginx = config_file(folder, "nginx.conf", &nginx);
+    let _nginx = Proxy(installed("nginx").args(["-e", "stderr", "-c", &nginx]).spawn().expect("run tests/setup first"));
     let proxies = [8080, 8081].map(|port| SocketAddr::from((address, port)));
     let expect = |names: &[&str]| proxies.iter().for_each(|proxy| wait_for_instances(*proxy, names));
     expect(&["one"]);
