@@ -187,6 +187,7 @@ const FAMILIES: &[&[Route]] = &[
     event::ROUTES,
     super::fleet::blob::ROUTES,
     super::fleet::revision::ROUTES,
+    super::fleet::rollout::ROUTES,
     health::ROUTES,
     invitation::ROUTES,
     wan::ROUTES,

@@ -5,3 +5,4 @@ pub mod content;
 pub(crate) mod revision;
 #[cfg(test)]
 mod revision_tests;
+pub(crate) mod rollout;

@@ -13,6 +13,7 @@
 //! records.rs      decoded registry records and policies
 //! reporting.rs    the site builds and sends its report
 //! reports.rs      the hub receives, shares and saves reports
+//! rollout.rs      the hub's leader drives staged rollouts
 //! status.rs       the sites as operators see them
 //! upkeep.rs       the hub's periodic work
 //! ```
@@ -29,6 +30,7 @@ mod records;
 mod reply;
 mod reporting;
 mod reports;
+mod rollout;
 mod siblings;
 mod status;
 mod upkeep;
@@ -171,7 +173,7 @@ impl Fleet {
     /// Runs the background work of both roles.
     pub(super) async fn run(links: Arc<Links>) {
         let fleet = &links.deps.fleet;
-        tokio::join!(fleet.store_configured_invitations(), dial::run(&links), fleet.upkeep());
+        tokio::join!(fleet.store_configured_invitations(), dial::run(&links), fleet.upkeep(), rollout::run(&links));
     }
 
     /// The hubs of this datacenter.

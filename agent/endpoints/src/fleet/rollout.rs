@@ -1,0 +1,125 @@
+//! Starts, changes and shows the rollout of a fleet revision.
+
+use std::collections::BTreeMap;
+
+use agent_api::rollout::{FailedSite, RolloutRequest, RolloutStatus, RolloutView, StageView};
+use agent_api::site::timestamp;
+use agent_compat::duration::format_ms;
+use agent_core::fleet::rollout::operations::{self, Action, RolloutError, Start};
+use agent_core::fleet::rollout::{PolicyText, Rollout, Stage};
+use agent_core::state::tables::Collection;
+use agent_core::state::{QueryResult, State};
+use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+
+use crate::ServerApi;
+use crate::read::{ReadOptions, read};
+use crate::routes::{Reach, Route, route};
+use crate::site::update;
+
+const FAILED_SITES_MAX: usize = 100;
+
+const fn writes(route: Route) -> Route {
+    route.needs(Access::Write, Resource::Operator).reaching(Reach::Ours)
+}
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!(GET "/v1/fleet/rollout" => show).needs(Access::Read, Resource::Operator),
+    writes(route!(PUT "/v1/fleet/rollout" => start)),
+    writes(route!(PUT "/v1/fleet/rollout/pause" => pause)),
+    writes(route!(PUT "/v1/fleet/rollout/resume" => resume)),
+    writes(route!(PUT "/v1/fleet/rollout/undo" => undo)),
+];
+
+fn api_error(error: RolloutError) -> ApiError {
+    let status = match error {
+        RolloutError::UnknownRevision(_) | RolloutError::NoRollout => StatusCode::NOT_FOUND,
+        RolloutError::EmptyStage(_) => StatusCode::BAD_REQUEST,
+        _ => StatusCode::CONFLICT,
+    };
+    ApiError::new(status, error.to_string())
+}
+
+async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    if !options.filter.is_empty() {
+        return Err(ApiError::bad_request("?filter= is not supported for rollouts"));
+    }
+    let query =
+        |state: &State| QueryResult { index: state.documents_changed(Collection::Rollout), value: status(state) };
+    let found = read(api, &options, || vec![Topic::documents(Collection::Rollout)], query).await?;
+    Ok(found.json(api, request, &found.value))
+}
+
+/// A revision can contain ACL policies, so giving it to sites needs the permission to write them.
+async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Write, Resource::Acl)?;
+    let body: RolloutRequest = serde_json::from_slice(&request.body)
+        .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
+    let (stages, policy) = PolicyText::from(&body).parse().map_err(ApiError::bad_request)?;
+    let start = Start { revision: body.revision, base: body.base, stages, policy };
+    let (sites, now_ms) = (api.fleet.rollout_sites(), api.env.clock.wall_ms());
+    update(api, |state| operations::start(state, &start, &sites, now_ms).map_err(api_error)).await?;
+    tracing::info!(revision = start.revision, previous = start.base, stages = start.stages.len(), "started a rollout");
+    Ok(Response::json(request, api.limits.pretty, &api.store.read(status)))
+}
+
+async fn pause(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    change(api, request, Action::Pause).await
+}
+
+async fn resume(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Write, Resource::Acl)?;
+    change(api, request, Action::Resume).await
+}
+
+async fn undo(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Write, Resource::Acl)?;
+    change(api, request, Action::Undo).await
+}
+
+async fn change(api: &ServerApi, request: &Request, action: Action) -> Result<Response, ApiError> {
+    let id = request.parameter("id").map(str::parse).transpose();
+    let id = id.map_err(|_| ApiError::bad_request("the ?id= parameter must be the number of a rollout"))?;
+    let now_ms = api.env.clock.wall_ms();
+    update(api, |state| operations::change(state, action, id, now_ms).map_err(api_error)).await?;
+    tracing::info!(action = action.name(), "an operator changed the rollout");
+    Ok(Response::json(request, api.limits.pretty, &api.store.read(status)))
+}
+
+fn status(state: &State) -> RolloutStatus {
+    let Some(head) = state.rollout_head() else { return RolloutStatus::default() };
+    RolloutStatus { stable: head.stable, rollout: Some(view(state, head.rollout)) }
+}
+
+fn view(state: &State, rollout: Rollout) -> RolloutView {
+    let has_failures = rollout.stages.iter().any(|stage| stage.counts.failed > 0);
+    let members = if has_failures { state.rollout_members(rollout.id) } else { BTreeMap::new() };
+    let failed = members.into_iter().filter_map(|(site, member)| Some(FailedSite { site, reason: member.failure? }));
+    let stage_view = |(position, Stage { scope, expected, counts }): (usize, &Stage)| {
+        let is_filled = position < rollout.stage || position == rollout.stage && rollout.is_filled;
+        let sites = if is_filled { counts.total() } else { counts.total().max(*expected) };
+        StageView { name: scope.to_string(), sites, counts: *counts }
+    };
+    RolloutView {
+        id: rollout.id,
+        from: rollout.from,
+        to: rollout.to,
+        phase: rollout.phase,
+        started: timestamp(rollout.started_ms),
+        changed: timestamp(rollout.changed_ms),
+        affected: rollout.affected,
+        stage: rollout.stage,
+        stages: rollout.stages.iter().enumerate().map(stage_view).collect(),
+        activity: rollout.activity,
+        wait_until: rollout.wait_until_ms.map(timestamp),
+        wait: format_ms(rollout.policy.wait_ms),
+        timeout: format_ms(rollout.policy.timeout_ms),
+        failures: rollout.policy.failures.to_string(),
+        on_failure: rollout.policy.on_failure.name().to_owned(),
+        failed_sites: failed.take(FAILED_SITES_MAX).collect(),
+        failure: rollout.failure,
+    }
+}
