@@ -1,7 +1,9 @@
-//! Replicates keys, ACLs and config entries from other datacenters. Runs only on the leader.
+//! Replicates keys, plugins, ACLs and config entries from other datacenters. Runs only on the leader.
 //!
 //! Each source has a task that watches it with a blocking query and writes the changes that `agent_core::replication`
 //! plans. The replicated index is held only in memory, so a new leader starts with a full comparison.
+
+mod plugins;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -10,6 +12,7 @@ use std::time::Duration;
 
 use agent_api::Call;
 use agent_compat::go::escape_path;
+use agent_core::plugin::signature::PublicKey;
 use agent_core::replication::keys::{KeyChanges, Rule};
 use agent_core::replication::records;
 use agent_core::state::tables::{Collection, UnixMs};
@@ -17,9 +20,9 @@ use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::store::Store;
 use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
-use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::names;
+use agent_http::message::{Request, Response};
 use agent_raft::{Consensus, ReadMode};
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::Metrics;
@@ -66,6 +69,8 @@ pub struct Deps {
     pub access: Arc<AccessControl>,
     /// Reaches other data centres.
     pub wan: Arc<Wan>,
+    /// The keys in `plugin_trust`.
+    pub plugin_trust: Vec<PublicKey>,
 }
 
 /// What is copied, and how far that is.
@@ -83,6 +88,8 @@ struct Copy {
 enum What {
     /// Keys.
     Keys(Rule),
+    /// The plugin files that those keys select.
+    Plugins(Rule),
     /// Tokens, policies and roles of a data centre.
     Acl(String),
     /// Configuration entries of a data centre, and intentions with them.
@@ -112,7 +119,7 @@ struct Progress {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ProgressView {
-    /// `keys`, `acl` or `entries`.
+    /// `keys`, `plugins`, `acl` or `entries`.
     pub kind: &'static str,
     /// Where it comes from.
     pub datacenter: String,
@@ -140,7 +147,7 @@ pub struct ProgressView {
 impl What {
     fn datacenter(&self) -> &str {
         match self {
-            What::Keys(rule) => &rule.datacenter,
+            What::Keys(rule) | What::Plugins(rule) => &rule.datacenter,
             What::Acl(datacenter) | What::Entries(datacenter) => datacenter,
         }
     }
@@ -149,6 +156,7 @@ impl What {
     fn call(&self) -> Call {
         match self {
             What::Keys(rule) => Call::get(format!("/v1/kv/{}", escape_path(&rule.source))).with("recurse", ""),
+            What::Plugins(_) => Call::get("/v1/plugins"),
             What::Acl(_) => Call::get("/v1/internal/acl/records"),
             What::Entries(_) => Call::get("/v1/internal/config/records"),
         }
@@ -162,6 +170,8 @@ impl What {
                 news.is_partial = is_partial;
                 rule.plan(news, state)
             }
+            // Their commands depend on downloads: see `plugins`.
+            What::Plugins(_) => Ok(Vec::new()),
             What::Acl(datacenter) => Self::plan_records(news, records::ACCESS, datacenter, state),
             What::Entries(datacenter) => Self::plan_records(news, records::ENTRIES, datacenter, state),
         }
@@ -191,7 +201,8 @@ impl Replication {
     pub fn new(rules: Vec<Rule>, acl_from: Option<&str>, entries_from: Option<&str>) -> Replication {
         let acl = acl_from.map(|datacenter| What::Acl(datacenter.to_owned()));
         let entries = entries_from.map(|datacenter| What::Entries(datacenter.to_owned()));
-        let all = acl.into_iter().chain(entries).chain(rules.into_iter().map(What::Keys));
+        let plugins: Vec<_> = rules.iter().filter(|rule| rule.covers_plugins()).cloned().map(What::Plugins).collect();
+        let all = acl.into_iter().chain(entries).chain(rules.into_iter().map(What::Keys)).chain(plugins);
         Replication { copies: all.map(|what| Copy { what, progress: Mutex::default() }).collect() }
     }
 
@@ -209,7 +220,7 @@ impl Replication {
     pub fn entries_from(&self) -> Option<&str> {
         self.copies.iter().find_map(|copy| match &copy.what {
             What::Entries(datacenter) => Some(datacenter.as_str()),
-            What::Keys(_) | What::Acl(_) => None,
+            What::Keys(_) | What::Plugins(_) | What::Acl(_) => None,
         })
     }
 
@@ -239,6 +250,7 @@ impl Copy {
         let behind = behind_since.map_or(Duration::ZERO, |since| since.elapsed());
         let (kind, source, destination) = match &self.what {
             What::Keys(rule) => ("keys", rule.source.clone(), rule.destination().to_owned()),
+            What::Plugins(rule) => ("plugins", rule.source.clone(), rule.source.clone()),
             What::Acl(_) => ("acl", String::new(), String::new()),
             What::Entries(_) => ("entries", String::new(), String::new()),
         };
@@ -320,6 +332,9 @@ impl Copy {
             for command in self.what.plan((&news, is_partial), &deps.store.snapshot())? {
                 write(deps, command).await?;
             }
+            if let What::Plugins(rule) = &self.what {
+                plugins::copy(deps, rule, &news).await?;
+            }
         }
         let mut progress = self.progress();
         if progress.failures >= FAILURES_TOLD {
@@ -341,16 +356,8 @@ impl Copy {
     /// Waits for a change if it `blocks`, unless the index is zero.
     async fn ask(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
         let call = self.what.call().with("since", from.to_string());
-        let path = if blocks { call.blocking(from, WAIT) } else { call }.target();
-        let uri = path.parse().map_err(|_| format!("invalid replication path {path:?}"))?;
-        let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);
-        let request = request.map_err(|error| error.to_string())?;
-        let request = Request { authorizer: Authorizer::new(deps.access.token(TokenUse::Replication)), ..request };
-        let response = deps
-            .wan
-            .http(RemoteTarget::Datacenter(self.what.datacenter()), &request, false)
-            .await
-            .map_err(|error| error.to_string())?;
+        let call = if blocks { call.blocking(from, WAIT) } else { call };
+        let response = get(deps, self.what.datacenter(), &call).await?;
         let index = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
         let is_partial = response.headers.contains_key(&names::FILTERED);
         let status = response.status;
@@ -361,6 +368,16 @@ impl Copy {
             (status, _) => Err(format!("{status}: {}", String::from_utf8_lossy(&body).trim_end())),
         }
     }
+}
+
+/// Sends a request to the source with the replication token.
+async fn get(deps: &Deps, datacenter: &str, call: &Call) -> Result<Response, String> {
+    let path = call.target();
+    let uri = path.parse().map_err(|_| format!("invalid replication path {path:?}"))?;
+    let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);
+    let request = request.map_err(|error| error.to_string())?;
+    let request = Request { authorizer: Authorizer::new(deps.access.token(TokenUse::Replication)), ..request };
+    deps.wan.http(RemoteTarget::Datacenter(datacenter), &request, false).await.map_err(|error| error.to_string())
 }
 
 async fn write(deps: &Deps, command: Command) -> Result<(), String> {

@@ -18,6 +18,7 @@ use agent_cluster::replication::Replication;
 use agent_cluster::rpc::Pool;
 use agent_cluster::wan::{Fleet, Wan};
 use agent_core::doctor::ConfigSummary;
+use agent_core::fleet::report::NodeProgress;
 use agent_core::state::tables::SessionId;
 use agent_core::state::{ApplyResult, Command};
 use agent_core::store::Store;
@@ -30,7 +31,7 @@ use agent_runtime::env::Env;
 use agent_runtime::telemetry::{LogStream, Metrics};
 use agent_tls::{AgentTls, PortTls};
 use arc_swap::{ArcSwap, ArcSwapOption};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::snapshot::status::BackupStatus;
 use super::stream::shared::NextEvents;
@@ -101,6 +102,10 @@ pub struct AgentApi {
     pub plugins: Option<Arc<Plugins>>,
     /// The status of the agent's templates.
     pub templates: Arc<TemplateStates>,
+    /// The status of the templates from a hub.
+    pub hub_templates: Arc<TemplateStates>,
+    /// What this node has done with the definitions from a hub.
+    pub hub_progress: watch::Sender<NodeProgress>,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
     /// The certificates between agents.

@@ -36,6 +36,7 @@ mod event;
 pub mod fleet;
 pub mod gauges;
 mod health;
+pub mod hub_definitions;
 mod identify;
 mod import_id;
 mod invitation;

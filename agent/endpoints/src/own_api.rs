@@ -7,7 +7,6 @@ mod transport;
 use std::sync::Arc;
 
 use agent_api::Call;
-use agent_api::template_state::TemplateStates;
 use agent_cluster::acl::TokenUse;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
@@ -81,11 +80,6 @@ impl OwnApi {
     /// The agent's plugins; `None` in the simulator.
     pub fn plugins(&self) -> Option<&Arc<Plugins>> {
         self.api.plugins.as_ref()
-    }
-
-    /// The status of the agent's templates.
-    pub fn templates(&self) -> &Arc<TemplateStates> {
-        &self.api.templates
     }
 
     /// Sends a GET request to a server with the agent token. Blocked endpoints do not apply.

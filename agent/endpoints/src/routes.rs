@@ -189,6 +189,7 @@ const FAMILIES: &[&[Route]] = &[
     super::fleet::revision::ROUTES,
     super::fleet::rollout::ROUTES,
     health::ROUTES,
+    super::hub_definitions::ROUTES,
     invitation::ROUTES,
     wan::ROUTES,
     keyring::ROUTES,

@@ -281,6 +281,8 @@ async fn server(
         control,
         plugins: None,
         templates: Arc::default(),
+        hub_templates: Arc::default(),
+        hub_progress: Default::default(),
         log: None,
         access: Arc::clone(access),
         shedding: LoadShedding::default(),

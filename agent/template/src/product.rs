@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -97,8 +98,34 @@ pub fn write(template: &TemplateSettings, product: &Product) -> Result<bool, Str
     Ok(changed)
 }
 
-/// Writes the files that a template makes beside its own.
+/// Rejects the product of a confined template if a file would leave the sandbox, be hidden or keep a setuid bit.
+/// Hidden names belong to staged files and to the journals of groups.
+fn confine(template: &TemplateSettings, product: &Product) -> Result<(), String> {
+    if !template.is_confined {
+        return Ok(());
+    }
+    let sandbox = &template.options.sandbox;
+    let named = |error: io::Error| format!("{sandbox}: {}", io_error(&error));
+    if template.create_dest_dirs {
+        fs::create_dir_all(sandbox).map_err(named)?;
+    }
+    let root = fs::canonicalize(sandbox).map_err(named)?;
+    for path in product.own().map(|(path, _)| path).chain(product.files.iter().map(|file| &file.path)) {
+        let real = within(path, sandbox).map_err(|_| format!("{path}: the path leads out of {sandbox}"))?;
+        let below = real.strip_prefix(&root).unwrap_or(&real);
+        if below.as_os_str().is_empty() || below.iter().any(|name| name.as_encoded_bytes().starts_with(b".")) {
+            return Err(format!("{path}: a template from the hub cannot write a hidden file"));
+        }
+        if fs::metadata(&real).is_ok_and(|found| !found.is_dir() && (!found.is_file() || found.mode() & 0o6000 != 0)) {
+            return Err(format!("{path}: a template from the hub cannot replace a setuid, setgid or special file"));
+        }
+    }
+    Ok(())
+}
+
+/// Writes the files that a template makes beside its own. It is the first step of every write outside a group.
 pub fn write_others(template: &TemplateSettings, product: &Product) -> Result<bool, String> {
+    confine(template, product)?;
     let mut changed = false;
     for file in &product.files {
         let (target, text) = extra(file, &template.options.sandbox)?;

@@ -105,6 +105,8 @@ pub struct TemplateSettings {
     pub delimiters: Delimiters,
     /// What functions may do.
     pub options: Options,
+    /// Whether the destination must also stay in the sandbox. Templates from a hub set it.
+    pub is_confined: bool,
     /// How long changes are collected.
     pub wait: Option<Wait>,
 }
@@ -378,6 +380,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
                 .collect(),
             sandbox: text(block.text("sandbox_path")?),
         },
+        is_confined: false,
         wait: if own_wait { wait(&mut block)? } else { defaults.wait },
     };
     let (source, contents) = (block.name("source"), block.name("contents"));

@@ -41,6 +41,30 @@ pub struct Grants {
 }
 
 impl Grants {
+    /// The first key with a grant that `limit` does not include. A path must be listed exactly, because a symbolic link
+    /// below an allowed directory could lead out of it.
+    pub fn exceeds(&self, limit: &Grants) -> Option<&'static str> {
+        fn within<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
+            wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))
+        }
+        let Grants { network, urls, directories, environment, icmp, multicast, serial, unix, disks, system, state } =
+            self;
+        let keys = [
+            ("network", within(network, &limit.network, NetworkGrant::covers)),
+            ("urls", within(urls, &limit.urls, UrlGrant::covers)),
+            ("directories", within(directories, &limit.directories, |limit, wanted| limit.host == wanted.host)),
+            ("environment", within(environment, &limit.environment, PartialEq::eq)),
+            ("icmp", within(icmp, &limit.icmp, Hosts::covers)),
+            ("multicast", within(multicast, &limit.multicast, PartialEq::eq)),
+            ("serial", within(serial, &limit.serial, PartialEq::eq)),
+            ("unix", within(unix, &limit.unix, PartialEq::eq)),
+            ("disks", within(disks, &limit.disks, PartialEq::eq)),
+            ("system", !system || limit.system),
+            ("state", !state || limit.state),
+        ];
+        keys.into_iter().find(|(_, is_within)| !is_within).map(|(key, _)| key)
+    }
+
     /// Whether an address or subnet in `allow.network` contains `to`.
     pub fn network_allows(&self, to: SocketAddr) -> bool {
         self.network.iter().any(|grant| grant.allows(to))

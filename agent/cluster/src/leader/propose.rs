@@ -83,6 +83,7 @@ fn timer(command: &Command) -> Option<Timer> {
         | Command::PluginSet { .. }
         | Command::PluginRemove { .. }
         | Command::Documents(_)
+        | Command::ApplyBundle(_)
         | Command::Restore(_)
         | Command::Recover(_) => None,
     }

@@ -113,7 +113,8 @@ pub async fn write_stream_head<T: Serialize>(
     write_together(stream, framed(head, 0)?, follows).await
 }
 
-fn framed<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result<Vec<u8>> {
+/// A message with its length, to which `payload_bytes` must be appended.
+pub(super) fn framed<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result<Vec<u8>> {
     let mut message = postcard::to_extend(head, vec![0; 4]).map_err(io::Error::other)?;
     let length = u32::try_from(message.len() - 4 + payload_bytes).map_err(io::Error::other)?;
     message[..4].copy_from_slice(&length.to_be_bytes());

@@ -74,6 +74,7 @@ impl<'a> Writer<'a> {
             | Command::PluginSet { .. }
             | Command::PluginRemove { .. }
             | Command::Documents(_)
+            | Command::ApplyBundle(_)
             | Command::Restore(_)
             | Command::Recover(_) => self.require(Access::Write, Resource::Acl),
         }
@@ -125,6 +126,8 @@ impl<'a> Writer<'a> {
             Input::Load { .. }
             | Input::Discovered { .. }
             | Input::Reload(_)
+            | Input::Hub(_)
+            | Input::Recheck(_)
             | Input::ProbeDone { .. }
             | Input::AliasNode { .. }
             | Input::Adjust { .. }

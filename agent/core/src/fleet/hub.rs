@@ -10,7 +10,7 @@ use super::{PinnedCa, decode, load, store, unwritten};
 use crate::ca::enrollment::{Record, distrust_datacenter};
 use crate::ca::invitation::{ADDRESSES_MAX, Invitation};
 use crate::state::State;
-use crate::state::tables::{Collection, DocumentOp, UnixMs};
+use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 
 const PREFIX: &str = "hub/";
 
@@ -100,6 +100,16 @@ impl State {
     /// The record of a hub, including one that the site has left.
     pub fn hub(&self, name: &str) -> Option<Record<Hub>> {
         load(self, &format!("{PREFIX}{name}"))
+    }
+
+    /// The index at which the site first joined a hub.
+    pub(super) fn hub_create_index(&self, name: &str) -> Option<Index> {
+        Some(self.document(Collection::Site, &format!("{PREFIX}{name}")).value?.create_index)
+    }
+
+    /// Whether this datacenter was a site, and no longer is.
+    pub(super) fn has_left_all_hubs(&self) -> bool {
+        self.documents_below(Collection::Site, PREFIX).next().is_some() && self.hubs().next().is_none()
     }
 
     /// The hubs that this datacenter connects to.

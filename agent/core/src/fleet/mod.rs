@@ -7,7 +7,9 @@
 //! authenticate as an equal datacenter.
 
 pub mod admission;
+pub mod applied;
 pub mod blob;
+pub mod delivery;
 pub mod desired;
 pub mod dial;
 pub mod handshake_limit;

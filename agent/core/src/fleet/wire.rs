@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PinnedCa;
 use super::admission::Rejection;
+use super::delivery::{ChunkId, Position};
 use crate::acl::rules::Rule;
 use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 use crate::plugin::digest::Digest;
@@ -111,6 +112,10 @@ pub enum SiteRequest {
     Call(Call),
     /// The site's reports follow as [`super::report::ReportUpdate`]s, for as long as the connection lasts.
     Reports,
+    /// A site subscribes to its desired state. See [`super::delivery`].
+    Follow(Position),
+    /// A site requests chunks of the blobs in its desired state.
+    Fetch(Vec<ChunkId>),
 }
 
 /// A client's request for another datacenter.

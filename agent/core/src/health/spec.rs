@@ -105,6 +105,11 @@ pub enum CheckKind {
 }
 
 impl CheckKind {
+    /// Whether the agent runs the check at an interval.
+    pub fn is_probed(&self) -> bool {
+        !matches!(self, CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed)
+    }
+
     /// Consul's word for it, as the `Type` of a check.
     pub fn as_str(&self) -> &'static str {
         match self {
@@ -157,6 +162,9 @@ pub struct CheckSpec {
     pub output_bytes_max: usize,
     /// ACL token to sync with, empty for the agent's.
     pub token: String,
+    /// Whether the check must not present the agent's certificate, despite `enable_agent_tls_for_checks`.
+    #[serde(skip)]
+    pub without_agent_tls: bool,
 }
 
 impl CheckSpec {

@@ -2,7 +2,7 @@
 //!
 //! Error messages match Consul's, because clients depend on them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -84,6 +84,10 @@ pub enum Input {
     /// The configuration was read again. Services and checks of the API stay, those of files are replaced; statuses are kept.
     /// *Replies* with the first refusal; what was not refused is registered.
     Reload(Definitions),
+    /// Replaces the services and checks from the hub. [`super::HubStatus`] lists the refused ones.
+    Hub(Arc<Definitions>),
+    /// Runs the hub's checks and all checks of these plugins again. See [`super::HubStatus::is_settled`].
+    Recheck(BTreeSet<String>),
     /// Registers a service with its checks, or replaces it. Checks that exist keep their status. *Replies.*
     AddService {
         /// The definition.
@@ -346,6 +350,12 @@ pub enum Refusal {
         /// The last.
         last: u16,
     },
+    /// A definition from the hub has the ID of a local one.
+    #[error("this node has its own definition with this ID, which takes precedence: change one of the two IDs")]
+    DefinedLocally,
+    /// Two checks from the hub have the same ID.
+    #[error("another check from the hub has this ID: change one of the two IDs")]
+    DuplicateCheck,
     /// A service of a configuration file.
     #[error("Failed to register service {name:?}: {why}")]
     DefinedService {
@@ -367,6 +377,8 @@ pub enum Refusal {
 fn scripts_remedy(source: Source) -> &'static str {
     match source {
         Source::Api => " from remote calls; to enable, configure 'enable_script_checks' to true",
-        Source::Config => "; to enable, configure 'enable_script_checks' or 'enable_local_script_checks' to true",
+        Source::Config | Source::Hub => {
+            "; to enable, configure 'enable_script_checks' or 'enable_local_script_checks' to true"
+        }
     }
 }

@@ -1,11 +1,12 @@
 //! The local state machine: holds the state and dispatches inputs to the rules in sibling files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::anti_entropy::{Pending, Remote};
 use super::cadence::{Cadence, part};
-use super::input::{Input, LogLine, Output, Plugins, Refusal, TtlState};
+use super::input::{Definitions, Input, LogLine, Output, Plugins, Refusal, TtlState};
 use super::timers::Timers;
 use super::view::LocalView;
 use crate::Instant;
@@ -35,6 +36,8 @@ pub struct Settings {
     pub scripts: ScriptPolicy,
     /// The plugins that checks may name.
     pub plugins: Plugins,
+    /// The services and checks from the hub. The caller has validated them against the site's limits.
+    pub hub: Arc<Definitions>,
     /// The first and the last port for proxies that services ask for.
     pub sidecar_ports: (u16, u16),
     /// How long a change of output alone may wait before it goes to the catalog; zero for at once. Consul's default is five minutes.
@@ -56,6 +59,7 @@ impl Settings {
             node,
             scripts: ScriptPolicy::default(),
             plugins: Plugins::new(),
+            hub: Arc::default(),
             sidecar_ports: (21000, 21255),
             check_update_interval: Duration::from_secs(300),
             discard_check_output: false,
@@ -107,6 +111,10 @@ pub struct Local {
     pub(super) restored: BTreeMap<CheckId, TtlState>,
     /// The ports of proxies from an earlier life, until they are registered.
     pub(super) kept_ports: Vec<(ServiceId, u16)>,
+    /// The checks that have no result since the hub changed them or their plugin.
+    pub(super) awaited: BTreeSet<CheckId>,
+    /// Whether the results of the last [`Input::Recheck`] have yet to reach the catalog.
+    pub(super) is_rechecking: bool,
     pub(super) random: SplitMix64,
     out: Vec<Output>,
 }
@@ -130,6 +138,8 @@ impl Local {
             touched: BTreeSet::new(),
             restored: BTreeMap::new(),
             kept_ports: Vec::new(),
+            awaited: BTreeSet::new(),
+            is_rechecking: false,
             random: SplitMix64::new(settings.seed),
             out: Vec::new(),
             settings,
@@ -148,6 +158,14 @@ impl Local {
 
     /// Takes one input and says what should be done.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
+        let changes_definitions = matches!(
+            input,
+            Input::Reload(_)
+                | Input::AddService { .. }
+                | Input::AddCheck { .. }
+                | Input::RemoveService { .. }
+                | Input::RemoveCheck { .. }
+        );
         match input {
             Input::Restricted { token, input } => {
                 match Writer::new(&token.rights).local(&self.view, self.node_name(), &input) {
@@ -197,6 +215,11 @@ impl Local {
                 let result = self.service_maintenance(now, &id, enable, reason);
                 self.reply(result);
             }
+            Input::Hub(definitions) => {
+                self.settings.hub = definitions;
+                self.define_hub(now);
+            }
+            Input::Recheck(plugins) => self.recheck(now, &plugins),
             Input::ProbeDone { id, run, outcome } => self.probe_done(now, &id, run, outcome),
             Input::AliasNode { node, remote } => self.alias_node(node, *remote),
             Input::Plugins(plugins) => {
@@ -214,6 +237,9 @@ impl Local {
             Input::RemoteChanged(remote) => self.remote_changed(now, &remote),
             Input::SyncDone { id, results } => self.sync_done(now, id, results),
             Input::Tick => {}
+        }
+        if changes_definitions {
+            self.redefine_hub(now);
         }
         self.settle(now);
         std::mem::take(&mut self.out)

@@ -5,11 +5,12 @@
 //! to perform.
 //!
 //! The rules are in `register` (definitions), `results` (check results), `mirror` (alias checks), `settle` (due work
-//! and syncing) and `sidecar` (sidecar proxies).
+//! and syncing), `sidecar` (sidecar proxies) and `hub` (definitions from a hub).
 
 pub mod anti_entropy;
 mod cadence;
 mod external;
+mod hub;
 mod input;
 mod machine;
 mod mirror;
@@ -23,6 +24,7 @@ mod timers;
 mod view;
 
 pub use external::ExternalSource;
+pub use hub::HubStatus;
 pub use input::{
     Definitions, Input, LogLine, Output, PersistedState, Plugins, Record, Refusal, RunId, SyncId, SyncResult, TtlState,
     Weight,

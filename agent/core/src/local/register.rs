@@ -42,12 +42,13 @@ impl Local {
                 );
             }
         }
+        self.redefine_hub(now);
         for mut spec in persisted.checks {
             let id = spec.id.clone();
             // A service that was healthy before the restart may not be so now: checks start over.
             spec.initial_status = None;
             let service_is_gone = !spec.service_id.is_empty() && !self.view.services.contains_key(&spec.service_id);
-            if self.view.checks.contains_key(&id) || service_is_gone {
+            if self.view.checks.get(&id).is_some_and(|check| check.source != Source::Hub) || service_is_gone {
                 self.emit(Output::ForgetCheck(id));
             } else if let Err(refusal) = self.add_check(now, spec, Source::Api) {
                 self.log(
@@ -57,6 +58,7 @@ impl Local {
                 );
             }
         }
+        self.redefine_hub(now);
         self.restored.clear();
         self.kept_ports.clear();
         result
@@ -157,11 +159,14 @@ impl Local {
         let scripts_allowed = match source {
             Source::Api => policy.from_api,
             Source::Config => policy.from_config || policy.from_api,
+            // The hub can only name a command of this node's configuration.
+            Source::Hub => true,
         };
         if matches!(spec.kind, CheckKind::Script { .. } | CheckKind::Docker { .. }) && !scripts_allowed {
             return Err(Refusal::ScriptsDisabled(source));
         }
-        if let CheckKind::Plugin { plugin, config } = &spec.kind {
+        // The hub's check may need a plugin version that is not active yet. Each run validates the config.
+        if let (CheckKind::Plugin { plugin, config }, Source::Api | Source::Config) = (&spec.kind, source) {
             self.admit_config(plugin, config)?;
         }
         if !self.view.checks.contains_key(&spec.id) && self.view.checks.len() >= CHECKS_MAX {
@@ -190,7 +195,7 @@ impl Local {
             Source::Config if self.view.services.get(&id).is_some_and(|s| s.source == Source::Api) => {
                 self.emit(Output::ForgetService(id.clone()));
             }
-            Source::Config => {}
+            Source::Config | Source::Hub => {}
         }
         let local = LocalService { service, token, source };
         if self.view.services.get(&id).is_some_and(|known| **known == local) {
@@ -225,7 +230,7 @@ impl Local {
             Source::Config if previous.as_ref().is_some_and(|p| p.source == Source::Api) => {
                 self.emit(Output::ForgetCheck(id.clone()));
             }
-            Source::Config => {}
+            Source::Config | Source::Hub => {}
         }
         let check = self.record(&spec, previous.as_deref());
         let starts_over = previous.as_ref().is_none_or(|p| *p.spec != spec);
@@ -243,9 +248,8 @@ impl Local {
         self.arm(now, &spec, starts_over);
     }
 
-    fn fill_in(&self, spec: &mut CheckSpec) {
-        let runs = !matches!(spec.kind, CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed);
-        if runs {
+    pub(super) fn fill_in(&self, spec: &mut CheckSpec) {
+        if spec.kind.is_probed() {
             spec.interval_ms = spec.interval_ms.max(INTERVAL_FLOOR_MS);
         }
         if spec.deregister_critical_service_after_ms > 0 {
@@ -314,7 +318,7 @@ impl Local {
         self.watch_nodes();
     }
 
-    fn disarm(&mut self, id: &str) {
+    pub(super) fn disarm(&mut self, id: &str) {
         if let Some(run) = self.schedule.stop(id) {
             self.emit(Output::Cancel { id: id.to_owned(), run });
         }
@@ -346,6 +350,7 @@ impl Local {
         self.watch_nodes();
         self.timers.cancel(&Alarm::Flush(id.to_owned()));
         self.tracks.remove(id);
+        self.awaited.remove(id);
         if check.source == Source::Api || matches!(check.spec.kind, CheckKind::Ttl { .. }) {
             self.emit(Output::ForgetCheck(id.to_owned()));
         }

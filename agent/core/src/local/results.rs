@@ -55,6 +55,10 @@ impl Local {
             {
                 self.pending.checks.insert(id.to_owned());
             }
+            // A warning on the way to `failures_before_critical` is not the final result.
+            if status == outcome.status {
+                self.awaited.remove(id);
+            }
             self.log_status(id, status);
             self.set_result(now, id, Outcome { status, output: outcome.output });
         }
@@ -68,6 +72,9 @@ impl Local {
         }
         self.note_critical(now, id, status);
         let Some(local) = self.view.checks.get_mut(id) else { return };
+        if !local.spec.kind.is_probed() {
+            self.awaited.remove(id);
+        }
         if local.check.status == status && local.check.output == output {
             return;
         }

@@ -7,7 +7,7 @@ use super::cadence::SyncAction;
 use super::input::{LogLine, Output, SyncId, SyncResult, Weight};
 use super::machine::Local;
 use super::timers::Alarm;
-use super::view::LocalCheck;
+use super::view::{LocalCheck, Source};
 use crate::Instant;
 
 impl Local {
@@ -27,6 +27,7 @@ impl Local {
         }
         self.mirror(now);
         self.sync(now);
+        self.settle_hub();
     }
 
     fn sync(&mut self, now: Instant) {
@@ -157,6 +158,9 @@ impl Local {
     /// Records whether ACLs denied the registration of the services among these records.
     fn note_blocked(&mut self, covered: &[SyncedRecords], is_blocked: bool) {
         for covered in covered {
+            if let SyncedRecords::Check(sent) = covered {
+                self.note_hub_check_blocked(&sent.check.id, is_blocked && sent.source == Source::Hub);
+            }
             let SyncedRecords::Service(sent) = covered else { continue };
             let id = &sent.service.id;
             let has_changed = match is_blocked && self.view.services.contains_key(id) {

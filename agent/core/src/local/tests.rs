@@ -14,6 +14,7 @@ use crate::state::{Command, Proposal, Reply, apply};
 use Status::{Critical, Passing, Warning};
 
 mod discovering;
+mod hub;
 mod log;
 mod registering;
 mod running;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
+use super::hub::HubStatus;
 use crate::health::spec::CheckSpec;
 use crate::state::tables::{Check, CheckId, Service, ServiceId};
 
@@ -16,6 +17,8 @@ pub enum Source {
     Api,
     /// A configuration file: read again at every start and reload.
     Config,
+    /// The desired state from a hub. Definitions of the other sources take precedence.
+    Hub,
 }
 
 /// A service of this agent.
@@ -51,6 +54,8 @@ pub struct LocalView {
     pub checks: OrdMap<CheckId, Arc<LocalCheck>>,
     /// The services whose last registration in the catalog was denied by ACLs.
     pub blocked: OrdSet<ServiceId>,
+    /// The state of the definitions from the hub.
+    pub hub: Arc<HubStatus>,
 }
 
 impl LocalView {

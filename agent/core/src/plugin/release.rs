@@ -43,12 +43,17 @@ pub const PORTABLE: &str = "portable";
 
 /// The name under which the releases of `plugin` are stored.
 pub fn store_name(plugin: &str) -> String {
-    if plugin.len() + NAME_SUFFIX.len() <= NAME_BYTES_MAX {
-        return format!("{plugin}{NAME_SUFFIX}");
+    with_suffix(plugin, NAME_SUFFIX)
+}
+
+/// A valid plugin name that consists of `plugin`, shortened if necessary, and `suffix`.
+pub(crate) fn with_suffix(plugin: &str, suffix: &str) -> String {
+    if plugin.len() + suffix.len() <= NAME_BYTES_MAX {
+        return format!("{plugin}{suffix}");
     }
     let hash = &Digest::of(plugin.as_bytes()).hex()[..16];
-    let prefix: String = plugin.chars().take(NAME_BYTES_MAX - NAME_SUFFIX.len() - hash.len() - 1).collect();
-    format!("{prefix}-{hash}{NAME_SUFFIX}")
+    let prefix: String = plugin.chars().take(NAME_BYTES_MAX - suffix.len() - hash.len() - 1).collect();
+    format!("{prefix}-{hash}{suffix}")
 }
 
 /// Identifies the format of precompiled code. Code runs only on an engine with the same version.

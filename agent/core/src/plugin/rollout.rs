@@ -81,6 +81,12 @@ impl<V: Clone + PartialEq> Rollout<V> {
         Rollout { refused, ..self }
     }
 
+    /// Lets `version` skip its trials.
+    #[must_use]
+    pub fn with_forced(self, forced: Option<V>) -> Self {
+        Rollout { forced, ..self }
+    }
+
     /// Whether `version` must be compared with an active version before it is activated.
     pub fn must_compare(&self, version: &V) -> bool {
         self.serving.is_some() && self.forced.as_ref() != Some(version)

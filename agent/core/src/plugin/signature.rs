@@ -3,6 +3,8 @@
 //! The signed message is [`DOMAIN`] followed by the 32-byte SHA-256 digest, so a signature cannot be reused for another
 //! purpose. The caller supplies random seeds and handles key files.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +12,9 @@ use super::digest::Digest;
 
 /// What stands before the digest in the message that is signed.
 pub const DOMAIN: &[u8] = b"lictor plugin signature v1\0";
+
+/// The first word of a `.sig` file. The public key and the signature follow in base64.
+pub const FILE_MAGIC: &str = "lictor-plugin-signature-v1";
 
 /// PKCS#8 of an ed25519 key up to its seed (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
@@ -33,6 +38,20 @@ impl Signature {
         let (r, s) = bytes.split_at(32);
         let half = |half: &[u8]| half.try_into().expect("64 bytes have two halves of 32");
         Signature { key, halves: [half(r), half(s)] }
+    }
+
+    /// Decodes the base64 of a public key and of a signature.
+    pub fn from_base64(key: &str, signature: &str) -> Option<Signature> {
+        let key = PublicKey(STANDARD.decode(key).ok()?.try_into().ok()?);
+        Some(Signature::new(key, &STANDARD.decode(signature).ok()?.try_into().ok()?))
+    }
+
+    /// Decodes a `.sig` file.
+    pub fn from_file(text: &str) -> Option<Signature> {
+        match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+            [FILE_MAGIC, key, signature] => Signature::from_base64(key, signature),
+            _ => None,
+        }
     }
 
     /// The 64 bytes.

@@ -9,6 +9,7 @@ use serde::Deserialize;
 
 use crate::state::State;
 use crate::state::command::{Command, KvOp, KvWrite};
+use crate::state::plugin::{self, KEY_PREFIX};
 use crate::state::txn::TxnOp;
 
 /// How many writes one transaction has at most.
@@ -74,6 +75,19 @@ impl Rule {
     fn here(&self, there: &str) -> Option<String> {
         let rest = there.strip_prefix(&self.source).filter(|_| !self.excludes(there))?;
         Some(format!("{}{rest}", self.destination()))
+    }
+
+    /// Whether the keys that select plugin versions may be replicated under their own names.
+    #[must_use]
+    pub fn covers_plugins(&self) -> bool {
+        let overlaps = KEY_PREFIX.starts_with(&self.source) || self.source.starts_with(KEY_PREFIX);
+        overlaps && self.destination() == self.source && !self.excludes(KEY_PREFIX)
+    }
+
+    /// Whether the key that selects this plugin's version is replicated under its own name.
+    #[must_use]
+    pub fn covers_plugin(&self, name: &str) -> bool {
+        self.here(&plugin::key(name)) == Some(plugin::key(name))
     }
 
     fn excludes(&self, there: &str) -> bool {

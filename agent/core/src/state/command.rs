@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::bundle::BundleOp;
 pub use super::catalog::Register;
 pub use super::document::DocumentOp;
 pub use super::kv::{KvOp, KvWrite};
@@ -18,7 +19,7 @@ use super::tables::{
 pub use super::txn::{CatalogVerb, TxnFailure, TxnOp, TxnResult};
 use super::{txn, write::Write};
 use crate::history::Transition;
-use crate::level::{Level, RECOVERY, SNAPSHOTS, TLS};
+use crate::level::{Level, RECOVERY, ROLLOUTS, SNAPSHOTS, TLS};
 use crate::plugin::digest::Digest;
 use crate::watch::Topic;
 
@@ -105,6 +106,8 @@ pub enum Command {
     Restore(RestoreChunk),
     /// As [`Command::Restore`], for a larger snapshot, and without locking out the agents and tokens of either state.
     Recover(RestoreChunk),
+    /// Applies the desired state from a hub: all of these operations, or none.
+    ApplyBundle(Vec<BundleOp>),
 }
 
 impl Command {
@@ -124,6 +127,7 @@ impl Command {
             | Command::PluginRemove { .. } => 0,
             Command::Restore(_) => SNAPSHOTS,
             Command::Recover(_) => RECOVERY,
+            Command::ApplyBundle(_) => ROLLOUTS,
             Command::Documents(ops) => ops.iter().map(DocumentOp::level).max().unwrap_or(TLS),
         }
     }
@@ -162,6 +166,7 @@ impl Command {
             Command::Documents(ops) => write.documents(ops),
             Command::Restore(piece) => write.restore(piece, Rules::Original).into(),
             Command::Recover(piece) => write.restore(piece, Rules::Recovery).into(),
+            Command::ApplyBundle(ops) => write.apply_bundle(ops),
         }
     }
 }

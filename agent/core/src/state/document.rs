@@ -417,7 +417,7 @@ impl Write<'_> {
         done.map_or_else(|stopped| stopped, |()| Reply::Bool(true))
     }
 
-    fn document_op(&mut self, op: &DocumentOp) -> Result<(), Reply> {
+    pub(super) fn document_op(&mut self, op: &DocumentOp) -> Result<(), Reply> {
         match op {
             DocumentOp::Put { document, cas } => {
                 self.document_expect(document.collection, &document.id, *cas)?;

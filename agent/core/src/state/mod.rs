@@ -22,6 +22,7 @@
 
 pub mod apply;
 mod autopilot;
+pub mod bundle;
 pub mod catalog;
 pub mod command;
 pub mod document;

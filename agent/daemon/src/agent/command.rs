@@ -142,6 +142,7 @@ async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &L
         _ = signals.terminate.recv() => return Ok(End::Stopped),
     }
     settings.adjustable.summary = config.summary(&ignored, &[]);
+    settings.template_destinations = super::templates::destinations(templates.as_ref());
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
     let plugins = Plugins::new(settings::plugin_host(&config), config.plugins.declared.clone());
     let prober = SystemProber::default().with_plugins(Arc::clone(&plugins));

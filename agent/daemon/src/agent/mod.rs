@@ -13,6 +13,7 @@ pub mod command;
 pub mod disks;
 mod error;
 mod host_addresses;
+mod hub;
 mod reload;
 mod running;
 mod server;
@@ -36,14 +37,14 @@ use agent_cluster::catalog::Catalog;
 use agent_cluster::gossip::{self, GossipHandle};
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::notify::NotificationSender;
-use agent_core::local::{Definitions, Input};
+use agent_core::local::Definitions;
 use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns, WanDns};
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions};
 use agent_local::checks::Prober;
 use agent_local::discovery::{DiscoverDeclarations, Discovery};
 use agent_local::persist::RecordStore;
-use agent_local::plugin::{PluginDeclarations, Plugins};
+use agent_local::plugin::Plugins;
 use agent_local::sync::{self, LocalHandle};
 use agent_runtime::control::{self, Control};
 use agent_runtime::env::{BoxFuture, Env, ListenAddress, Listener};
@@ -55,7 +56,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
 use crate::agent::watches::follow;
-use crate::plugin_updates;
 use disks::Disks;
 
 pub use error::AgentError;
@@ -92,9 +92,7 @@ pub struct Agent {
     discovery: Discovery,
     watches: JoinSet<()>,
     templates: Option<Templates>,
-    /// The dependencies of the plugin update loops; `None` in the simulator.
-    plugin_updates: Option<plugin_updates::Deps>,
-    plugin_loops: JoinSet<()>,
+    hub: Arc<hub::HubDefinitions>,
     running: Running,
 }
 
@@ -195,6 +193,7 @@ impl Agent {
         let agent_tls = certificates::for_agents(&settings, &env).await?;
         let access = access_control(&settings, &env).await;
         give_token(&access, &mut settings.definitions);
+        let restored = hub::Restored::load(&mut settings, parts.plugins.as_deref(), &access).await;
         let prepared = Prepared::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
         let dns = start_dns(&settings, &env, &prepared, (&metrics, &access), &https_tls).await?;
         let role = prepared.settle(&*parts.disks, &settings, &env, &metrics).await?;
@@ -224,6 +223,8 @@ impl Agent {
             metrics,
             plugins: parts.plugins,
             templates: Arc::default(),
+            hub_templates: Arc::default(),
+            hub_progress: watch::Sender::default(),
             log: parts.log,
             agent_tls,
             https_tls,
@@ -239,8 +240,9 @@ impl Agent {
         let (http, https) = (addresses(&listeners), addresses(&https_listeners));
         running.serve(listeners.into_iter().chain(https_listeners), &api);
         running.run_configured(&settings, &api, &dns);
-        let plugin_updates = plugin_updates::Deps::new(&api, settings.data_dir.as_deref());
-        let mut agent = Agent {
+        let hub = restored.start(&api);
+        running.spawn_until_stopped(Arc::clone(&hub).run());
+        Ok(Agent {
             control,
             http,
             https,
@@ -250,12 +252,9 @@ impl Agent {
             discovery: Discovery::default(),
             watches: JoinSet::new(),
             templates: None,
-            plugin_updates,
-            plugin_loops: JoinSet::new(),
+            hub,
             running,
-        };
-        agent.follow_plugins();
-        Ok(agent)
+        })
     }
 
     /// The bound HTTP addresses.
@@ -324,25 +323,12 @@ impl Agent {
         if let Some(running) = self.templates.take() {
             running.stop().await;
         }
+        let destinations = templates::destinations(settings.as_ref());
+        self.hub.configure(|node| node.template_destinations = destinations).await;
         self.api.templates.replace(Vec::new());
         if let Some(settings) = settings {
-            self.templates = Some(Templates::start(settings, OwnApi::new(Arc::clone(&self.api))).await);
-        }
-    }
-
-    /// Replaces the plugin declarations. Loaded versions keep running.
-    pub async fn declare_plugins(&mut self, declared: PluginDeclarations) {
-        let Some(plugins) = &self.api.plugins else { return };
-        plugins.declare(declared);
-        // An agent that is shutting down registers nothing any more.
-        let _ = self.api.local.send(Input::Plugins(plugins.known())).await;
-        self.follow_plugins();
-    }
-
-    fn follow_plugins(&mut self) {
-        self.plugin_loops = JoinSet::new();
-        if let Some(deps) = &self.plugin_updates {
-            plugin_updates::spawn(deps, &mut self.plugin_loops);
+            let (api, states) = (OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.api.templates));
+            self.templates = Some(Templates::start(settings, api, states).await);
         }
     }
 
@@ -355,26 +341,14 @@ impl Agent {
     /// disk is closed.
     pub async fn shutdown(self) {
         let consensus = self.server().map(|server| server.consensus.clone());
-        let Agent {
-            control,
-            http: _,
-            https: _,
-            dns,
-            api,
-            discovery,
-            watches,
-            templates,
-            plugin_updates,
-            plugin_loops,
-            prober: _,
-            running,
-        } = self;
+        let Agent { control, http: _, https: _, dns, api, discovery, watches, templates, hub, prober: _, running } =
+            self;
         let Running { stop, mut tasks } = running;
         if let Some(templates) = templates {
             templates.stop().await;
         }
         // Handlers that run are killed with their watches.
-        drop((discovery, watches, plugin_loops, plugin_updates, api));
+        drop((discovery, watches, hub, api));
         if let Some(consensus) = &consensus {
             // Whoever can't hand over in time is missed for an election's time.
             let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, consensus.step_down()).await;

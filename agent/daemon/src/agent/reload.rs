@@ -51,15 +51,15 @@ impl Agent {
             agent_tls,
             tokens,
             notifiers,
+            fleet,
         } = new;
         self.check_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
         self.api.access.reload(tokens);
         let mut definitions = definitions;
         give_token(&self.api.access, &mut definitions);
         // Checks may be of plugins that are new.
-        if plugins != old.plugins {
-            self.declare_plugins(plugins).await;
-        }
+        let meta = settings::adjustable(&node_meta, http_conns_per_client_max).meta;
+        self.hub.configure(|node| (node.plugins, node.limits, node.meta) = (plugins, fleet, meta)).await;
         self.local().send(Input::Reload(definitions)).await?;
         self.load_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
         if https_tls.protocols != old.https_tls.protocols && !self.dns.encrypted_addresses().is_empty() {

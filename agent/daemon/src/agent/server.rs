@@ -241,7 +241,9 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
         metrics: Arc::clone(&api.metrics),
         access: Arc::clone(access),
         wan: Arc::clone(&api.wan),
+        plugin_trust: api.limits.plugin_trust.clone(),
     };
+    running.spawn_until_stopped(Arc::clone(&api.fleet).apply_desired_state());
     running.spawn_until_stopped(Arc::clone(&api.replication).run(copying));
     running.spawn_until_stopped(notify::run(notify::Deps {
         notifiers: Arc::clone(&api.notifiers),

@@ -33,7 +33,7 @@ use serde_json::{Map, Value, json};
 
 use crate::backup::BackupSettings;
 use crate::config::checked::Containers;
-use crate::config::{self, Config, Resources, UnixSockets};
+use crate::config::{self, Config, FleetLimits, Resources, UnixSockets};
 
 /// The settings of one agent.
 #[derive(Clone, Debug)]
@@ -102,6 +102,10 @@ pub struct Settings {
     pub backup: Option<BackupSettings>,
     /// The `notify` blocks, by name.
     pub notifiers: NotifierDeclarations,
+    /// What a hub may cause on this node.
+    pub fleet: FleetLimits,
+    /// The destinations of the node's own templates, which those from a hub must not overwrite.
+    pub template_destinations: Vec<PathBuf>,
     /// Whether it runs the proxies of its own services.
     pub runs_sidecars: bool,
     /// The initial mesh CA configuration, as JSON.
@@ -226,6 +230,8 @@ impl Settings {
             containers: config.containers.clone(),
             backup: config.backup.clone(),
             notifiers: config.notifiers.clone(),
+            fleet: config.fleet.clone(),
+            template_destinations: Vec::new(),
             runs_sidecars: config.runs_sidecars,
             mesh_authority: config.mesh_authority.clone(),
             invitation: config.gossip.invitation.clone(),
@@ -290,6 +296,8 @@ impl Settings {
             containers: Containers::default(),
             backup: None,
             notifiers: NotifierDeclarations::new(),
+            fleet: FleetLimits::default(),
+            template_destinations: Vec::new(),
             runs_sidecars: false,
             mesh_authority: None,
             invitation: None,

@@ -1,8 +1,10 @@
 //! Runs the templates in an agent's configuration, and restarts them when a reload changes them.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_api::template_state::TemplateStates;
 use agent_core::plugin::digest::Digest;
 use agent_endpoints::own_api::OwnApi;
 use agent_runtime::sockaddr::host_addresses;
@@ -30,11 +32,11 @@ pub(super) struct Templates {
 
 impl Templates {
     /// Renders them from now on.
-    pub(super) async fn start(settings: Settings, api: OwnApi) -> Templates {
+    pub(super) async fn start(settings: Settings, api: OwnApi, states: Arc<TemplateStates>) -> Templates {
         let sources = sources(&settings).await;
         let settings = Arc::new(settings);
         let (controls, ordered) = mpsc::channel(1);
-        let task = tokio::spawn(render(Arc::clone(&settings), api, ordered));
+        let task = tokio::spawn(render(Arc::clone(&settings), api, states, ordered));
         Templates { settings, sources, controls, task }
     }
 
@@ -44,14 +46,28 @@ impl Templates {
     }
 
     /// Ends them, with the program that they may have.
-    pub(super) async fn stop(mut self) {
+    pub(super) async fn stop(self) {
+        let program = self.settings.exec.as_ref().map(|exec| exec.kill_timeout).unwrap_or_default();
+        self.stop_within(program).await;
+    }
+
+    /// Stops them, and gives a running command `grace` to finish.
+    pub(super) async fn stop_within(mut self, grace: Duration) {
         // One that has ended by itself hears nothing.
         let _ = self.controls.send(Control::Stop).await;
-        let program = self.settings.exec.as_ref().map(|exec| exec.kill_timeout).unwrap_or_default();
-        if tokio::time::timeout(STOP_TIMEOUT + program, &mut self.task).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT + grace, &mut self.task).await.is_err() {
             self.task.abort();
         }
     }
+}
+
+/// The files that templates write.
+pub(super) fn destinations(settings: Option<&Settings>) -> Vec<PathBuf> {
+    settings
+        .iter()
+        .flat_map(|settings| &settings.templates)
+        .map(|template| template.destination.clone().into())
+        .collect()
 }
 
 /// Digests of the files of templates; nothing for those that can't be read.
@@ -62,7 +78,12 @@ async fn sources(settings: &Settings) -> Vec<Option<Digest>> {
     spawn_blocking(move || paths.into_iter().map(digested).collect()).await.unwrap_or_default()
 }
 
-async fn render(settings: Arc<Settings>, api: OwnApi, mut controls: mpsc::Receiver<Control>) {
+async fn render(
+    settings: Arc<Settings>,
+    api: OwnApi,
+    states: Arc<TemplateStates>,
+    mut controls: mpsc::Receiver<Control>,
+) {
     loop {
         let (datacenter, node) = api.identity();
         let renderers = api.plugins().map(|plugins| Renderers {
@@ -83,7 +104,7 @@ async fn render(settings: Arc<Settings>, api: OwnApi, mut controls: mpsc::Receiv
                 Level::Debug | Level::Trace => tracing::debug!("{message}"),
             }),
             renderers,
-            states: Some(Arc::clone(api.templates())),
+            states: Some(Arc::clone(&states)),
             manager: None,
         };
         match runner.run(&mut controls).await {

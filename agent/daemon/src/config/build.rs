@@ -76,6 +76,7 @@ pub(super) fn config(
     let checks = checks(&mut reader);
     let plugins = plugins(&mut reader, &resources);
     let notifiers = super::notify::config(&mut reader, &plugins.declared);
+    let fleet = super::fleet::config(&mut reader);
     let backup = backup::config(&mut reader);
     let containers = containers::config(&mut reader);
     let discover = discover::config(&mut reader, &plugins.declared);
@@ -119,6 +120,7 @@ pub(super) fn config(
         certificate_lifetime,
         checks,
         plugins,
+        fleet,
         notifiers,
         backup,
         containers,

@@ -71,6 +71,8 @@ pub struct Config {
     pub checks: Checks,
     /// Plugins.
     pub plugins: Plugins,
+    /// What a hub may cause on this node.
+    pub fleet: super::FleetLimits,
     /// The `notify` blocks, by name.
     pub notifiers: NotifierDeclarations,
     /// Registration of containers as services.

@@ -66,7 +66,9 @@ pub(crate) fn values(kind: Kind) -> Vec<Value> {
         Kind::Int => vec![json!(7), json!(30_000)],
         Kind::Float => vec![json!(0.7)],
         Kind::Size => vec![json!("77MiB")],
-        Kind::List => vec![json!(["x"]), json!(["-x"]), json!(["10.0.0.0/8"]), json!(["10.1.2.4"]), json!([KEY])],
+        Kind::List => {
+            vec![json!(["x"]), json!(["-x"]), json!(["10.0.0.0/8"]), json!(["10.1.2.4"]), json!([KEY]), json!(["/x"])]
+        }
         Kind::Map => vec![json!({"x": "7s"})],
         Kind::Any => vec![
             json!([{"name": "x", "ttl": "7s"}]),
@@ -78,6 +80,7 @@ pub(crate) fn values(kind: Kind) -> Vec<Value> {
             json!([{"kind": "service-defaults", "name": "x"}]),
             json!([{"datacenter": "x", "source": "x"}]),
             json!([{"x": {"plugin": "base"}}]),
+            json!([{"state": true}]),
         ],
     }
 }

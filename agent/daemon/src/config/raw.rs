@@ -261,6 +261,8 @@ fn checked(path: &str, kind: Kind, value: Value, mistakes: &mut Mistakes) -> Opt
         Kind::List => list(path, value, mistakes),
         Kind::Map => map(path, value, mistakes),
         Kind::Any => match value {
+            // Merging two such objects would join their commands and grants.
+            Value::Object(_) if path.starts_with("fleet.") => Some(Value::Array(vec![value])),
             Value::Object(_) | Value::Array(_) => Some(value),
             other => {
                 mistakes.kinds.push(format!("'{path}' expected a map, got '{}'", go_type(&other)));

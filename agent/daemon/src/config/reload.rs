@@ -13,6 +13,7 @@ use agent_local::plugin::PluginDeclarations;
 use agent_runtime::telemetry::Level;
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
+use super::FleetLimits;
 use super::checked::{Config, Http};
 
 /// Everything that changes while the agent runs; a value that is not here waits for a restart. Whoever applies it takes
@@ -45,6 +46,8 @@ pub struct Reloadable {
     pub tokens: AgentTokens,
     /// The `notify` blocks, by name.
     pub notifiers: NotifierDeclarations,
+    /// What a hub may cause on this node.
+    pub fleet: FleetLimits,
 }
 
 impl Reloadable {
@@ -65,6 +68,7 @@ impl Reloadable {
             agent_tls: config.agent_tls.clone(),
             tokens: config.access.tokens.clone(),
             notifiers: config.notifiers.clone(),
+            fleet: config.fleet.clone(),
         }
     }
 
@@ -83,6 +87,7 @@ impl Reloadable {
             agent_tls,
             tokens,
             notifiers,
+            fleet,
         } = self;
         config.identity.node_meta = node_meta;
         config.log.level = log_level;
@@ -97,6 +102,7 @@ impl Reloadable {
         config.agent_tls = agent_tls;
         config.access.tokens = tokens;
         config.notifiers = notifiers;
+        config.fleet = fleet;
     }
 }
 
@@ -147,6 +153,7 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         discover: _,
         backup,
         notifiers: _,
+        fleet: _,
         runs_sidecars,
         mesh_authority,
         mesh_entries,

@@ -144,6 +144,11 @@ static ROWS: &[Row] = &[
     Row("wan", Text, Used, &["keep_alive", "hub_policy", "next_ca_file"]),
     Row("wan", List, Used, &["addresses"]),
     Row("wan", Int, Used, &["extra_tcp_port"]),
+    // What a hub may cause at a site.
+    Row("fleet", Text, Used, &["hub"]),
+    Row("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),
+    Row("fleet", Any, Used, &["commands", "plugin_allow"]),
+    Row("fleet", Bool, Used, &["allow_proxies"]),
     // Scheduled backups.
     Row("backup", Text, Used, &["interval", "directory", "command"]),
     Row("backup", Int, Used, &["retain"]),

@@ -95,6 +95,9 @@ impl Loop {
             Err(error) if error.kind == ErrorKind::NoRecord => Err(self.no_record(error).await),
             other => other,
         };
+        if let Ok(offer) = &found {
+            self.slot.note(|state| state.offered = Some(offer.version.digest));
+        }
         self.set_source_error(found.as_ref().err());
         let offer = found.ok()?;
         let digest = offer.version.digest;

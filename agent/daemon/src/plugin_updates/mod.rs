@@ -59,7 +59,7 @@ pub fn spawn(deps: &Deps, tasks: &mut JoinSet<()>) {
         tasks.spawn(follow::follow(deps.clone(), Arc::clone(slot)));
     }
     if !slots.is_empty() {
-        let report = move || slots.iter().map(|(name, slot)| (name.clone(), slot.status())).collect();
+        let report = move || slots.values().map(|slot| (slot.store_name(), slot.status())).collect();
         tasks.spawn(reporter::run(Arc::clone(&deps.api), report, Arc::clone(&deps.changed)));
     }
 }

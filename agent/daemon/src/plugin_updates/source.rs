@@ -50,11 +50,11 @@ pub(super) enum Source {
 
 impl Source {
     pub(super) fn new(deps: &Deps, slot: &Slot) -> Source {
-        let store = |pinned| Source::Store(Box::new(StoreSource::new(deps, &slot.name, pinned)));
+        let store = |pinned| Source::Store(Box::new(StoreSource::new(deps, &slot.store_name(), pinned)));
         match &slot.settings.origin {
             Origin::File(path) => Source::File { path: path.clone(), watch: None },
             Origin::Bundled => Source::Bundled(Some((deps.clone(), slot.name.clone()))),
-            Origin::Digest(digest) => store(Some(*digest)),
+            Origin::Digest(digest) | Origin::Hub { digest, .. } => store(Some(*digest)),
             Origin::Published => store(None),
         }
     }

@@ -20,6 +20,8 @@ use tokio::sync::Mutex;
 
 use super::offer::{Offer, blocking, read_bounded};
 
+const HUB_ORIGIN: &str = "hub";
+
 /// The text that identifies the source of a plugin block in its saved state.
 pub(super) fn origin_text(origin: &Origin) -> String {
     match origin {
@@ -27,6 +29,7 @@ pub(super) fn origin_text(origin: &Origin) -> String {
         Origin::Digest(digest) => digest.to_string(),
         Origin::Published => "published".to_owned(),
         Origin::Bundled => "bundled".to_owned(),
+        Origin::Hub { .. } => HUB_ORIGIN.to_owned(),
     }
 }
 
@@ -47,7 +50,11 @@ impl Store {
     /// The state that applies to a plugin block. `conditions` is the block's fingerprint.
     pub(super) async fn state(&self, name: &str, origin: &str, conditions: &Digest) -> SavedState {
         if let Some(state) = self.states.lock().await.get(name) {
-            return state.clone().at_reload(origin, conditions);
+            // See [`Origin::is_hub`].
+            return match (state.origin == HUB_ORIGIN) == (origin == HUB_ORIGIN) {
+                true => state.clone().at_reload(origin, conditions),
+                false => SavedState::new(origin),
+            };
         }
         let Some(directory) = self.directory.clone() else { return SavedState::new(origin) };
         let path = directory.state_path(name);

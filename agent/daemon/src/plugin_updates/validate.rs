@@ -59,7 +59,7 @@ impl Installation<'_> {
             Origin::Bundled => {
                 find_bundled()?.map(drop).ok_or_else(|| io::Error::other(bundled::not_found(self.bundled, name)))
             }
-            Origin::Published | Origin::Digest(_) => match self.check_published(name, origin)? {
+            Origin::Published | Origin::Digest(_) | Origin::Hub { .. } => match self.check_published(name, origin)? {
                 false if *origin == Origin::Published => find_bundled().map(drop),
                 _ => Ok(()),
             },

@@ -113,6 +113,7 @@ fn view(slot: &Slot) -> PluginView {
         Origin::Digest(digest) => ("digest", digest.to_string()),
         Origin::Published => ("published", String::new()),
         Origin::Bundled => ("bundled", String::new()),
+        Origin::Hub { digest, .. } => ("hub", digest.to_string()),
     };
     let serving = slot.serving().map(|serving| {
         let description = serving.plugin.description();

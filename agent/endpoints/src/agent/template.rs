@@ -11,6 +11,7 @@ pub(crate) const ROUTES: &[Route] = &[route!(here GET "/v1/agent/templates" => t
 
 async fn templates(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let states = api.templates.all().clone();
+    let mut states = api.templates.all().clone();
+    states.extend(api.hub_templates.all().iter().cloned());
     Ok(Response::json(request, api.limits.pretty, &states))
 }

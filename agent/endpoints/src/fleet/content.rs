@@ -138,7 +138,7 @@ pub fn check_plugin(name: &str, definition: &Definition, has_file: bool) -> Resu
         Origin::File(_) => Err("path is not allowed in a fleet: set source to a file in the fleet directory".into()),
         Origin::Digest(_) if has_file => Err("digest cannot be combined with source".to_owned()),
         Origin::Bundled if has_file => Err("bundled cannot be combined with source".to_owned()),
-        Origin::Digest(_) | Origin::Bundled | Origin::Published => Ok(()),
+        Origin::Digest(_) | Origin::Bundled | Origin::Published | Origin::Hub { .. } => Ok(()),
     }
 }
 

@@ -11,7 +11,7 @@ use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::{CatalogHead, Head, Lane};
 use agent_cluster::wan::handles_statuses;
 use agent_core::ca::identity::{Principal, RpcOperation, may};
-use agent_core::fleet::report::{NodeMessage, NodeProgress, NodeStatus, Problem, ProblemKind};
+use agent_core::fleet::report::{NodeMessage, NodeStatus, Problem, ProblemKind};
 use agent_core::gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
 use agent_local::plugin::Slot;
@@ -45,7 +45,7 @@ pub(crate) enum StatusError {
 
 /// Sends this node's status after each change, and to each new leader. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>) {
-    let mut templates = api.templates.changes();
+    let (mut templates, mut progress) = (api.templates.changes(), api.hub_progress.subscribe());
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
     let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
     // A server is the only node of most sites, and its report should not wait for a status that never comes.
@@ -57,6 +57,7 @@ pub async fn run(api: Arc<Api>) {
             while !status(&api).differs_from(&message.status) {
                 tokio::select! {
                     biased;
+                    _ = progress.changed() => {}
                     _ = templates.changed() => {}
                     Some(_) = async { Some(plugins.as_mut()?.changed().await) } => {}
                 }
@@ -89,7 +90,7 @@ fn plugin_problem(slot: &Slot) -> Option<Problem> {
 
 /// The progress is read first, so that a settled status includes the results of the templates and plugins.
 fn status(api: &Api) -> NodeStatus {
-    let progress = NodeProgress::default();
+    let progress = api.hub_progress.borrow().clone();
     let mut problems = template_problems(&api.templates);
     let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
     problems.extend(slots.values().filter_map(|slot| plugin_problem(slot)));

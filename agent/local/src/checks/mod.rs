@@ -79,7 +79,7 @@ impl Prober for SystemProber {
         let timeout = timeout_of(spec);
         let output_bytes_max = if spec.output_bytes_max == 0 { OUTPUT_BYTES_MAX } else { spec.output_bytes_max };
         Box::pin(async move {
-            let of_agent = self.agent_tls.as_ref().and_then(|tls| tls.for_checks());
+            let of_agent = self.agent_tls.as_ref().filter(|_| !spec.without_agent_tls).and_then(|tls| tls.for_checks());
             let connector = of_agent.as_deref().unwrap_or(&self.tls);
             match &spec.kind {
                 CheckKind::Http { url, method, header, body, disable_redirects, tls } => {

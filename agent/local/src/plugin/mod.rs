@@ -118,8 +118,8 @@ impl Plugins {
     /// Replaces the declarations. A plugin with the same name keeps its active version. Restart the update loops afterwards.
     pub fn declare(&self, declared: PluginDeclarations) {
         let old = self.slots.load();
-        let slot = |(name, settings): (String, _)| {
-            let slot = match old.get(&name) {
+        let slot = |(name, settings): (String, settings::PluginSettings)| {
+            let slot = match old.get(&name).filter(|slot| slot.settings.origin.is_hub() == settings.origin.is_hub()) {
                 Some(slot) => slot.with(settings),
                 None => Slot::new(name.clone(), settings, self.changes.clone()),
             };

@@ -7,9 +7,8 @@ use std::time::Duration;
 use agent_api::definition::{DecodeError, Fields, Source, lacks_unit};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::plugin::check_name;
-use agent_wasm::{
-    DirectoryGrant, Grants, Hosts, Limits, NetworkGrant, UrlGrant, environment, exact_path, multicast_group,
-};
+pub use agent_wasm::Grants;
+use agent_wasm::{DirectoryGrant, Hosts, Limits, NetworkGrant, UrlGrant, environment, exact_path, multicast_group};
 use serde_json::Value;
 
 /// How often a new version is tried beside the old one unless the block says otherwise.
@@ -47,6 +46,20 @@ pub enum Origin {
     Published,
     /// The bundled plugin of the same name, even if another one is published under that name.
     Bundled,
+    /// A file that a site's hub has delivered to the cluster's store.
+    Hub {
+        /// The version.
+        digest: Digest,
+        /// Whether the hub has returned to an earlier revision. The version then skips its trials.
+        is_undo: bool,
+    },
+}
+
+impl Origin {
+    /// Whether the code comes from a hub. A version never stays active when this changes, because the grants may differ.
+    pub fn is_hub(&self) -> bool {
+        matches!(self, Origin::Hub { .. })
+    }
 }
 
 /// One plugin as declared.
@@ -122,7 +135,11 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
     Ok(PluginSettings { origin, grants, limits, trials })
 }
 
-fn grants(block: &Value) -> Result<Grants, String> {
+/// Reads an `allow` block.
+///
+/// # Errors
+/// A key or a grant is invalid.
+pub fn grants(block: &Value) -> Result<Grants, String> {
     let fields = open(block, GRANT_KEYS, "allow.")?;
     let flag = |key| fields.flag(key).map(Option::unwrap_or_default).map_err(in_words);
     let list = |key| fields.strings(key).map_err(in_words);

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use agent_core::fleet::applied::plugin_store_name;
 use agent_core::health::spec::Outcome;
 use agent_core::plugin::Schema;
 use agent_core::plugin::digest::Digest;
@@ -16,7 +17,7 @@ use arc_swap::ArcSwapOption;
 use tokio::sync::watch;
 
 use super::Run;
-use super::settings::PluginSettings;
+use super::settings::{Origin, PluginSettings};
 
 /// Configs whose verdict is remembered for one version. More than an agent has checks with different ones, or they are judged again.
 const VERDICTS_MAX: usize = 256;
@@ -32,6 +33,8 @@ pub struct State {
     pub candidate: Option<(String, u32)>,
     /// The version that was refused last, and why.
     pub refused: Option<(String, String)>,
+    /// The version that the source offered last.
+    pub offered: Option<Digest>,
     /// Why the source can't be read right now.
     pub source_error: Option<String>,
     /// How often the active version was replaced.
@@ -65,7 +68,11 @@ impl Slot {
     /// The same plugin declared in another way.
     pub(super) fn with(&self, settings: PluginSettings) -> Arc<Slot> {
         let (name, serving, swaps) = (self.name.clone(), Arc::clone(&self.serving), Arc::clone(&self.swaps));
-        let (state, retries) = (watch::Sender::new(self.state()), watch::Sender::default());
+        let mut state = self.state();
+        if settings != self.settings {
+            (state.offered, state.refused, state.source_error) = (None, None, None);
+        }
+        let (state, retries) = (watch::Sender::new(state), watch::Sender::default());
         Arc::new(Slot { name, settings, serving, swaps, state, retries, changes: self.changes.clone() })
     }
 
@@ -125,6 +132,35 @@ impl Slot {
             _ = states.wait_for(has_failed) => {}
             () = tokio::time::sleep(limit) => {}
         }
+    }
+
+    /// The wanted version if it is active, or why it is not. `None` while it is being fetched, loaded or tested.
+    pub fn outcome(&self) -> Option<Result<Digest, String>> {
+        let state = self.state();
+        let wanted = match self.settings.origin {
+            Origin::Digest(digest) | Origin::Hub { digest, .. } => Some(digest),
+            Origin::File(_) | Origin::Published | Origin::Bundled => state.offered,
+        };
+        let active = self.serving().map(|active| active.digest).filter(|active| Some(*active) == wanted);
+        let refused = state.refused.filter(|(version, _)| wanted.is_some_and(|wanted| wanted.to_string() == *version));
+        active.map(Ok).or(refused.map(|(_, reason)| reason).or(state.source_error).map(Err))
+    }
+
+    /// Resolves when [`Slot::outcome`] may differ from its value at the time of this call.
+    pub fn changed(&self) -> impl Future<Output = ()> + Send + '_ {
+        let (mut states, mut swaps) = (self.state.subscribe(), self.swaps());
+        async move {
+            tokio::select! {
+                biased;
+                _ = states.changed() => {}
+                _ = swaps.changed() => {}
+            }
+        }
+    }
+
+    /// The name under which the cluster's store has the plugin.
+    pub fn store_name(&self) -> String {
+        if self.settings.origin.is_hub() { plugin_store_name(&self.name) } else { self.name.clone() }
     }
 
     /// The status that the agent reports to the leader.

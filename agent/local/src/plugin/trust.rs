@@ -2,12 +2,9 @@
 //!
 //! Verification is in `plugin::signature`.
 
-use agent_core::plugin::signature::{PublicKey, Signature, SignatureError};
+use agent_core::plugin::signature::{FILE_MAGIC as SIG_FILE, PublicKey, Signature, SignatureError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-
-/// The first word of a `.sig` file. After it come the public key and the signature, in base 64.
-const SIG_FILE: &str = "lictor-plugin-signature-v1";
 
 /// The longest `.sig` file, in bytes.
 pub const SIG_FILE_BYTES_MAX: u64 = 1024;

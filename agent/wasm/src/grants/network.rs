@@ -58,6 +58,14 @@ impl Hosts {
         }
     }
 
+    /// Whether this grants all hosts of `other`.
+    pub(super) fn covers(&self, other: &Hosts) -> bool {
+        match (self, other) {
+            (Hosts::Range(range), Hosts::Range(other)) => range.covers(*other),
+            _ => self == other,
+        }
+    }
+
     /// Whether a lookup of the canonical `name` could return a granted address.
     pub(crate) fn allows_lookup(&self, name: &str) -> bool {
         match self {
@@ -97,6 +105,11 @@ impl NetworkGrant {
     /// Whether it grants this address and port without a lookup. An IPv4 address written as IPv6 counts as IPv4.
     pub fn allows(&self, to: SocketAddr) -> bool {
         self.allows_resolved("", to)
+    }
+
+    /// Whether it grants all hosts and ports of `other`.
+    pub(super) fn covers(&self, other: &NetworkGrant) -> bool {
+        self.hosts.covers(&other.hosts) && self.ports.0 <= other.ports.0 && other.ports.1 <= self.ports.1
     }
 
     /// Whether it grants `to` as an address of the canonical `name`.

@@ -47,6 +47,11 @@ impl UrlGrant {
         Ok(UrlGrant { scheme, host, port, path })
     }
 
+    /// Whether it grants all URLs of `other`.
+    pub(super) fn covers(&self, other: &UrlGrant) -> bool {
+        self.allows(&other.scheme, &other.host, other.port, &other.path)
+    }
+
     /// Whether it grants this URL; `path` without query. A path with `.` or `..` segments, also encoded, is never granted.
     pub fn allows(&self, scheme: &str, host: &str, port: u16, path: &str) -> bool {
         let Some(path) = canonical_path(path) else { return false };

@@ -207,6 +207,7 @@ impl HubConnection {
             reason = inbound::serve(&self.links, uplink, Remote::Hub) => reason,
             never = super::reporting::run(&self.links, name, uplink) => match never {},
             reason = uplink.close_when_silent(fleet.settings.keep_alive), if has_alternative => reason,
+            never = fleet.follow_hub(name, uplink) => match never {},
         };
         self.report(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
         Ok(())

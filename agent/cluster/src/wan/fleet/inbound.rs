@@ -7,6 +7,7 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use agent_core::fleet::delivery::{ChunkId, FetchReply};
 use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
 use agent_core::token_bucket::TokenBucket;
 use agent_http::message::{ApiError, Response};
@@ -32,6 +33,9 @@ const HUB_STREAMS_MAX: u32 = 4_096;
 
 /// Streams beyond the limit, on which the sender receives an error instead of waiting for a timeout.
 const SPARE_STREAMS: u32 = 64;
+
+/// A subscription may decode an old revision, so it counts against the request rate like a transfer of this size.
+const FOLLOW_COST_BYTES: usize = 512 << 10;
 
 /// The other end of a connection.
 pub(super) enum Remote {
@@ -60,6 +64,8 @@ struct Connection {
     forwarding: Semaphore,
     /// Limits the rate of a site's reports.
     reports: Mutex<TokenBucket>,
+    /// A site has one subscription to its desired state.
+    following: Semaphore,
 }
 
 /// Serves a connection until it must end, and returns the reason.
@@ -76,6 +82,7 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -
         transferred: AtomicUsize::new(0),
         forwarding: Semaphore::new(quota::FORWARDED_FROM_MAX),
         reports: Mutex::default(),
+        following: Semaphore::new(1),
     });
     let (mut requests, mut bucket) = (JoinSet::new(), TokenBucket::default());
     loop {
@@ -145,6 +152,15 @@ impl Connection {
             (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
             (SiteRequest::Reports, body) if body.is_empty() => Box::pin(self.serve_reports(stream)).await?,
             (SiteRequest::Reports, _) => return Err(ServeError::Malformed("a report stream has no payload".into())),
+            (SiteRequest::Follow(from), _) => {
+                drop((message, _reserved));
+                self.transferred.fetch_add(FOLLOW_COST_BYTES, Ordering::Relaxed);
+                let (Remote::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
+                    return Ok(());
+                };
+                self.links.deps.fleet.send_updates(name, from, stream).await?;
+            }
+            (SiteRequest::Fetch(chunks), _) => Box::pin(self.serve_chunks(&chunks, stream)).await?,
         }
         Ok(())
     }
@@ -155,6 +171,17 @@ impl Connection {
             StreamEnd::Malformed(cause) => ServeError::Malformed(cause),
             StreamEnd::Lost(error) => error.into(),
         })
+    }
+
+    async fn serve_chunks(&self, chunks: &[ChunkId], mut stream: Box<dyn Stream>) -> io::Result<()> {
+        let Remote::Site(name) = &self.remote else { return Ok(()) };
+        let data = self.links.deps.fleet.chunks_for(name, chunks).await;
+        let (reply, data, _reserved) = match data.map(|data| (self.reserve(data.len()), data)) {
+            Some((Some(reserved), data)) => (FetchReply::Chunks, data, Some(reserved)),
+            Some((None, _)) => (FetchReply::Busy, Vec::new(), None),
+            None => (FetchReply::Denied, Vec::new(), None),
+        };
+        transfer(data.len(), write(&mut stream, &reply, &data)).await
     }
 
     /// A read starts again if the site's permissions change while it blocks. A tunnel is closed if it is no longer

@@ -5,6 +5,7 @@
 //! accept.rs       the hub's side of the handshake
 //! dial.rs         the site's side: its leader keeps one connection to each hub
 //! connections.rs  the connections of this server and of the other local servers
+//! delivery/       sends the desired state to sites, and applies it there
 //! siblings.rs     shares connections between the local servers
 //! outbound.rs     sends requests, with permissions in place of tokens
 //! inbound.rs      serves requests within the connection's permissions
@@ -22,6 +23,7 @@
 
 mod accept;
 mod connections;
+mod delivery;
 mod dial;
 mod inbound;
 mod outbound;
@@ -129,6 +131,7 @@ pub struct Fleet {
     statuses: reporting::ReceivedStatuses,
     views: status::ViewCache,
     buffers: quota::Allowance,
+    delivery: delivery::Delivery,
     /// Serializes admissions, which would otherwise compete for their invitation's record.
     admissions: tokio::sync::Mutex<()>,
     /// The endpoint and the current certificate, once the WAN port is open.
@@ -153,6 +156,7 @@ impl Fleet {
             statuses: reporting::ReceivedStatuses::default(),
             views: status::ViewCache::default(),
             buffers: quota::Allowance::shared(),
+            delivery: delivery::Delivery::default(),
             admissions: tokio::sync::Mutex::default(),
             endpoint: watch::Sender::default(),
             attempts: watch::Sender::default(),

@@ -1,5 +1,6 @@
 //! The site's side of reports: its leader collects the statuses of the nodes, and sends a report to each hub.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
@@ -123,11 +124,14 @@ impl Fleet {
         let (nodes, has_timers) = self.node_states(roster)?;
         let state = self.deps.store.snapshot();
         let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
+        // The revision numbers of one hub mean nothing to another.
+        let is_provider = self.desired_state_hub().as_deref() == Some(hub);
+        let definitions = LazyCell::new(|| state.node_definitions().definitions);
         let facts = SiteFacts {
-            applied: 0,
-            rejected: None,
+            applied: state.applied().filter(|applied| applied.hub == hub).map_or(0, |applied| applied.revision),
+            rejected: self.rejected_revision().borrow().clone().filter(|_| is_provider),
             nodes: &nodes,
-            has_definitions: &|_| hub.is_empty(),
+            has_definitions: &|node| definitions.iter().any(|named| named.may_select(node)),
             hub_policy: policy.as_ref(),
         };
         Some(Snapshot { report: build(&state, &facts), is_incomplete: facts.awaits_statuses(), has_timers })
@@ -171,6 +175,7 @@ async fn send_reports(
     let (fleet, gossip) = (&links.deps.fleet, &links.deps.gossip);
     let topics = [Topic::Checks, Topic::Services, Topic::Nodes, Topic::documents(Collection::Applied)];
     let (mut changed, mut statuses) = (fleet.deps.store.watch(&topics), fleet.statuses.changed.subscribe());
+    let mut rejected = fleet.rejected_revision();
     let (mut pacer, mut answered, complete_by) = (Pacer::default(), 0, fleet.env.now() + SiteFacts::STATUS_DELAY);
     loop {
         statuses.mark_unchanged();
@@ -195,6 +200,7 @@ async fn send_reports(
             _ = requests.changed() => {}
             () = &mut changed => {}
             _ = statuses.changed() => {}
+            _ = rejected.changed() => {}
             _ = gossip.roster_changed(roster.version) => {}
             () = sleep_until(fleet.env.deadline(due.unwrap_or(now))), if due.is_some() => {}
         }

@@ -1,0 +1,137 @@
+//! Replicates the plugin files that the replicated keys below `lictor/plugins/` select.
+//!
+//! The leader downloads each file once, in chunks that go straight into the Raft log. An interrupted download therefore
+//! continues at the first missing chunk.
+
+use std::collections::BTreeSet;
+
+use agent_api::Call;
+use agent_core::plugin::digest::Digest;
+use agent_core::plugin::release;
+use agent_core::plugin::signature::{self, Signature};
+use agent_core::replication::keys::Rule;
+use agent_core::state::plugin::{CHUNK_BYTES, FILE_BYTES_MAX, check_name};
+use agent_core::state::tables::{Collection, Document, DocumentOp, PluginVersion};
+use agent_core::state::{Command, Refusal, Reply};
+use hyper::StatusCode;
+use serde::Deserialize;
+
+use super::{Deps, UNREAD, get};
+use crate::leader::propose::propose;
+
+/// The ID prefix of the documents that mark a plugin as replicated. Only those plugins are ever removed.
+const MARKER_PREFIX: &str = "replicated-plugin/";
+
+/// An element of `/v1/plugins`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RemotePlugin {
+    name: String,
+    /// The selected version.
+    digest: String,
+    versions: Vec<RemoteVersion>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RemoteVersion {
+    digest: String,
+    version: String,
+    summary: String,
+    size: u64,
+    key: String,
+    signature: String,
+}
+
+enum CopyError {
+    /// A retry cannot succeed before the source changes.
+    Rejected(String),
+    Failed(String),
+}
+
+/// Makes the plugin store match `listing`, the source's response to `/v1/plugins`.
+pub(super) async fn copy(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(), String> {
+    let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| UNREAD)?;
+    plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.covers_plugin(&plugin.name));
+    // An agent without a compiler needs a component's release as soon as the component is selected.
+    for plugin in plugins.iter().rev() {
+        let component = plugins.iter().find(|other| release::store_name(&other.name) == plugin.name);
+        let component = component.and_then(|component| Some(Digest::parse(&component.digest).ok()?.hex()));
+        let release = plugin.versions.iter().find(|version| Some(&version.version) == component.as_ref());
+        let selected = release.or_else(|| plugin.versions.iter().find(|version| version.digest == plugin.digest));
+        let Some(selected) = selected else { continue };
+        match copy_version(deps, rule, &plugin.name, selected).await {
+            Ok(()) => {}
+            Err(CopyError::Failed(error)) => return Err(format!("could not copy plugin {}: {error}", plugin.name)),
+            Err(CopyError::Rejected(error)) => {
+                tracing::warn!(
+                    plugin = plugin.name,
+                    datacenter = rule.datacenter,
+                    error,
+                    "could not replicate a plugin"
+                );
+            }
+        }
+    }
+    remove_unlisted(deps, rule, plugins.iter().map(|plugin| plugin.name.as_str()).collect()).await
+}
+
+async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersion) -> Result<(), CopyError> {
+    let digest = Digest::parse(&remote.digest).map_err(CopyError::Rejected)?;
+    let signature = Signature::from_base64(&remote.key, &remote.signature);
+    if signature::check(&digest, signature.as_ref(), &deps.plugin_trust).is_err() {
+        return Err(CopyError::Rejected("the file has no valid signature by a key in plugin_trust".to_owned()));
+    }
+    let (version, summary, size) = (remote.version.clone(), remote.summary.clone(), remote.size);
+    let version = PluginVersion { digest, version, summary, size, signature, publish_index: 0 };
+    let stored = deps.store.read(|state| state.plugins.get(name).cloned());
+    let mut stored = stored.iter().flat_map(|plugin| &plugin.versions);
+    // The replicated key selects among the stored versions.
+    if stored.any(|stored| PluginVersion { publish_index: 0, ..stored.clone() } == version) {
+        return Ok(());
+    }
+    let have = deps.store.read(|state| state.plugin_files.get(&digest).map_or(0, |file| file.have()));
+    for offset in (have..size.min(FILE_BYTES_MAX)).step_by(CHUNK_BYTES as usize) {
+        let call = Call::get(format!("/v1/plugin/chunk/{digest}")).with("offset", offset.to_string());
+        let response = get(deps, &rule.datacenter, &call).await.map_err(CopyError::Failed)?;
+        if response.status != StatusCode::OK {
+            return Err(CopyError::Failed(format!("the source responded with status {}", response.status)));
+        }
+        let bytes = response.body.whole_within(CHUNK_BYTES as usize).await.map_err(CopyError::Failed)?;
+        write(deps, Command::PluginChunk { digest, size, offset, bytes: bytes[..].into() }).await?;
+    }
+    let document = Box::new(Document::new(Collection::Applied, &format!("{MARKER_PREFIX}{name}"), "{}".into()));
+    // Servers of 0.6 cannot store the marker. The plugin then stays after its removal at the source.
+    if let Err(error @ CopyError::Failed(_)) =
+        write(deps, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
+    {
+        return Err(error);
+    }
+    write(deps, Command::PluginSet { name: name.to_owned(), version: Box::new(version), cas: None }).await
+}
+
+/// The listing omits plugins that the token cannot read, so the source must confirm each removal.
+async fn remove_unlisted(deps: &Deps, rule: &Rule, listed: BTreeSet<&str>) -> Result<(), String> {
+    let state = deps.store.snapshot();
+    let marked = state.documents_below(Collection::Applied, MARKER_PREFIX).map(|(name, _)| name.to_owned());
+    let unlisted: Vec<_> = marked.filter(|name| rule.covers_plugin(name) && !listed.contains(name.as_str())).collect();
+    for name in unlisted {
+        let response = get(deps, &rule.datacenter, &Call::get(format!("/v1/plugin/name/{name}"))).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            let marker =
+                DocumentOp::Delete { collection: Collection::Applied, id: format!("{MARKER_PREFIX}{name}"), cas: None };
+            super::write(deps, Command::PluginRemove { name }).await?;
+            super::write(deps, Command::Documents(vec![marker])).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn write(deps: &Deps, command: Command) -> Result<(), CopyError> {
+    let applied = propose(&deps.consensus, &deps.levels, &deps.metrics, command).await;
+    match applied.map_err(|error| CopyError::Failed(error.to_string()))?.reply {
+        Reply::Refused(refusal @ Refusal::PluginIncomplete { .. }) => Err(CopyError::Failed(refusal.to_string())),
+        Reply::Refused(refusal) => Err(CopyError::Rejected(refusal.to_string())),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,266 @@
+//! The site leader's task: makes the replicated state match the hub's offer, or else the bundle applied last.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::fleet::applied::limits::{SiteLimits, is_validated};
+use agent_core::fleet::applied::{self, plan, transfer};
+use agent_core::fleet::blob::{self, BlobRef};
+use agent_core::fleet::delivery::ChunkId;
+use agent_core::fleet::desired::{Bundle, ItemKind, check_bundle};
+use agent_core::fleet::report::RejectedRevision;
+use agent_core::state::document::OPS_MAX;
+use agent_core::state::tables::Collection;
+use agent_core::state::{Command, Refusal, Reply, State};
+use agent_core::watch::Topic;
+use tokio::time::sleep;
+
+use super::compute;
+use super::receive::Offer;
+use crate::ServerError;
+use crate::wan::fleet::Fleet;
+
+/// The first and the longest wait after a failure.
+const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(300)];
+
+/// How long a local change to a managed item lasts. It limits the writes that a local writer can provoke.
+const REVERT_DELAY: Duration = Duration::from_secs(1);
+
+/// The longest reason for a rejection, in characters.
+const REASON_CHARS_MAX: usize = 500;
+
+#[derive(Debug, thiserror::Error)]
+enum ApplyError {
+    /// Lasts until the bundle or the site's configuration changes.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("the hub's target has changed")]
+    Superseded,
+    #[error("could not transfer the content: {0}")]
+    Transfer(#[from] io::Error),
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
+
+/// The amount of data that a validation or a plan reads.
+fn weight(bundle: &Bundle) -> u64 {
+    let read = bundle.items.iter().filter(|((kind, _), _)| *kind != ItemKind::PluginFile);
+    read.map(|(_, content)| content.size + 256).sum()
+}
+
+impl Fleet {
+    /// Applies the desired state whenever this server is the leader.
+    pub async fn apply_desired_state(self: Arc<Self>) {
+        loop {
+            let leadership = self.deps.consensus.leadership();
+            tokio::select! {
+                biased;
+                _ = self.deps.consensus.leadership_changed(&leadership) => {}
+                never = self.reconcile_continuously(), if leadership.is_self => match never {},
+            }
+            self.set_rejected(None);
+        }
+    }
+
+    async fn reconcile_continuously(&self) -> Infallible {
+        let (mut offers, mut settings) = (self.delivery.offer.subscribe(), self.delivery.limits.subscribe());
+        let (mut backoff, mut is_rejected) = (BACKOFF[0], false);
+        loop {
+            let changed = self.deps.store.watch(&[Topic::documents(Collection::Site), applied::topic()]);
+            let edited = self.deps.store.watch(&plan::managed_topics(&self.deps.store.snapshot().applied_bundle()));
+            if [offers.has_changed(), settings.has_changed()].iter().any(|changed| matches!(changed, Ok(true))) {
+                (backoff, is_rejected) = (BACKOFF[0], false);
+            }
+            let (offer, limits) = (offers.borrow_and_update().clone(), settings.borrow_and_update().clone());
+            let result = match limits {
+                Some(limits) => Box::pin(self.reconcile(offer, &limits, &mut is_rejected)).await,
+                None => Ok(()),
+            };
+            if let Err(error) = &result {
+                tracing::warn!(%error, "could not apply the desired state from the hub; retrying in {backoff:?}");
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = offers.changed() => offers.mark_changed(),
+                Ok(()) = settings.changed() => settings.mark_changed(),
+                () = changed => {}
+                () = sleep(backoff), if result.is_err() => backoff = (backoff * 2).min(BACKOFF[1]),
+                () = async { edited.await; sleep(REVERT_DELAY).await }, if result.is_ok() => backoff = BACKOFF[0],
+            }
+        }
+    }
+
+    /// `is_rejected` remembers that the offer has been rejected with these limits.
+    async fn reconcile(
+        &self,
+        offer: Option<Arc<Offer>>,
+        limits: &Arc<SiteLimits>,
+        is_rejected: &mut bool,
+    ) -> Result<(), ApplyError> {
+        let provider = self.desired_state_hub();
+        let offer = offer.filter(|offer| Some(&offer.hub) == provider.as_ref());
+        if provider.is_none() {
+            self.set_rejected(None);
+        }
+        let has_data = |state: &State| state.applied().is_some() || transfer::has_leftovers(state);
+        if offer.is_none() && !self.deps.store.read(has_data) {
+            return Ok(());
+        }
+        self.server().barrier().await?;
+        if let Some(release) = self.deps.store.read(plan::release) {
+            self.write_as_leader(release).await?;
+            tracing::info!("stopped the definitions from a hub that this site has left");
+        }
+        if self.deps.store.read(transfer::has_leftovers) {
+            self.sweep(&Bundle::default()).await?;
+        }
+        if let Some(offer) = offer.filter(|_| !*is_rejected) {
+            let revision = offer.bundle.revision;
+            self.delivery.rejected.send_if_modified(|last| last.take_if(|last| last.revision != revision).is_some());
+            match self.accept(&offer, limits).await {
+                Ok(()) => self.set_rejected(None),
+                Err(ApplyError::Superseded) => {}
+                Err(ApplyError::Rejected(reason)) => {
+                    *is_rejected = true;
+                    let error = reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect();
+                    self.set_rejected(Some(RejectedRevision { revision, error }));
+                    return self.revert_local_changes(limits).await;
+                }
+                Err(error) => return Err(error),
+            }
+            return Ok(());
+        }
+        self.revert_local_changes(limits).await
+    }
+
+    fn set_rejected(&self, rejected: Option<RejectedRevision>) {
+        self.delivery.rejected.send_if_modified(|last| {
+            let is_new = *last != rejected;
+            if let Some(RejectedRevision { revision, error }) = rejected.as_ref().filter(|_| is_new) {
+                tracing::warn!(revision, %error, "rejected the desired state from the hub");
+            }
+            *last = rejected;
+            is_new
+        });
+    }
+
+    /// Validates the bundle before its large blobs cross the uplink.
+    async fn accept(&self, offer: &Arc<Offer>, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
+        let bundle = &offer.bundle;
+        check_bundle(&bundle.items).map_err(ApplyError::Rejected)?;
+        self.sweep(bundle).await?;
+        let validated = bundle.items.iter().filter(|((kind, _), _)| is_validated(*kind));
+        let first = validated.map(|(_, content)| *content);
+        let inline = bundle.items.values().filter(|content| offer.inline.contains_key(&content.digest)).copied();
+        self.store_blobs(offer, inline.collect(), true).await?;
+        self.store_blobs(offer, first.collect(), false).await?;
+        let (state, checked, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
+        compute(weight(bundle), move || site.check(&state, &checked.bundle)).await.map_err(ApplyError::Rejected)?;
+        self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
+
+        let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
+        let before = state.applied();
+        let planning = move || plan::apply(&state, &planned.hub, &planned.bundle, &site.permissions);
+        let Some(command) = compute(weight(bundle), planning).await.map_err(ApplyError::Rejected)? else {
+            return Ok(());
+        };
+        if !self.is_offered(offer) {
+            return Err(ApplyError::Superseded);
+        }
+        self.write_as_leader(command).await.map_err(|error| match error {
+            ApplyError::Server(ServerError::Refused(Refusal::Other(reason))) => ApplyError::Rejected(reason),
+            other => other,
+        })?;
+        match before == self.deps.store.read(State::applied) {
+            true => tracing::warn!("reverted local changes to the keys, policies or plugins that the hub manages"),
+            false => tracing::info!(hub = offer.hub, revision = bundle.revision, "applied the desired state"),
+        }
+        Ok(())
+    }
+
+    fn is_offered(&self, offer: &Arc<Offer>) -> bool {
+        self.delivery.offer.borrow().as_ref().is_some_and(|current| Arc::ptr_eq(current, offer))
+    }
+
+    /// Stores the missing chunks, from the offer itself if `is_inline`. A new offer interrupts only the wait for the
+    /// hub, so no write is in flight afterward.
+    async fn store_blobs(
+        &self,
+        offer: &Arc<Offer>,
+        blobs: BTreeSet<BlobRef>,
+        is_inline: bool,
+    ) -> Result<(), ApplyError> {
+        let mut offers = self.delivery.offer.subscribe();
+        for batch in self.deps.store.read(|state| transfer::batches(state, &blobs)) {
+            let data = if is_inline {
+                let content = |chunk: ChunkId| offer.inline.get(&chunk.digest).cloned().unwrap_or_default();
+                batch.chunks().into_iter().flat_map(content).collect()
+            } else {
+                tokio::select! {
+                    biased;
+                    _ = offers.wait_for(|now| now.as_ref().is_none_or(|now| !Arc::ptr_eq(now, offer))) => {
+                        return Err(ApplyError::Superseded);
+                    }
+                    data = offer.fetch(&batch) => data?,
+                }
+            };
+            let ops = batch.store(&data, self.env.clock.wall_ms()).ok_or_else(corrupt)?;
+            self.write_as_leader(Command::Documents(ops)).await?;
+        }
+        for blob in blobs {
+            let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
+            if state.has_blob(&blob) {
+                continue;
+            }
+            let Ok(seal) = compute(blob.size, move || blob::seal(&state, &blob, now_ms)).await else {
+                for ops in self.deps.store.read(|state| blob::delete(state, &blob.digest)).chunks(OPS_MAX) {
+                    self.write_as_leader(Command::Documents(ops.to_vec())).await?;
+                }
+                return Err(corrupt());
+            };
+            self.write_as_leader(Command::Documents(vec![seal])).await?;
+        }
+        Ok(())
+    }
+
+    async fn sweep(&self, target: &Bundle) -> Result<(), ApplyError> {
+        for ops in self.deps.store.read(|state| transfer::sweep(state, target)) {
+            self.write_as_leader(Command::Documents(ops)).await?;
+        }
+        Ok(())
+    }
+
+    /// Restores the items of the applied bundle. It needs no connection.
+    async fn revert_local_changes(&self, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
+        let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
+        let Some(applied) = state.applied() else { return Ok(()) };
+        let bundle = state.applied_bundle();
+        let planned = compute(weight(&bundle), move || {
+            // The hub's items are no longer enforced if the site has since restricted the hub.
+            limits.check(&state, &bundle).ok()?;
+            plan::apply(&state, &applied.hub, &bundle, &limits.permissions).ok()?
+        });
+        if let Some(command) = planned.await {
+            self.write_as_leader(command).await?;
+            tracing::warn!("reverted local changes to the keys, policies or plugins that the hub manages");
+        }
+        Ok(())
+    }
+
+    /// A former leader must not forward a command that is based on an old offer.
+    async fn write_as_leader(&self, command: Command) -> Result<(), ApplyError> {
+        if !self.deps.consensus.leadership().is_self {
+            return Err(ApplyError::Superseded);
+        }
+        let applied = self.server().write(command).await?;
+        self.server().barrier().await?;
+        if applied.reply == Reply::Bool(false) { Err(ServerError::Conflict.into()) } else { Ok(()) }
+    }
+}
+
+fn corrupt() -> ApplyError {
+    ApplyError::Rejected("the hub sent content that does not match its digest".to_owned())
+}

@@ -1,0 +1,74 @@
+//! Delivers the desired state from a hub to its sites. The rules are in [`agent_core::fleet::delivery`] and
+//! [`agent_core::fleet::applied`].
+//!
+//! ```text
+//! bundles.rs  at the hub: decodes each revision once, and computes the bundles and their differences
+//! send.rs     at the hub: sends updates and chunks to one site
+//! receive.rs  at the site: subscribes, and keeps the hub's latest offer
+//! apply.rs    at the site: the leader transfers, validates and applies the offer, and reverts local changes
+//! ```
+//!
+//! A hub server confirms with its leader that its state is current before it sends an update. A site therefore never
+//! compares indexes, and follows a hub that was restored from a backup like any other.
+
+mod apply;
+mod bundles;
+mod receive;
+mod send;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use agent_core::fleet::applied::limits::SiteLimits;
+use agent_core::fleet::report::RejectedRevision;
+use tokio::sync::{Mutex, watch};
+
+use super::Fleet;
+
+/// Work on less data than this runs on the runtime.
+const INLINE_WORK_BYTES_MAX: u64 = 128 << 10;
+
+/// The state of both roles on one server.
+#[derive(Default)]
+pub(super) struct Delivery {
+    bundles: bundles::BundleCache,
+    /// The number of the last read barrier that was started.
+    barriers_started: AtomicU64,
+    /// The number of the last one that succeeded. The lock is held during a barrier.
+    barriers_done: Mutex<u64>,
+    /// `None` until the agent has set them. No bundle is accepted meanwhile.
+    limits: watch::Sender<Option<Arc<SiteLimits>>>,
+    offer: watch::Sender<Option<Arc<receive::Offer>>>,
+    rejected: watch::Sender<Option<RejectedRevision>>,
+}
+
+impl Fleet {
+    /// Sets what this site accepts from its hub. A rejected bundle is validated again.
+    pub fn set_site_limits(&self, limits: SiteLimits) {
+        self.delivery.limits.send_replace(Some(Arc::new(limits)));
+    }
+
+    /// On a site's leader: the hub's current target, if the site has rejected it.
+    pub fn rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
+        self.delivery.rejected.subscribe()
+    }
+
+    /// The one hub from which this site takes its desired state.
+    pub fn desired_state_hub(&self) -> Option<String> {
+        let limits = self.delivery.limits.borrow().clone()?;
+        self.deps.store.read(|state| state.desired_state_hub(limits.hub.as_deref()))
+    }
+}
+
+/// Runs work that decodes or hashes about `bytes` of data, without blocking the runtime for long.
+async fn compute<T: Send + 'static>(bytes: u64, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if bytes <= INLINE_WORK_BYTES_MAX {
+        return work();
+    }
+    match tokio::task::spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}

@@ -1,0 +1,105 @@
+//! The site's side of delivery: subscribes to the desired state, and requests chunks.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::fleet::applied::transfer::Batch;
+use agent_core::fleet::delivery::{FetchReply, InlineContents, Position, UPDATE_BYTES_MAX, Update};
+use agent_core::fleet::desired::Bundle;
+use agent_core::fleet::wire::SiteRequest;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use agent_uplink::Uplink;
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::wan::exchange::{read_up_to, taken, write};
+use crate::wan::fleet::Fleet;
+use crate::wan::fleet::quota::transfer;
+
+/// The first and the longest wait before a failed subscription is opened again on the same connection.
+const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3600)];
+
+/// The bundle that a connected hub wants this site to have.
+pub(super) struct Offer {
+    pub hub: String,
+    pub bundle: Bundle,
+    pub inline: InlineContents,
+    uplink: Uplink,
+}
+
+impl Offer {
+    /// Requests the chunks of a batch.
+    pub async fn fetch(&self, batch: &Batch) -> io::Result<Bytes> {
+        let exchange = async {
+            let mut stream = self.uplink.open().await.map_err(io::Error::other)?;
+            write(&mut stream, &SiteRequest::Fetch(batch.chunks()), &[]).await?;
+            read_up_to(&mut stream, batch.size() + 16).await
+        };
+        match taken(&transfer(batch.size(), exchange).await?).map_err(io::Error::other)? {
+            (FetchReply::Chunks, data) => Ok(data),
+            (FetchReply::Denied, _) => Err(io::Error::other("the hub no longer assigns this content to the site")),
+            (FetchReply::Busy, _) => Err(io::Error::other("the hub is busy with other transfers")),
+        }
+    }
+}
+
+/// Withdraws a hub's offer when its subscription ends, because the hub may have changed its target since.
+struct OfferGuard<'a>(&'a watch::Sender<Option<Arc<Offer>>>, &'a str);
+
+impl Drop for OfferGuard<'_> {
+    fn drop(&mut self) {
+        self.0.send_if_modified(|offer| offer.take_if(|offer| offer.hub == self.1).is_some());
+    }
+}
+
+impl Fleet {
+    /// Receives the desired state on a connection whenever `hub` is the one that provides it.
+    pub(in crate::wan::fleet) async fn follow_hub(&self, hub: &str, uplink: &Uplink) -> Infallible {
+        let mut backoff = BACKOFF[0];
+        loop {
+            self.until_provider(hub, true).await;
+            let Err(error) = tokio::select! {
+                biased;
+                () = self.until_provider(hub, false) => continue,
+                failed = self.receive_updates(hub, uplink) => failed,
+            };
+            if !uplink.has_ended() {
+                tracing::warn!(hub, %error, "could not receive the desired state from the hub; retrying");
+            }
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF[1]);
+        }
+    }
+
+    async fn until_provider(&self, hub: &str, is_provider: bool) {
+        let mut limits = self.delivery.limits.subscribe();
+        let mut changed = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
+        while (self.desired_state_hub().as_deref() == Some(hub)) != is_provider {
+            tokio::select! {
+                biased;
+                () = &mut changed => {}
+                Ok(()) = limits.changed() => {}
+            }
+        }
+    }
+
+    async fn receive_updates(&self, hub: &str, uplink: &Uplink) -> io::Result<Infallible> {
+        let _guard = OfferGuard(&self.delivery.offer, hub);
+        // A new leader may not have applied the last bundle yet.
+        self.server().barrier().await.map_err(io::Error::other)?;
+        let mut bundle = self.deps.store.snapshot().applied_bundle();
+        let mut stream = uplink.open().await.map_err(io::Error::other)?;
+        write(&mut stream, &SiteRequest::Follow(Position::of(&bundle)), &[]).await?;
+        loop {
+            let message = read_up_to(&mut stream, UPDATE_BYTES_MAX).await?;
+            let (update, _) = taken::<Update>(&message).map_err(io::Error::other)?;
+            let inline = update.apply_to(&mut bundle).map_err(io::Error::other)?;
+            let offer = Offer { hub: hub.to_owned(), bundle: bundle.clone(), inline, uplink: uplink.clone() };
+            self.delivery.offer.send_replace(Some(Arc::new(offer)));
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The part of the applied bundle that nodes run. Each node also stores it in its data directory.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::item_id;
+use crate::fleet::NAME_LABEL;
+use crate::fleet::blob::BlobRef;
+use crate::fleet::desired::{Definition, Item, ItemKind, RevisionId};
+use crate::state::State;
+
+/// The kinds of items whose content is a [`Definition`].
+pub(super) const KINDS: [ItemKind; 4] = [ItemKind::Plugin, ItemKind::Service, ItemKind::Check, ItemKind::Template];
+
+/// One block of configuration from the hub.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NamedDefinition {
+    /// The type of the block.
+    pub kind: ItemKind,
+    /// The name of the item.
+    pub name: String,
+    /// The block and the nodes that it selects.
+    pub definition: Definition,
+}
+
+impl NamedDefinition {
+    /// Whether the block selects a node with this name, given suitable metadata.
+    pub fn may_select(&self, node: &str) -> bool {
+        self.definition.nodes.get(NAME_LABEL).is_none_or(|pattern| agent_compat::go::matches(pattern, node))
+    }
+}
+
+/// The definitions for all nodes of a site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeDefinitions {
+    /// The applied revision.
+    pub revision: RevisionId,
+    /// See [`super::Applied::is_undo`].
+    pub is_undo: bool,
+    /// Plugins, services, checks and templates, in this order.
+    pub definitions: Vec<NamedDefinition>,
+    /// The plugin files, by plugin name.
+    pub plugin_files: BTreeMap<String, BlobRef>,
+}
+
+impl State {
+    /// The definitions of the applied bundle. Topic: [`super::topic`].
+    pub fn node_definitions(&self) -> NodeDefinitions {
+        let applied = self.applied().unwrap_or_default();
+        let items = |kind| self.applied_items(item_id(kind, ""));
+        // The leader has decoded every definition. One that is unreadable here has no body, so nodes report it.
+        let decode = |Item { kind, name, content }| {
+            let definition = self.blob(&content).and_then(|bytes| serde_json::from_slice(&bytes).ok());
+            NamedDefinition { kind, name, definition: definition.unwrap_or_default() }
+        };
+        NodeDefinitions {
+            revision: applied.revision,
+            is_undo: applied.is_undo,
+            definitions: KINDS.into_iter().flat_map(items).map(decode).collect(),
+            plugin_files: items(ItemKind::PluginFile).map(|item| (item.name, item.content)).collect(),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The desired state at a site: the record of the applied bundle, and the rules that change it.
+//!
+//! The site's leader stores the blobs of a bundle ([`transfer`]), validates the bundle ([`limits`]), and proposes one
+//! command that applies all of it ([`plan`]). Each node then runs the definitions that select it ([`NodeDefinitions`]).
+//!
+//! [`Collection::Applied`] has a `head`, one document for each item, and the list of blobs that an undo would need.
+
+mod definitions;
+pub mod limits;
+pub mod plan;
+#[cfg(test)]
+mod tests;
+pub mod transfer;
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+pub use definitions::{NamedDefinition, NodeDefinitions};
+
+use super::desired::{Bundle, Item, ItemKind, RevisionId};
+use crate::plugin::digest::Digest;
+use crate::plugin::release;
+use crate::state::State;
+use crate::state::tables::{Collection, Index};
+use crate::watch::Topic;
+
+const HEAD_ID: &str = "head";
+const PREVIOUS_ID: &str = "previous";
+const ITEM_PREFIX: &str = "item/";
+
+/// The bundle that a site has applied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Applied {
+    /// The hub that provided it.
+    pub hub: String,
+    /// The revision.
+    pub revision: RevisionId,
+    /// Whether the revision replaced a newer one.
+    pub is_undo: bool,
+    /// The digest of the list of items, so that this record changes with every item.
+    items: String,
+}
+
+/// Signals a change of the applied bundle.
+pub fn topic() -> Topic {
+    Topic::document(Collection::Applied, HEAD_ID)
+}
+
+/// The name in a site's plugin store of a plugin file from the hub. It differs from the plugin's name, so the file
+/// neither replaces a local one nor runs with the grants of a local `plugin` block.
+pub fn plugin_store_name(plugin: &str) -> String {
+    release::with_suffix(plugin, "--hub")
+}
+
+/// The ID of the document that records an item.
+pub(crate) fn item_id(kind: ItemKind, name: &str) -> String {
+    format!("{ITEM_PREFIX}{}/{name}", kind as u8)
+}
+
+impl State {
+    /// `None` if no hub has provided a desired state. Topic: [`topic`].
+    pub fn applied(&self) -> Option<Applied> {
+        serde_json::from_str(&self.document(Collection::Applied, HEAD_ID).value?.text).ok()
+    }
+
+    /// The revision that this site has applied, or zero. Topic: [`topic`].
+    pub fn applied_revision(&self) -> RevisionId {
+        self.applied().map_or(0, |applied| applied.revision)
+    }
+
+    /// The last index at which the applied bundle changed.
+    pub fn applied_index(&self) -> Index {
+        self.document(Collection::Applied, HEAD_ID).index
+    }
+
+    /// The items that this site has applied.
+    pub fn applied_bundle(&self) -> Bundle {
+        let items = self.applied_items(ITEM_PREFIX.to_owned()).map(|item| ((item.kind, item.name), item.content));
+        Bundle { revision: self.applied_revision(), items: items.collect() }
+    }
+
+    fn applied_items(&self, prefix: String) -> impl Iterator<Item = Item> {
+        let documents = self.documents_below(Collection::Applied, prefix);
+        documents.filter_map(|(_, document)| serde_json::from_str(&document.text).ok())
+    }
+
+    /// The blobs of the applied revision and of the one before it.
+    pub fn applied_blobs(&self) -> BTreeSet<Digest> {
+        let previous = self.document(Collection::Applied, PREVIOUS_ID).value;
+        let previous: PreviousBlobs =
+            previous.and_then(|found| serde_json::from_str(&found.text).ok()).unwrap_or_default();
+        let current = self.applied_items(ITEM_PREFIX.to_owned()).map(|item| item.content.digest);
+        previous.digests.iter().filter_map(|text| Digest::parse(text).ok()).chain(current).collect()
+    }
+
+    /// The hub that provides the desired state: the `configured` one, or else the one that has provided it so far, or
+    /// else the one that this site joined first.
+    pub fn desired_state_hub(&self, configured: Option<&str>) -> Option<String> {
+        let hubs: Vec<&str> = self.hubs().map(|(name, _)| name).collect();
+        if let Some(configured) = configured {
+            return hubs.contains(&configured).then(|| configured.to_owned());
+        }
+        let current = self.applied().map(|applied| applied.hub).filter(|hub| hubs.contains(&hub.as_str()));
+        current.or_else(|| hubs.into_iter().min_by_key(|name| self.hub_create_index(name)).map(str::to_owned))
+    }
+}
+
+/// The blobs that only the previous revision has.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct PreviousBlobs {
+    digests: BTreeSet<String>,
+}

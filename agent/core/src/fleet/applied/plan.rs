@@ -1,0 +1,178 @@
+//! Plans the command that makes a site's state match a bundle.
+//!
+//! The plan compares the bundle with the keys, policies and plugins that the site actually has. It therefore also
+//! reverts local changes to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use super::limits::{HubPermissions, decode, signature_of};
+use super::{Applied, HEAD_ID, ITEM_PREFIX, PREVIOUS_ID, PreviousBlobs, item_id, plugin_store_name};
+use crate::acl::record::Record;
+use crate::fleet::blob::BlobRef;
+use crate::fleet::delivery::Position;
+use crate::fleet::desired::{Bundle, Item, ItemKind, Items, PolicyItem};
+use crate::plugin::digest::Digest;
+use crate::plugin::release;
+use crate::state::bundle::BundleOp;
+use crate::state::tables::{Collection, Document, DocumentOp, PluginVersion};
+use crate::state::{Command, State};
+use crate::watch::Topic;
+
+/// The ID of a policy from a hub. It depends only on the name, so tokens stay linked even if the policy is removed and
+/// added again.
+pub fn policy_id(name: &str) -> String {
+    let hex = Digest::of(format!("lictor fleet policy\n{name}").as_bytes()).hex();
+    format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
+}
+
+/// The command that applies a validated bundle whose blobs are stored. `None` if the state already matches.
+///
+/// # Errors
+/// The content of an item is missing or invalid.
+pub fn apply(state: &State, hub: &str, bundle: &Bundle, allowed: &HubPermissions) -> Result<Option<Command>, String> {
+    let before = state.applied_bundle();
+    let mut ops = Vec::new();
+    for (kind, name) in before.items.keys().filter(|key| !bundle.items.contains_key(key)) {
+        ops.push(delete(Collection::Applied, item_id(*kind, name)));
+        // An item that the hub may no longer write stays as the site's own.
+        match (kind, allowed.require_item(*kind, name)) {
+            (ItemKind::Key, Ok(())) => ops.push(BundleOp::DeleteKey(name.clone())),
+            (ItemKind::Policy, Ok(())) => ops.push(delete(Collection::AclPolicy, policy_id(name))),
+            _ => {}
+        }
+    }
+    for ((kind, name), content) in &bundle.items {
+        if before.items.get(&(*kind, name.clone())) != Some(content) {
+            ops.push(put(&item_id(*kind, name), &Item { kind: *kind, name: name.clone(), content: *content }));
+        }
+        match kind {
+            ItemKind::Key if !has_key(state, name, content) => ops.push(BundleOp::PutKey(name.clone(), *content)),
+            ItemKind::Policy => ops.extend(put_policy(state, name, decode(state, content)?)),
+            _ => {}
+        }
+    }
+    ops.extend(prune_prefixes(state, &bundle.items));
+    ops.extend(change_plugins(state, &before.items, &bundle.items)?);
+    ops.extend(move_head(state, hub, &before, bundle));
+    Ok(command(state, ops))
+}
+
+/// The command that ends the management by a hub that the site has left. Keys, policies and plugin files stay.
+pub fn release(state: &State) -> Option<Command> {
+    let hub = state.applied()?.hub;
+    if state.hubs().any(|(name, _)| name == hub) {
+        return None;
+    }
+    let items = state.documents_below(Collection::Applied, ITEM_PREFIX).map(|(_, document)| document.id.clone());
+    let ids = items.chain([HEAD_ID, PREVIOUS_ID].map(str::to_owned));
+    command(state, ids.map(|id| delete(Collection::Applied, id)).collect())
+}
+
+/// The topics that signal a local change to the items of a bundle.
+pub fn managed_topics(bundle: &Bundle) -> Vec<Topic> {
+    let prefixes: Vec<&String> = names(&bundle.items, ItemKind::Prefix).map(|(name, _)| name).collect();
+    let topics = bundle.items.keys().filter_map(|(kind, name)| match kind {
+        ItemKind::Prefix => Some(Topic::KvPrefix(name.clone())),
+        ItemKind::Key if !prefixes.iter().any(|prefix| name.starts_with(*prefix)) => Some(Topic::KvKey(name.clone())),
+        ItemKind::Policy => Some(Topic::documents(Collection::AclPolicy)),
+        ItemKind::PluginFile => Some(Topic::PLUGINS),
+        _ => None,
+    });
+    topics.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Makes the operations conditional on the bundle that is applied now, so that a former leader changes nothing.
+pub(super) fn expect_head(state: &State) -> DocumentOp {
+    let index = state.document(Collection::Applied, HEAD_ID).value.map_or(0, |head| head.modify_index);
+    DocumentOp::Expect { collection: Collection::Applied, id: HEAD_ID.to_owned(), index }
+}
+
+fn command(state: &State, ops: Vec<BundleOp>) -> Option<Command> {
+    let condition = BundleOp::Document(expect_head(state));
+    (!ops.is_empty()).then(|| Command::ApplyBundle([condition].into_iter().chain(ops).collect()))
+}
+
+fn names(items: &Items, kind: ItemKind) -> impl Iterator<Item = (&String, &BlobRef)> {
+    let from = items.range((kind, String::new())..);
+    from.map_while(move |((of, name), content)| (*of == kind).then_some((name, content)))
+}
+
+fn put(id: &str, value: &impl Serialize) -> BundleOp {
+    let text = serde_json::to_string(value).expect("strings and numbers can be serialized");
+    let document = Box::new(Document::new(Collection::Applied, id, text.into()));
+    BundleOp::Document(DocumentOp::Put { document, cas: None })
+}
+
+fn delete(collection: Collection, id: String) -> BundleOp {
+    BundleOp::Document(DocumentOp::Delete { collection, id, cas: None })
+}
+
+fn has_key(state: &State, key: &str, content: &BlobRef) -> bool {
+    state.kv_get_ref(key).value.is_some_and(|entry| entry.flags == 0 && BlobRef::of(&entry.value) == *content)
+}
+
+fn put_policy(state: &State, name: &str, PolicyItem { description, rules }: PolicyItem) -> Option<BundleOp> {
+    let mut policy = Record::new(Collection::AclPolicy, &policy_id(name), name);
+    policy.set("Description", description.into());
+    policy.set("Rules", rules.into());
+    let stored = Record::by_id(state, Collection::AclPolicy, &policy.id);
+    let is_stored = stored.is_some_and(|stored| stored.name == name && stored.members == policy.members);
+    (!is_stored).then(|| BundleOp::Document(DocumentOp::Put { document: Box::new(policy.document()), cas: None }))
+}
+
+fn prune_prefixes<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item = BundleOp> + 'a {
+    let is_extra = |key: &str| !items.contains_key(&(ItemKind::Key, key.to_owned()));
+    let prefixes = names(items, ItemKind::Prefix).map(|(prefix, _)| prefix);
+    let with_extra_keys = prefixes.filter(move |prefix| state.kv.under(prefix).any(|entry| is_extra(&entry.key)));
+    with_extra_keys.map(|prefix| BundleOp::PrunePrefix(prefix.clone()))
+}
+
+/// The plugin files by their names in the site's store, each with its item name and its version text. The version of
+/// a release is the digest of its component, as in [`crate::plugin::release`].
+fn stored_plugins(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)> {
+    let files = || names(items, ItemKind::PluginFile);
+    let components: BTreeMap<String, _> = files().map(|file| (release::store_name(file.0), file)).collect();
+    let stored = files().map(|(name, content)| match components.get(name) {
+        Some((plugin, component)) => {
+            (release::store_name(&plugin_store_name(plugin)), (name, *content, component.digest.hex()))
+        }
+        None => (plugin_store_name(name), (name, *content, String::new())),
+    });
+    stored.collect()
+}
+
+fn change_plugins(state: &State, before: &Items, items: &Items) -> Result<Vec<BundleOp>, String> {
+    let wanted = stored_plugins(items);
+    let removed = stored_plugins(before).into_keys().filter(|name| !wanted.contains_key(name));
+    let mut ops: Vec<BundleOp> = removed.map(BundleOp::RemovePlugin).collect();
+    for (name, (item, BlobRef { digest, size }, version)) in wanted {
+        let (summary, signature) = ("Delivered by the hub".to_owned(), signature_of(state, items, item)?);
+        let version = PluginVersion { digest, version, summary, size, signature, publish_index: 0 };
+        let newest = state.plugins.get(&name).and_then(|plugin| plugin.versions.first());
+        if newest.is_none_or(|newest| PluginVersion { publish_index: 0, ..newest.clone() } != version) {
+            ops.push(BundleOp::PutPlugin(name, Box::new(version)));
+        }
+    }
+    Ok(ops)
+}
+
+fn move_head(state: &State, hub: &str, before: &Bundle, bundle: &Bundle) -> Vec<BundleOp> {
+    let applied = state.applied();
+    let of_this_hub = applied.as_ref().filter(|applied| applied.hub == hub);
+    let is_same_revision = of_this_hub.is_some_and(|applied| applied.revision == bundle.revision);
+    let is_undo = of_this_hub.is_some_and(|last| last.revision > bundle.revision || is_same_revision && last.is_undo);
+    let items = Position::of(bundle).items.hex();
+    let head = Applied { hub: hub.to_owned(), revision: bundle.revision, is_undo, items };
+    let mut ops = Vec::new();
+    if !is_same_revision {
+        let kept: BTreeSet<Digest> = bundle.items.values().map(|content| content.digest).collect();
+        let replaced = before.items.values().map(|content| content.digest).filter(|digest| !kept.contains(digest));
+        ops.push(put(PREVIOUS_ID, &PreviousBlobs { digests: replaced.map(|digest| digest.hex()).collect() }));
+    }
+    if applied.as_ref() != Some(&head) {
+        ops.push(put(HEAD_ID, &head));
+    }
+    ops
+}

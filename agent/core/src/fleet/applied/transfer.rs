@@ -1,0 +1,84 @@
+//! Plans the transfer of blobs into a site's Raft log, and their deletion.
+//!
+//! The stored chunks are the only record of a transfer, so any leader continues where the last one stopped.
+
+use std::collections::BTreeSet;
+
+use super::plan::expect_head;
+use crate::fleet::blob::{self, BlobRef, CHUNK_BYTES};
+use crate::fleet::delivery::{ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX};
+use crate::fleet::desired::Bundle;
+use crate::state::State;
+use crate::state::document::OPS_MAX;
+use crate::state::tables::{Collection, DocumentOp, UnixMs};
+
+/// Chunks that are requested and stored together.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Batch(Vec<(BlobRef, u32)>);
+
+fn chunk_size(blob: &BlobRef, number: u32) -> usize {
+    blob.size.saturating_sub(u64::from(number) * CHUNK_BYTES as u64).min(CHUNK_BYTES as u64) as usize
+}
+
+/// The batches that complete these blobs. A blob of several chunks must be sealed afterward.
+pub fn batches<'a>(state: &State, blobs: impl IntoIterator<Item = &'a BlobRef>) -> Vec<Batch> {
+    let mut batches = Vec::<Batch>::new();
+    for blob in blobs.into_iter().filter(|blob| !state.has_blob(blob)) {
+        let missing = match blob.chunks() {
+            0 | 1 => 0..1,
+            count => state.first_missing_chunk(blob).unwrap_or(count)..count,
+        };
+        for number in missing {
+            let has_room = |batch: &&mut Batch| {
+                batch.0.len() < FETCH_CHUNKS_MAX && batch.size() + chunk_size(blob, number) <= FETCH_BYTES_MAX
+            };
+            match batches.last_mut().filter(has_room) {
+                Some(batch) => batch.0.push((*blob, number)),
+                None => batches.push(Batch(vec![(*blob, number)])),
+            }
+        }
+    }
+    batches
+}
+
+impl Batch {
+    /// The chunks to request.
+    pub fn chunks(&self) -> Vec<ChunkId> {
+        self.0.iter().map(|(blob, number)| ChunkId { digest: blob.digest, number: *number }).collect()
+    }
+
+    /// The size of all chunks, in bytes.
+    pub fn size(&self) -> usize {
+        self.0.iter().map(|(blob, number)| chunk_size(blob, *number)).sum()
+    }
+
+    /// The operations that store the concatenated chunks. `None` if `data` has the wrong size or content.
+    pub fn store(&self, mut data: &[u8], now_ms: UnixMs) -> Option<Vec<DocumentOp>> {
+        let mut ops = Vec::new();
+        for (blob, number) in &self.0 {
+            let chunk = data.split_off(..chunk_size(blob, *number))?;
+            match blob.chunks() {
+                0 | 1 if BlobRef::of(chunk) != *blob => return None,
+                0 | 1 => ops.extend(blob::put_small(chunk, now_ms)),
+                _ => ops.extend(blob::put_chunk(&blob.digest, *number, chunk)),
+            }
+        }
+        data.is_empty().then_some(ops)
+    }
+}
+
+/// Whether blobs remain from a hub that this site has left.
+pub fn has_leftovers(state: &State) -> bool {
+    let has_blobs = state.documents_below(Collection::Blob, "").next().is_some();
+    has_blobs && state.has_left_all_hubs() && !state.is_hub()
+}
+
+/// The commands that delete the blobs that neither `target` nor the last two revisions need. A former hub also keeps
+/// the blobs of its own revisions.
+pub fn sweep(state: &State, target: &Bundle) -> Vec<Vec<DocumentOp>> {
+    let mut kept: BTreeSet<_> = state.applied_blobs();
+    kept.extend(state.revision_blobs());
+    kept.extend(target.items.values().map(|content| content.digest));
+    let ops: Vec<_> = state.blob_digests().difference(&kept).flat_map(|digest| blob::delete(state, digest)).collect();
+    ops.chunks(OPS_MAX - 1).map(|ops| [&[expect_head(state)], ops].concat()).collect()
+}

@@ -1,0 +1,139 @@
+//! The services and checks that a hub has assigned to this node.
+//!
+//! A local definition with the same ID takes precedence for as long as it exists. After a revision, the node runs all
+//! of the hub's checks again and tracks when the catalog has their results.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::input::{Definitions, Refusal};
+use super::machine::Local;
+use super::view::Source;
+use crate::Instant;
+use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use crate::state::tables::CheckId;
+
+/// The checks that are run again start at random times within this period.
+const RECHECK_SPREAD: Duration = Duration::from_millis(500);
+
+/// The state of the definitions from the hub.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HubStatus {
+    /// Whether the catalog has a result of each check that is newer than the last [`super::Input::Recheck`].
+    pub is_settled: bool,
+    /// The services and checks that are not registered, by ID.
+    pub refused: Vec<(String, Refusal)>,
+    /// The checks whose last registration in the catalog was denied by ACLs.
+    pub blocked_checks: BTreeSet<CheckId>,
+}
+
+impl Local {
+    /// Makes the registered definitions from the hub match the assigned ones. Unchanged checks are not touched.
+    pub(super) fn define_hub(&mut self, now: Instant) {
+        let assigned = Arc::clone(&self.settings.hub);
+        let (mut services, mut checks, mut refused) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut nested = Vec::new();
+        for spec in &assigned.services {
+            match self.put_hub_service(now, spec.clone()) {
+                Ok(of_service) => {
+                    services.insert(spec.service.id.clone());
+                    nested.extend(of_service);
+                }
+                Err(refusal) => refused.push((spec.service.id.clone(), refusal)),
+            }
+        }
+        let gone =
+            self.view.services.iter().filter(|(id, found)| found.source == Source::Hub && !services.contains(*id));
+        gone.map(|(id, _)| id.clone()).collect::<Vec<_>>().iter().for_each(|id| self.remove_service(id));
+        for spec in nested.into_iter().chain(assigned.checks.iter().cloned()) {
+            let id = spec.id.clone();
+            let result =
+                if checks.contains(&id) { Err(Refusal::DuplicateCheck) } else { self.put_hub_check(now, spec) };
+            match result {
+                Ok(()) => _ = checks.insert(id),
+                Err(refusal) => refused.push((id, refusal)),
+            }
+        }
+        let gone = self.view.checks.iter().filter(|(id, found)| found.source == Source::Hub && !checks.contains(*id));
+        gone.map(|(id, _)| id.clone()).collect::<Vec<_>>().iter().for_each(|id| self.remove_check(id));
+        let blocked_checks = self.view.hub.blocked_checks.intersection(&checks).cloned().collect();
+        self.set_hub_status(HubStatus { refused, blocked_checks, is_settled: self.view.hub.is_settled });
+    }
+
+    /// Applies the assigned definitions again, because a local one may have appeared or disappeared.
+    pub(super) fn redefine_hub(&mut self, now: Instant) {
+        if *self.settings.hub != Definitions::default() {
+            self.define_hub(now);
+        }
+    }
+
+    /// Registers a service, and returns its checks.
+    fn put_hub_service(&mut self, now: Instant, mut spec: ServiceSpec) -> Result<Vec<CheckSpec>, Refusal> {
+        let registered = self.view.services.get(&spec.service.id).cloned();
+        if registered.as_ref().is_some_and(|found| found.source != Source::Hub) {
+            return Err(Refusal::DefinedLocally);
+        }
+        self.give_port(&mut spec)?;
+        let mut checks = std::mem::take(&mut spec.checks);
+        checks.iter_mut().for_each(|check| check.service_id.clone_from(&spec.service.id));
+        if let Some(registered) = registered.filter(|_| spec.service.enable_tag_override) {
+            spec.service.tags.clone_from(&registered.service.tags);
+        }
+        self.add_service(now, spec, Source::Hub, false).map(|()| checks)
+    }
+
+    fn put_hub_check(&mut self, now: Instant, mut spec: CheckSpec) -> Result<(), Refusal> {
+        self.fill_in(&mut spec);
+        match self.view.checks.get(&spec.id) {
+            Some(found) if found.source != Source::Hub => return Err(Refusal::DefinedLocally),
+            Some(found) if *found.spec == spec => return Ok(()),
+            _ => {}
+        }
+        let id = spec.id.clone();
+        self.add_check(now, spec, Source::Hub)?;
+        self.awaited.insert(id);
+        Ok(())
+    }
+
+    /// Runs the hub's checks, and the other checks of `plugins`, again soon. They keep their status meanwhile.
+    pub(super) fn recheck(&mut self, now: Instant, plugins: &BTreeSet<String>) {
+        let uses_plugin =
+            |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin, .. } if plugins.contains(plugin));
+        let affected =
+            self.view.checks.values().filter(|check| check.source == Source::Hub || uses_plugin(&check.spec));
+        let probed = affected.map(|check| Arc::clone(&check.spec)).filter(|spec| spec.kind.is_probed());
+        for spec in probed.collect::<Vec<_>>() {
+            self.disarm(&spec.id);
+            let stagger = self.draw(RECHECK_SPREAD);
+            self.schedule.start(now, &spec.id, Duration::from_millis(spec.interval_ms), stagger);
+            self.awaited.insert(spec.id.clone());
+        }
+        self.is_rechecking = true;
+        self.set_hub_status(HubStatus { is_settled: false, ..HubStatus::clone(&self.view.hub) });
+    }
+
+    /// Notes that the results have reached the catalog. Later changes of a status do not revoke that.
+    pub(super) fn settle_hub(&mut self) {
+        if self.is_rechecking && self.awaited.is_empty() && self.pending.is_empty() {
+            self.is_rechecking = false;
+            self.set_hub_status(HubStatus { is_settled: true, ..HubStatus::clone(&self.view.hub) });
+        }
+    }
+
+    /// Records whether ACLs denied the registration of a check from the hub.
+    pub(super) fn note_hub_check_blocked(&mut self, id: &CheckId, is_blocked: bool) {
+        if self.view.hub.blocked_checks.contains(id) != is_blocked {
+            let blocked = &mut Arc::make_mut(&mut self.view.hub).blocked_checks;
+            _ = if is_blocked { blocked.insert(id.clone()) } else { blocked.remove(id) };
+            self.changed();
+        }
+    }
+
+    fn set_hub_status(&mut self, status: HubStatus) {
+        if *self.view.hub != status {
+            self.view.hub = Arc::new(status);
+            self.changed();
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Services and checks from a hub.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::*;
+
+fn from_hub(checks: Vec<CheckSpec>) -> Arc<Definitions> {
+    let till = ServiceSpec { service: service("till", &["hub"]), checks, token: String::new() };
+    Arc::new(Definitions { services: vec![till], checks: Vec::new() })
+}
+
+fn recheck(world: &mut World) {
+    world.step(Input::Recheck(BTreeSet::new()));
+    world.pass(Duration::from_secs(1));
+}
+
+fn is_settled(world: &World) -> bool {
+    world.local.view().hub.is_settled
+}
+
+#[test]
+fn a_revision_settles_only_when_the_catalog_has_a_new_result() {
+    let mut world = World::new();
+    let check = CheckSpec { failures_before_warning: 1, failures_before_critical: 2, ..tcp("port") };
+    world.step(Input::Hub(from_hub(vec![check.clone()])));
+    recheck(&mut world);
+    assert!(!is_settled(&world));
+    world.finish_run(Status::Passing, "open");
+    assert!(is_settled(&world));
+
+    // The run that is in flight has used the previous plugin or files.
+    world.pass(Duration::from_secs(11));
+    let (id, run) = world.runs.pop().unwrap();
+    world.step(Input::Hub(from_hub(vec![check])));
+    recheck(&mut world);
+    world.step(Input::ProbeDone { id, run, outcome: Outcome { status: Status::Passing, output: "old".into() } });
+    assert_eq!((world.check("port"), is_settled(&world)), ((Status::Passing, "open".into()), false));
+    world.finish_run(Status::Critical, "closed");
+    assert_eq!((world.check("port").0, is_settled(&world)), (Status::Warning, false));
+    world.pass(Duration::from_secs(11));
+    world.is_reachable = false;
+    world.finish_run(Status::Critical, "closed");
+    assert!(!is_settled(&world));
+    world.is_reachable = true;
+    world.pass(Duration::from_secs(120));
+    assert_eq!((world.in_catalog("port").unwrap().0, is_settled(&world)), (Status::Critical, true));
+}
+
+#[test]
+fn a_changed_ttl_check_settles_with_its_next_update() {
+    let mut world = World::new();
+    for seconds in [100, 200] {
+        world.step(Input::Hub(from_hub(vec![ttl("beat", seconds)])));
+        recheck(&mut world);
+        assert!(!is_settled(&world));
+        world.ttl("beat", Status::Passing, "");
+        assert!(is_settled(&world));
+    }
+    world.step(Input::Hub(from_hub(vec![ttl("beat", 200)])));
+    recheck(&mut world);
+    assert!(is_settled(&world));
+}
+
+#[test]
+fn a_local_definition_wins_for_as_long_as_it_exists() {
+    let mut world = World::with(|settings| settings.hub = from_hub(vec![ttl("beat", 100)]));
+    world.step(Input::Load { config: Definitions::default(), persisted: Default::default() });
+    world.step(Input::Reload(Definitions::default()));
+    let source = |world: &World| world.local.view().services["till"].source;
+    assert_eq!((source(&world), world.local.view().checks.len(), world.persisted.len()), (Source::Hub, 1, 0));
+
+    world.add_service("till", Vec::new());
+    world.step(Input::Hub(from_hub(vec![ttl("beat", 100)])));
+    assert_eq!((source(&world), world.local.view().checks.len()), (Source::Api, 0));
+    assert_eq!(world.local.view().hub.refused, [("till".to_owned(), Refusal::DefinedLocally)]);
+
+    world.step(Input::RemoveService { id: "till".into() });
+    assert_eq!((source(&world), world.local.view().hub.refused.len()), (Source::Hub, 0));
+    world.step(Input::Hub(Arc::default()));
+    assert!(world.local.view().services.is_empty() && world.local.view().checks.is_empty());
+}

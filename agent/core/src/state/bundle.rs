@@ -1,0 +1,77 @@
+//! Applies the desired state from a hub in one step. [`crate::fleet::applied::plan`] chooses the operations.
+//!
+//! Values and plugin files are read from blobs that earlier commands stored, so the command stays small.
+
+use serde::{Deserialize, Serialize};
+
+use super::command::{KvOp, KvWrite, Refusal, Reply};
+use super::plugin::CHUNK_BYTES;
+use super::tables::{Collection, DocumentOp, PluginVersion};
+use super::write::Write;
+use crate::fleet::applied::item_id;
+use crate::fleet::blob::BlobRef;
+use crate::fleet::desired::ItemKind;
+
+/// A part of [`super::Command::ApplyBundle`]. Variants are only appended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BundleOp {
+    /// Changes or tests a document.
+    Document(DocumentOp),
+    /// Sets a key to the content of a blob.
+    PutKey(String, BlobRef),
+    /// Deletes a key.
+    DeleteKey(String),
+    /// Deletes the keys below a prefix that are not recorded as items.
+    PrunePrefix(String),
+    /// Copies a blob into the plugin store, and publishes it under a name.
+    PutPlugin(String, Box<PluginVersion>),
+    /// Removes a plugin from the store.
+    RemovePlugin(String),
+}
+
+impl Write<'_> {
+    /// Performs all operations or none. Returns false if a condition fails or a blob is missing.
+    pub(super) fn apply_bundle(&mut self, ops: &[BundleOp]) -> Reply {
+        let done = self.all_or_nothing(|draft| ops.iter().try_for_each(|op| draft.bundle_op(op)));
+        done.map_or_else(|stopped| stopped, |()| Reply::Bool(true))
+    }
+
+    fn bundle_op(&mut self, op: &BundleOp) -> Result<(), Reply> {
+        let result = match op {
+            BundleOp::Document(op) => return self.document_op(op),
+            BundleOp::PutKey(key, content) => {
+                let value = self.state.blob(content).ok_or(Reply::Bool(false))?.into();
+                self.kv(&KvOp::Set(KvWrite { key: key.clone(), value, flags: 0 })).map(drop)
+            }
+            BundleOp::DeleteKey(key) => self.kv(&KvOp::Delete { key: key.clone() }).map(drop),
+            BundleOp::PrunePrefix(prefix) => self.prune_prefix(prefix),
+            BundleOp::PutPlugin(name, version) => {
+                let content = self.state.blob(&BlobRef { digest: version.digest, size: version.size });
+                self.put_plugin(name, version, &content.ok_or(Reply::Bool(false))?)
+            }
+            BundleOp::RemovePlugin(name) => {
+                self.plugin_remove(name);
+                Ok(())
+            }
+        };
+        result.map_err(Reply::Refused)
+    }
+
+    fn prune_prefix(&mut self, prefix: &str) -> Result<(), Refusal> {
+        let is_extra =
+            |key: &String| self.state.document(Collection::Applied, &item_id(ItemKind::Key, key)).value.is_none();
+        let extra: Vec<String> = self.state.kv.under(prefix).map(|entry| entry.key.clone()).filter(is_extra).collect();
+        extra.into_iter().try_for_each(|key| self.kv(&KvOp::Delete { key }).map(drop))
+    }
+
+    fn put_plugin(&mut self, name: &str, version: &PluginVersion, content: &[u8]) -> Result<(), Refusal> {
+        // An unfinished upload under this digest may have other content.
+        if self.state.plugin_files.get(&version.digest).is_some_and(|file| !file.is_complete()) {
+            self.state.plugin_files.remove(&version.digest);
+        }
+        for (number, chunk) in (0..).zip(content.chunks(CHUNK_BYTES as usize)) {
+            self.plugin_chunk(&version.digest, version.size, number * CHUNK_BYTES, &chunk.into())?;
+        }
+        self.plugin_set(name, version, None).map(drop)
+    }
+}

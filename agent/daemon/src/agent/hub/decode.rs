@@ -1,0 +1,245 @@
+//! Decodes a definition from the hub, and enforces the `fleet` block and `wan.hub_policy` on it.
+//!
+//! The ordinary decoders reject unknown fields. The results are destructured here without `..`, so a new field does not
+//! compile until it has been classified.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use agent_api::definition::{Defaults, decode_check, decode_services};
+use agent_core::acl::{Access, Resource};
+use agent_core::fleet::applied::NamedDefinition;
+use agent_core::fleet::applied::limits::HubPermissions;
+use agent_core::fleet::desired::ItemKind;
+use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use agent_core::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
+use agent_core::state::catalog::SERF_HEALTH;
+use agent_local::plugin::settings::{Origin, PluginSettings, settings as decode_plugin};
+use agent_render::language::{Functions, Refusal};
+use agent_render::{Dialect, Template, Value};
+use agent_template::settings::{Exec, TemplateSettings, of_agent};
+
+use crate::config::FleetLimits;
+
+/// The template functions that run commands, or read or write the node's files, environment, output or private keys.
+const DENIED_FUNCTIONS: [&str; 9] =
+    ["plugin", "file", "writeToFile", "env", "envOrDefault", "mustEnv", "caLeaf", "spew_dump", "spew_printf"];
+
+/// The longest `command_timeout`. A new revision waits for a running command.
+pub(super) const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(300);
+
+/// A definition that is ready to run.
+pub(super) enum Block {
+    Plugin(PluginSettings),
+    /// A service, and its sidecar proxy if it has one.
+    Services(Vec<ServiceSpec>),
+    Check(CheckSpec),
+    Template(Box<TemplateSettings>),
+}
+
+/// Returns why the site does not accept the definition, if it does not.
+pub(super) fn decode(named: &NamedDefinition, limits: &FleetLimits, hub: &HubPermissions) -> Result<Block, String> {
+    let body = Some(&named.definition.body).filter(|body| body.is_object()).ok_or("the definition is not a block")?;
+    match named.kind {
+        ItemKind::Plugin => plugin(decode_plugin(body)?, limits).map(Block::Plugin),
+        ItemKind::Service => {
+            let services = decode_services(body, &Defaults::file()).map_err(|error| error.to_string())?;
+            services.into_iter().map(|spec| service(spec, limits, hub)).collect::<Result<_, _>>().map(Block::Services)
+        }
+        ItemKind::Check => {
+            let spec = decode_check(body, &Defaults::file()).map_err(|error| error.to_string())?;
+            // Only the node knows the name of the service that has this ID.
+            match spec.service_id.is_empty() {
+                true => hub.require_all(Access::Write, |name| Resource::Node(name), "write on all nodes")?,
+                false => hub.require_all(Access::Write, |name| Resource::Service(name), "write on all services")?,
+            }
+            check(spec, limits).map(Block::Check)
+        }
+        ItemKind::Template => {
+            // A template reads with the agent's token, and its errors can quote the data.
+            hub.require_all(Access::Read, |name| Resource::Key(name), "read on all keys")?;
+            hub.require_all(Access::Read, |name| Resource::Node(name), "read on all nodes")?;
+            hub.require_all(Access::Read, |name| Resource::Service(name), "read on all services")?;
+            let decoded = of_agent([("template".to_owned(), body.clone())].into_iter().collect())?.templates.pop();
+            template(decoded.ok_or("the definition is empty")?, limits).map(Box::new).map(Block::Template)
+        }
+        _ => Err("the item is not a definition".to_owned()),
+    }
+}
+
+fn forbid(is_set: bool, field: &str) -> Result<(), String> {
+    if is_set { Err(format!("{field} is not allowed in a definition from the hub: remove it")) } else { Ok(()) }
+}
+
+fn plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<PluginSettings, String> {
+    // `plugin_memory_max` bounds the limits of all plugins together.
+    let PluginSettings { origin, grants, limits: _, trials: _ } = &settings;
+    forbid(matches!(origin, Origin::File(_)), "path")?;
+    match grants.exceeds(&limits.plugin_allow) {
+        Some(key) => Err(format!("allow.{key} exceeds the site's fleet.plugin_allow")),
+        None => Ok(settings),
+    }
+}
+
+fn service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermissions) -> Result<ServiceSpec, String> {
+    let ServiceSpec { service, checks, token } = spec;
+    forbid(!token.is_empty(), "token")?;
+    if service.id == "consul" {
+        return Err("the service ID \"consul\" is reserved".to_owned());
+    }
+    if !service.kind.is_empty() && !limits.allow_proxies {
+        return Err("a proxy or sidecar needs fleet.allow_proxies = true at the site".to_owned());
+    }
+    for name in [Some(service.name.clone()), service.proxy_destination()].into_iter().flatten() {
+        hub.require(Access::Write, Resource::Service(&name), &format!("write on the service {name:?}"))?;
+    }
+    let checks = checks.into_iter().map(|spec| check(spec, limits)).collect::<Result<_, _>>()?;
+    Ok(ServiceSpec { service, checks, token })
+}
+
+fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String> {
+    let CheckSpec {
+        id,
+        kind,
+        token,
+        deregister_critical_service_after_ms,
+        without_agent_tls,
+        name: _,
+        notes: _,
+        service_id: _,
+        initial_status: _,
+        interval_ms: _,
+        timeout_ms: _,
+        success_before_passing: _,
+        failures_before_warning: _,
+        failures_before_critical: _,
+        output_bytes_max: _,
+    } = &mut spec;
+    if [SERF_HEALTH, NODE_MAINTENANCE_ID].contains(&id.as_str()) || id.starts_with(SERVICE_MAINTENANCE_PREFIX) {
+        return Err(format!("the check ID {id:?} is reserved"));
+    }
+    forbid(!token.is_empty(), "token")?;
+    // The service would disappear from the site's report instead of failing.
+    forbid(*deregister_critical_service_after_ms > 0, "deregister_critical_service_after")?;
+    *without_agent_tls = true;
+    match kind {
+        CheckKind::Http { method, url: _, header: _, body: _, disable_redirects: _, tls: _ } => {
+            if !["", "GET", "HEAD"].contains(&method.as_str()) && !limits.http_methods.contains(method) {
+                return Err(format!("the method {method:?} is not in the site's fleet.http_methods"));
+            }
+        }
+        CheckKind::Script { args } => {
+            *args = match named_command(args, limits)? {
+                [line] => vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()],
+                words => words.to_vec(),
+            };
+        }
+        CheckKind::Docker { .. } => forbid(true, "docker_container_id")?,
+        CheckKind::Fixed => forbid(true, "os_service")?,
+        // Each node decides whether the hub may use a plugin of its own configuration.
+        CheckKind::Plugin { plugin: _, config: _ }
+        | CheckKind::Tcp { address: _, use_tls: _, tls: _ }
+        | CheckKind::Udp { address: _ }
+        | CheckKind::Grpc { target: _, use_tls: _, tls: _ }
+        | CheckKind::H2ping { address: _, use_tls: _, tls: _ }
+        | CheckKind::Ttl { ttl_ms: _ }
+        | CheckKind::Alias { node: _, service: _ } => {}
+    }
+    Ok(spec)
+}
+
+/// The site's command that `words` name. The hub cannot add arguments.
+fn named_command<'a>(words: &[String], limits: &'a FleetLimits) -> Result<&'a [String], String> {
+    let command = if let [name] = words { limits.commands.get(name) } else { None };
+    command
+        .map(Vec::as_slice)
+        .ok_or_else(|| format!("the command {:?} is not in the site's fleet.commands", words.join(" ")))
+}
+
+fn template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<TemplateSettings, String> {
+    let TemplateSettings {
+        renderer,
+        for_each,
+        group,
+        check,
+        source,
+        contents,
+        destination,
+        perms,
+        user,
+        owning_group,
+        exec,
+        delimiters,
+        options,
+        is_confined,
+        config: _,
+        create_dest_dirs: _,
+        backup: _,
+        error_fatal: _,
+        wait: _,
+    } = &mut settings;
+    let texts = [(&*for_each, "for_each"), (group, "template_group"), (source, "source"), (user, "user")];
+    for (text, field) in texts.into_iter().chain([(&*owning_group, "group"), (&options.sandbox, "sandbox_path")]) {
+        forbid(!text.is_empty(), field)?;
+    }
+    forbid(perms.is_some_and(|mode| mode > 0o777), "a setuid, setgid or sticky bit in perms")?;
+    (options.sandbox, *is_confined) = (directory_of(destination, &limits.template_directories)?, true);
+    options.denied.extend(DENIED_FUNCTIONS.map(str::to_owned));
+    if renderer.is_empty() {
+        Template::parse(destination, contents.clone(), delimiters, &AllowedFunctions).map_err(|error| {
+            format!("{error} (a template from the hub cannot call {})", DENIED_FUNCTIONS.join(", "))
+        })?;
+    }
+    if let Some(exec) = exec {
+        let Exec { command, timeout, .. } = exec.clone();
+        forbid(*exec != Exec { command: command.clone(), timeout, ..Exec::default() }, "exec")?;
+        if timeout.is_zero() || timeout > COMMAND_TIMEOUT_MAX {
+            return Err("command_timeout must be more than 0s and at most 5m".to_owned());
+        }
+        exec.command = named_command(&command, limits)?.to_vec();
+    }
+    if let Some(check) = check {
+        *check = match named_command(std::slice::from_ref(check), limits)? {
+            [line] => line.clone(),
+            words => {
+                words.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
+            }
+        };
+    }
+    Ok(settings)
+}
+
+/// The allowed directory that contains a destination. Symbolic links are checked when the file is written.
+fn directory_of(destination: &str, directories: &[PathBuf]) -> Result<String, String> {
+    // A `check` command receives the path in a shell line.
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-+@".contains(&byte);
+    let is_name = |name: &str| !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain);
+    let mut below = directories.iter().filter_map(|directory| {
+        let rest = destination.strip_prefix(directory.to_str()?.trim_end_matches('/'))?.strip_prefix('/')?;
+        Some((Path::new(directory), rest))
+    });
+    match below.next() {
+        Some((directory, rest)) if rest.split('/').all(is_name) => Ok(directory.display().to_string()),
+        Some(_) => Err("each name in the destination must consist of letters, digits and ._-+@, and must not start \
+            with a dot"
+            .to_owned()),
+        None => Err("the destination is not in the site's fleet.template_directories".to_owned()),
+    }
+}
+
+/// Rejects a denied function when the template is parsed. The renderer rejects it again when it is called.
+struct AllowedFunctions;
+
+impl Functions for AllowedFunctions {
+    fn knows(&self, name: &str) -> bool {
+        !DENIED_FUNCTIONS.contains(&name) && Dialect::ConsulTemplate.knows(name)
+    }
+
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+        Dialect::ConsulTemplate.call(name, arguments)
+    }
+
+    fn execute_template(&self) -> &'static str {
+        Dialect::ConsulTemplate.execute_template()
+    }
+}

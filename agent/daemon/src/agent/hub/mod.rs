@@ -1,0 +1,157 @@
+//! Runs the plugins, services, checks and templates that a hub has assigned to this node, next to the node's own.
+//!
+//! ```text
+//! source.rs    gets the definitions from the servers, and stores them in the data directory
+//! decode.rs    decodes one definition within the limits of the `fleet` block
+//! plan.rs      combines the definitions with the node's own configuration
+//! progress.rs  runs the templates, and publishes when a revision has settled
+//! ```
+
+mod decode;
+mod plan;
+mod progress;
+mod source;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use agent_cluster::acl::AccessControl;
+use agent_core::fleet::applied::NodeDefinitions;
+use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
+use agent_core::local::Input;
+use agent_endpoints::Api;
+use agent_local::plugin::Plugins;
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinSet;
+
+pub(super) use plan::NodeConfig;
+use plan::Plan;
+
+use super::Settings;
+use crate::plugin_updates;
+
+/// The stored definitions, which are loaded before the agent's services are.
+pub(super) struct Restored {
+    config: NodeConfig,
+    received: NodeDefinitions,
+    plan: Plan,
+    data_dir: Option<PathBuf>,
+}
+
+impl Restored {
+    /// Adds the definitions to `settings` and `plugins`. Otherwise anti-entropy would deregister them at each start.
+    pub async fn load(settings: &mut Settings, plugins: Option<&Plugins>, access: &AccessControl) -> Restored {
+        let slots = plugins.map(Plugins::slots).unwrap_or_default();
+        let config = NodeConfig {
+            name: settings.identity.node_name.clone(),
+            meta: settings.adjustable.meta.clone(),
+            limits: settings.fleet.clone(),
+            plugins: slots.iter().map(|(name, slot)| (name.clone(), slot.settings.clone())).collect(),
+            template_destinations: settings.template_destinations.clone(),
+        };
+        let received = source::load(settings.data_dir.as_deref()).await;
+        let plan = Plan::new(&config, &received, access);
+        settings.local.hub = Arc::clone(&plan.definitions);
+        if let Some(plugins) = plugins.filter(|_| plan.plugins != config.plugins) {
+            plugins.declare(plan.plugins.clone());
+            settings.local.plugins = plugins.known();
+        }
+        Restored { config, received, plan, data_dir: settings.data_dir.clone() }
+    }
+
+    /// Starts the update loops of all plugins.
+    pub fn start(self, api: &Arc<Api>) -> Arc<HubDefinitions> {
+        let Restored { config, received, plan, data_dir } = self;
+        let plugin_updates = plugin_updates::Deps::new(api, data_dir.as_deref());
+        let mut plugin_loops = JoinSet::new();
+        plugin_updates.iter().for_each(|deps| plugin_updates::spawn(deps, &mut plugin_loops));
+        set_site_limits(api, &config);
+        Arc::new(HubDefinitions {
+            api: Arc::clone(api),
+            data_dir,
+            plugin_updates,
+            inputs: Mutex::new(Inputs { config, received, plugin_loops }),
+            plan: watch::Sender::new(Arc::new(plan)),
+        })
+    }
+}
+
+struct Inputs {
+    config: NodeConfig,
+    received: NodeDefinitions,
+    /// The update loops of the hub's plugins and of the node's own.
+    plugin_loops: JoinSet<()>,
+}
+
+/// The definitions from the hub on a running agent. It also owns the plugin declarations, which have both sources.
+pub(super) struct HubDefinitions {
+    api: Arc<Api>,
+    data_dir: Option<PathBuf>,
+    /// `None` in the simulator.
+    plugin_updates: Option<plugin_updates::Deps>,
+    /// Locked while a change takes effect.
+    inputs: Mutex<Inputs>,
+    plan: watch::Sender<Arc<Plan>>,
+}
+
+impl HubDefinitions {
+    /// Follows the applied revision for as long as it is polled.
+    pub async fn run(self: Arc<Self>) {
+        tokio::join!(source::follow(&self), progress::run(&self.api, self.plan.subscribe()));
+    }
+
+    /// Changes the node's own configuration.
+    pub async fn configure(&self, change: impl FnOnce(&mut NodeConfig)) {
+        let mut inputs = self.inputs.lock().await;
+        change(&mut inputs.config);
+        set_site_limits(&self.api, &inputs.config);
+        self.replan(&mut inputs).await;
+    }
+
+    async fn receive(&self, received: NodeDefinitions) {
+        let mut inputs = self.inputs.lock().await;
+        if inputs.received != received {
+            source::store(self.data_dir.as_deref(), &received).await;
+            inputs.received = received;
+            self.replan(&mut inputs).await;
+        }
+    }
+
+    async fn replan(&self, inputs: &mut Inputs) {
+        let (old, new) = (self.plan.borrow().clone(), Plan::new(&inputs.config, &inputs.received, &self.api.access));
+        if *old == new {
+            return;
+        }
+        let plugins =
+            self.api.plugins.as_ref().zip(self.plugin_updates.as_ref()).filter(|_| old.plugins != new.plugins);
+        // Sending fails only while the agent shuts down.
+        if let Some((plugins, _)) = plugins {
+            inputs.plugin_loops.shutdown().await;
+            plugins.declare(new.plugins.clone());
+            let _ = self.api.local.send(Input::Plugins(plugins.known())).await;
+        }
+        if old.definitions != new.definitions {
+            let _ = self.api.local.send(Input::Hub(Arc::clone(&new.definitions))).await;
+        }
+        // The trial runs of a new plugin version use the checks of the same revision.
+        if let Some((_, deps)) = plugins {
+            plugin_updates::spawn(deps, &mut inputs.plugin_loops);
+        }
+        self.plan.send_replace(Arc::new(new));
+    }
+}
+
+/// Tells a server what to accept from the hub while it is the leader.
+fn set_site_limits(api: &Api, config: &NodeConfig) {
+    let Api::Server(server) = api else { return };
+    let limits = config.limits.clone();
+    server.fleet.set_site_limits(SiteLimits {
+        hub: limits.hub.clone(),
+        permissions: HubPermissions::new(server.fleet.settings().hub_policy.as_deref()),
+        plugin_trust: api.limits.plugin_trust.clone(),
+        kv_value_bytes_max: api.limits.kv_value_bytes_max as u64,
+        definitions: Arc::new(move |named, permissions| decode::decode(named, &limits, permissions).map(drop)),
+    });
+}

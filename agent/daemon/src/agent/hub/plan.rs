@@ -1,0 +1,138 @@
+//! Decides which definitions from the hub this node runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use agent_cluster::acl::AccessControl;
+use agent_core::fleet::applied::limits::HubPermissions;
+use agent_core::fleet::applied::{NamedDefinition, NodeDefinitions};
+use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::selects;
+use agent_core::health::spec::{CheckKind, CheckSpec};
+use agent_core::local::Definitions;
+use agent_local::plugin::PluginDeclarations;
+use agent_local::plugin::settings::{Origin, PluginSettings};
+use agent_template::settings::TemplateSettings;
+
+use super::decode::{Block, decode};
+use crate::agent::give_token;
+use crate::config::FleetLimits;
+
+/// The parts of the node's own configuration that affect the hub's definitions.
+#[derive(Clone, Default)]
+pub(in crate::agent) struct NodeConfig {
+    pub name: String,
+    pub meta: BTreeMap<String, String>,
+    pub limits: FleetLimits,
+    pub plugins: PluginDeclarations,
+    pub template_destinations: Vec<PathBuf>,
+}
+
+/// What the node runs.
+#[derive(Default, PartialEq)]
+pub(super) struct Plan {
+    pub revision: RevisionId,
+    /// The node's own plugins and the hub's.
+    pub plugins: PluginDeclarations,
+    /// The plugins whose version the hub chooses.
+    pub hub_plugins: BTreeSet<String>,
+    pub definitions: Arc<Definitions>,
+    pub templates: Vec<TemplateSettings>,
+    /// The definitions that select this node but cannot run, by name, each with the reason.
+    pub unusable: Vec<(String, String)>,
+}
+
+impl Plan {
+    pub fn new(config: &NodeConfig, received: &NodeDefinitions, access: &AccessControl) -> Plan {
+        let mut plan = Plan::without_tokens(config, received);
+        give_token(access, Arc::make_mut(&mut plan.definitions));
+        plan
+    }
+
+    pub(super) fn without_tokens(config: &NodeConfig, received: &NodeDefinitions) -> Plan {
+        let mut plan = Plan { revision: received.revision, plugins: config.plugins.clone(), ..Plan::default() };
+        for named in &received.definitions {
+            if selects(&named.definition.nodes, &config.name, &config.meta)
+                && let Err(reason) = plan.add(config, received, named)
+            {
+                plan.unusable.push((named.name.clone(), format!("{}: {reason}", named.kind.name())));
+            }
+        }
+        plan
+    }
+
+    /// Whether the hub has no effect on this node.
+    pub fn is_empty(&self) -> bool {
+        let has_definitions = *self.definitions != Definitions::default() || !self.templates.is_empty();
+        self.revision == 0 && !has_definitions && self.hub_plugins.is_empty()
+    }
+
+    fn add(&mut self, config: &NodeConfig, received: &NodeDefinitions, named: &NamedDefinition) -> Result<(), String> {
+        // Only the servers have `wan.hub_policy`, and the leader has enforced it.
+        match decode(named, &config.limits, &HubPermissions::default())? {
+            Block::Plugin(settings) => self.add_plugin(config, received, &named.name, settings)?,
+            Block::Services(services) => {
+                services.iter().flat_map(|spec| &spec.checks).try_for_each(|check| self.admit_check(config, check))?;
+                Arc::make_mut(&mut self.definitions).services.extend(services);
+            }
+            Block::Check(check) => {
+                self.admit_check(config, &check)?;
+                Arc::make_mut(&mut self.definitions).checks.push(check);
+            }
+            Block::Template(template) => {
+                if config.template_destinations.iter().any(|own| own == Path::new(&template.destination)) {
+                    return Err("this node has its own template with this destination, which takes precedence".into());
+                }
+                if !template.renderer.is_empty() {
+                    self.admit_use(config, &template.renderer)?;
+                }
+                self.templates.push(*template);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_plugin(
+        &mut self,
+        config: &NodeConfig,
+        received: &NodeDefinitions,
+        name: &str,
+        mut settings: PluginSettings,
+    ) -> Result<(), String> {
+        if let Some(file) = received.plugin_files.get(name) {
+            settings.origin = Origin::Hub { digest: file.digest, is_undo: received.is_undo };
+        }
+        if let Some(own) = config.plugins.get(name) {
+            if !config.limits.replaceable_plugins.contains(name) {
+                return Err("this node has its own plugin block with this name, which takes precedence: rename one \
+                    of the two, or add the name to fleet.replaceable_plugins"
+                    .to_owned());
+            }
+            settings = PluginSettings { origin: settings.origin, ..own.clone() };
+        }
+        self.plugins.insert(name.to_owned(), settings);
+        self.hub_plugins.insert(name.to_owned());
+        Ok(())
+    }
+
+    fn admit_check(&self, config: &NodeConfig, check: &CheckSpec) -> Result<(), String> {
+        match &check.kind {
+            CheckKind::Plugin { plugin, .. } => self.admit_use(config, plugin),
+            _ => Ok(()),
+        }
+    }
+
+    /// The hub chooses the plugin's config, and with it what the plugin does with its grants.
+    fn admit_use(&self, NodeConfig { limits, .. }: &NodeConfig, plugin: &str) -> Result<(), String> {
+        let declared =
+            self.plugins.get(plugin).ok_or_else(|| format!("plugin {plugin:?} is not declared on this node"))?;
+        let is_listed = limits.usable_plugins.contains(plugin) || limits.replaceable_plugins.contains(plugin);
+        match is_listed || declared.grants.exceeds(&limits.plugin_allow).is_none() {
+            true => Ok(()),
+            false => Err(format!(
+                "this node's plugin {plugin:?} has grants beyond fleet.plugin_allow: add it to fleet.usable_plugins"
+            )),
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Brings a plan into effect in order, and publishes the node's progress.
+//!
+//! Plugins come first, then templates and their commands, then a new run of each check. A rollout gate therefore never
+//! sees a result that predates a part of the revision.
+
+use std::collections::BTreeMap;
+use std::future::{pending, poll_fn};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use agent_core::fleet::report::{NodeProgress, Problem, ProblemKind};
+use agent_core::local::{Input, LocalView, Source};
+use agent_core::plugin::digest::Digest;
+use agent_endpoints::Api;
+use agent_endpoints::own_api::OwnApi;
+use agent_local::plugin::Slot;
+use agent_template::Settings;
+use agent_template::settings::of_agent;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use super::decode::COMMAND_TIMEOUT_MAX;
+use super::plan::Plan;
+use crate::agent::templates::Templates;
+
+/// A template that has waited this long for a missing key counts as failed.
+const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(30);
+
+const BLOCKED: &str = "ACLs deny the registration: grant write on it to acl.tokens.config_file_service_registration, \
+    or to the agent's default token";
+
+/// The result of each plugin's wanted version. `None` while it is being loaded or tested.
+type PluginOutcomes = BTreeMap<String, Option<Result<Digest, String>>>;
+
+pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>) {
+    let (mut templates, mut was_empty) = (None::<Templates>, true);
+    loop {
+        let plan = plans.borrow_and_update().clone();
+        let attempt = Attempt::new(api, &plan);
+        let is_idle = std::mem::replace(&mut was_empty, plan.is_empty()) && plan.is_empty();
+        attempt.publish(is_idle, Vec::new());
+        if let Some(running) = templates.take() {
+            running.stop_within(COMMAND_TIMEOUT_MAX).await;
+        }
+        tokio::select! {
+            biased;
+            changed = plans.changed() => if changed.is_err() { return },
+            () = attempt.settle(&mut templates), if !is_idle => {}
+        }
+    }
+}
+
+/// One attempt to bring a plan into effect.
+struct Attempt<'a> {
+    api: &'a Arc<Api>,
+    plan: &'a Plan,
+    slots: Vec<Arc<Slot>>,
+}
+
+impl<'a> Attempt<'a> {
+    fn new(api: &'a Arc<Api>, plan: &'a Plan) -> Attempt<'a> {
+        let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
+        let renderers = plan.templates.iter().map(|template| &template.renderer);
+        let slots = plan.hub_plugins.iter().chain(renderers).filter_map(|name| slots.get(name).cloned()).collect();
+        Attempt { api, plan, slots }
+    }
+
+    /// Publishes the progress until the outcome of a plugin changes, which makes the other results outdated.
+    async fn settle(&self, templates: &mut Option<Templates>) {
+        let outcomes = self.plugins_where(|outcomes| outcomes.values().all(Option::is_some)).await;
+        let rest = async {
+            self.start_templates(templates).await;
+            self.until_rendered().await;
+            // Sending fails only while the agent shuts down.
+            let _ = self.api.local.send(Input::Recheck(self.plan.hub_plugins.clone())).await;
+            let mut template_changes = self.api.hub_templates.changes();
+            loop {
+                let view = self.api.local.view();
+                self.publish(view.hub.is_settled, self.problems(&outcomes, &view));
+                if view.hub.is_settled && self.plan.is_empty() {
+                    return pending().await;
+                }
+                tokio::select! {
+                    biased;
+                    _ = self.api.local.changed(view.version) => {}
+                    Ok(()) = template_changes.changed() => {}
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.plugins_where(|now| *now != outcomes) => {}
+            () = rest => {}
+        }
+    }
+
+    async fn plugins_where(&self, condition: impl Fn(&PluginOutcomes) -> bool) -> PluginOutcomes {
+        loop {
+            let mut changes: Vec<_> = self.slots.iter().map(|slot| Box::pin(slot.changed())).collect();
+            let outcomes = self.slots.iter().map(|slot| (slot.name.clone(), slot.outcome())).collect();
+            if condition(&outcomes) {
+                return outcomes;
+            }
+            poll_fn(|context| match changes.iter_mut().any(|change| change.as_mut().poll(context).is_ready()) {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            })
+            .await;
+        }
+    }
+
+    /// A new runner reads the keys of this revision. It does not touch files that are unchanged.
+    async fn start_templates(&self, templates: &mut Option<Templates>) {
+        let states = &self.api.hub_templates;
+        if self.plan.templates.is_empty() {
+            return states.replace(Vec::new());
+        }
+        states.unsettle();
+        let defaults = of_agent(serde_json::Map::new()).expect("an empty configuration is valid");
+        let settings = Settings { templates: self.plan.templates.clone(), max_stale: Duration::ZERO, ..defaults };
+        *templates = Some(Templates::start(settings, OwnApi::new(Arc::clone(self.api)), Arc::clone(states)).await);
+    }
+
+    async fn until_rendered(&self) {
+        let (states, deadline) = (&self.api.hub_templates, Instant::now() + MISSING_DATA_TIMEOUT);
+        let mut changes = states.changes();
+        loop {
+            let is_late = Instant::now() >= deadline;
+            let states = states.all().clone();
+            let is_done = |destination: &String| {
+                let mut found = states.iter().filter(|state| state.destination == *destination);
+                found.any(|state| state.is_settled() || is_late && !state.waits_for.is_empty())
+            };
+            if self.plan.templates.iter().all(|template| is_done(&template.destination)) {
+                return;
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = changes.changed() => {}
+                () = sleep_until(deadline), if !is_late => {}
+                else => return pending().await,
+            }
+        }
+    }
+
+    fn problem(&self, kind: ProblemKind, name: &str, detail: impl ToString) -> Problem {
+        let node = self.api.identity.node_name.clone();
+        Problem { kind, node, service: String::new(), name: name.to_owned(), detail: detail.to_string() }
+    }
+
+    fn problems(&self, outcomes: &PluginOutcomes, view: &LocalView) -> Vec<Problem> {
+        let definition =
+            |name: &str, detail: &dyn ToString| self.problem(ProblemKind::Definition, name, detail.to_string());
+        let mut problems: Vec<_> = view.hub.refused.iter().map(|(id, refusal)| definition(id, refusal)).collect();
+        let is_from_hub = |id: &&String| view.services.get(*id).is_some_and(|service| service.source == Source::Hub);
+        let is_of_registered =
+            |id: &&String| view.checks.get(*id).is_some_and(|check| !view.blocked.contains(&check.check.service_id));
+        let blocked =
+            view.blocked.iter().filter(is_from_hub).chain(view.hub.blocked_checks.iter().filter(is_of_registered));
+        problems.extend(blocked.map(|id| definition(id, &BLOCKED)));
+        for (name, outcome) in outcomes {
+            if let Some(Err(reason)) = outcome {
+                problems.push(self.problem(ProblemKind::Plugin, name, reason));
+            }
+        }
+        for state in self.api.hub_templates.all().iter() {
+            if !state.error.is_empty() {
+                problems.push(self.problem(ProblemKind::Template, &state.destination, &state.error));
+            } else if !state.is_settled() && !state.waits_for.is_empty() {
+                let detail = format!("the template is waiting for {}", state.waits_for.join(", "));
+                problems.push(self.problem(ProblemKind::Template, &state.destination, detail));
+            }
+        }
+        problems
+    }
+
+    fn publish(&self, settled: bool, more: Vec<Problem>) {
+        let unusable =
+            self.plan.unusable.iter().map(|(name, reason)| self.problem(ProblemKind::Definition, name, reason));
+        let progress = NodeProgress { revision: self.plan.revision, settled, problems: unusable.chain(more).collect() };
+        self.api.hub_progress.send_if_modified(|last| {
+            let is_new =
+                |problem: &&Problem| problem.kind == ProblemKind::Definition && !last.problems.contains(problem);
+            for Problem { name, detail, .. } in progress.problems.iter().filter(is_new) {
+                tracing::warn!(definition = ?name, reason = ?detail, "cannot use a definition from the hub");
+            }
+            std::mem::replace(last, progress.clone()) != progress
+        });
+    }
+}

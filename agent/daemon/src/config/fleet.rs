@@ -1,0 +1,94 @@
+//! The `fleet` block: what a site's hub may cause on this node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, PathBuf};
+
+use agent_core::fleet::is_name;
+use agent_core::state::plugin::check_name;
+use agent_local::plugin::settings::{Grants, grants};
+use serde_json::Value;
+
+use super::build::Reader;
+
+/// The limits on the definitions from a hub. The default allows no file, command or grant.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FleetLimits {
+    /// The hub that provides the desired state.
+    pub hub: Option<String>,
+    /// The directories in which templates may write.
+    pub template_directories: Vec<PathBuf>,
+    /// The commands that templates and checks may name: a shell line, or a program with its arguments.
+    pub commands: BTreeMap<String, Vec<String>>,
+    /// The most that a plugin may be granted.
+    pub plugin_allow: Grants,
+    /// The node's own plugins that checks and templates may use, whatever their grants.
+    pub usable_plugins: BTreeSet<String>,
+    /// The node's own plugins for which the hub may also supply the file.
+    pub replaceable_plugins: BTreeSet<String>,
+    /// The methods that HTTP checks may use in addition to GET and HEAD.
+    pub http_methods: BTreeSet<String>,
+    /// Whether services may be mesh proxies or have sidecars.
+    pub allow_proxies: bool,
+}
+
+pub(super) fn config(reader: &mut Reader<'_>) -> FleetLimits {
+    let document = reader.document;
+    let mut report = |key: &str, error: &str| reader.mistakes.push(format!("fleet.{key}: {error}"));
+    let hub = document.text("fleet.hub").filter(|name| !name.is_empty()).map(str::to_ascii_lowercase);
+    if hub.as_deref().is_some_and(|name| !is_name(name)) {
+        report("hub", "must be the datacenter name of a hub");
+    }
+    let template_directories: Vec<_> =
+        document.list("fleet.template_directories").into_iter().map(PathBuf::from).collect();
+    for path in &template_directories {
+        if !path.is_absolute() || path.parent().is_none() || path.components().any(|part| part == Component::ParentDir)
+        {
+            report("template_directories", &format!("{path:?} must be an absolute path without .., other than /"));
+        }
+    }
+    let mut plugins = |key: &str| {
+        let names = document.list(&format!("fleet.{key}"));
+        names.iter().filter_map(|name| check_name(name).err()).for_each(|error| report(key, &error));
+        names.into_iter().collect()
+    };
+    let (usable_plugins, replaceable_plugins) = (plugins("usable_plugins"), plugins("replaceable_plugins"));
+    let plugin_allow = match &document.definitions("fleet.plugin_allow")[..] {
+        [] => Ok(Grants::default()),
+        [block] => grants(block),
+        _ => Err("only one block is allowed: merge them".to_owned()),
+    };
+    FleetLimits {
+        hub,
+        template_directories,
+        commands: commands(&document.definitions("fleet.commands"))
+            .inspect_err(|error| report("commands", error))
+            .unwrap_or_default(),
+        plugin_allow: plugin_allow.inspect_err(|error| report("plugin_allow", error)).unwrap_or_default(),
+        usable_plugins,
+        replaceable_plugins,
+        http_methods: document.list("fleet.http_methods").iter().map(|method| method.to_ascii_uppercase()).collect(),
+        allow_proxies: document.bool("fleet.allow_proxies").unwrap_or(false),
+    }
+}
+
+fn commands(blocks: &[Value]) -> Result<BTreeMap<String, Vec<String>>, String> {
+    let mut commands = BTreeMap::new();
+    for block in blocks {
+        for (name, command) in block.as_object().ok_or("must map names to commands")? {
+            if !is_name(name) {
+                return Err(format!(
+                    "the name {name:?} must have 1 to 63 lowercase letters, digits, dashes or underscores"
+                ));
+            }
+            let words = match command {
+                Value::Array(words) => words.iter().map(|word| word.as_str().map(str::to_owned)).collect(),
+                line => line.as_str().map(|line| vec![line.to_owned()]),
+            };
+            let words = words.filter(|words: &Vec<String>| words.first().is_some_and(|program| !program.is_empty()));
+            let words = words
+                .ok_or_else(|| format!("{name} must be a shell line, or a list of a program and its arguments"))?;
+            commands.insert(name.clone(), words);
+        }
+    }
+    Ok(commands)
+}

@@ -1,0 +1,46 @@
+//! `/v1/internal/hub-definitions`: a site's client agents get the definitions that the hub has assigned to them.
+
+use std::sync::Arc;
+
+use agent_core::fleet::applied::{self, NodeDefinitions};
+use agent_core::state::tables::Collection;
+use agent_core::state::{QueryResult, State};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+
+use crate::ServerApi;
+use crate::read::{ReadOptions, read};
+use crate::routes::{Reach, Route, route};
+
+pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/hub-definitions/" => show).reaching(Reach::Ours)];
+
+/// With more blob documents than this, the definitions may be too large to decode on the runtime.
+const INLINE_DOCUMENTS_MAX: usize = 16;
+
+/// Decodes the definitions of the applied bundle.
+pub async fn decode(state: Arc<State>) -> NodeDefinitions {
+    if state.documents_below(Collection::Blob, "").nth(INLINE_DOCUMENTS_MAX).is_none() {
+        return state.node_definitions();
+    }
+    match tokio::task::spawn_blocking(move || state.node_definitions()).await {
+        Ok(definitions) => definitions,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// Every client agent sends this query, so it needs no permission while there are no definitions to protect.
+async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (node, options) = (request.rest(), ReadOptions::parse(api, request)?);
+    let snapshot =
+        |state: &State| QueryResult { index: state.applied_index(), value: state.applied().map(|_| state.clone()) };
+    let mut found = read(api, &options, || vec![applied::topic()], snapshot).await?;
+    let mut received = NodeDefinitions::default();
+    if let Some(state) = found.value.take() {
+        request.require(Access::Write, Resource::Node(node))?;
+        received = decode(Arc::new(state)).await;
+        received.definitions.retain(|named| named.may_select(node));
+    }
+    Ok(found.json(api, request, &received))
+}
