@@ -17,6 +17,7 @@ mod doctor;
 mod encrypted_dns;
 mod faults;
 mod fleet;
+mod fleet_directory;
 mod https;
 mod import_consul;
 mod invite;

@@ -39,6 +39,7 @@ pages! {
     backup: "docs/backup.md", "running_agent -dev";
     certificates: "docs/certificates.md", "";
     clusters: "docs/clusters.md", "";
+    desired_state: "docs/desired-state.md", "";
     installation: "docs/installation.md", "";
     mesh: "docs/mesh.md", "";
     monitoring: "docs/monitoring.md", "running_agent -dev";

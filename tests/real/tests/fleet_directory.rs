@@ -1,0 +1,154 @@
+//! `lictor fleet` against a real hub: plans, uploads through followers and client agents, and concurrent applies.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use real::address::own_address;
+use real::agent::{Agent, Binary, PATIENCE};
+use real::http::get;
+use real::pool::until;
+use serde_json::Value;
+
+const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+
+/// Runs a command with a token. Returns the exit code, and the output of both streams.
+fn lictor(address: Ipv4Addr, token: &str, words: &[&str]) -> (i32, String) {
+    let mut command = Command::new(Binary::Lictor.path());
+    command.args(words).env("CONSUL_HTTP_ADDR", format!("{address}:8500")).env("CONSUL_HTTP_TOKEN", token);
+    let output = command.output().expect("the binary starts");
+    (
+        output.status.code().expect("an exit code"),
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into(),
+    )
+}
+
+#[track_caller]
+fn expect((code, output): (i32, String), expected_code: i32, texts: &[&str]) -> String {
+    assert!(code == expected_code && texts.iter().all(|text| output.contains(text)), "{texts:?}: {code}: {output}");
+    output
+}
+
+fn write(path: &Path, content: impl AsRef<[u8]>) {
+    fs::create_dir_all(path.parent().expect("a parent")).expect("a writable directory");
+    fs::write(path, content).expect("a writable file");
+}
+
+#[test]
+fn a_directory_is_planned_and_applied_for_a_site() {
+    let disk = tempfile::tempdir().unwrap();
+    let start = |name: &str, more: &str| {
+        let arguments = ["-server", "-bootstrap", "-datacenter", name, more];
+        let mut agent = Agent::start_member(disk.path(), name, own_address(), &[], &arguments);
+        agent.wait_for_leadership();
+        agent
+    };
+    let acls =
+        format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" }} }}"#);
+    let mut hub = start("hub", &acls);
+    let run = |words: &[&str]| lictor(hub.address, ROOT, words);
+    let invitation = until(PATIENCE, "an invitation", || {
+        let (code, output) = run(&["invite", "-site", "-label=ring=1"]);
+        output.lines().next().filter(|_| code == 0).map(str::to_owned)
+    });
+    let mut shop = start("shop", &format!("-retry-join-wan={invitation}"));
+    shop.wait_for_line("site connection established");
+    let path = disk.path().join("fleet").display().to_string();
+    let fleet = |words: &[&str]| run(&[&["fleet"], words, &[&path]].concat());
+    let describe = |price: &str, secret: &str| {
+        let text = format!(
+            r#"assignment "base" {{
+              sites = {{ ring = "1" }}
+              keys "c/" {{ values = {{ price = "{price}" }} }}
+              keys "private/" {{ sensitive = true values = {{ pin = "{secret}" }} }}
+            }}
+            assignment "swiss" {{
+              sites = {{ country = "ch" }}
+              keys "c/" {{ values = {{ price = "swiss" }} }}
+            }}"#
+        );
+        write(&Path::new(&path).join("fleet.hcl"), text);
+    };
+
+    describe("1", "hunter1");
+    let unmatched = "fleet.hcl:6: assignment \"swiss\" matches no site";
+    expect(fleet(&["plan", "-detailed-exitcode"]), 2, &["+ key c/price (1 site: shop)", unmatched]);
+    expect(fleet(&["apply", "-author=ann", "-message=first"]), 0, &["Stored revision 1."]);
+    expect(fleet(&["plan", "-detailed-exitcode"]), 0, &["No changes"]);
+    expect(fleet(&["apply"]), 0, &["No changes"]);
+
+    describe("2\\x1b", "hunter2");
+    let plan = expect(fleet(&["apply", "-store-only"]), 0, &["    - 1\n    + 2\\u{1b}\n", "~ key private/pin"]);
+    assert!(!plan.contains("hunter"), "{plan}");
+    expect(fleet(&["apply", "-base=0"]), 1, &["The stable revision is 1, not 0"]);
+    let list: Value = serde_json::from_str(&run(&["fleet", "revisions", "-format=json"]).1).unwrap();
+    assert_eq!([&list[0]["Status"], &list[1]["Status"], &list[1]["Author"]], ["stored", "stable", "ann"]);
+    assert_eq!(list[1]["AccessorID"].as_str().map(str::len), Some(ROOT.len()));
+
+    expect(run(&["acl", "policy", "create", "-name=review", "-rules=operator = \"read\" acl = \"read\""]), 0, &[]);
+    let token: Value =
+        serde_json::from_str(&run(&["acl", "token", "create", "-policy-name=review", "-format=json"]).1).unwrap();
+    let review = |verb| lictor(hub.address, token["SecretID"].as_str().unwrap(), &["fleet", verb, &path]);
+    expect(review("plan"), 0, &["~ key c/price", "needs acl = \"write\""]);
+    expect(review("apply"), 1, &["Permission denied"]);
+
+    expect(run(&["site", "label", "shop", "country=ch"]), 0, &[]);
+    expect(fleet(&["apply"]), 1, &["fleet.hcl:8: ", "give site shop different content for key \"c/price\""]);
+    expect(run(&["fleet", "show", "shop", "-revision=1"]), 0, &["5      assignment \"swiss\"", "Warning: assignment"]);
+
+    write(&Path::new(&path).join("fleet.hcl"), r#"site "typo" { keys "c/" {} }"#);
+    expect(fleet(&["apply"]), 1, &["- key c/price (1 site: shop)", "pass -allow-empty"]);
+    expect(lictor(shop.address, "", &["fleet", "apply", &path]), 1, &["shop is a site of hub"]);
+    write(&Path::new(&path).join("fleet.hcl"), "");
+    expect(fleet(&["apply"]), 1, &["assigns nothing"]);
+    expect(fleet(&["apply", "-allow-empty"]), 0, &["Stored revision 3."]);
+    assert!(!hub.said().iter().any(|line| line.contains("hunter")));
+}
+
+#[test]
+fn only_one_of_several_concurrent_applies_wins() {
+    let disk = tempfile::tempdir().unwrap();
+    let addresses = [(); 4].map(|()| own_address());
+    let start = |(index, address): (usize, &_)| {
+        let role: &[&str] = if index < 3 { &["-server", "-bootstrap-expect=3"] } else { &[] };
+        Agent::start_member(disk.path(), &format!("n{index}"), *address, &addresses[..3], role)
+    };
+    let agents: Vec<Agent> = addresses.iter().enumerate().map(start).collect();
+    let directory = |index: usize| -> PathBuf {
+        let root = disk.path().join(format!("fleet{index}"));
+        write(&root.join("fleet.hcl"), r#"assignment "all" { keys "c/" { source = "files" } }"#);
+        write(&root.join("files/own"), vec![index as u8; 400_000]);
+        write(&root.join("files/shared"), vec![9; 400_000]);
+        (0..300).for_each(|key| write(&root.join(format!("files/small/{key}")), key.to_string()));
+        root
+    };
+    let paths: Vec<String> = (0..agents.len()).map(|index| directory(index).display().to_string()).collect();
+    until(PATIENCE, "three voters, and a plan through every agent", || {
+        let has_voters =
+            lictor(agents[0].address, "", &["operator", "raft", "list-peers"]).1.matches("true").count() == 3;
+        (has_voters && agents.iter().all(|agent| lictor(agent.address, "", &["fleet", "plan", &paths[0]]).0 == 0))
+            .then_some(())
+    });
+
+    let results: Vec<(i32, String)> = std::thread::scope(|scope| {
+        let apply = |(address, path)| scope.spawn(move || lictor(address, "", &["fleet", "apply", "-base=0", path]));
+        let threads: Vec<_> =
+            agents.iter().map(|agent| agent.address).zip(paths.iter().map(String::as_str)).map(apply).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
+
+    assert_eq!(results.iter().filter(|(code, _)| *code == 0).count(), 1, "{results:#?}");
+    for ((code, output), (agent, path)) in results.iter().zip(agents.iter().zip(&paths)) {
+        assert!(*code == 0 || output.contains("stable revision"), "{output}");
+        assert_eq!(lictor(agent.address, "", &["fleet", "plan", "-detailed-exitcode", path]).0, 2 * code);
+    }
+    for (agent, path) in agents.iter().zip(&paths).rev() {
+        expect(lictor(agent.address, "", &["fleet", "apply", path]), 0, &[]);
+        let stable = get(agent.address, "/v1/fleet/rollout")["Stable"].clone();
+        let items = get(agent.address, &format!("/v1/fleet/revision/{stable}"))["Assignments"][0]["Items"].clone();
+        let own = format!("/v1/fleet/blob/{}", items[1]["Content"]["Digest"].as_str().unwrap());
+        let stored = real::http::request(agent.address, "GET", &own, b"").body;
+        assert!(stored == fs::read(Path::new(path).join("files/own")).unwrap());
+    }
+}
