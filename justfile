@@ -107,6 +107,16 @@ fleets COUNT="300" FIRST="0":
     program="$(cargo test --workspace --test federation --no-run --config profile.dev.opt-level=1 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
         seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_fleet --nocapture
 
+# Simulate staged rollouts with power cuts: COUNT seeds starting at FIRST, on all cores.
+rollouts COUNT="300" FIRST="0":
+    program="$(cargo test --workspace --test federation --no-run 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
+        seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_rollout --quiet
+
+# Roll out good and bad revisions to SITES real sites, of which 10% are offline.
+real-rollout SITES="100":
+    cargo build --workspace --all-targets --quiet
+    SITES={{SITES}} cargo test --workspace --test suite rollout::a_bad_revision
+
 # Simulate gossip among MEMBERS agents and print the timings. 5,000 members need several minutes and 8 GB of memory.
 gossip MEMBERS="1000":
     GOSSIP_MEMBERS={{MEMBERS}} cargo test --release -p sim --test gossip -- --nocapture --test-threads 1

@@ -50,6 +50,7 @@ mod plugins_systemd;
 mod pool;
 mod recover;
 mod restrictions;
+mod rollout;
 mod rust_client;
 mod sdk;
 mod secure_example;

@@ -10,6 +10,7 @@ mod idle;
 mod model;
 mod operator;
 mod plan;
+pub mod rollout;
 mod setup;
 mod workload;
 
@@ -51,11 +52,15 @@ struct Fleet {
 
 /// Runs a plan. `seed` determines all randomness except that inside TLS and QUIC. Call outside a runtime.
 pub fn run(seed: u64, plan: Plan) -> Report {
+    simulate(seed, plan, Fleet::run)
+}
+
+fn simulate(seed: u64, plan: Plan, story: impl FnOnce(&mut Fleet) -> Result<(), String>) -> Report {
     let (ground, random, users) = driver::environment(seed);
     let (api, (hosts, model, invitation, fault)) = (Api::new(&ground), Default::default());
     let mut fleet =
         Fleet { plan, ground, random, hosts, users, api, model, invitation, fault, step_ms_max: STEP_MS_MAX };
-    let broken = fleet.run().err().into_iter().collect();
+    let broken = story(&mut fleet).err().into_iter().collect();
     fleet.destroy(&fleet.nodes(|_| true));
     Report { digest: fleet.ground.trace.digest(), broken, tail: fleet.ground.trace.tail() }
 }

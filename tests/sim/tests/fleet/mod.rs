@@ -1,5 +1,7 @@
 //! A hub and its sites: seeded histories, fixed scenarios and planted bugs.
 
+mod rollout;
+
 use std::time::Duration;
 
 use sim::fleet::{Bug, Change, Episode, Fault, Outage, Plan, Site, run};

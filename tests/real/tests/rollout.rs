@@ -1,0 +1,174 @@
+//! Staged rollouts to real sites. `SITES` sets their number; every tenth site is offline during the rollouts.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use real::address::own_address;
+use real::agent::{Agent, Binary};
+use real::guests::{another_version, guest};
+use real::http::{get, request};
+use real::pool::until;
+use serde_json::Value;
+
+/// A hundred debug builds compile a plugin at the same time.
+const DEADLINE: Duration = Duration::from_secs(240);
+
+struct Fleet {
+    root: tempfile::TempDir,
+    hub: Agent,
+    invitation: String,
+}
+
+fn server(root: &Path, name: &str, address: Ipv4Addr, more: &[&str]) -> Agent {
+    let data = format!("-data-dir={}", root.join(name).display());
+    let common =
+        ["-server", "-bootstrap", "-node=box", "-datacenter", name, &data, r#"-hcl=wan { keep_alive = "5s" }"#];
+    Agent::start_at(address, Binary::Lictor, &[&common, more].concat())
+}
+
+impl Fleet {
+    fn start(sites: usize) -> Fleet {
+        let root = tempfile::tempdir().unwrap();
+        let mut hub = server(root.path(), "hub", own_address(), &[]);
+        hub.wait_for_leadership();
+        let (_, invitation) = hub.command(&["invite", "-site", &format!("-uses={sites}")]);
+        Fleet { root, hub, invitation: invitation.lines().next().unwrap().to_owned() }
+    }
+
+    /// All sites share a file system, so each has its own template directory.
+    fn site(&self, number: usize, address: Ipv4Addr) -> Agent {
+        let output = self.output(number);
+        fs::create_dir_all(&output).unwrap();
+        let limits = format!("-hcl=fleet {{ template_directories = [{output:?}] }}");
+        server(self.root.path(), &format!("shop-{number}"), address, &["-retry-join-wan", &self.invitation, &limits])
+    }
+
+    fn output(&self, site: usize) -> PathBuf {
+        self.root.path().join(format!("out-{site}"))
+    }
+
+    /// The version of the fleet directory that a site has rendered.
+    fn rendered(&self, site: usize) -> String {
+        fs::read_to_string(self.output(site).join("till.conf")).unwrap_or_default()
+    }
+
+    /// Applies a plugin, a check that uses it, and a template. Returns the exit code and the output.
+    fn apply(&self, version: &str, plugin: &[u8], sites: usize) -> (Option<i32>, String) {
+        let directory = self.root.path().join("fleet");
+        fs::create_dir_all(directory.join("files")).unwrap();
+        fs::write(directory.join("files/probe.wasm"), plugin).unwrap();
+        let mut text = format!(
+            r#"assignment "all" {{
+              keys "config/" {{ values = {{ version = "{version}" }} }}
+              plugin "probe" {{ source = "files/probe.wasm" limits {{ cpu = "5s" wall = "30s" }} }}
+              service {{ name = "till" port = 1 check {{ plugin = "probe" interval = "30s" }} }}
+            }}
+            "#
+        );
+        for site in 0..sites {
+            let destination = self.output(site).join("till.conf");
+            text += &format!(
+                "site \"shop-{site}\" {{ template {{ contents = \"{{{{ key `config/version` }}}}\" destination = {destination:?} }} }}\n"
+            );
+        }
+        fs::write(directory.join("fleet.hcl"), text).unwrap();
+        let output = Command::new(Binary::Lictor.path())
+            .args(["fleet", "apply", "-stages=ring=0,30%", "-wait=1s"])
+            .arg(directory)
+            .env("CONSUL_HTTP_ADDR", format!("{}:8500", self.hub.address))
+            .output()
+            .unwrap();
+        (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    }
+
+    fn until_sites(&self, count: usize, what: &str, condition: impl Fn(&Value) -> bool) {
+        until(DEADLINE, what, || {
+            let sites = get(self.hub.address, "/v1/sites");
+            (sites.as_array()?.iter().filter(|site| condition(site)).count() == count).then_some(())
+        });
+    }
+
+    fn until_running(&self, count: usize, revision: u64) {
+        self.until_sites(count, &format!("{count} healthy sites with revision {revision}"), |site| {
+            let report = &site["Report"];
+            (&site["Status"], &report["AppliedRevision"], &report["Converged"], &report["ProblemCount"])
+                == (&"online".into(), &revision.into(), &true.into(), &0.into())
+        });
+    }
+}
+
+/// The revisions that a site has applied since it started, from its log.
+fn history(site: &mut Agent) -> Vec<u64> {
+    let applied = site.said().iter().filter(|line| line.contains("applied the desired state"));
+    applied.map(|line| line.split("revision=").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap()).collect()
+}
+
+#[test]
+fn a_bad_revision_stops_at_the_first_stage_and_offline_sites_get_only_the_final_one() {
+    let count = std::env::var("SITES").map_or(6, |count| count.parse().unwrap());
+    let fleet = Fleet::start(count);
+    let mut sites: Vec<Agent> = (0..count).map(|number| fleet.site(number, own_address())).collect();
+    fleet.until_running(count, 0);
+    assert!(fleet.hub.command(&["site", "label", "shop-0", "ring=0"]).0);
+    let online = count - count.div_ceil(10);
+    let stopped: Vec<Ipv4Addr> = sites.drain(online..).map(|site| site.address).collect();
+    fleet.until_sites(stopped.len(), "offline sites", |site| site["Status"] == "offline");
+
+    let (code, output) = fleet.apply("one", &guest("trivial"), count);
+    assert_eq!(code, Some(0), "{output}");
+    for (number, site) in sites.iter().enumerate() {
+        let checks = get(site.address, "/v1/health/checks/till");
+        assert_eq!((&checks[0]["Status"], &checks[0]["Output"]), (&"passing".into(), &"ok".into()));
+        assert_eq!(fleet.rendered(number), "one");
+    }
+
+    let (code, output) = fleet.apply("two", &guest("trapping"), count);
+    assert_eq!(code, Some(2), "{output}");
+    assert!(output.contains("Revision 2 was undone") && output.contains("shop-0: "), "{output}");
+    fleet.until_running(online, 1);
+    assert_eq!(fleet.rendered(0), "one");
+
+    let (code, output) = fleet.apply("three", &another_version(&guest("trivial"), 3), count);
+    assert_eq!(code, Some(0), "{output}");
+    sites.extend(stopped.into_iter().zip(online..).map(|(address, number)| fleet.site(number, address)));
+    fleet.until_running(count, 3);
+    for (number, site) in sites.iter_mut().enumerate() {
+        let expected: &[u64] = match number {
+            0 => &[1, 2, 1, 3],
+            _ if number < online => &[1, 3],
+            _ => &[3],
+        };
+        let applied: Vec<u64> = history(site).into_iter().filter(|revision| *revision > 0).collect();
+        assert_eq!((&applied[..], &*fleet.rendered(number)), (expected, "three"), "shop-{number}");
+    }
+}
+
+#[test]
+fn an_operator_pauses_resumes_and_undoes_a_rollout() {
+    let fleet = Fleet::start(2);
+    let sites = [0, 1].map(|number| fleet.site(number, own_address()));
+    fleet.until_running(2, 0);
+    let directory = fleet.root.path().join("fleet");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("fleet.hcl"), r#"assignment "all" { keys "config/" { values = { a = "1" } } }"#).unwrap();
+    let expect = |words: &[&str], succeeds: bool, text: &str| {
+        let (succeeded, output) = fleet.hub.command(words);
+        assert!(succeeded == succeeds && output.contains(text), "{words:?}: {output}");
+    };
+    expect(&["rollout", "status"], true, "No revision has been rolled out");
+    expect(&["fleet", "apply", "-store-only", directory.to_str().unwrap()], true, "evision 1");
+    expect(&["rollout", "start", "-stages=ring=0", "1"], false, "stage ring=0 matches no site");
+    expect(&["rollout", "start", "-stages=name=shop-1", "-wait=1h", "-detach", "1"], true, "Started");
+    fleet.until_running(1, 1);
+    expect(&["rollout", "start", "1"], false, "is running");
+    expect(&["rollout", "pause"], true, "Revision 1 is paused in stage 1 of 2 (name=shop-1)");
+    expect(&["rollout", "resume"], true, "Revision 1, stage 1 of 2");
+    assert_eq!(sites.each_ref().map(|site| request(site.address, "GET", "/v1/kv/config/a", b"").status), [404, 200]);
+    expect(&["rollout", "undo"], true, "Revision 1 was undone");
+    fleet.until_running(2, 0);
+    assert_eq!(request(sites[1].address, "GET", "/v1/kv/config/a", b"").status, 404);
+    expect(&["rollout", "status", "-watch"], false, "was undone");
+}

@@ -1,0 +1,239 @@
+//! A staged rollout during which the hub's leader or a site loses power.
+//!
+//! Faults are triggered by the rollout's own writes, so that the seeds cover each of its steps. After every simulation
+//! step, `rollout/ledger.rs` compares what the sites have applied with the gates that must have passed.
+
+mod ledger;
+
+use std::time::Duration;
+
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, Revision, RevisionId, Tier};
+use agent_core::fleet::rollout::Phase;
+use agent_runtime::env::Random;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+
+use self::ledger::{Ledger, NEW, OLD};
+use super::checks::RECONNECT_TIME;
+use super::model::{Node, site_name};
+use super::{Fleet, Plan, Site};
+use crate::federation::driver::Driver;
+use crate::outside::SimRandom;
+use crate::world::Report;
+
+const SITES: usize = 4;
+
+/// The wait time of each stage.
+const WAIT: Duration = Duration::from_secs(4);
+
+/// About the number of Raft writes of a rollout without faults.
+const WRITES: u64 = 16;
+
+/// Covers the limit for a silent site, twice.
+const DURATION_MAX: Duration = Duration::from_secs(400);
+
+/// The target of a power cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Victim {
+    /// The server that leads the hub.
+    HubLeader,
+    /// All servers of this site.
+    Site(usize),
+}
+
+/// A power cut during the rollout.
+#[derive(Clone, Copy, Debug)]
+pub struct PowerCut {
+    /// What loses power.
+    pub victim: Victim,
+    /// The number of the rollout's writes after which the delay starts.
+    pub after_writes: u64,
+    /// The delay.
+    pub delay: Duration,
+    /// How long the power is off. `None` until the rollout has ended.
+    pub length: Option<Duration>,
+}
+
+/// One run.
+#[derive(Clone, Debug, Default)]
+pub struct RolloutPlan {
+    /// Whether the hub has three servers instead of one.
+    pub hub_is_cluster: bool,
+    /// Whether the hub and the first site have ACLs.
+    pub has_acls: bool,
+    /// The site at which the new revision adds a critical check.
+    pub broken_site: Option<usize>,
+    /// Whether the last site is off during the whole rollout.
+    pub has_offline_site: bool,
+    /// The faults.
+    pub cuts: Vec<PowerCut>,
+    /// A planted bug: the hub waits less than the checks require.
+    pub waits_too_little: bool,
+}
+
+impl RolloutPlan {
+    /// The plan of a seed.
+    pub fn of(seed: u64) -> RolloutPlan {
+        let random = SimRandom::new(!seed);
+        let site = || random.below(SITES as u64 - 1) as usize;
+        let cut = |victim, after_writes| PowerCut {
+            victim,
+            after_writes,
+            delay: Duration::from_millis(random.below(random.pick(&[30, 300, 3_000]))),
+            length: (victim == Victim::HubLeader || random.happens(850))
+                .then(|| Duration::from_millis(500 + random.below(random.pick(&[3_000, 15_000])))),
+        };
+        let first = if (seed / WRITES).is_multiple_of(2) { Victim::HubLeader } else { Victim::Site(site()) };
+        let mut cuts = vec![cut(first, 1 + seed % WRITES)];
+        if random.happens(300) {
+            cuts.push(cut(random.pick(&[Victim::HubLeader, Victim::Site(site())]), 1 + random.below(WRITES)));
+        }
+        RolloutPlan {
+            hub_is_cluster: random.happens(500),
+            has_acls: random.happens(300),
+            broken_site: random.happens(350).then(site),
+            has_offline_site: random.happens(500),
+            cuts,
+            waits_too_little: false,
+        }
+    }
+}
+
+/// Runs a plan. Call outside a runtime.
+pub fn run(seed: u64, plan: &RolloutPlan) -> Report {
+    let mut sites = [Site::default(); SITES];
+    sites[0].has_acls = plan.has_acls;
+    let topology = Plan { hub_is_cluster: plan.hub_is_cluster, hub_has_acls: plan.has_acls, sites, ..Plan::default() };
+    super::simulate(seed, topology, |fleet| fleet.roll_out(plan))
+}
+
+/// A power cut that has been triggered.
+enum Pending {
+    Cut(PowerCut),
+    Boot(Vec<Node>),
+}
+
+impl Fleet {
+    fn roll_out(&mut self, plan: &RolloutPlan) -> Result<(), String> {
+        self.ground.trace.note(format_args!("{plan:?}"));
+        self.install()?;
+        let last = self.install_device(SITES - 1)?;
+        self.admit(&last, Default::default())?;
+        self.store_revision(OLD, None)?;
+        self.manage("PUT fleet/rollout", json!({ "Revision": OLD, "Base": 0 }).to_string())?;
+        self.store_revision(NEW, plan.broken_site)?;
+        let mut ledger = Ledger::default();
+        self.until_all_run(OLD, &mut ledger)?;
+        if plan.has_offline_site {
+            self.cut_power(&last.servers);
+            ledger.offline = Some(SITES - 1);
+            self.until_listed("GET sites?status=offline", 1)?;
+        }
+        let wait = if plan.waits_too_little { 1 } else { WAIT.as_secs() };
+        let stages = [format!("name={}", site_name(0)), "2".to_owned()];
+        let request = json!({ "Revision": NEW, "Base": OLD, "Stages": stages, "Wait": format!("{wait}s") });
+        self.manage("PUT fleet/rollout", request.to_string())?;
+        self.until_end(plan, &mut ledger)?;
+        let stable = ledger.check_outcome(plan)?;
+        self.hosts.iter_mut().filter(|host| host.life.is_none()).for_each(|host| host.boot(&self.ground));
+        self.until_all_run(stable, &mut ledger)
+    }
+
+    /// Both keys hold the number of the revision.
+    fn store_revision(&mut self, id: RevisionId, broken_site: Option<usize>) -> Result<(), String> {
+        let value = id.to_string().into_bytes();
+        let body = json!({ "id": "till", "name": "till", "ttl": "1h" });
+        let check = serde_json::to_vec(&Definition { body, ..Definition::default() }).expect("JSON");
+        let item = |kind, name: &str, content: &[u8]| Item { kind, name: name.into(), content: BlobRef::of(content) };
+        let items = ledger::KEYS.map(|key| item(ItemKind::Key, key, &value)).to_vec();
+        let mut assignments = vec![Assignment { name: "all".into(), items, ..Assignment::default() }];
+        assignments.extend(broken_site.map(|site| Assignment {
+            name: site_name(site),
+            tier: Tier::Site,
+            items: vec![item(ItemKind::Check, "till", &check)],
+            ..Assignment::default()
+        }));
+        let manifest = Revision::new(id, assignments).manifest();
+        let blobs = [&value, &check, &manifest].map(|content| STANDARD.encode(content));
+        self.manage("PUT fleet/blobs", json!(blobs).to_string())?;
+        self.manage("PUT fleet/revision", json!({ "Manifest": BlobRef::of(&manifest), "Base": id - 1 }).to_string())
+            .map(drop)
+    }
+
+    /// Waits until every site runs a revision, and the hub knows it.
+    fn until_all_run(&mut self, revision: RevisionId, ledger: &mut Ledger) -> Result<(), String> {
+        let deadline_us = self.ground.clock.after(RECONNECT_TIME + RECONNECT_TIME);
+        while !ledger.all_run(revision) {
+            if self.ground.clock.us() > deadline_us {
+                return Err(format!("delivery: not all sites run revision {revision}: {ledger:?}"));
+            }
+            self.step()?;
+            ledger.observe(self)?;
+        }
+        let filter = format!("Report.AppliedRevision=={revision}%20and%20Report.Converged==true");
+        self.until_listed(&format!("GET sites?status=online&filter={filter}"), SITES)
+    }
+
+    fn until_listed(&mut self, query: &str, count: usize) -> Result<(), String> {
+        let deadline_us = self.ground.clock.after(RECONNECT_TIME + RECONNECT_TIME);
+        loop {
+            let sites = self.manage(query, "")?.json();
+            if sites.as_array().is_some_and(|sites| sites.len() == count) {
+                return Ok(());
+            }
+            if self.ground.clock.us() > deadline_us {
+                return Err(format!("reports: {query} should list {count} sites: {sites}"));
+            }
+            self.run_for(Duration::from_secs(1))?;
+        }
+    }
+
+    fn until_end(&mut self, plan: &RolloutPlan, ledger: &mut Ledger) -> Result<(), String> {
+        let (deadline_us, mut armed, mut due) = (self.ground.clock.after(DURATION_MAX), plan.cuts.clone(), Vec::new());
+        loop {
+            ledger.observe(self)?;
+            let now_us = self.ground.clock.us();
+            for cut in armed.extract_if(.., |cut| cut.after_writes <= ledger.writes) {
+                due.push((self.ground.clock.after(cut.delay), Pending::Cut(cut)));
+            }
+            for (_, event) in due.extract_if(.., |(at_us, _)| *at_us <= now_us).collect::<Vec<_>>() {
+                due.extend(self.happen(event, ledger));
+            }
+            if ledger.phase().is_some_and(|phase| phase != Phase::Running) && due.is_empty() {
+                return Ok(());
+            }
+            if now_us > deadline_us {
+                return Err(format!("progress: the rollout did not end: {ledger:?}"));
+            }
+            self.step()?;
+        }
+    }
+
+    /// Returns the event that follows, with its time.
+    fn happen(&mut self, event: Pending, ledger: &mut Ledger) -> Option<(u64, Pending)> {
+        let cut = match event {
+            Pending::Cut(cut) => cut,
+            Pending::Boot(nodes) => {
+                let is_off = |host: &&mut super::Host<Node>| nodes.contains(&host.node) && host.life.is_none();
+                self.hosts.iter_mut().filter(is_off).for_each(|host| host.boot(&self.ground));
+                return None;
+            }
+        };
+        let is_victim = |node: &Node| match (cut.victim, self.host(*node).life.as_ref()) {
+            (_, None) => false,
+            (Victim::Site(site), _) => node.site() == Some(site),
+            (Victim::HubLeader, Some(life)) => {
+                node.site().is_none() && life.consensus().is_some_and(|raft| raft.leadership().is_self)
+            }
+        };
+        let nodes = self.nodes(is_victim);
+        self.ground.trace.note(format_args!("power cut after {} writes: {nodes:?}", ledger.writes));
+        self.cut_power(&nodes);
+        if cut.length.is_none() {
+            nodes.iter().filter_map(|node| node.site()).for_each(|site| ledger.died(site, self.ground.clock.us()));
+        }
+        cut.length.map(|length| (self.ground.clock.after(length), Pending::Boot(nodes)))
+    }
+}
