@@ -239,11 +239,11 @@ fn service() -> Service {
         id: "web-1".to_string(),
         name: "Web".to_string(),
         kind: "connect-proxy".to_string(),
-        tags: vec!["b".to_string(), "a".to_string()],
+        tags: vec!["b".to_string(), "a".to_string()].into(),
         address: "10.0.0.2".to_string(),
         port: 80,
         tagged_addresses: BTreeMap::from([("wan".to_string(), wan)]),
-        meta: pair("version", "1"),
+        meta: pair("version", "1").into(),
         weights: Weights { passing: 5, warning: 2 },
         enable_tag_override: true,
         connect_native: true,
@@ -263,7 +263,7 @@ fn check(id: &str, service_id: &str) -> Check {
         output: "output".to_string(),
         service_id: service_id.to_string(),
         service_name: "Web".to_string(),
-        service_tags: vec!["a".to_string()],
+        service_tags: vec!["a".to_string()].into(),
         kind: "http".to_string(),
         definition: CheckDefinition {
             http: "http://localhost/".to_string(),
@@ -276,7 +276,8 @@ fn check(id: &str, service_id: &str) -> Check {
             interval_ms: 10_000,
             timeout_ms: 1_000,
             deregister_critical_service_after_ms: 60_000,
-        },
+        }
+        .into(),
         create_index: 3,
         modify_index: 4,
     }

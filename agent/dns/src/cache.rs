@@ -13,8 +13,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::dns::trim::{RECORD_BYTES_MIN, SizeLimit};
-use agent_core::dns::{Answer, Code, Data, DnsConfig, Share, Shares, View, shares};
+use agent_core::dns::trim::SizeLimit;
+use agent_core::dns::{Answer, Code, Data, DnsConfig, Share, Shares, Unshared, View, shares};
 use agent_core::plugin::digest::Digest;
 use agent_core::split_mix::SplitMix64;
 use agent_core::state::State;
@@ -23,8 +23,7 @@ use agent_core::state::tables::{Index, ServiceName};
 use super::fragment::RecordGroup;
 use super::packet::{self, Encoding, HEADER_BYTES, Request};
 
-/// What a cache may hold, in bytes, with what each entry costs besides its contents. A service of more than about ten
-/// thousand instances is looked up for every question.
+/// What a cache may hold, in bytes, with what each entry costs besides its contents.
 const CACHE_BYTES_MAX: usize = 2 << 20;
 
 /// An entry besides its contents, roughly.
@@ -44,9 +43,16 @@ pub(super) struct Cache {
     config: Arc<DnsConfig>,
     /// The rights that the answers were made by.
     mark: Option<Digest>,
-    kept: BTreeMap<Vec<u8>, Kept>,
+    kept: BTreeMap<Vec<u8>, Entry>,
     size_bytes: usize,
     key: Vec<u8>,
+}
+
+/// The cached state of one question.
+enum Entry {
+    Shared(Box<Kept>),
+    /// The question cannot be answered from the cache until its service changes.
+    Unshared(Unshared),
 }
 
 /// All that answers to one question are made of.
@@ -94,19 +100,19 @@ impl Cache {
         self.key.clear();
         self.key.extend_from_slice(&bytes[2..]);
         self.key[HEADER_BYTES - 2..end - 2].make_ascii_lowercase();
-        if let Some(kept) = self.kept.get_mut(&self.key)
-            && kept.holds(view.state, view.unix_s)
+        if let Some(entry) = self.kept.get_mut(&self.key)
+            && entry.holds(view.state, view.unix_s)
         {
-            return kept.write(&bytes[..end], view.seed, out);
+            return entry.write(&bytes[..end], view.seed, out);
         }
-        let Some(mut kept) = Kept::new(view, bytes) else { return false };
-        let written = kept.write(&bytes[..end], view.seed, out);
-        self.keep(kept);
+        let Some(mut entry) = Entry::new(view, bytes) else { return false };
+        let written = entry.write(&bytes[..end], view.seed, out);
+        self.keep(entry);
         written
     }
 
     /// Keeps it under the latest key. A full cache starts anew: what is asked often is back soon.
-    fn keep(&mut self, kept: Kept) {
+    fn keep(&mut self, kept: Entry) {
         let size_bytes = kept.size_bytes() + self.key.len();
         let before = self.kept.remove(&self.key).map_or(0, |kept| kept.size_bytes() + self.key.len());
         self.size_bytes -= before;
@@ -125,23 +131,26 @@ impl Cache {
     }
 }
 
-impl Kept {
+impl Entry {
     /// What the answers to a request can be made of, if it is a question with shares.
-    fn new(view: &View<'_>, bytes: &[u8]) -> Option<Kept> {
+    fn new(view: &View<'_>, bytes: &[u8]) -> Option<Entry> {
         let config = view.config;
         let request = packet::decode(bytes).ok().filter(|_| !config.disable_compression)?;
         let room = SizeLimit::udp(config, request.edns.as_ref().map(|edns| edns.payload_bytes));
         if room.bytes_max > PACKET_BYTES_MAX {
             return None;
         }
-        let Shares { service, index, list, without, answers_max } = shares(view, &request.name, request.kind)?;
+        let Shares { service, index, list, without, answers_max } = match shares(view, &request.name, request.kind)? {
+            Ok(shares) => shares,
+            Err(unshared) => return Some(Entry::Unshared(unshared)),
+        };
         let mut empty = Vec::new();
         let encoding = Encoding { recursion_available: !config.recursors.is_empty(), compress: true, edns: true };
         packet::encode(bytes, &request, &without, encoding, &mut empty);
         let pieces = pieces(bytes, &request, list)?;
         let different = pieces.iter().map(|piece| piece.same + 1).max().unwrap_or(0);
         let head = *empty.first_chunk().expect("a packet has a header");
-        Some(Kept {
+        Some(Entry::Shared(Box::new(Kept {
             service,
             index,
             second: pieces.is_empty().then_some(view.unix_s),
@@ -153,9 +162,32 @@ impl Kept {
             enable_truncate: config.enable_truncate,
             order: (0..pieces.len()).collect(),
             pieces,
-        })
+        })))
     }
 
+    fn holds(&self, state: &State, unix_s: u32) -> bool {
+        match self {
+            Entry::Shared(kept) => kept.holds(state, unix_s),
+            Entry::Unshared(Unshared { service, index }) => *index == state.service_index(service),
+        }
+    }
+
+    fn size_bytes(&self) -> usize {
+        match self {
+            Entry::Shared(kept) => kept.size_bytes(),
+            Entry::Unshared(Unshared { service, .. }) => ENTRY_BYTES + service.len(),
+        }
+    }
+
+    fn write(&mut self, question: &[u8], seed: u64, out: &mut Vec<u8>) -> bool {
+        match self {
+            Entry::Shared(kept) => kept.write(question, seed, out),
+            Entry::Unshared(_) => false,
+        }
+    }
+}
+
+impl Kept {
     fn holds(&self, state: &State, unix_s: u32) -> bool {
         self.second.is_none_or(|second| second == unix_s) && self.index == state.service_index(&self.service)
     }
@@ -168,7 +200,7 @@ impl Kept {
     /// Writes an answer to a request, given up to the end of its question; `false` if it would have to be shortened.
     /// What is left out, and when, is as in [`agent_core::dns::trim::trim`].
     fn write(&mut self, question: &[u8], seed: u64, out: &mut Vec<u8>) -> bool {
-        let most = self.had.min(self.room.answers_max).min(self.room.bytes_max / RECORD_BYTES_MIN);
+        let most = self.had.min(self.room.records_max());
         self.draw(most, seed);
         let room = self.room.bytes_max.saturating_sub(question.len() + self.tail.len());
         let whole: usize = self.order[..most].iter().map(|at| self.pieces[*at].whole().len()).sum();

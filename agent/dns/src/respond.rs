@@ -152,7 +152,7 @@ pub(super) fn respond_as(
     let View { config, seed, .. } = view;
     let alone = !recursion;
     let failed = |code| Answer { authoritative: false, ..Answer::empty(code) };
-    let verdict = dns::answer(&view, &request.name, request.kind);
+    let verdict = dns::answer_within(&view, &request.name, request.kind, size_limit(&request, config, transport));
     let asked = asked(&verdict, &request);
     let next = match verdict {
         Decision::Answer(mut answer) => {
@@ -211,6 +211,13 @@ fn asked(verdict: &Decision, request: &Request) -> QueryKind {
     }
 }
 
+fn size_limit(request: &Request, config: &DnsConfig, transport: Transport) -> SizeLimit {
+    match transport {
+        Transport::Udp => SizeLimit::udp(config, request.edns.as_ref().map(|edns| edns.payload_bytes)),
+        Transport::Tcp => SizeLimit::tcp(),
+    }
+}
+
 fn write(
     bytes: &[u8],
     request: &Request,
@@ -220,10 +227,7 @@ fn write(
     transport: Transport,
     out: &mut Vec<u8>,
 ) {
-    let room = match transport {
-        Transport::Udp => SizeLimit::udp(config, request.edns.as_ref().map(|edns| edns.payload_bytes)),
-        Transport::Tcp => SizeLimit::tcp(),
-    };
+    let room = size_limit(request, config, transport);
     // The last packet measured is mostly the one to send.
     let mut written = None;
     trim(&mut answer, room, config, |answer| {

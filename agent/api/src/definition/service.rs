@@ -73,7 +73,7 @@ impl RawService {
             id: if id.is_empty() { name.clone() } else { id },
             name,
             kind: fields.string("Kind")?,
-            tags: fields.strings("Tags")?,
+            tags: fields.strings("Tags")?.into(),
             address: fields.string("Address")?,
             tagged_addresses: tagged_addresses(fields, source)?,
             enable_tag_override: fields.flag("EnableTagOverride")?.unwrap_or(false),
@@ -108,7 +108,8 @@ impl RawService {
 
     pub(super) fn into_records(self) -> Result<(Service, Vec<CheckSpec>), DecodeError> {
         let mut service = self.service;
-        service.meta = decode_meta(self.meta).map_err(|reason| invalid(format!("Invalid Service Meta: {reason}")))?;
+        service.meta =
+            decode_meta(self.meta).map_err(|reason| invalid(format!("Invalid Service Meta: {reason}")))?.into();
         let in_range = "Invalid service port: must be between 0 and 65535";
         service.port = u16::try_from(self.port).map_err(|_| invalid(in_range))?;
         if let Some((passing, warning)) = self.weights {

@@ -4,10 +4,6 @@
 //! silenced because their results are stale. Maintenance mode silences the checks of a node or a service.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-
-use imbl::OrdMap;
-use imbl::ordmap::DiffItem;
 
 use super::settings::CheckFilter;
 use super::tracker::{Condition, Observation};
@@ -16,8 +12,8 @@ use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::plugin::digest::Digest;
 use crate::plugin::notification::{AffectedCheck, Severity};
 use crate::state::State;
-use crate::state::catalog::SERF_HEALTH;
-use crate::state::tables::{Check, CheckId, NodeName, Status};
+use crate::state::catalog::{NodeTable, SERF_HEALTH};
+use crate::state::tables::{Check, CheckId, NodeName, Status, fold};
 
 /// The longest name or ID in a message, in bytes.
 const NAME_BYTES_MAX: usize = 256;
@@ -35,14 +31,14 @@ pub struct CheckSource {
     datacenter: String,
     filter: CheckFilter,
     /// The checks at the last report.
-    known: OrdMap<Key, Arc<Check>>,
+    known: NodeTable<Check>,
     needs_rescan: bool,
 }
 
 impl CheckSource {
     /// Creates a source whose first report covers all checks.
     pub fn new(datacenter: &str, filter: CheckFilter) -> CheckSource {
-        CheckSource { datacenter: datacenter.to_owned(), filter, known: OrdMap::new(), needs_rescan: false }
+        CheckSource { datacenter: datacenter.to_owned(), filter, known: NodeTable::default(), needs_rescan: false }
     }
 
     /// Replaces the filter.
@@ -59,22 +55,17 @@ impl CheckSource {
     /// Reports the subjects that the changes since the last call affect. The cost is proportional to those changes.
     pub fn observe(&mut self, state: &State, mut report: impl FnMut(String, Observation)) {
         let before = std::mem::replace(&mut self.known, state.checks.clone());
-        let mut affected: BTreeSet<&Key> = BTreeSet::new();
-        let mut whole_nodes = BTreeSet::new();
-        for DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } in
-            before.diff(&state.checks)
-        {
-            let (node, id) = key;
-            affected.insert(key);
-            if id == SERF_HEALTH || is_maintenance(id) || is_unreachable(state, node) {
-                whole_nodes.insert(node);
-            }
-        }
-        affected.extend(whole_nodes.into_iter().flat_map(|node| checks_of(state, node)).map(|(key, _)| key));
+        let key_of = |check: &Check| (fold(&check.node), check.id.clone());
+        let changed = before.diff(&state.checks).filter_map(|(old, new)| new.or(old));
+        let mut affected: BTreeSet<Key> = changed.map(|check| key_of(check)).collect();
+        let affects_node = |(node, id): &&Key| id == SERF_HEALTH || is_maintenance(id) || is_unreachable(state, node);
+        let whole_nodes: BTreeSet<NodeName> =
+            affected.iter().filter(affects_node).map(|(node, _)| node.clone()).collect();
+        affected.extend(whole_nodes.iter().flat_map(|node| state.checks.on(node)).map(|check| key_of(check)));
         if std::mem::take(&mut self.needs_rescan) {
-            affected.extend(state.checks.keys());
+            affected.extend(state.checks.values().map(|check| key_of(check)));
         }
-        for key @ (node, id) in affected.into_iter().filter(|(_, id)| !is_maintenance(id)) {
+        for key @ (node, id) in affected.iter().filter(|(_, id)| !is_maintenance(id)) {
             let check = state.checks.get(key);
             let observation = check.map_or_else(Observation::removed, |check| self.observation(state, node, check));
             // Names are unbounded, but document IDs are not.
@@ -127,7 +118,7 @@ impl CheckSource {
             !is_maintenance(&check.id)
                 && self.filter.matches(&Check { status: Status::Critical, ..Check::clone(check) })
         };
-        let selected = checks_of(state, node).map(|(_, check)| &**check).filter(is_selected);
+        let selected = state.checks.on(node).map(|check| &**check).filter(is_selected);
         let (silenced, failing): (Vec<_>, Vec<_>) = selected.partition(|check| is_in_maintenance(state, node, check));
         if failing.is_empty() {
             return if silenced.is_empty() { Condition::Clear } else { Condition::Silenced };
@@ -145,12 +136,8 @@ impl CheckSource {
     }
 }
 
-fn checks_of<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key, &'a Arc<Check>)> {
-    state.checks.range((node.to_owned(), String::new())..).take_while(move |((of, _), _)| of == node)
-}
-
 fn is_critical(state: &State, node: &str, id: &str) -> bool {
-    state.checks.get(&(node.to_owned(), id.to_owned())).is_some_and(|check| check.status == Status::Critical)
+    state.checks.find(node, id).is_some_and(|check| check.status == Status::Critical)
 }
 
 fn is_unreachable(state: &State, node: &str) -> bool {

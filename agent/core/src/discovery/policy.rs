@@ -127,8 +127,8 @@ impl Policy {
             name: found.name.to_ascii_lowercase(),
             address,
             port: found.port,
-            tags: self.tags(&found.tags),
-            meta: meta(&found.meta),
+            tags: self.tags(&found.tags).into(),
+            meta: meta(&found.meta).into(),
             ..Service::default()
         };
         self.verify(&service)?;

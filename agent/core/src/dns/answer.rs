@@ -11,6 +11,7 @@ use super::config::DnsConfig;
 use super::name::{Question, parse, strip_domain};
 use super::record::{Answer, Code, Data, Kind, Owner, Record};
 use super::service;
+use super::trim::SizeLimit;
 use crate::acl::{Access, Permissions, Resource};
 use crate::state::State;
 use crate::state::tables::Node;
@@ -47,6 +48,17 @@ impl View<'_> {
     }
 }
 
+/// The extent of one lookup.
+#[derive(Clone, Copy)]
+pub(super) struct Scope {
+    /// The type of the records.
+    pub kind: Kind,
+    /// The number of names that were followed to get here.
+    pub depth: usize,
+    /// The most records of a service that are needed.
+    pub answers_max: usize,
+}
+
 /// The decision on how to handle a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
@@ -67,6 +79,13 @@ pub enum Decision {
 
 /// Answers the question for `name` (lower case, without the final dot).
 pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Decision {
+    answer_within(view, name, kind, SizeLimit::tcp())
+}
+
+/// As [`answer`], for a client with a size limit. Records that [`super::trim::trim`] would surely drop are not built.
+pub fn answer_within(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) -> Decision {
+    // One record more than fits tells `trim` that the answer is incomplete.
+    let scope = Scope { kind, depth: 0, answers_max: limit.records_max() + 1 };
     let question = parse(name, kind, view.config);
     if question == Question::Foreign {
         return Decision::Recurse;
@@ -89,7 +108,7 @@ pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Decision {
         Kind::Axfr => Answer::empty(Code::NotImp),
         Kind::Soa => authority(view),
         Kind::Ns => name_servers(view),
-        Kind::A | Kind::Aaaa | Kind::Any | Kind::Srv | Kind::Txt | Kind::Other => lookup(view, question, kind, 0),
+        Kind::A | Kind::Aaaa | Kind::Any | Kind::Srv | Kind::Txt | Kind::Other => lookup(view, question, scope),
     };
     speak_of_asked_domain(view.config, name, &mut answer);
     Decision::Answer(answer)
@@ -109,16 +128,15 @@ pub(super) fn speak_of_asked_domain(config: &DnsConfig, name: &str, answer: &mut
     }
 }
 
-fn lookup(view: &View<'_>, question: Question<'_>, kind: Kind, depth: usize) -> Answer {
+fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
+    let Scope { kind, depth, .. } = scope;
     match question {
         Question::Node { name, datacenter } if is_here(view, datacenter) => node(view, name, kind, depth),
         Question::Service { name, tag, datacenter } if is_here(view, datacenter) => {
-            service::answer(view, name, tag, kind, depth)
+            service::answer(view, name, tag, scope)
         }
-        Question::Connect { name, datacenter } if is_here(view, datacenter) => {
-            service::connect(view, name, kind, depth)
-        }
-        Question::Query { name, datacenter } if is_here(view, datacenter) => service::of_query(view, name, kind, depth),
+        Question::Connect { name, datacenter } if is_here(view, datacenter) => service::connect(view, name, scope),
+        Question::Query { name, datacenter } if is_here(view, datacenter) => service::of_query(view, name, scope),
         Question::OfPeer { peer, name, tag, connect } if depth == 0 => {
             service::of_peer(view, peer, (name, tag), connect)
         }
@@ -180,7 +198,7 @@ fn authority(view: &View<'_>) -> Answer {
 fn name_servers(view: &View<'_>) -> Answer {
     let mut answer = Answer::empty(Code::NoError);
     let ttl_s = view.config.node_ttl_s;
-    for instance in service::healthy(view, "consul", None).into_iter().take(NAME_SERVERS_MAX) {
+    for instance in service::healthy(view, "consul", None, NAME_SERVERS_MAX).take(NAME_SERVERS_MAX) {
         let name = node_name(view, &instance.node);
         let owner = Owner::Name(view.config.domain.clone());
         answer.answers.push(Record { owner, ttl_s, data: Data::Ns(name.clone()) });
@@ -258,7 +276,8 @@ pub(super) fn chase(view: &View<'_>, target: &str, depth: usize, unresolved: &mu
         if depth >= CHASE_DEPTH_MAX {
             return Vec::new();
         }
-        let found = lookup(view, parse(&folded, Kind::Any, view.config), Kind::Any, depth + 1);
+        let scope = Scope { kind: Kind::Any, depth: depth + 1, answers_max: usize::MAX };
+        let found = lookup(view, parse(&folded, Kind::Any, view.config), scope);
         for name in found.unresolved {
             note(unresolved, name);
         }

@@ -15,16 +15,17 @@ pub mod config;
 pub mod name;
 pub mod record;
 pub mod recursor;
+mod sample;
 mod service;
 pub mod share;
 pub mod trim;
 
-pub use answer::{Decision, View, answer};
+pub use answer::{Decision, View, answer, answer_within};
 pub use config::DnsConfig;
 pub use record::{Answer, Code, Data, Kind, Owner, Record};
 pub use recursor::Recursor;
 pub use service::remote_query_answer;
-pub use share::{Share, Shares, shares};
+pub use share::{Share, Shares, Unshared, shares};
 
 /// The largest DNS message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 65_535;

@@ -1,37 +1,41 @@
 //! Service lookups: selects and orders healthy instances, and builds their records.
 
+use std::borrow::{Borrow, Cow};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::answer::{View, asked, chase, metadata, missing, node_name, soa, without_dot};
+use super::answer::{Scope, View, asked, chase, metadata, missing, node_name, soa, without_dot};
 use super::record::{Answer, Code, Data, Kind, Owner, Record};
+use super::sample::in_random_order;
 use crate::acl::resolve::{TokenScope, resolve};
 use crate::acl::{Permissions, Resource};
 use crate::query::{Failover, Query, ServiceQuery};
 use crate::split_mix::shuffle;
-use crate::state::catalog::HealthInstance;
-use crate::state::tables::Status;
+use crate::state::catalog::{HealthInstance, tagged};
+use crate::state::tables::{Status, fold};
 
-pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, kind: Kind, depth: usize) -> Answer {
-    of_instances(view, &healthy(view, name, tag), kind, view.config.service_ttl_s(name), depth)
+/// The answer for a service. It stops after `answers_max` records, so its cost does not depend on the service's size.
+pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: Scope) -> Answer {
+    of_instances(view, healthy(view, name, tag, scope.answers_max), view.config.service_ttl_s(name), scope)
 }
 
 /// Where a service is reached through the mesh.
-pub(super) fn connect(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
+pub(super) fn connect(view: &View<'_>, name: &str, scope: Scope) -> Answer {
     if !view.shows(Resource::Service(name)) {
         return missing(view);
     }
-    let instances = well(view, view.state.mesh_instances(name));
-    of_instances(view, &instances, kind, view.config.service_ttl_s(name), depth)
+    let mut instances = view.state.mesh_instances(name);
+    instances.retain(|instance| is_healthy(view, instance));
+    of_instances(view, visible(view, instances), view.config.service_ttl_s(name), scope)
 }
 
 /// The answer of a prepared query.
-pub(super) fn of_query(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
+pub(super) fn of_query(view: &View<'_>, name: &str, scope: Scope) -> Answer {
     let Ok(Some(query)) = Query::find(view.state, name) else { return missing(view) };
     let Some(rights) = rights_of_query(view, &query.token) else { return missing(view) };
     let view = &View { rights: rights.as_ref().or(view.rights), ..*view };
     let instances = visible(view, query.instances(view.state));
-    let mut answer = of_instances(view, &instances, kind, ttl_s(view, &query), depth);
+    let mut answer = of_instances(view, &instances, ttl_s(view, &query), scope);
     if instances.is_empty() && query.has_failover_targets() {
         answer.failover = Some(Box::new(query));
     }
@@ -58,7 +62,7 @@ pub(super) fn of_peer(view: &View<'_>, peer: &str, (name, tag): (&str, Option<&s
 /// The answer of a prepared query with what another data centre has for it; `view` is of that one.
 #[must_use]
 pub fn remote_query_answer(view: &View<'_>, query: &Query, kind: Kind, instances: Vec<HealthInstance>) -> Answer {
-    of_instances(view, &visible(view, instances), kind, ttl_s(view, query), 0)
+    of_instances(view, visible(view, instances), ttl_s(view, query), Scope { kind, depth: 0, answers_max: usize::MAX })
 }
 
 fn ttl_s(view: &View<'_>, query: &Query) -> u32 {
@@ -75,16 +79,22 @@ fn rights_of_query(view: &View<'_>, token: &str) -> Option<Option<Permissions>> 
     Some(Some(resolved.rights))
 }
 
-fn of_instances(view: &View<'_>, instances: &[HealthInstance], kind: Kind, ttl_s: u32, depth: usize) -> Answer {
-    if instances.is_empty() {
+fn of_instances(
+    view: &View<'_>,
+    instances: impl IntoIterator<Item: Borrow<HealthInstance>>,
+    ttl_s: u32,
+    scope: Scope,
+) -> Answer {
+    let mut instances = instances.into_iter().peekable();
+    if instances.peek().is_none() {
         return missing(view);
     }
     let mut answer = Answer::empty(Code::NoError);
     answer.trims = true;
-    match kind {
-        Kind::Srv => ports(view, instances, ttl_s, depth, &mut answer),
+    match scope.kind {
+        Kind::Srv => ports(view, instances, ttl_s, scope, &mut answer),
         Kind::A | Kind::Aaaa | Kind::Any | Kind::Txt | Kind::Ns | Kind::Soa | Kind::Axfr | Kind::Other => {
-            addresses(view, instances, kind, ttl_s, depth, &mut answer);
+            addresses(view, instances, ttl_s, scope, &mut answer);
         }
     }
     if answer.answers.is_empty() {
@@ -93,29 +103,47 @@ fn of_instances(view: &View<'_>, instances: &[HealthInstance], kind: Kind, ttl_s
     answer
 }
 
-/// The instances that may be answered, in the order of the view's seed.
-pub(super) fn healthy(view: &View<'_>, name: &str, tag: Option<&str>) -> Vec<HealthInstance> {
+/// The instances that may be answered, in the order of the view's seed. The first `wanted` are cheap to get.
+pub(super) fn healthy<'a>(
+    view: &'a View<'_>,
+    name: &str,
+    tag: Option<&str>,
+    wanted: usize,
+) -> impl Iterator<Item = Cow<'a, HealthInstance>> {
     let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
-    well(view, view.state.health_instances(name, &tags).value)
+    let instances = view.state.instances(&fold(name));
+    let shuffled = instances.map(|instances| in_random_order(instances, view.seed, wanted)).into_iter().flatten();
+    let selected = shuffled.filter(move |instance| is_answered(view, instance, &tags));
+    selected.map(|instance| as_addressed(view, instance))
 }
 
-fn well(view: &View<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthInstance> {
-    let worst_allowed = if view.config.only_passing { Status::Passing } else { Status::Warning };
-    instances.retain(|instance| worst(instance) <= worst_allowed);
-    visible(view, instances)
+/// Whether an instance is in the answer to a question with these tags.
+pub(super) fn is_answered(view: &View<'_>, instance: &HealthInstance, tags: &[String]) -> bool {
+    tagged(&instance.service, tags) && is_healthy(view, instance) && is_visible(view, instance)
+}
+
+fn is_healthy(view: &View<'_>, instance: &HealthInstance) -> bool {
+    worst(instance) <= if view.config.only_passing { Status::Passing } else { Status::Warning }
+}
+
+fn is_visible(view: &View<'_>, instance: &HealthInstance) -> bool {
+    view.shows(Resource::Node(&instance.node.name)) && view.shows(Resource::Service(&instance.service.name))
+}
+
+/// An instance with the addresses that the view asks for.
+pub(super) fn as_addressed<'a>(view: &View<'_>, instance: &'a HealthInstance) -> Cow<'a, HealthInstance> {
+    if !view.config.wan_addresses {
+        return Cow::Borrowed(instance);
+    }
+    let (node, service) = (instance.node.at_wan_address(), instance.service.at_wan_address());
+    Cow::Owned(HealthInstance { node, service, checks: instance.checks.clone() })
 }
 
 /// Those of some instances that may be told, in the order of the view's seed.
 fn visible(view: &View<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthInstance> {
-    if view.rights.is_some() {
-        instances.retain(|instance| {
-            view.shows(Resource::Node(&instance.node.name)) && view.shows(Resource::Service(&instance.service.name))
-        });
-    }
+    instances.retain(|instance| is_visible(view, instance));
     if view.config.wan_addresses {
-        for instance in &mut instances {
-            (instance.node, instance.service) = (instance.node.at_wan_address(), instance.service.at_wan_address());
-        }
+        instances = instances.iter().map(|instance| as_addressed(view, instance).into_owned()).collect();
     }
     shuffle(&mut instances, view.seed);
     instances
@@ -125,28 +153,33 @@ fn worst(instance: &HealthInstance) -> Status {
     instance.checks.iter().map(|check| check.status).max().unwrap_or(Status::Passing)
 }
 
-fn addresses(view: &View<'_>, instances: &[HealthInstance], kind: Kind, ttl_s: u32, depth: usize, answer: &mut Answer) {
+fn addresses(
+    view: &View<'_>,
+    instances: impl Iterator<Item: Borrow<HealthInstance>>,
+    ttl_s: u32,
+    Scope { kind, depth, answers_max }: Scope,
+    answer: &mut Answer,
+) {
     let mut seen = BTreeSet::new();
     let mut alias = None;
     for instance in instances {
-        let address = instance.address();
-        if !seen.insert(address) {
-            continue;
-        }
+        let address = instance.borrow().address();
         match address.parse::<IpAddr>() {
-            Ok(ip) if gives(kind, ip) => answer.answers.push(asked(ttl_s, Data::address(ip))),
+            Ok(ip) if gives(kind, ip) && seen.insert(address.to_owned()) => {
+                answer.answers.push(asked(ttl_s, Data::address(ip)));
+            }
             Ok(_) => continue,
             // A name has one alias and nothing beside it, so it is only given when there are no addresses.
             Err(_) => {
-                alias.get_or_insert(address);
+                alias.get_or_insert_with(|| address.to_owned());
                 continue;
             }
         }
-        if answer.answers.len() == view.config.a_record_limit {
+        if [view.config.a_record_limit, answers_max].contains(&answer.answers.len()) {
             return;
         }
     }
-    if let (Some(host), true) = (alias, answer.answers.is_empty()) {
+    if let (Some(host), true) = (alias.as_deref(), answer.answers.is_empty()) {
         answer.answers.push(asked(ttl_s, Data::Cname(without_dot(host).to_owned())));
         let behind = chase(view, host, depth, &mut answer.unresolved);
         answer.answers.extend(behind.into_iter().map(|record| Record { ttl_s, ..record }));
@@ -165,13 +198,23 @@ pub(super) fn gives(kind: Kind, ip: IpAddr) -> bool {
     }
 }
 
-fn ports(view: &View<'_>, instances: &[HealthInstance], ttl_s: u32, depth: usize, answer: &mut Answer) {
+fn ports(
+    view: &View<'_>,
+    instances: impl Iterator<Item: Borrow<HealthInstance>>,
+    ttl_s: u32,
+    Scope { depth, answers_max, .. }: Scope,
+    answer: &mut Answer,
+) {
     let mut seen = BTreeSet::new();
     for instance in instances {
-        if seen.insert((&instance.node.name, instance.address(), instance.service.port)) {
+        let instance = instance.borrow();
+        if seen.insert((instance.node.name.clone(), instance.address().to_owned(), instance.service.port)) {
             let (port, behind) = port(view, instance, ttl_s, depth, &mut answer.unresolved);
             answer.answers.push(port);
             answer.additionals.extend(behind);
+        }
+        if answer.answers.len() == answers_max {
+            return;
         }
     }
 }

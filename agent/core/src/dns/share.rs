@@ -2,16 +2,32 @@
 //!
 //! Shares stay valid until the service's index changes. Shuffling, deduplicating and trimming them gives the same
 //! result as [`super::answer`]. They exist only for answers that depend solely on the service and the DNS settings,
-//! which excludes services without healthy instances and instances whose address is a host name.
+//! which excludes services without healthy instances and instances whose address is a host name. Large
+//! answers have none either: sampling a few instances for each question costs less than rebuilding all shares after
+//! each change.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::answer::{View, asked, is_here, soa, speak_of_asked_domain};
 use super::name::{Question, parse};
 use super::record::{Answer, Code, Data, Kind, Record};
-use super::service::{gives, healthy, port};
+use super::service::{as_addressed, gives, is_answered, port};
+use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Index, ServiceName, fold};
+
+/// The most shares of one answer.
+const SHARES_MAX: usize = 128;
+
+/// A service answer that has no shares until the service changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unshared {
+    /// The folded name of the service.
+    pub service: ServiceName,
+    /// The index of the service.
+    pub index: Index,
+}
 
 /// The cacheable parts of an answer, valid until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,39 +55,59 @@ pub struct Share {
     pub same: usize,
 }
 
-/// The shares of the question for `asked_name` (lower case, without the final dot), if it has any.
-pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Shares> {
+/// The shares of the question for `asked_name` (lower case, without the final dot); `None` unless it asks for the
+/// addresses or ports of a registered service.
+pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Shares, Unshared>> {
     let Question::Service { name, tag, datacenter } = parse(asked_name, kind, view.config) else { return None };
     if !is_here(view, datacenter) || !matches!(kind, Kind::A | Kind::Aaaa | Kind::Srv) {
         return None;
     }
-    let ttl_s = view.config.service_ttl_s(name);
-    let instances = healthy(view, name, tag);
-    if instances.is_empty() {
-        return None;
-    }
-    let mut numbers = BTreeMap::new();
-    let mut list = Vec::with_capacity(instances.len());
-    for instance in &instances {
-        let address = instance.address();
-        let ip: IpAddr = address.parse().ok()?;
-        let next = numbers.len();
-        let mut number = |node, port| *numbers.entry((node, address, port)).or_insert(next);
-        if kind == Kind::Srv {
-            let (answer, behind) = port(view, instance, ttl_s, 0, &mut Vec::new());
-            let same = number(instance.node.name.as_str(), instance.service.port);
-            list.push(Share { answer, behind, same });
-        } else if gives(kind, ip) {
-            list.push(Share { answer: asked(ttl_s, Data::address(ip)), behind: Vec::new(), same: number("", 0) });
-        }
-    }
-    let answers_max = if kind == Kind::Srv { 0 } else { view.config.a_record_limit };
     let service = fold(name);
     let index = view.state.service_index(&service);
+    let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
+    let instances = view.state.instances(&service)?.iter().filter(|instance| is_answered(view, instance, &tags));
+    let instances = instances.map(|instance| as_addressed(view, instance));
+    let Some(list) = list(view, instances, kind, view.config.service_ttl_s(name)) else {
+        return Some(Err(Unshared { service, index }));
+    };
+    let answers_max = if kind == Kind::Srv { 0 } else { view.config.a_record_limit };
     let mut without = Answer::empty(Code::NoError);
     if list.is_empty() {
         without.authorities.push(soa(view));
         speak_of_asked_domain(view.config, asked_name, &mut without);
     }
-    Some(Shares { service, index, list, without, answers_max })
+    Some(Ok(Shares { service, index, list, without, answers_max }))
+}
+
+fn list<'a>(
+    view: &View<'_>,
+    instances: impl Iterator<Item = Cow<'a, HealthInstance>>,
+    kind: Kind,
+    ttl_s: u32,
+) -> Option<Vec<Share>> {
+    let mut instances = instances.peekable();
+    instances.peek()?;
+    let mut listed = Vec::new();
+    for instance in instances {
+        let ip: IpAddr = instance.address().parse().ok()?;
+        if kind == Kind::Srv || gives(kind, ip) {
+            listed.push((instance, ip));
+        }
+        if listed.len() > SHARES_MAX {
+            return None;
+        }
+    }
+    let mut numbers = BTreeMap::new();
+    let mut list = Vec::with_capacity(listed.len());
+    for (instance, ip) in &listed {
+        let next = numbers.len();
+        let mut number = |node, port| *numbers.entry((node, instance.address(), port)).or_insert(next);
+        list.push(if kind == Kind::Srv {
+            let (answer, behind) = port(view, instance, ttl_s, 0, &mut Vec::new());
+            Share { answer, behind, same: number(instance.node.name.as_str(), instance.service.port) }
+        } else {
+            Share { answer: asked(ttl_s, Data::address(*ip)), behind: Vec::new(), same: number("", 0) }
+        });
+    }
+    Some(list)
 }

@@ -38,6 +38,11 @@ impl SizeLimit {
         SizeLimit { bytes_max, answers_max }
     }
 
+    /// The most answer records that can fit.
+    pub fn records_max(self) -> usize {
+        self.answers_max.min(self.bytes_max / RECORD_BYTES_MIN)
+    }
+
     /// What a question over TCP leaves.
     pub fn tcp() -> SizeLimit {
         SizeLimit { bytes_max: usize::from(u16::MAX), answers_max: usize::MAX }

@@ -81,8 +81,8 @@ impl<'a> From<&'a str> for Value<'a> {
     }
 }
 
-/// A filter that was checked against a family of records.
-#[derive(Clone, Debug)]
+/// A filter that was checked against a family of records. The default matches everything.
+#[derive(Clone, Debug, Default)]
 pub struct Filter {
     root: Option<Test>,
 }

@@ -82,8 +82,8 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
     let mut commands: Vec<Command> = members.iter().flat_map(one_by_one).collect();
     if forget_unknown {
         let known: BTreeSet<String> = members.iter().map(|member| fold(&member.name)).chain([own]).collect();
-        let agents = state.checks.keys().filter(|(_, check)| check == SERF_HEALTH).map(|(node, _)| node);
-        let unknown = agents.filter(|node| !known.contains(*node)).filter_map(|node| state.nodes.get(node));
+        let agents = state.checks.values().filter(|check| check.id == SERF_HEALTH).map(|check| fold(&check.node));
+        let unknown = agents.filter(|node| !known.contains(node)).filter_map(|node| state.nodes.get(&node));
         commands.extend(unknown.map(|node| deregister(&node.name)));
     }
     commands
@@ -148,7 +148,7 @@ fn is_registered(member: &Member, state: &State) -> bool {
     let is_known = node.is_some_and(|node| is_of(node, member));
     let is_served = member.server.as_ref().is_none_or(|tags| {
         let service = state.services.get(&(folded, SERVER_SERVICE.to_owned()));
-        service.is_some_and(|service| service.port == tags.port && service.meta == tags.meta)
+        service.is_some_and(|service| service.port == tags.port && *service.meta == tags.meta)
     });
     is_known && is_served && has_health(member, Status::Passing, state)
 }
@@ -159,7 +159,7 @@ fn register(member: &Member, status: Status) -> Command {
         id: SERVER_SERVICE.to_owned(),
         name: SERVER_SERVICE.to_owned(),
         port: tags.port,
-        meta: tags.meta.clone(),
+        meta: tags.meta.clone().into(),
         ..Service::default()
     });
     let health = Check {
@@ -254,7 +254,7 @@ mod tests {
         let new = Member { id, address: "127.0.0.9".to_owned(), ..client(Presence::Alive) };
         let members = [server(), new.clone()];
         run(duties(&members, &state), &mut state);
-        let health = &state.checks[&("beta".to_owned(), SERF_HEALTH.to_owned())];
+        let health = state.checks.find("beta", SERF_HEALTH).unwrap();
         assert_eq!((&state.nodes["beta"].id, health.status), (&new.id, Status::Passing));
         assert_eq!(state.nodes["beta"].address, new.address);
         assert!(!state.services.contains_key(&("beta".to_owned(), "web".to_owned())));
@@ -303,7 +303,7 @@ mod tests {
     fn an_agent_that_fails_is_critical_once_and_passing_when_it_is_back() {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         let health = |state: &State| {
-            let check = &state.checks[&("beta".to_owned(), SERF_HEALTH.to_owned())];
+            let check = state.checks.find("beta", SERF_HEALTH).unwrap();
             (check.status, check.output.clone())
         };
         run(duties(&[client(Presence::Failed)], &state), &mut state);

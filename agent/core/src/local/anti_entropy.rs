@@ -107,7 +107,7 @@ pub fn compare(node: &Node, view: &LocalView, is_deferred: impl Fn(&str) -> bool
         let mut wanted = local.service.clone();
         if wanted.enable_tag_override && wanted.tags != known.tags {
             wanted.tags.clone_from(&known.tags);
-            drift.tags.insert(id.clone(), known.tags.clone());
+            drift.tags.insert(id.clone(), known.tags.to_vec());
         }
         if !same_service(&wanted, known) {
             pending.services.insert(id.clone());

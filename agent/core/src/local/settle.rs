@@ -127,7 +127,7 @@ impl Local {
         }
         for (id, tags) in tags {
             if let Some(local) = self.view.services.get_mut(&id) {
-                Arc::make_mut(local).service.tags = tags;
+                Arc::make_mut(local).service.tags = tags.into();
                 self.changed();
             }
         }

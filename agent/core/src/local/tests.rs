@@ -150,7 +150,7 @@ impl World {
     }
 
     fn catalog_services(&self) -> Vec<&str> {
-        self.catalog.services.keys().map(|(_, id)| id.as_str()).collect()
+        self.catalog.services.values().map(|service| service.id.as_str()).collect()
     }
 }
 

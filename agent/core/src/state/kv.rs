@@ -6,12 +6,9 @@
 mod keys;
 mod records;
 
-use std::ops::Bound;
 use std::sync::Arc;
 
-use imbl::OrdMap;
-
-pub use keys::Keys;
+pub use keys::{Keys, Tombstones};
 pub use records::{KvEntry, KvOp, KvWrite};
 
 use super::QueryResult;
@@ -47,16 +44,14 @@ impl State {
         let value = self.kv.get(key);
         let index = match value {
             Some(entry) => entry.modify_index,
-            None => self.tombstones.get(key).copied().unwrap_or(0).max(self.indexes.tombstones_reaped).max(1),
+            None => self.tombstones.get(key).unwrap_or(0).max(self.indexes.tombstones_reaped).max(1),
         };
         QueryResult { index, value }
     }
 
     /// Every key that starts with `prefix`, in order. Topic: `KvPrefix`.
     pub fn kv_list(&self, prefix: &str) -> QueryResult<Vec<Arc<KvEntry>>> {
-        let value: Vec<_> = self.kv.under(prefix).cloned().collect();
-        let newest = value.iter().map(|entry| entry.modify_index).max();
-        QueryResult { index: self.prefix_index(prefix, newest), value }
+        QueryResult { index: self.kv_prefix_index(prefix), value: self.kv.under(prefix).cloned().collect() }
     }
 
     /// What changed under `prefix` after an index, up to now: the entries that are new or other, and the names of those that are gone.
@@ -66,9 +61,8 @@ impl State {
             return None;
         }
         let changed = self.kv.under(prefix).filter(|entry| entry.modify_index > since).cloned().collect();
-        let below = self.tombstones.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
-        let gone = below.filter(|(key, at)| **at > since && self.kv.get(key).is_none());
-        Some((changed, gone.map(|(key, _)| key.clone()).collect()))
+        let gone = self.tombstones.under(prefix).filter(|(key, at)| *at > since && self.kv.get(key).is_none());
+        Some((changed, gone.map(|(key, _)| key.to_owned()).collect()))
     }
 
     /// The names under `prefix`, cut after the first `separator` that follows it
@@ -76,34 +70,17 @@ impl State {
     ///
     /// As in Consul the index moves with every change below the prefix, not only when names do.
     pub fn kv_keys(&self, prefix: &str, separator: &str) -> QueryResult<Vec<String>> {
-        self.kv_keys_where(prefix, separator, &|_| true)
+        let names = self.kv.names_under(prefix, separator, |_| true).flatten();
+        QueryResult { index: self.kv_prefix_index(prefix), value: names.map(str::to_owned).collect() }
     }
 
-    /// As [`State::kv_keys`], among the keys that are `visible`. A directory is listed if it has a visible key.
-    pub fn kv_keys_where(
-        &self,
-        prefix: &str,
-        separator: &str,
-        visible: &dyn Fn(&str) -> bool,
-    ) -> QueryResult<Vec<String>> {
-        let mut value: Vec<String> = Vec::new();
-        let mut newest = None;
-        for entry in self.kv.under(prefix) {
-            newest = newest.max(Some(entry.modify_index));
-            let name = cut_after(&entry.key, prefix.len(), separator);
-            if value.last().is_none_or(|last| last != name) && visible(&entry.key) {
-                value.push(name.to_string());
-            }
-        }
-        QueryResult { index: self.prefix_index(prefix, newest), value }
-    }
-
-    fn prefix_index(&self, prefix: &str, newest_entry: Option<Index>) -> Index {
+    /// The index of every query about the keys under `prefix`. It does not visit them.
+    pub fn kv_prefix_index(&self, prefix: &str) -> Index {
         if prefix.is_empty() {
             return self.indexes.kv.max(1);
         }
-        let newest_tombstone = under(&self.tombstones, prefix).map(|(_, index)| *index).max();
-        newest_entry.max(newest_tombstone).unwrap_or(0).max(self.indexes.tombstones_reaped).max(1)
+        let newest = self.kv.newest_under(prefix).max(self.tombstones.newest_under(prefix));
+        newest.max(self.indexes.tombstones_reaped).max(1)
     }
 }
 
@@ -114,23 +91,6 @@ impl State {
             self.session_keys.insert((entry.session.clone(), entry.key.clone()), ());
         }
         self.kv.insert(entry);
-    }
-}
-
-/// The entries of `table` whose key starts with `prefix`, in order.
-fn under<'a, V: Clone>(table: &'a OrdMap<String, V>, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a V)> {
-    let range: (Bound<&str>, Bound<&str>) = (Bound::Included(prefix), Bound::Unbounded);
-    table.range::<_, str>(range).take_while(move |(key, _)| key.starts_with(prefix))
-}
-
-/// `key` up to and including the first `separator` at or after byte `from`.
-fn cut_after<'a>(key: &'a str, from: usize, separator: &str) -> &'a str {
-    if separator.is_empty() {
-        return key;
-    }
-    match key[from..].find(separator) {
-        Some(at) => &key[..from + at + separator.len()],
-        None => key,
     }
 }
 
@@ -325,8 +285,8 @@ impl Write<'_> {
 
     /// Forgets tombstones up to an index, and lock-delays that are over.
     pub fn reap(&mut self, up_to: Index) {
-        let old = self.state.tombstones.iter().filter(|(_, at)| **at <= up_to);
-        let dead: Vec<(String, Index)> = old.take(REAPED_MAX).map(|(key, at)| (key.clone(), *at)).collect();
+        let old = self.state.tombstones.under("").filter(|(_, at)| *at <= up_to);
+        let dead: Vec<(String, Index)> = old.take(REAPED_MAX).map(|(key, at)| (key.to_owned(), at)).collect();
         for (key, at) in dead {
             self.state.tombstones.remove(&key);
             self.state.indexes.tombstones_reaped = self.state.indexes.tombstones_reaped.max(at);
@@ -350,7 +310,7 @@ fn delays(until_ms: u64, now_ms: u64) -> bool {
 pub(super) fn invariants(state: &State) -> Result<(), String> {
     let mut held = 0;
     for (key, entry) in state.kv.iter() {
-        ensure(!state.tombstones.contains_key(key), || format!("key {key:?} has a tombstone"))?;
+        ensure(state.tombstones.get(key).is_none(), || format!("key {key:?} has a tombstone"))?;
         if entry.session.is_empty() {
             continue;
         }
@@ -362,7 +322,7 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
     ensure(held == state.session_keys.len(), || "session_keys lists keys that are not locked".to_string())?;
     let entries = state.kv.values().map(|entry| (entry.create_index, entry.modify_index));
     indexes_in_order("kv", entries, state.indexes.kv)?;
-    indexes_in_order("tombstones", state.tombstones.values().map(|at| (*at, *at)), state.indexes.kv)
+    indexes_in_order("tombstones", state.tombstones.under("").map(|(_, at)| (at, at)), state.indexes.kv)
 }
 
 #[cfg(test)]

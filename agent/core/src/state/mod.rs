@@ -35,6 +35,7 @@ pub mod session;
 pub mod snapshot;
 pub mod stored;
 pub mod tables;
+pub mod tree;
 pub mod txn;
 mod write;
 

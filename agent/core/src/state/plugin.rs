@@ -162,7 +162,7 @@ impl State {
 
     /// All plugins, by name. Topics: `PLUGINS`, and `KvPrefix` of [`KEY_PREFIX`].
     pub fn plugin_list(&self) -> QueryResult<Vec<PluginFound>> {
-        let wanted = self.kv_list(KEY_PREFIX).index;
+        let wanted = self.kv_prefix_index(KEY_PREFIX);
         let value = self.plugins.values().map(|plugin| self.plugin_found(plugin)).collect();
         QueryResult { index: self.plugin_indexes.changed.max(wanted), value }
     }

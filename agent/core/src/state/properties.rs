@@ -70,15 +70,9 @@ fn node() -> impl Strategy<Value = Node> {
 }
 
 fn service() -> impl Strategy<Value = Service> {
-    (one_of(&NODES), one_of(&["i1", "i2"]), one_of(&SERVICES), 0..2u16, any::<bool>()).prop_map(
-        |(node, id, name, port, tagged)| Service {
-            node,
-            id,
-            name,
-            port,
-            tags: if tagged { vec!["Red".to_string()] } else { Vec::new() },
-            ..Service::default()
-        },
+    let tags = prop::collection::vec(one_of(&["Red", "blue"]), 0..3);
+    (one_of(&NODES), one_of(&["i1", "i2"]), one_of(&SERVICES), 0..2u16, tags).prop_map(
+        |(node, id, name, port, tags)| Service { node, id, name, port, tags: tags.into(), ..Service::default() },
     )
 }
 

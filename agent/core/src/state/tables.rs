@@ -13,12 +13,14 @@ pub use super::autopilot::AutopilotConfig;
 pub use super::catalog::{
     Check, CheckDefinition, CheckId, Node, NodeName, Service, ServiceAddress, ServiceId, ServiceName, Status, Weights,
 };
+use super::catalog::{HealthInstance, NodeTable, ServiceTags};
 pub use super::document::{Collection, Document, DocumentIndexes, DocumentOp, Documents};
-use super::kv::Keys;
 pub use super::kv::KvEntry;
+use super::kv::{Keys, Tombstones};
 pub use super::plugin::{Plugin, PluginFile, PluginIndexes, PluginVersion};
 pub use super::restore::{RestoreChunk, RestoreDraft};
 pub use super::session::{Session, SessionBehavior, SessionId};
+use super::tree::Tree;
 use super::{autopilot, catalog, document, kv, plugin, session};
 use crate::plugin::digest::Digest;
 
@@ -86,17 +88,21 @@ pub struct State {
     /// Folded node names by folded node id, for the nodes that have one.
     pub node_ids: OrdMap<String, NodeName>,
     /// Instances by folded node name and id.
-    pub services: OrdMap<(NodeName, ServiceId), Arc<Service>>,
-    /// Instances by folded service name, folded node name and id: the index behind every lookup.
-    pub services_by_name: OrdMap<(ServiceName, NodeName, ServiceId), Arc<Service>>,
+    pub services: NodeTable<Service>,
+    /// Instances with their nodes and checks, by folded service name: the index behind every lookup.
+    pub instances: OrdMap<ServiceName, NodeTable<HealthInstance>>,
+    /// The service names with their tags.
+    pub service_tags: Tree<Arc<ServiceTags>>,
     /// Instances that speak the mesh protocol, by the folded name of the service that they speak for.
     pub speakers: OrdMap<(ServiceName, NodeName, ServiceId), ()>,
     /// Checks by folded node name and id.
-    pub checks: OrdMap<(NodeName, CheckId), Arc<Check>>,
+    pub checks: NodeTable<Check>,
+    /// The checks of each [`Status`].
+    pub checks_by_status: [NodeTable<Check>; 3],
     /// Keys.
     pub kv: Keys,
     /// When a key that is gone was deleted.
-    pub tombstones: OrdMap<String, Index>,
+    pub tombstones: Tombstones,
     /// Sessions.
     pub sessions: OrdMap<SessionId, Arc<Session>>,
     /// Sessions by folded node name.
@@ -200,7 +206,7 @@ impl State {
             .chain(self.services.values().cloned().map(Record::Service))
             .chain(self.checks.values().cloned().map(Record::Check))
             .chain(self.kv.values().cloned().map(Record::Kv))
-            .chain(self.tombstones.iter().map(|(key, at)| Record::Tombstone(key.clone(), *at)))
+            .chain(self.tombstones.under("").map(|(key, at)| Record::Tombstone(key.to_owned(), at)))
             .chain(self.sessions.values().cloned().map(Record::Session))
             .chain(self.lock_delays.iter().map(|(key, until_ms)| Record::LockDelay(key.clone(), *until_ms)))
             .chain(self.service_indexes.iter().map(|(name, at)| Record::ServiceIndex(name.clone(), *at)))
@@ -233,15 +239,11 @@ impl Restore {
                 state.index = index;
                 state.indexes = indexes;
             }
-            Record::Node(node) => state.restore_node(node),
-            Record::Service(service) => state.restore_service(service),
-            Record::Check(check) => {
-                state.checks.insert((fold(&check.node), check.id.clone()), check);
-            }
+            Record::Node(node) => state.store_node(node),
+            Record::Service(service) => drop(state.store_service(service)),
+            Record::Check(check) => state.store_check(check),
             Record::Kv(entry) => state.restore_key(entry),
-            Record::Tombstone(key, at) => {
-                state.tombstones.insert(key, at);
-            }
+            Record::Tombstone(key, at) => state.tombstones.insert(key, at),
             Record::Session(session) => state.restore_session(session),
             Record::LockDelay(key, until_ms) => {
                 state.lock_delays.insert(key, until_ms);

@@ -162,6 +162,32 @@ fn every_instance_gets_its_turn() {
 }
 
 #[test]
+fn a_large_service_is_sampled_within_the_limits_of_each_client() {
+    let mut cached = Cached::with_instances(200);
+    cached.world.config.enable_truncate = true;
+    cached.config = Arc::new(cached.world.config.clone());
+    cached.instance(7, "critical");
+    let mut seen = BTreeSet::new();
+    for _ in 0..1500 {
+        let lines = cached.ask("web.service.consul A");
+        assert!(lines[0].contains("tc") && BTreeSet::from_iter(&lines[1..]).len() == 3, "{lines:?}");
+        seen.extend(lines.into_iter().skip(1));
+    }
+    assert_eq!((seen.len(), cached.hits), (199, 0));
+    assert!(!seen.contains("answer web.service.consul. 0 A 10.1.0.7"));
+    let whole = cached.ask("web.service.consul A edns=4096");
+    assert_eq!(whole.iter().filter(|line| line.starts_with("answer")).count(), 199);
+    assert!(!whole[0].contains("tc"));
+
+    // An empty answer would take a scan of all instances each time, so it is cached.
+    cached.ask("web.service.consul AAAA");
+    assert_eq!(cached.hits, 1);
+    (100..200).for_each(|number| cached.instance(number, "critical"));
+    cached.ask("web.service.consul A");
+    assert_eq!(cached.hits, 2);
+}
+
+#[test]
 fn a_cache_is_bounded() {
     let mut cached = Cached::default();
     for number in 0..20 {

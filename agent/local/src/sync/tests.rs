@@ -115,7 +115,7 @@ async fn a_probe_that_panics_is_a_critical_result_and_the_next_one_counts() {
     wait_for(&handle, (Status::Critical, defect)).await;
     wait_for(&handle, (Status::Passing, "fine")).await;
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    let check = catalog.state.borrow().checks[&("n1".to_owned(), "c".to_owned())].clone();
+    let check = catalog.state.borrow().checks.find("n1", "c").unwrap().clone();
     assert_eq!((check.status, check.service_name.as_str()), (Status::Passing, "web"));
 }
 

@@ -123,6 +123,6 @@ impl World {
 
 /// The status of a check on every node that has it.
 fn statuses(state: &State, id: &str) -> BTreeMap<String, Status> {
-    let of_id = state.checks.iter().filter(|((_, check), _)| check.as_str().eq_ignore_ascii_case(id));
-    of_id.map(|((node, _), check)| (node.as_str().to_owned(), check.status)).collect()
+    let of_id = state.checks.iter().filter(|check| check.id.eq_ignore_ascii_case(id));
+    of_id.map(|check| (check.node.to_ascii_lowercase(), check.status)).collect()
 }

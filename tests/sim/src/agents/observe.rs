@@ -92,7 +92,7 @@ const QUESTION: &[u8] =
 /// DNS never lists a critical instance, and always one that is not. There is one instance of `web`, with one check.
 fn lists_no_critical_instance(host: &Host, state: &State) -> Result<(), String> {
     let Some(answer) = host.life.as_ref().and_then(|life| life.ask_dns(QUESTION)) else { return Ok(()) };
-    let check = state.checks.iter().find(|((_, check), _)| check.as_str() == "web1").map(|(_, check)| check.status);
+    let check = state.checks.iter().find(|check| check.id == "web1").map(|check| check.status);
     let listed = answer.get(6..8).map_or(0, |count| u16::from_be_bytes([count[0], count[1]]));
     let expected = u16::from(check.is_some_and(|status| status != Status::Critical));
     if listed == expected {

@@ -80,14 +80,11 @@ impl Week {
 }
 
 fn shown(state: &State, node: &Node) -> Shown {
-    let of_node = |name: &str| name.eq_ignore_ascii_case(&node.name);
-    let services = state.services.iter().filter(|((name, _), _)| of_node(name));
-    let checks = state.checks.iter().filter(|((name, _), _)| of_node(name));
     (
         node.id.clone(),
         node.address.clone(),
-        services.map(|((_, id), service)| (id.clone(), service.port)).collect(),
-        checks.map(|((_, id), check)| (id.clone(), check.status)).collect(),
+        state.services.on(&node.name).map(|service| (service.id.clone(), service.port)).collect(),
+        state.checks.on(&node.name).map(|check| (check.id.clone(), check.status)).collect(),
     )
 }
 

@@ -190,7 +190,7 @@ fn invalid_tags_and_metadata_are_dropped_and_the_owner_cannot_be_forged() {
     let tags = vec!["ok".into(), "a\nb".into(), "x".repeat(257)];
     let service = Discoverer::new("lan").policy.admit(&DiscoveredService { meta, tags, ..device("Büro 1") }).unwrap();
     assert_eq!(ExternalSource::DISCOVERERS.owner(&service), Some("lan"));
-    assert_eq!((service.tags, service.meta.len()), (vec!["ok".to_owned()], 62));
+    assert_eq!((service.tags.to_vec(), service.meta.len()), (vec!["ok".to_owned()], 62));
     assert!(["a b", "consul-x", "n"].iter().all(|key| !service.meta.contains_key(*key)));
     assert!(service.id.starts_with("discover:lan:b-ro-1-"), "{}", service.id);
 }

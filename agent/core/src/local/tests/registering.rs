@@ -113,7 +113,7 @@ fn files_win_over_what_was_persisted_and_ttl_states_survive() {
     };
     assert_eq!(world.step(Input::Load { config, persisted }), Some(Ok(())));
     let view = world.local.view();
-    assert_eq!(view.services["web"].service.tags, ["file"]);
+    assert_eq!(*view.services["web"].service.tags, ["file"]);
     assert_eq!((view.services["web"].source, view.services["db"].source), (Source::Config, Source::Api));
     assert_eq!(world.check("w"), (Passing, "kept".into()));
     assert_eq!(world.check("d"), (Critical, String::new()), "what was healthy before may not be so now");

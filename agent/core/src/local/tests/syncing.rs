@@ -25,7 +25,7 @@ fn what_others_change_in_the_catalog_is_put_right_within_two_minutes() {
     world.pass(120 * SECOND);
 
     assert_eq!(world.catalog_services(), ["consul", "web"]);
-    let checks: Vec<_> = world.catalog.checks.keys().map(|(_, id)| id.as_str()).collect();
+    let checks: Vec<_> = world.catalog.checks.values().map(|check| check.id.as_str()).collect();
     assert_eq!(checks, ["serfHealth", "w"]);
     let writes = world.writes.len();
     world.pass(600 * SECOND);
@@ -108,13 +108,13 @@ fn the_catalog_decides_the_tags_where_it_may() {
         let spec = Box::new(ServiceSpec { service: ours.clone(), checks: vec![], token: String::new() });
         world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: false });
         let node = Node { name: "n1".into(), ..Node::default() };
-        let theirs = Some(Service { tags: vec!["theirs".into()], ..ours });
+        let theirs = Some(Service { tags: vec!["theirs".to_owned()].into(), ..ours });
         let edit = Register { node, skip_node_update: true, service: theirs, checks: vec![] };
         world.apply(Command::Register(Box::new(edit)));
         world.pass(120 * SECOND);
         let tags = [expected.to_owned()];
-        assert_eq!(world.catalog.services[&("n1".to_owned(), "web".to_owned())].tags, tags);
-        assert_eq!(world.local.view().services["web"].service.tags, tags);
+        assert_eq!(*world.catalog.services.find("n1", "web").unwrap().tags, tags);
+        assert_eq!(*world.local.view().services["web"].service.tags, tags);
     }
 }
 

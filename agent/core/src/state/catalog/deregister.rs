@@ -29,17 +29,14 @@ impl Write<'_> {
             self.check_remove(node, &id);
         }
         self.end_sessions_of_node(node);
-        self.state.nodes.remove(node);
+        self.state.drop_node(node);
         self.state.node_indexes.remove(node);
-        if !record.id.is_empty() {
-            self.state.node_ids.remove(&fold_name(&record.id));
-        }
         self.mark_node_gone(&record);
     }
 
     /// Removes an instance with its checks. `node` is folded.
     pub fn service_remove(&mut self, node: &NodeName, id: &str) {
-        let Some(record) = self.state.services.get(&(node.clone(), id.to_string())).cloned() else { return };
+        let Some(record) = self.state.services.find(node, id).cloned() else { return };
         let checks: Vec<CheckId> = self
             .state
             .checks_of(node)
@@ -50,9 +47,8 @@ impl Write<'_> {
             self.check_remove(node, &check);
         }
         let name = fold_name(&record.name);
-        self.speaks_for(node, &record.id, record.mesh_service_name(), None);
-        self.state.services.remove(&(node.clone(), record.id.clone()));
-        self.state.services_by_name.remove(&(name.clone(), node.clone(), record.id.clone()));
+        self.mark_mesh_instance(record.mesh_service_name(), None);
+        self.state.drop_service(node, id);
         self.state.indexes.services = self.index;
         self.mark_node_services(node);
         self.mark_service(&name);
@@ -61,7 +57,7 @@ impl Write<'_> {
 
     /// Removes a check; the sessions tied to it end. `node` is folded.
     pub fn check_remove(&mut self, node: &NodeName, id: &str) {
-        let Some(record) = self.state.checks.remove(&(node.clone(), id.to_string())) else { return };
+        let Some(record) = self.state.drop_check(node, id) else { return };
         self.mark_check(node, &record);
         self.note_turn(node, id, Some(record.status), None);
         self.end_sessions_of_check(node, &record.id);

@@ -1,17 +1,18 @@
 //! Invariants of nodes, services and checks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::fold_name as fold;
+use super::{CheckState, HealthInstance, NodeTable, OnNode, fold_name as fold};
 use crate::state::invariants::{ensure, indexes_in_order};
-use crate::state::tables::{Service, State};
+use crate::state::tables::{Service, State, Status};
 
 /// Checks the tables of the catalog.
 pub fn check(state: &State) -> Result<(), String> {
     nodes(state)?;
     services(state)?;
     checks(state)?;
+    derived_indexes(state)?;
     let tables = &state.indexes;
     let nodes = state.nodes.values().map(|node| (node.create_index, node.modify_index));
     let services = state.services.values().map(|service| (service.create_index, service.modify_index));
@@ -33,45 +34,67 @@ fn nodes(state: &State) -> Result<(), String> {
     ensure(state.node_indexes.len() == state.nodes.len(), || "node_indexes lists removed nodes".to_string())
 }
 
+fn ordered<T: OnNode>(name: &str, table: &NodeTable<T>) -> Result<(), String> {
+    let keys = table.iter().map(|record| (fold(record.key().0), record.key().1));
+    ensure(keys.is_sorted_by(|a, b| a < b), || format!("the {name} are not ordered by folded node name and ID"))
+}
+
 fn services(state: &State) -> Result<(), String> {
-    for ((node, id), service) in &state.services {
-        let key = (fold(&service.name), node.clone(), id.clone());
-        ensure(*node == fold(&service.node) && *id == service.id, || {
-            format!("service {key:?} is stored under the wrong key")
-        })?;
-        ensure(state.nodes.contains_key(node), || format!("service {key:?} has no node"))?;
-        ensure(state.services_by_name.get(&key) == Some(service), || format!("service {key:?} is not found by name"))?;
-        ensure(state.service_indexes.contains_key(&key.0), || format!("service {key:?} has no index"))?;
+    ordered("services", &state.services)?;
+    for service in state.services.values() {
+        let key = service.key();
+        ensure(state.nodes.contains_key(&fold(&service.node)), || format!("service {key:?} has no node"))?;
     }
-    ensure(state.services.len() == state.services_by_name.len(), || {
-        "services_by_name lists removed instances".to_string()
-    })?;
-    let speak = |(key, service): (&(String, String), &Arc<Service>)| {
-        Some((service.mesh_service_name()?, key.0.clone(), key.1.clone()))
-    };
+    let speak = |service: &Arc<Service>| Some((service.mesh_service_name()?, fold(&service.node), service.id.clone()));
     let speakers: BTreeSet<_> = state.services.iter().filter_map(speak).collect();
     ensure(state.speakers.keys().eq(&speakers), || {
         "the mesh instance index does not match the mesh-capable instances".to_string()
     })?;
-    let names: BTreeSet<&String> = state.services_by_name.keys().map(|(name, _, _)| name).collect();
-    ensure(names.len() == state.service_indexes.len(), || "service_indexes lists removed services".to_string())
+    let names: BTreeSet<String> = state.services.values().map(|service| fold(&service.name)).collect();
+    ensure(state.service_indexes.keys().eq(&names), || "service_indexes does not match the services".to_string())
 }
 
 fn checks(state: &State) -> Result<(), String> {
-    for (key, check) in &state.checks {
-        ensure(*key == (fold(&check.node), check.id.clone()), || {
-            format!("check {key:?} is stored under the wrong key")
-        })?;
-        ensure(state.nodes.contains_key(&key.0), || format!("check {key:?} has no node"))?;
+    ordered("checks", &state.checks)?;
+    for check in state.checks.values() {
+        let key = check.key();
+        ensure(state.nodes.contains_key(&fold(&check.node)), || format!("check {key:?} has no node"))?;
         if check.service_id.is_empty() {
             let unlabelled = check.service_name.is_empty() && check.service_tags.is_empty();
             ensure(unlabelled, || format!("node check {key:?} refers to a service"))?;
             continue;
         }
-        let service = state.services.get(&(key.0.clone(), check.service_id.clone()));
+        let service = state.services.find(&check.node, &check.service_id);
         let agrees =
             service.is_some_and(|service| service.name == check.service_name && service.tags == check.service_tags);
         ensure(agrees, || format!("the service of check {key:?} is missing or has a different name or tags"))?;
+    }
+    Ok(())
+}
+
+/// Each index equals the result of scanning the tables. Every instance is known to have a node.
+fn derived_indexes(state: &State) -> Result<(), String> {
+    let mut instances: BTreeMap<String, Vec<HealthInstance>> = BTreeMap::new();
+    let mut tags: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for service in state.services.values() {
+        let of = |id| state.checks.on(&service.node).filter(move |check| check.service_id == id).cloned();
+        let (node, checks) = (state.nodes[&fold(&service.node)].clone(), of("").chain(of(&service.id)).collect());
+        instances.entry(fold(&service.name)).or_default().push(HealthInstance {
+            node,
+            service: service.clone(),
+            checks,
+        });
+        tags.entry(service.name.clone()).or_default().extend(service.tags.iter().cloned());
+    }
+    ensure(state.instances.keys().eq(instances.keys()), || "the instance index lists the wrong services".to_string())?;
+    for (name, expected) in &instances {
+        ensure(state.instances_of(name).eq(expected), || format!("the instance index of service {name:?} is wrong"))?;
+    }
+    ensure(state.service_list(&BTreeMap::new()).value == tags, || "the index of service tags is wrong".to_string())?;
+    for status in [Status::Passing, Status::Warning, Status::Critical] {
+        let expected = state.checks.values().filter(|check| check.status == status);
+        let agrees = state.check_table(CheckState::Only(status)).iter().eq(expected);
+        ensure(agrees, || format!("the index of {} checks is wrong", status.as_str()))?;
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use crate::acl::{Access, Authorize, Resource};
 use crate::coordinate::Coordinate;
 use crate::filter::{Filter, HealthRow, InstanceRow, NodeRow};
 use crate::state::QueryResult;
-use crate::state::tables::{Check, Node, Service, State, Status};
+use crate::state::tables::{Check, Index, Node, Service, State, Status};
 
 /// The selection criteria and permissions of one request.
 pub struct Listing<'a> {
@@ -31,7 +31,7 @@ pub struct Listing<'a> {
     /// Whether all checks of an instance must pass. Applies only to health queries.
     pub passing: bool,
     /// The caller's permissions.
-    pub authorizer: &'a dyn Authorize,
+    pub authorizer: &'a (dyn Authorize + Sync),
 }
 
 impl Listing<'_> {
@@ -47,12 +47,43 @@ impl Listing<'_> {
         self.can_read_node(&check.node) && (check.service_id.is_empty() || self.can_read_service(&check.service_name))
     }
 
+    /// Whether [`Listing::nodes`] includes a node.
+    pub fn lists_node(&self, node: &Node) -> bool {
+        self.selects_node(node) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
+    }
+
+    /// Whether [`Listing::instances`] includes an instance of the service.
+    pub fn lists_instance(&self, node: &Node, service: &Service) -> bool {
+        self.matches_instance(node, service, &self.tags)
+    }
+
+    /// Whether [`Listing::health`] includes an instance of the service.
+    pub fn lists_health(&self, instance: &HealthInstance) -> bool {
+        self.matches_health(instance, &self.tags)
+    }
+
+    /// Whether [`Listing::service_checks`] or [`Listing::checks_in_state`] includes a check of that service or state.
+    pub fn lists_check(&self, state: &State, check: &Check) -> bool {
+        let has_meta = || state.node(&check.node).value.is_some_and(|node| self.selects_node(&node));
+        self.can_read_check(check) && (self.node_meta.is_empty() || has_meta()) && self.filter.matches(check)
+    }
+
+    fn matches_instance(&self, node: &Node, service: &Service, tags: &[String]) -> bool {
+        let selected = self.can_read_service(&service.name) && self.selects_node(node) && tagged(service, tags);
+        selected && self.filter.matches(&InstanceRow { node, service, datacenter: &self.datacenter })
+    }
+
+    fn matches_health(&self, HealthInstance { node, service, checks }: &HealthInstance, tags: &[String]) -> bool {
+        let passes = !self.passing || checks.iter().all(|check| check.status == Status::Passing);
+        let row = HealthRow { node, service, checks, datacenter: &self.datacenter };
+        let selected = self.can_read_service(&service.name) && self.selects_node(node) && tagged(service, tags);
+        passes && selected && self.filter.matches(&row)
+    }
+
     /// All nodes. Topic: `Nodes`.
     pub fn nodes(&self, state: &State) -> QueryResult<Vec<Arc<Node>>> {
         let QueryResult { index, mut value } = state.node_list(&BTreeMap::new());
-        value.retain(|node| {
-            self.selects_node(node) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
-        });
+        value.retain(|node| self.lists_node(node));
         self.near.nearest_first(&mut value, |node| &node.name);
         QueryResult { index, value }
     }
@@ -72,10 +103,7 @@ impl Listing<'_> {
     }
 
     fn select_instances(&self, mut found: Vec<Instance>, tags: &[String]) -> Vec<Instance> {
-        found.retain(|Instance { node, service }| {
-            let selected = self.can_read_service(&service.name) && self.selects_node(node) && tagged(service, tags);
-            selected && self.filter.matches(&InstanceRow { node, service, datacenter: &self.datacenter })
-        });
+        found.retain(|Instance { node, service }| self.matches_instance(node, service, tags));
         self.near.nearest_first(&mut found, |instance| &instance.node.name);
         found
     }
@@ -99,12 +127,7 @@ impl Listing<'_> {
     }
 
     fn select_health(&self, mut found: Vec<HealthInstance>, tags: &[String]) -> Vec<HealthInstance> {
-        found.retain(|HealthInstance { node, service, checks }| {
-            let passes = !self.passing || checks.iter().all(|check| check.status == Status::Passing);
-            let row = HealthRow { node, service, checks, datacenter: &self.datacenter };
-            let selected = self.can_read_service(&service.name) && self.selects_node(node) && tagged(service, tags);
-            passes && selected && self.filter.matches(&row)
-        });
+        found.retain(|instance| self.matches_health(instance, tags));
         self.near.nearest_first(&mut found, |instance| &instance.node.name);
         found
     }
@@ -125,25 +148,20 @@ impl Listing<'_> {
 
     /// The checks in a state; none if the state is unknown. Topics: `Checks`, and `Nodes` with `node-meta`.
     pub fn checks_in_state(&self, state: &State, word: &str) -> QueryResult<Vec<Arc<Check>>> {
-        let wanted = match word {
-            "any" => Some(CheckState::Any),
-            _ => Status::parse(word).map(CheckState::Only),
-        };
-        let QueryResult { index, mut value } = state.checks_in_state(wanted.unwrap_or(CheckState::Any));
-        if wanted.is_none() {
-            value.clear();
-        }
+        let found = CheckState::parse(word).map(|wanted| state.checks_in_state(wanted).value).unwrap_or_default();
+        QueryResult { index: self.checks_in_state_index(state), value: self.select_checks(state, found) }
+    }
+
+    /// The index of [`Listing::checks_in_state`].
+    pub fn checks_in_state_index(&self, state: &State) -> Index {
         let nodes = if self.node_meta.is_empty() { 0 } else { state.indexes.nodes };
-        QueryResult { index: index.max(nodes), value: self.select_checks(state, value) }
+        state.indexes.checks.max(nodes).max(1)
     }
 
     fn select_checks(&self, state: &State, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
-        if !self.node_meta.is_empty() {
-            found.retain(|check| {
-                self.can_read_check(check) && state.node(&check.node).value.is_some_and(|node| self.selects_node(&node))
-            });
-        }
-        self.visible_checks(found)
+        found.retain(|check| self.lists_check(state, check));
+        self.near.nearest_first(&mut found, |check| &check.node);
+        found
     }
 
     fn visible_checks(&self, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
@@ -189,9 +207,14 @@ impl Near {
         Near { node: node.to_owned(), coordinates }
     }
 
+    /// Whether it changes the order of records.
+    pub fn sorts(&self) -> bool {
+        !self.node.is_empty()
+    }
+
     /// Sorts the node's own records first, and those of nodes without a coordinate last.
     pub fn nearest_first<T>(&self, records: &mut [T], node: impl Fn(&T) -> &str) {
-        if !self.node.is_empty() {
+        if self.sorts() {
             records.sort_by_cached_key(|record| self.rank(node(record)));
         }
     }

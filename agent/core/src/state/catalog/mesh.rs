@@ -38,19 +38,11 @@ impl Topic {
 }
 
 impl Write<'_> {
-    /// Notes for whom an instance spoke, and for whom it does now.
-    pub(super) fn speaks_for(&mut self, node: &str, id: &str, before: Option<ServiceName>, now: Option<ServiceName>) {
-        if before == now {
-            return;
+    /// An instance served the mesh service `before`, and now serves `now`.
+    pub(super) fn mark_mesh_instance(&mut self, before: Option<ServiceName>, now: Option<ServiceName>) {
+        if before != now {
+            self.touched.insert(Topic::SPEAKERS);
         }
-        let key = |service| (service, node.to_owned(), id.to_owned());
-        if let Some(service) = before {
-            self.state.speakers.remove(&key(service));
-        }
-        if let Some(service) = now {
-            self.state.speakers.insert(key(service), ());
-        }
-        self.touched.insert(Topic::SPEAKERS);
     }
 }
 
@@ -74,7 +66,7 @@ impl State {
         let service = fold_name(service);
         let from = (service.clone(), String::new(), String::new());
         let speakers = self.speakers.range(from..).map(|(key, ())| key).take_while(|(of, ..)| *of == service);
-        let instances = speakers.filter_map(|(_, node, id)| self.services.get(&(node.clone(), id.clone())));
+        let instances = speakers.filter_map(|(_, node, id)| self.services.find(node, id));
         instances.map(|instance| fold_name(&instance.name)).collect()
     }
 

@@ -2,27 +2,32 @@
 //!
 //! Node and service names are case-insensitive. A query's index is never zero and advances exactly when its result may
 //! have changed. The indexes of [`State::node_services`] and [`State::service_instances`] can also advance when a check
-//! changes. [`queries`] reads; [`register`] and [`deregister`] write. This file has their shared iteration and change
-//! tracking.
+//! changes. [`queries`] reads; [`register`] and [`deregister`] write through [`indexes`]. This file has their shared
+//! iteration and change tracking.
 
 mod deregister;
+mod indexes;
 pub(super) mod invariants;
 mod listing;
 mod mesh;
+mod node_table;
 mod queries;
 mod records;
 mod register;
+mod shared;
 mod wan_address;
 
-use std::ops::Bound;
 use std::sync::Arc;
 
+pub use indexes::ServiceTags;
 pub use listing::{Listing, Near};
+pub use node_table::{NodeTable, OnNode};
 pub use queries::{CheckState, HealthInstance, Instance, tagged};
 pub use records::{
     Check, CheckDefinition, CheckId, Node, NodeName, Register, Service, ServiceAddress, ServiceId, ServiceName, Status,
     Weights,
 };
+pub use shared::{Shareable, Shared};
 pub use wan_address::WAN_TAGS;
 
 use super::tables::State;
@@ -36,53 +41,28 @@ pub const SERF_HEALTH: &str = "serfHealth";
 impl State {
     /// The instances on a node, given its folded name, by id.
     pub(crate) fn services_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Service>> {
-        let from = (Bound::Included((node.clone(), String::new())), Bound::Unbounded);
-        self.services.range(from).take_while(move |((owner, _), _)| owner == node).map(|(_, service)| service)
+        self.services.on(node)
     }
 
     /// The checks on a node, given its folded name, by id.
     pub(crate) fn checks_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Check>> {
-        let from = (Bound::Included((node.clone(), String::new())), Bound::Unbounded);
-        self.checks.range(from).take_while(move |((owner, _), _)| owner == node).map(|(_, check)| check)
+        self.checks.on(node)
     }
 
-    /// The folded names of the nodes with their instances of a service, given its folded name.
-    pub(super) fn instances_of<'a>(
-        &'a self,
-        service: &'a ServiceName,
-    ) -> impl Iterator<Item = (&'a NodeName, &'a Arc<Service>)> {
-        let from = (Bound::Included((service.clone(), NodeName::new(), String::new())), Bound::Unbounded);
-        self.services_by_name
-            .range(from)
-            .take_while(move |((name, _, _), _)| name == service)
-            .map(|((_, node, _), instance)| (node, instance))
+    /// The instances of a service with their health, given its folded name; `None` if there are none.
+    pub fn instances(&self, service: &str) -> Option<&NodeTable<HealthInstance>> {
+        self.instances.get(service)
+    }
+
+    /// As [`State::instances`], by node and ID.
+    fn instances_of<'a>(&'a self, service: &str) -> impl Iterator<Item = &'a HealthInstance> + use<'a> {
+        self.instances(service).into_iter().flat_map(|instances| instances.iter()).map(|instance| &**instance)
     }
 
     /// The folded name of a node that is named by its name or its id.
     pub(super) fn resolve_node(&self, name_or_id: &str) -> Option<NodeName> {
         let folded = fold_name(name_or_id);
         if self.nodes.contains_key(&folded) { Some(folded) } else { self.node_ids.get(&folded).cloned() }
-    }
-}
-
-impl State {
-    /// Puts a node of a snapshot back.
-    pub(super) fn restore_node(&mut self, node: Arc<Node>) {
-        let name = fold_name(&node.name);
-        if !node.id.is_empty() {
-            self.node_ids.insert(fold_name(&node.id), name.clone());
-        }
-        self.nodes.insert(name, node);
-    }
-
-    /// Puts an instance of a snapshot back.
-    pub(super) fn restore_service(&mut self, service: Arc<Service>) {
-        let (name, node) = (fold_name(&service.name), fold_name(&service.node));
-        if let Some(mesh_service_name) = service.mesh_service_name() {
-            self.speakers.insert((mesh_service_name, node.clone(), service.id.clone()), ());
-        }
-        self.services.insert((node.clone(), service.id.clone()), service.clone());
-        self.services_by_name.insert((name, node, service.id.clone()), service);
     }
 }
 
@@ -148,7 +128,7 @@ impl Write<'_> {
 
     /// Something of a service changed, if only a check. `name` is folded.
     fn mark_service_health(&mut self, name: &ServiceName) {
-        if self.state.instances_of(name).next().is_some() {
+        if self.state.instances.contains_key(name) {
             self.state.service_indexes.insert(name.clone(), self.index);
         } else {
             self.state.service_indexes.remove(name);

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::fold_name;
+use super::{NodeTable, fold_name};
 use crate::state::QueryResult;
-use crate::state::tables::{Check, Index, Node, NodeName, Service, ServiceName, State, Status};
+use crate::state::tables::{Check, Index, Node, Service, ServiceName, State, Status};
 
 /// An instance with its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +34,11 @@ impl HealthInstance {
     pub fn address(&self) -> &str {
         if self.service.address.is_empty() { &self.node.address } else { &self.service.address }
     }
+
+    /// The checks of the instance, without those of its node.
+    pub fn own_checks(&self) -> impl Iterator<Item = &Arc<Check>> {
+        self.checks.iter().filter(|check| !check.service_id.is_empty())
+    }
 }
 
 /// Which checks to list.
@@ -43,6 +48,13 @@ pub enum CheckState {
     Any,
     /// Those with this status.
     Only(Status),
+}
+
+impl CheckState {
+    /// Reads `any` or a status.
+    pub fn parse(word: &str) -> Option<CheckState> {
+        if word == "any" { Some(CheckState::Any) } else { Status::parse(word).map(CheckState::Only) }
+    }
 }
 
 impl State {
@@ -65,18 +77,14 @@ impl State {
 
     /// Every service name with the tags of all its instances, on nodes that carry every pair of `meta`. Topic: `Services`.
     pub fn service_list(&self, meta: &BTreeMap<String, String>) -> QueryResult<BTreeMap<String, BTreeSet<String>>> {
-        self.service_list_where(meta, &|_| true)
-    }
-
-    /// As [`State::service_list`], among the instances that are `visible`.
-    pub fn service_list_where(
-        &self,
-        meta: &BTreeMap<String, String>,
-        visible: &dyn Fn(&Service) -> bool,
-    ) -> QueryResult<BTreeMap<String, BTreeSet<String>>> {
         let mut value: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for ((node, _), service) in &self.services {
-            if visible(service) && (meta.is_empty() || self.nodes.get(node).is_some_and(|node| carries(node, meta))) {
+        if meta.is_empty() {
+            value.extend(
+                self.service_tags.iter().map(|one| (one.name.clone(), one.tags().map(str::to_owned).collect())),
+            );
+        } else {
+            let nodes = self.nodes.values().filter(|node| carries(node, meta));
+            for service in nodes.flat_map(|node| self.services.on(&node.name)) {
                 value.entry(service.name.clone()).or_default().extend(service.tags.iter().cloned());
             }
         }
@@ -94,10 +102,8 @@ impl State {
         let name = fold_name(service);
         let value = self
             .instances_of(&name)
-            .filter(|(_, service)| tagged(service, tags))
-            .filter_map(|(node, service)| {
-                Some(Instance { node: self.nodes.get(node)?.clone(), service: service.clone() })
-            })
+            .filter(|instance| tagged(&instance.service, tags))
+            .map(|instance| Instance { node: instance.node.clone(), service: instance.service.clone() })
             .collect();
         QueryResult { index: self.service_instances_index(&name), value }
     }
@@ -105,29 +111,8 @@ impl State {
     /// The same with the checks that decide their health. Topic: `Service`.
     pub fn health_instances(&self, service: &str, tags: &[String]) -> QueryResult<Vec<HealthInstance>> {
         let name = fold_name(service);
-        let mut value = Vec::new();
-        for (node_name, service) in self.instances_of(&name).filter(|(_, service)| tagged(service, tags)) {
-            if let Some(node) = self.nodes.get(node_name) {
-                let checks = self.deciding_checks(node_name, service);
-                value.push(HealthInstance { node: node.clone(), service: service.clone(), checks });
-            }
-        }
+        let value = self.instances_of(&name).filter(|instance| tagged(&instance.service, tags)).cloned().collect();
         QueryResult { index: self.service_index(&name), value }
-    }
-
-    /// The checks of a node, then those of an instance on it.
-    fn deciding_checks(&self, node: &NodeName, service: &Service) -> Vec<Arc<Check>> {
-        let mut checks = Vec::new();
-        let mut own = Vec::new();
-        for check in self.checks_of(node) {
-            if check.service_id.is_empty() {
-                checks.push(check.clone());
-            } else if check.service_id == service.id {
-                own.push(check.clone());
-            }
-        }
-        checks.append(&mut own);
-        checks
     }
 
     /// A node with its instances, by id. Topic: `NodeServices`.
@@ -155,21 +140,22 @@ impl State {
     /// The checks of a service's instances (not those of their nodes), by node and id. Topic: `Service`.
     pub fn service_checks(&self, service: &str) -> QueryResult<Vec<Arc<Check>>> {
         let name = fold_name(service);
-        let mut value: Vec<Arc<Check>> = Vec::new();
-        for (node, instance) in self.instances_of(&name) {
-            value.extend(self.checks_of(node).filter(|check| check.service_id == instance.id).cloned());
-        }
+        let value = self.instances_of(&name).flat_map(HealthInstance::own_checks).cloned().collect();
         QueryResult { index: self.service_index(&name), value }
     }
 
     /// All checks in a state, by node and id. Topic: `Checks`.
     pub fn checks_in_state(&self, wanted: CheckState) -> QueryResult<Vec<Arc<Check>>> {
-        let matches = |check: &&Arc<Check>| match wanted {
-            CheckState::Any => true,
-            CheckState::Only(status) => check.status == status,
-        };
-        let value = self.checks.values().filter(matches).cloned().collect();
+        let value = self.check_table(wanted).iter().cloned().collect();
         QueryResult { index: self.indexes.checks.max(1), value }
+    }
+
+    /// The table behind [`State::checks_in_state`].
+    pub fn check_table(&self, wanted: CheckState) -> &NodeTable<Check> {
+        match wanted {
+            CheckState::Any => &self.checks,
+            CheckState::Only(status) => &self.checks_by_status[status as usize],
+        }
     }
 
     /// The instances on a node, by id; none when it is not registered.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::Shared;
 use crate::state::tables::Index;
 
 /// A node name. Lookups ignore ASCII case, as DNS does: tables are keyed by [`crate::state::tables::fold`].
@@ -74,7 +75,7 @@ pub struct Service {
     /// Empty (an ordinary service), `connect-proxy`, `mesh-gateway` and so on.
     pub kind: String,
     /// Tags in registration order.
-    pub tags: Vec<String>,
+    pub tags: Shared<Vec<String>>,
     /// Own address, or empty for the node's.
     pub address: String,
     /// Port, zero when it has none.
@@ -82,7 +83,7 @@ pub struct Service {
     /// Addresses by purpose.
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
     /// Free metadata.
-    pub meta: BTreeMap<String, String>,
+    pub meta: Shared<BTreeMap<String, String>>,
     /// DNS SRV weights.
     pub weights: Weights,
     /// Whether the catalog's tags win over the agent's during anti-entropy.
@@ -175,11 +176,11 @@ pub struct Check {
     /// Filled in by the state machine from the instance.
     pub service_name: ServiceName,
     /// Filled in by the state machine from the instance.
-    pub service_tags: Vec<String>,
+    pub service_tags: Shared<Vec<String>>,
     /// `http`, `tcp`, `ttl` and so on; empty when unknown.
     pub kind: String,
     /// How external monitors run it.
-    pub definition: CheckDefinition,
+    pub definition: Shared<CheckDefinition>,
     /// When the check appeared.
     pub create_index: Index,
     /// When a field of it last changed.

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::{SERF_HEALTH, fold_name};
+use super::{SERF_HEALTH, Shared, fold_name};
 use crate::state::command::{Refusal, Register};
 use crate::state::tables::{Check, Node, NodeName, Service, Status};
 use crate::state::write::Write;
@@ -103,17 +103,13 @@ impl Write<'_> {
     fn node_store(&mut self, name: NodeName, record: Node, existing: Option<&Node>) {
         if let Some(existing) = existing {
             if fold_name(&existing.id) != fold_name(&record.id) && !existing.id.is_empty() {
-                self.state.node_ids.remove(&fold_name(&existing.id));
                 self.mark_node_gone(existing);
             }
             if existing.meta != record.meta && self.state.services_of(&name).next().is_some() {
                 self.touched.insert(Topic::Services);
             }
         }
-        if !record.id.is_empty() {
-            self.state.node_ids.insert(fold_name(&record.id), name.clone());
-        }
-        self.state.nodes.insert(name.clone(), Arc::new(record));
+        self.state.store_node(Arc::new(record));
         self.mark_node_record(&name);
     }
 
@@ -156,7 +152,7 @@ impl Write<'_> {
         if record.id.is_empty() {
             return Err(Refusal::Other("failed inserting service: object missing primary index".to_string()));
         }
-        let existing = self.state.services.get(&(node.clone(), record.id.clone())).cloned();
+        let existing = self.state.services.find(&node, &record.id).cloned();
         if let Some(existing) = &existing {
             record.create_index = existing.create_index;
             record.modify_index = existing.modify_index;
@@ -171,15 +167,12 @@ impl Write<'_> {
 
     fn service_store(&mut self, node: &NodeName, record: Service, existing: Option<&Service>) {
         let name = fold_name(&record.name);
-        let record = Arc::new(record);
+        let record = self.state.store_service(Arc::new(record));
         let relabelled = existing.is_none_or(|old| old.name != record.name || old.tags != record.tags);
         if let Some(old) = existing.filter(|old| fold_name(&old.name) != name) {
-            self.state.services_by_name.remove(&(fold_name(&old.name), node.clone(), old.id.clone()));
             self.mark_service(&fold_name(&old.name));
         }
-        self.speaks_for(node, &record.id, existing.and_then(Service::mesh_service_name), record.mesh_service_name());
-        self.state.services.insert((node.clone(), record.id.clone()), record.clone());
-        self.state.services_by_name.insert((name.clone(), node.clone(), record.id.clone()), record.clone());
+        self.mark_mesh_instance(existing.and_then(Service::mesh_service_name), record.mesh_service_name());
         self.state.indexes.services = self.index;
         self.mark_node_services(node);
         self.mark_service(&name);
@@ -201,7 +194,7 @@ impl Write<'_> {
                 ..(*check).clone()
             };
             self.mark_check(node, &record);
-            self.state.checks.insert((node.clone(), record.id.clone()), Arc::new(record));
+            self.state.store_check(Arc::new(record));
         }
     }
 
@@ -219,7 +212,7 @@ impl Write<'_> {
             return Err(Refusal::Other("failed inserting check: object missing primary index".to_string()));
         }
         self.label(&node, &mut record)?;
-        let existing = self.state.checks.get(&(node.clone(), record.id.clone())).cloned();
+        let existing = self.state.checks.find(&node, &record.id).cloned();
         if let Some(existing) = &existing {
             record.create_index = existing.create_index;
             record.modify_index = existing.modify_index;
@@ -234,7 +227,7 @@ impl Write<'_> {
         let (id, status) = (record.id.clone(), record.status);
         self.mark_check(&node, &record);
         self.note_turn(&node, &id, existing.map(|existing| existing.status), Some(status));
-        self.state.checks.insert((node.clone(), id.clone()), Arc::new(record));
+        self.state.store_check(Arc::new(record));
         if status == Status::Critical {
             self.end_sessions_of_check(&node, &id);
         }
@@ -245,11 +238,10 @@ impl Write<'_> {
     fn label(&self, node: &NodeName, check: &mut Check) -> Result<(), Refusal> {
         if check.service_id.is_empty() {
             check.service_name.clear();
-            check.service_tags.clear();
+            check.service_tags = Shared::default();
             return Ok(());
         }
-        let key = (node.clone(), check.service_id.clone());
-        let service = self.state.services.get(&key).ok_or(Refusal::MissingService)?;
+        let service = self.state.services.find(node, &check.service_id).ok_or(Refusal::MissingService)?;
         check.service_name = service.name.clone();
         check.service_tags = service.tags.clone();
         Ok(())

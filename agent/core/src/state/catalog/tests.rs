@@ -129,7 +129,7 @@ fn a_rename_takes_along_what_hung_on_the_old_name() {
 #[test]
 fn a_service_check_carries_its_services_name_and_tags() {
     let mut trial = world();
-    let wc = |trial: &Trial| trial.state.checks[&("n1".to_string(), "wc".to_string())].clone();
+    let wc = |trial: &Trial| trial.state.checks.find("n1", "wc").unwrap().clone();
     assert_eq!(
         (wc(&trial).service_name.as_str(), &wc(&trial).service_tags[..]),
         ("web", &["A".into(), "b".into()][..])
@@ -268,4 +268,20 @@ fn what_was_never_there_answers_one() {
         state.session("s").index,
     ];
     assert_eq!(indexes, [1; 9]);
+}
+
+#[test]
+fn instances_and_checks_share_equal_tags_and_metadata_also_after_a_restart() {
+    let mut trial = Trial::new();
+    for name in ["n2", "n1", "n3"] {
+        let (tags, meta) = (vec!["v1".to_owned()].into(), [("a".to_owned(), "b".to_owned())].into_iter().collect());
+        let web = Service { tags, meta, ..service("web", "web") };
+        trial.add(registration(node(name), Some(web), vec![check("c", "web", Critical)]));
+    }
+    let restarted = crate::state::snapshot::decode(&crate::state::snapshot::encode(&trial.state)).unwrap();
+    for state in [trial.state, restarted] {
+        let first = &state.services.find("n1", "web").unwrap();
+        assert!(state.services.values().all(|service| std::ptr::eq(&*service.meta, &*first.meta)));
+        assert!(state.checks.values().all(|check| std::ptr::eq(&*check.service_tags, &*first.tags)));
+    }
 }

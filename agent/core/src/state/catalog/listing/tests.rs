@@ -36,7 +36,7 @@ fn rack(name: &str) -> BTreeMap<String, String> {
 fn catalog() -> Trial {
     let mut trial = Trial::new();
     for (name, status) in [("a", Status::Passing), ("b", Status::Warning)] {
-        let web = Service { tags: vec![name.to_owned()], ..service("web", "web") };
+        let web = Service { tags: vec![name.to_owned()].into(), ..service("web", "web") };
         let checks = vec![check("disk", "", Status::Passing), check("http", "web", status)];
         trial.add(registration(Node { meta: rack(name), ..node(name) }, Some(web), checks));
     }

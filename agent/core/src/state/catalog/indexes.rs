@@ -1,0 +1,212 @@
+//! Stores and drops catalog records, and maintains the indexes that are derived from them.
+//!
+//! These functions are the only writers of the catalog's tables. They apply no rules and advance no query index. Store a
+//! node before its instances, and drop it after them.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+use super::node_table::OnNode;
+use super::{Check, HealthInstance, Node, Service, ServiceName, fold_name};
+use crate::state::tables::State;
+use crate::state::tree::{Keyed, Tree};
+
+/// A service name as registered, with the tags of all instances that have it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceTags {
+    /// The name. Names that differ in case are listed separately.
+    pub name: ServiceName,
+    instances: usize,
+    tags: Tree<TagCount>,
+}
+
+/// A tag and the number of its uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct TagCount(Arc<str>, usize);
+
+impl Keyed for Arc<ServiceTags> {
+    fn compare(&self, other: &Self) -> Ordering {
+        self.name.cmp(&other.name)
+    }
+}
+
+impl Keyed for TagCount {
+    fn compare(&self, other: &Self) -> Ordering {
+        self.0.cmp(&other.0)
+    }
+}
+
+impl ServiceTags {
+    /// The distinct tags, in order.
+    pub fn tags(&self) -> impl Iterator<Item = &str> {
+        self.tags.iter().map(|TagCount(tag, _)| &**tag)
+    }
+
+    /// Adds (1) or subtracts (-1) an instance.
+    fn count(&mut self, service: &Service, change: isize) {
+        self.instances = self.instances.saturating_add_signed(change);
+        for tag in service.tags.iter().map(String::as_str) {
+            let key = |other: &TagCount| (*other.0).cmp(tag);
+            let TagCount(tag, uses) = self.tags.search(key).cloned().unwrap_or_else(|| TagCount(tag.into(), 0));
+            match uses.saturating_add_signed(change) {
+                0 => self.tags.remove(key),
+                uses => self.tags.insert(TagCount(tag, uses)),
+            };
+        }
+    }
+}
+
+impl State {
+    /// Adds or replaces a node.
+    pub fn store_node(&mut self, node: Arc<Node>) {
+        let name = fold_name(&node.name);
+        if let Some(old) = self.nodes.insert(name.clone(), node.clone()) {
+            self.node_ids.remove(&fold_name(&old.id));
+        }
+        if !node.id.is_empty() {
+            self.node_ids.insert(fold_name(&node.id), name.clone());
+        }
+        self.update_instances(&name, "", |instance| instance.node = node.clone());
+    }
+
+    /// Removes a node that has no instances or checks.
+    pub fn drop_node(&mut self, name: &str) {
+        if let Some(old) = self.nodes.remove(&fold_name(name)) {
+            self.node_ids.remove(&fold_name(&old.id));
+        }
+    }
+
+    /// Adds or replaces an instance, and returns it as it is stored.
+    pub fn store_service(&mut self, mut service: Arc<Service>) -> Arc<Service> {
+        let name = fold_name(&service.name);
+        if let Some(service) = Arc::get_mut(&mut service) {
+            self.share_fields(&name, service);
+        }
+        let old = self.services.insert(service.clone());
+        if old.as_ref().is_none_or(|old| old.name != service.name || old.tags != service.tags) {
+            self.count_tags(&service, 1);
+            old.iter().for_each(|old| self.count_tags(old, -1));
+        }
+        self.index_mesh_instance(old.as_deref(), Some(&service));
+        if let Some(old) = old.filter(|old| !old.name.eq_ignore_ascii_case(&name)) {
+            self.unlist_instance(&old);
+        }
+        if let Some(node) = self.nodes.get(&fold_name(&service.node)).cloned() {
+            let of = |id| self.checks.on(&service.node).filter(move |check| check.service_id == id).cloned();
+            let checks = of("").chain(of(service.id.as_str())).collect();
+            let instance = HealthInstance { node, service: service.clone(), checks };
+            self.instances.entry(name).or_default().insert(Arc::new(instance));
+        }
+        service
+    }
+
+    /// Removes an instance, but not its checks.
+    pub fn drop_service(&mut self, node: &str, id: &str) {
+        let Some(old) = self.services.take(node, id) else { return };
+        self.count_tags(&old, -1);
+        self.index_mesh_instance(Some(&old), None);
+        self.unlist_instance(&old);
+    }
+
+    /// Adds or replaces a check.
+    pub fn store_check(&mut self, mut check: Arc<Check>) {
+        if let Some(check) = Arc::get_mut(&mut check)
+            && let Some(service) = self.services.find(&check.node, &check.service_id)
+        {
+            check.service_tags.share_with(&service.tags);
+        }
+        if let Some(old) = self.checks.insert(check.clone()) {
+            if old.status != check.status {
+                self.checks_by_status[old.status as usize].take(&old.node, &old.id);
+            }
+            if old.service_id != check.service_id {
+                self.unlist_check(&old);
+            }
+        }
+        self.checks_by_status[check.status as usize].insert(check.clone());
+        self.update_instances(&check.node, &check.service_id, |HealthInstance { checks, .. }| {
+            // The node's checks have an empty service ID, and so come first.
+            match checks.binary_search_by(|other| (&other.service_id, &other.id).cmp(&(&check.service_id, &check.id))) {
+                Ok(at) => checks[at] = check.clone(),
+                Err(at) => {
+                    checks.reserve_exact(1);
+                    checks.insert(at, check.clone());
+                }
+            }
+        });
+    }
+
+    /// Removes a check and returns it.
+    pub fn drop_check(&mut self, node: &str, id: &str) -> Option<Arc<Check>> {
+        let old = self.checks.take(node, id)?;
+        self.checks_by_status[old.status as usize].take(node, id);
+        self.unlist_check(&old);
+        Some(old)
+    }
+
+    /// Shares tags and metadata with the adjacent instances of the service. This needs no pool of values to clean up.
+    fn share_fields(&self, name: &ServiceName, service: &mut Service) {
+        let Some(instances) = self.instances.get(name) else { return };
+        let position = instances.position_of(service.key());
+        for neighbor in instances.range(position.saturating_sub(1)..position + 1) {
+            service.tags.share_with(&neighbor.service.tags);
+            service.meta.share_with(&neighbor.service.meta);
+        }
+    }
+
+    fn count_tags(&mut self, service: &Service, change: isize) {
+        let key = |other: &Arc<ServiceTags>| other.name.cmp(&service.name);
+        let mut summary = match self.service_tags.search(key) {
+            Some(known) => ServiceTags::clone(known),
+            None => ServiceTags { name: service.name.clone(), instances: 0, tags: Tree::default() },
+        };
+        summary.count(service, change);
+        match summary.instances {
+            0 => self.service_tags.remove(key),
+            _ => self.service_tags.insert(Arc::new(summary)),
+        };
+    }
+
+    fn index_mesh_instance(&mut self, old: Option<&Service>, new: Option<&Service>) {
+        let key =
+            |service: &Service| Some((service.mesh_service_name()?, fold_name(&service.node), service.id.clone()));
+        if let Some(key) = old.and_then(key) {
+            self.speakers.remove(&key);
+        }
+        if let Some(key) = new.and_then(key) {
+            self.speakers.insert(key, ());
+        }
+    }
+
+    fn unlist_instance(&mut self, service: &Service) {
+        let name = fold_name(&service.name);
+        let Some(instances) = self.instances.get_mut(&name) else { return };
+        instances.take(&service.node, &service.id);
+        if instances.is_empty() {
+            self.instances.remove(&name);
+        }
+    }
+
+    fn unlist_check(&mut self, check: &Check) {
+        self.update_instances(&check.node, &check.service_id, |instance| {
+            instance.checks.retain(|other| other.id != check.id);
+        });
+    }
+
+    /// Changes the indexed instance with an ID on a node, or all instances on the node if the ID is empty.
+    fn update_instances(&mut self, node: &str, id: &str, change: impl Fn(&mut HealthInstance)) {
+        let update = |service: &Arc<Service>| {
+            if let Some(instances) = self.instances.get_mut(&fold_name(&service.name))
+                && let Some(known) = instances.find(node, &service.id)
+            {
+                let mut instance = HealthInstance::clone(known);
+                change(&mut instance);
+                instances.insert(Arc::new(instance));
+            }
+        };
+        match id {
+            "" => self.services.on(node).for_each(update),
+            id => self.services.find(node, id).into_iter().for_each(update),
+        }
+    }
+}
