@@ -36,7 +36,7 @@ use tokio::sync::{mpsc, watch};
 use super::snapshot::status::BackupStatus;
 use super::stream::shared::NextEvents;
 use super::ui::sessions::Sessions;
-use super::{BodyCache, Limits};
+use super::{BodyCache, Limits, ListCache};
 
 /// The names, addresses and role of this agent.
 #[derive(Clone, Debug, Default)]
@@ -136,8 +136,10 @@ pub struct ServerApi {
     pub consensus: Consensus,
     /// Connections to the other servers.
     pub servers: Pool,
-    /// The cache of encoded responses.
+    /// The encoded changes of key prefixes, for streams.
     pub encoded: BodyCache,
+    /// The encoded lists.
+    pub lists: ListCache,
     /// Notifies the leader's timers that a session was renewed.
     pub renewed: mpsc::Sender<SessionId>,
     /// Autopilot's view of the servers.
@@ -180,6 +182,7 @@ impl Api {
         match self {
             Api::Server(server) => {
                 server.encoded.clear();
+                server.lists.clear();
                 server.wan.forget();
             }
             Api::Client(client) => client.servers.forget(),

@@ -1,7 +1,7 @@
-//! A cache of response bodies, encoded once per change and shared by all requests.
+//! The keys of shared responses, and a cache for the changes that all streams of a key prefix receive.
 //!
-//! All watchers of a service receive the same bytes. The key includes the query and its index, which changes whenever
-//! the result may have changed, so an entry is never stale. The cache is bounded in bytes.
+//! An entry has the index of the state that it was made from, so it is never stale. The cache is bounded in bytes.
+//! Lists are cached in [`super::lists`].
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,9 +13,6 @@ use bytes::Bytes;
 
 /// What all kept bodies and their keys may take, in bytes. When it is full, keeping starts anew.
 const BYTES_MAX: usize = 1024 * 1024;
-
-/// Bodies shorter than this are made as quickly as they are found, in bytes.
-const BODY_BYTES_MIN: usize = 512;
 
 /// Longer bodies would push everything else out, in bytes.
 const BODY_BYTES_MAX: usize = 256 * 1024;
@@ -45,18 +42,6 @@ impl BodyCache {
         authorizer: &Authorizer,
         encode: impl FnOnce() -> Vec<u8>,
     ) -> Bytes {
-        self.get_or_find(key, index, authorizer, BODY_BYTES_MIN, encode)
-    }
-
-    /// The same for a body that takes long to find, however short it is: from `bytes_min` on it is kept.
-    pub fn get_or_find(
-        &self,
-        key: &str,
-        index: Index,
-        authorizer: &Authorizer,
-        bytes_min: usize,
-        encode: impl FnOnce() -> Vec<u8>,
-    ) -> Bytes {
         if let Some((kept_at, body, lacks)) = self.lock().bodies.get(key)
             && *kept_at == index
         {
@@ -67,7 +52,7 @@ impl BodyCache {
         }
         // Not under the lock: others find theirs meanwhile. Two that make the same keep one of them.
         let body = Bytes::from(encode());
-        if (bytes_min..=BODY_BYTES_MAX).contains(&body.len()) {
+        if body.len() <= BODY_BYTES_MAX {
             self.lock().keep(key, index, body.clone(), authorizer.has_refused());
         }
         body

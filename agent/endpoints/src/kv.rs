@@ -6,6 +6,8 @@
 //! Keys are stored as written, including empty segments (`//config/app`). Consul redirects such a read to the
 //! normalized key, so a read that finds nothing falls back to that key: see [`Names`].
 
+mod list;
+
 use std::sync::Arc;
 
 use agent_compat::go::{encode_query, parse_uint};
@@ -20,9 +22,11 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use serde::{Serialize, Serializer};
 
+use self::list::KeyList;
 use super::ServerApi;
 use super::encoded::shared_key;
-use super::read::{ReadOptions, read};
+use super::lists;
+use super::read::{ReadOptions, read, read_list};
 use super::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] =
@@ -139,7 +143,7 @@ impl<'a> Names<'a> {
 
     /// The answer for what was written or, when that is empty, for the clean name. Its index never goes back: what appears
     /// or disappears under one of them does so at an index greater than all before.
-    fn ask<T>(&self, ask: impl Fn(&str) -> QueryResult<T>, is_empty: impl Fn(&T) -> bool) -> QueryResult<T> {
+    fn ask<'s, T>(&'s self, ask: impl Fn(&'s str) -> QueryResult<T>, is_empty: impl Fn(&T) -> bool) -> QueryResult<T> {
         let written = ask(self.written);
         match &self.clean {
             Some(clean) if is_empty(&written.value) => {
@@ -179,10 +183,6 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     })
 }
 
-fn list(api: &ServerApi, request: &Request, entries: &[Arc<KvEntry>]) -> Response {
-    Response::encoded_json(encode(entries, api.limits.pretty || request.has("pretty")))
-}
-
 /// Lists leave out what a token may not see. Where configuration says so, it needs a right for the list as well.
 fn may_list(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
     match api.access.settings.key_list_policy {
@@ -220,7 +220,7 @@ async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, sinc
         body
     };
     let ask = |state: &State| {
-        let body = api.encoded.get_or_find(&key, state.index, &request.authorizer, 0, || encode(state));
+        let body = api.encoded.get_or_encode(&key, state.index, &request.authorizer, || encode(state));
         // What has not changed is no news, whatever else has.
         QueryResult { index: if body == NO_CHANGES { 0 } else { state.index }, value: (state.index, body) }
     };
@@ -234,30 +234,19 @@ async fn recurse(api: &ServerApi, request: &Request, options: &ReadOptions) -> R
         return Box::pin(changes(api, request, options, since)).await;
     }
     let names = Names::new(request.rest(), |prefix| may_list(api, request, prefix))?;
-    let readable = |state: &State, prefix: &str| {
-        let mut listed = state.kv_list(prefix);
-        listed.value.retain(|entry| request.authorizer.allows(Access::Read, Resource::Key(&entry.key)));
-        listed
-    };
-    let ask = |state: &State| names.ask(|prefix| readable(state, prefix), Vec::is_empty);
-    let found = read(api, options, || names.topics(Topic::KvPrefix), ask).await?;
-    if found.value.is_empty() {
-        return Ok(found.not_found());
-    }
-    Ok(found.with_headers(list(api, request, &found.value)))
+    let list = KeyList { names: &names, separator: None, authorizer: &request.authorizer };
+    let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
+    Ok(if lists::is_empty(&found.value) { found.not_found() } else { found.into_response() })
 }
 
 async fn keys(api: &ServerApi, request: &Request, options: &ReadOptions) -> Result<Response, ApiError> {
     let names = Names::new(request.rest(), |prefix| may_list(api, request, prefix))?;
-    let separator = request.parameter("separator").unwrap_or_default();
-    let may_read = |key: &str| request.authorizer.allows(Access::Read, Resource::Key(key));
-    let ask = |state: &State| names.ask(|prefix| state.kv_keys_where(prefix, separator, &may_read), Vec::is_empty);
-    let found = read(api, options, || names.topics(Topic::KvPrefix), ask).await?;
+    let separator = Some(request.parameter("separator").unwrap_or_default());
+    let list = KeyList { names: &names, separator, authorizer: &request.authorizer };
+    let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
     // The root is always there, even when nothing is below it.
-    if found.value.is_empty() && !names.written.is_empty() {
-        return Ok(found.not_found());
-    }
-    Ok(found.json(api, request, &found.value))
+    let is_missing = lists::is_empty(&found.value) && !names.written.is_empty();
+    Ok(if is_missing { found.not_found() } else { found.into_response() })
 }
 
 /// The value alone, with headers that keep a browser from running it.

@@ -25,7 +25,8 @@ use hyper::header::HeaderValue;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
-use super::{AgentApi, ServerApi, encoded};
+use super::lists::ListQuery;
+use super::{AgentApi, ServerApi};
 
 /// How long a query with an index from before a data loss is held. This limits clients that never lower their index to
 /// one request per second.
@@ -190,51 +191,37 @@ pub async fn read<T>(
     })
 }
 
-/// Answers a query with a body that is encoded once per change and shared: see [`super::encoded`].
-///
-/// `index` finds the index of the answer, at much less cost than `encode` makes the body.
+/// As [`read`], for a list that is encoded once per change and shared: see [`super::lists`].
 ///
 /// # Errors
 /// As [`read`].
-pub async fn read_shared(
+pub async fn read_list(
     api: &ServerApi,
     request: &Request,
     options: &ReadOptions,
     topics: impl FnOnce() -> Vec<Topic>,
+    query: &dyn ListQuery,
+) -> Result<ReadResult<Bytes>, ApiError> {
+    let found = read_index(api, options, topics, |state| query.index(state)).await?;
+    let pretty = api.limits.pretty || request.has("pretty");
+    let body = api.lists.body(request, query, pretty, found.value, &|| api.store.snapshot()).await;
+    Ok(found.with_result(body))
+}
+
+/// As [`read`], for a query whose result is built afterward. The value is the index of that result.
+///
+/// # Errors
+/// As [`read`].
+pub fn read_index<'a>(
+    api: &'a ServerApi,
+    options: &'a ReadOptions,
+    topics: impl FnOnce() -> Vec<Topic>,
     index: impl Fn(&State) -> Index,
-    encode: impl Fn(&State) -> Vec<u8>,
-) -> Result<Response, ApiError> {
-    let key = encoded::shared_key(request);
-    let answer = |state: &State| {
+) -> impl Future<Output = Result<ReadResult<Index>, ApiError>> {
+    read(api, options, topics, move |state: &State| {
         let index = index(state);
-        // Distances change while the index stays.
-        let value = match request.has("near") {
-            true => Bytes::from(encode(state)),
-            false => api.encoded.get_or_encode(&key, index, &request.authorizer, || encode(state)),
-        };
-        QueryResult { index, value }
-    };
-    let ask = |state: &State| {
-        let index = index(state);
-        // A query that goes on waiting has no use for a body.
-        QueryResult { index, value: (index > options.index).then(|| answer(state).value) }
-    };
-    let found = read(api, options, topics, ask).await?;
-    let ReadResult { known_leader, last_contact_ms, consistency, .. } = found;
-    let QueryResult { index, value: body } = match found.value {
-        Some(value) => QueryResult { index: found.index, value },
-        None => api.store.read(answer),
-    };
-    let found = ReadResult {
-        value: (),
-        index: index.max(options.index_min).max(1),
-        known_leader,
-        last_contact_ms,
-        consistency,
-    };
-    let mut response = found.with_headers(Response::encoded_json(body));
-    response.header(&names::CONSISTENCY, found.effective_consistency());
-    Ok(response)
+        QueryResult { index, value: index }
+    })
 }
 
 /// Subscribes, and returns what waits. Written without `async fn`, which would keep its arguments twice: thousands may wait.
@@ -319,11 +306,32 @@ async fn catch_up(api: &ServerApi) -> Result<(), ApiError> {
     result.unwrap_or(Err(ReadError::NoLeader)).map_err(|error| ApiError::internal(error.to_string()))
 }
 
+impl ReadResult<Bytes> {
+    /// The encoded JSON, with the headers of a read.
+    pub fn into_response(mut self) -> Response {
+        let body = std::mem::take(&mut self.value);
+        self.with_headers(Response::encoded_json(body))
+    }
+
+    /// As [`ReadResult::into_response`], with the consistency header of the catalog and health endpoints.
+    pub fn into_catalog_response(self) -> Response {
+        let consistency = self.effective_consistency();
+        let mut response = self.into_response();
+        response.header(&names::CONSISTENCY, consistency);
+        response
+    }
+}
+
 impl<T> ReadResult<T> {
     /// The same with another value.
     pub fn map<U>(self, change: impl FnOnce(T) -> U) -> ReadResult<U> {
         let ReadResult { value, index, known_leader, last_contact_ms, consistency } = self;
         ReadResult { value: change(value), index, known_leader, last_contact_ms, consistency }
+    }
+
+    /// The same with a result from the same state or a later one.
+    pub fn with_result<U>(self, QueryResult { index, value }: QueryResult<U>) -> ReadResult<U> {
+        ReadResult { index: index.max(self.index), ..self.map(|_| value) }
     }
 
     /// As [`ReadResult::map`], with a conversion that can fail.

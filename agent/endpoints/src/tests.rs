@@ -306,6 +306,7 @@ async fn server(
         consensus,
         servers: agent_cluster::rpc::Pool::new(Env::real(), nobody()),
         encoded: BodyCache::default(),
+        lists: crate::ListCache::new(1 << 20),
         plugin_reports: Default::default(),
         renewed,
         server_health: Arc::new(ServerHealth::new(AutopilotConfig::default(), Timing::default().heartbeat)),

@@ -194,6 +194,7 @@ impl ServerParts {
             consensus: consensus.clone(),
             servers: pool,
             encoded: agent_endpoints::BodyCache::default(),
+            lists: agent_endpoints::ListCache::new(settings.resources.list_bytes_max),
             plugin_reports: Default::default(),
             renewed,
             server_health,

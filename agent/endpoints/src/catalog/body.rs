@@ -176,10 +176,10 @@ impl RawService {
             id: if id.is_empty() { name.clone() } else { id },
             name,
             kind: fields.string("Kind")?,
-            tags: fields.strings("Tags")?,
+            tags: fields.strings("Tags")?.into(),
             address: fields.string("Address")?,
             tagged_addresses: tagged_addresses(&fields, Source::Http)?,
-            meta: fields.string_map("Meta")?,
+            meta: fields.string_map("Meta")?.into(),
             weights: weights(&fields)?,
             enable_tag_override: fields.flag("EnableTagOverride")?.unwrap_or(false),
             connect_native: connect.transpose()?.map_or(Ok(None), |c| c.flag("Native"))?.unwrap_or(false),
@@ -204,7 +204,7 @@ impl RawService {
             .map_err(|_| BodyError::Malformed("Invalid service port: must be between 0 and 65535".to_owned()))?;
         validate_proxy(&service, &self.proxy)?;
         let id = &service.id;
-        service.meta = decode_meta(service.meta).map_err(|reason| {
+        service.meta = decode_meta(service.meta.into_inner()).map(Into::into).map_err(|reason| {
             refused(format!(
                 "failed inserting service: Invalid Service Meta for node {node} and serviceID {id}: {reason}"
             ))
@@ -252,9 +252,9 @@ impl RawCheck {
             output: fields.string("Output")?,
             service_id: fields.string("ServiceID")?,
             service_name: fields.string("ServiceName")?,
-            service_tags: fields.strings("ServiceTags")?,
+            service_tags: fields.strings("ServiceTags")?.into(),
             kind,
-            definition,
+            definition: definition.into(),
             create_index: 0,
             modify_index: 0,
         };

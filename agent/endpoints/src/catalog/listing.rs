@@ -6,9 +6,9 @@ use agent_core::state::catalog::{Listing, Near};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
 
-use crate::ServerApi;
 use crate::coordinate::places;
 use crate::read::ReadOptions;
+use crate::{AgentApi, ServerApi};
 
 /// Decodes the selection criteria for records of `family`.
 ///
@@ -27,15 +27,21 @@ pub async fn parse<'a>(
         Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing"))?,
     };
     let near = near(api, request, request.parameter("near").unwrap_or_default()).await?;
-    Ok(Listing {
+    let tags = request.parameters("tag").map(str::to_owned).collect();
+    Ok(Listing { filter, near, tags, passing, ..by_node_meta(api, request, options) })
+}
+
+/// A listing that selects only by `node-meta` and permissions.
+pub fn by_node_meta<'a>(api: &AgentApi, request: &'a Request, options: &ReadOptions) -> Listing<'a> {
+    Listing {
         datacenter: api.identity.datacenter.clone(),
-        filter,
-        near,
+        filter: Filter::default(),
+        near: Near::default(),
         node_meta: options.node_meta.clone(),
-        tags: request.parameters("tag").map(str::to_owned).collect(),
-        passing,
+        tags: Vec::new(),
+        passing: false,
         authorizer: &request.authorizer,
-    })
+    }
 }
 
 /// The sort order for a `near` value: empty, `_agent` or a node name.

@@ -1,22 +1,24 @@
 //! The read endpoints of `/v1/catalog`. Writes are in [`write`].
 
 pub mod body;
+pub mod list;
 pub mod listing;
 pub(super) mod write;
 
 use agent_core::filter::Family;
-use agent_core::state::tables::{Service, fold};
-use agent_core::state::{QueryResult, State};
+use agent_core::state::QueryResult;
+use agent_core::state::tables::fold;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
 
+use self::list::{CatalogList, Subject};
 use super::ServerApi;
-use super::read::{ReadOptions, ReadResult, check_namespace, read, read_shared};
+use super::read::{ReadOptions, ReadResult, check_namespace, read, read_list};
 use super::routes::{Reach, Route, route};
-use super::view::{ById, CatalogServiceView, NodeView, ServiceView};
+use super::view::{ById, NodeView, ServiceView};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/catalog/datacenters" => datacenters).reaching(Reach::Here).open(),
@@ -47,6 +49,31 @@ pub(super) fn answer<T, V: Serialize>(api: &ServerApi, request: &Request, found:
     response
 }
 
+/// Answers a list query whose parameters apply to records of `family`.
+///
+/// # Errors
+/// A parameter is invalid, or there is no leader.
+pub(super) async fn list(
+    api: &ServerApi,
+    request: &Request,
+    options: &ReadOptions,
+    family: Family,
+    subject: Subject,
+) -> Result<Response, ApiError> {
+    let list = CatalogList { subject, listing: listing::parse(api, request, options, family).await? };
+    answer_list(api, request, options, &list).await
+}
+
+async fn answer_list(
+    api: &ServerApi,
+    request: &Request,
+    options: &ReadOptions,
+    list: &CatalogList<'_>,
+) -> Result<Response, ApiError> {
+    let topics = || api.store.read(|state| list.topics(state));
+    Ok(read_list(api, request, options, topics, list).await?.into_catalog_response())
+}
+
 /// Marks the answer of a read that asked for the agent's cache. There is none to be stale: every answer is fresh.
 pub(super) fn mark_cached(request: &Request, mut response: Response) -> Response {
     if request.has("cached") {
@@ -65,62 +92,26 @@ async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, Api
 }
 
 async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let options = ReadOptions::parse(api, request)?;
-    let listing = listing::parse(api, request, &options, Family::Nodes).await?;
-    let encode = |state: &State| {
-        let found = listing.nodes(state).value;
-        let views: Vec<_> = found.iter().map(|node| NodeView::new(node, &listing.datacenter)).collect();
-        Response::json_body(request, api.limits.pretty, &views)
-    };
-    read_shared(api, request, &options, || vec![Topic::Nodes], State::node_list_index, encode).await
+    list(api, request, &ReadOptions::parse(api, request)?, Family::Nodes, Subject::Nodes).await
 }
 
 /// Names with tags. `filter` is accepted and ignored, as Consul 1.8 does.
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let meta = &options.node_meta;
-    let topics = || match meta.is_empty() {
-        true => vec![Topic::Services],
-        false => vec![Topic::Services, Topic::Nodes],
-    };
-    let index = |state: &State| state.service_list_index(meta);
-    let encode = |state: &State| {
-        let may_read = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
-        // Matching on node metadata reveals it, so that requires access to the node.
-        let visible = |service: &Service| {
-            may_read(Resource::Service(&service.name)) && (meta.is_empty() || may_read(Resource::Node(&service.node)))
-        };
-        let found = state.service_list_where(meta, &visible).value;
-        Response::json_body(request, api.limits.pretty, &found)
-    };
-    let response = read_shared(api, request, &options, topics, index, encode).await?;
-    Ok(mark_cached(request, response))
+    let list = CatalogList { subject: Subject::Services, listing: listing::by_node_meta(api, request, &options) };
+    Ok(mark_cached(request, answer_list(api, request, &options, &list).await?))
 }
 
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = named(request, "service name")?;
-    let listing = listing::parse(api, request, &options, Family::Instances).await?;
-    let encode = |state: &State| {
-        let found = listing.instances(state, name).value;
-        let views: Vec<_> = found.iter().map(|one| CatalogServiceView::new(one, &listing.datacenter)).collect();
-        Response::json_body(request, api.limits.pretty, &views)
-    };
-    let folded = fold(name);
-    let topics = || vec![Topic::ServiceInstances(folded.clone())];
-    let index = |state: &State| state.service_instances_index(&folded);
-    let response = read_shared(api, request, &options, topics, index, encode).await?;
-    Ok(mark_cached(request, response))
+    let subject = Subject::Instances(fold(named(request, "service name")?));
+    Ok(mark_cached(request, list(api, request, &options, Family::Instances, subject).await?))
 }
 
 async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = named(request, "service name")?;
-    let listing = listing::parse(api, request, &options, Family::Instances).await?;
-    let topics = api.store.read(|state| state.mesh_topics(name));
-    let found = read(api, &options, || topics, |state| listing.mesh_instances(state, name)).await?;
-    let views: Vec<_> = found.value.iter().map(|one| CatalogServiceView::new(one, &listing.datacenter)).collect();
-    Ok(mark_cached(request, answer(api, request, &found, &views)))
+    let subject = Subject::MeshInstances(named(request, "service name")?.to_owned());
+    Ok(mark_cached(request, list(api, request, &options, Family::Instances, subject).await?))
 }
 
 #[derive(Serialize)]

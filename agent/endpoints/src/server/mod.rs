@@ -4,6 +4,7 @@
 
 mod linger;
 mod origin;
+mod outgoing;
 mod upload;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use self::outgoing::{Coding, Compressor};
 use super::routes::{BodyLimit, OTHER_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
 use super::snapshot::BUFFERED_BYTES_MAX;
 use super::{Api, respond, stream};
@@ -44,28 +46,36 @@ const TOO_MANY: &str = "Your IP is issuing too many concurrent connections, plea
 /// Serves connections of `listener` until `stop` resolves, then lets running requests finish for a moment.
 pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future<Output = ()>) {
     let peers = Peers::default();
+    let compressor = Arc::new(Compressor::new());
     let turned_away = Arc::new(Semaphore::new(TURNED_AWAY_MAX));
     let admit = |open: &mut JoinSet<()>, stream, peer| {
         let max = api.adjustable.load().connections_per_client_max;
         match peers.admit(peer, max) {
-            Some(place) => drop(open.spawn(connection(stream, peer, Arc::clone(&api), place))),
+            Some(place) => drop(open.spawn(connection(stream, peer, Arc::clone(&api), Arc::clone(&compressor), place))),
             None => drop(open.spawn(turn_away(stream, Arc::clone(&turned_away).try_acquire_owned().ok()))),
         }
     };
     accept::connections(listener, "a connection", admit, stop, DRAIN).await;
 }
 
-async fn connection(stream: Box<dyn Stream>, peer: Option<SocketAddr>, api: Arc<Api>, place: Option<Place>) {
+async fn connection(
+    stream: Box<dyn Stream>,
+    peer: Option<SocketAddr>,
+    api: Arc<Api>,
+    compressor: Arc<Compressor>,
+    place: Option<Place>,
+) {
     let service = |message: hyper::Request<Incoming>| -> ResponseFuture<'_> {
         let api = &api;
         let (head, body) = message.into_parts();
+        let coding = Coding::of(&head, peer);
         let request = origin::check(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
             request.follows = stream::wanted(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
             Ok(request)
         });
-        Box::pin(answer(api, request, body))
+        Box::pin(answer(api, request, body, &compressor, coding))
     };
     let (stream, ended) = agent_http::serve(stream, api.limits.buffer_bytes_max, &service).await;
     if let Err(error) = ended {
@@ -89,8 +99,14 @@ async fn turn_away(mut stream: Box<dyn Stream>, room: Option<OwnedSemaphorePermi
     }
 }
 
-async fn answer(api: &Arc<Api>, request: Result<Request, ApiError>, body: Incoming) -> hyper::Response<Content> {
-    let response = match request {
+async fn answer(
+    api: &Arc<Api>,
+    request: Result<Request, ApiError>,
+    body: Incoming,
+    compressor: &Compressor,
+    coding: Coding,
+) -> hyper::Response<Content> {
+    let mut response = match request {
         Ok(mut request) => match api.shedding.admit(&request) {
             Ok(()) => match read_body(api, &mut request, body).await {
                 Ok(_room) => match request.follows.take() {
@@ -104,6 +120,7 @@ async fn answer(api: &Arc<Api>, request: Result<Request, ApiError>, body: Incomi
         Err(error) if body.is_end_stream() => error.response(),
         Err(error) => error.last_response(),
     };
+    compressor.prepare(&mut response, coding).await;
     let Response { status, headers, body } = response;
     let mut message = hyper::Response::new(body);
     *message.status_mut() = status;

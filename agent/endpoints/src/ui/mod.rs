@@ -7,20 +7,22 @@ pub(super) mod scope;
 pub mod sessions;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use agent_cluster::acl::UnknownToken;
 use agent_core::acl::record::Record;
+use agent_core::history::History;
 use agent_core::overview::{Overview, ServiceDetail, TOPICS, index};
-use agent_core::state::State;
-use agent_core::state::tables::{Collection, fold};
+use agent_core::state::tables::{Collection, Index, fold};
+use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
-use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::{ApiError, Request, Response};
+use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_http::message::{ApiError, Request, Response, json};
 use serde_json::{Value, json};
 
 use super::ServerApi;
 use super::catalog::named;
-use super::read::{ReadOptions, read_shared};
+use super::read::{ReadOptions, read_index};
 use super::routes::{Route, route};
 
 pub(super) use files::{answer, moved};
@@ -34,6 +36,9 @@ pub struct Ui {
     pub folder: Option<PathBuf>,
 }
 
+/// The summaries of a catalog with more instances and checks are computed on a blocking thread.
+const INLINE_RECORDS_MAX: usize = 500;
+
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/internal/ui/login" => login::who).open(),
     route!(here POST "/v1/internal/ui/login" => login::sign_in).open(),
@@ -46,22 +51,47 @@ pub(super) const ROUTES: &[Route] = &[
 /// Every service and node at a glance. Waits for a change where the page wants that.
 async fn overview(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let sees = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
-    let encode = |state: &State| Response::json_body(request, false, &Overview::of(state, &api.store.history(), &sees));
-    read_shared(api, request, &options, || TOPICS.to_vec(), index, encode).await
+    let pretty = request.has("pretty");
+    let encode = move |state: &State, history: &History, sees: Sees<'_>| {
+        json::encode(&Overview::of(state, history, sees), pretty)
+    };
+    summary(api, request, &options, TOPICS.to_vec(), index, encode).await
 }
 
 /// One service with all that its checks say.
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "service name")?;
-    let sees = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
-    let encode = |state: &State| {
-        Response::json_body(request, false, &ServiceDetail::of(state, &api.store.history(), name, &sees))
+    let (name, folded, pretty) = (name.to_owned(), fold(name), request.has("pretty"));
+    let encode = move |state: &State, history: &History, sees: Sees<'_>| {
+        json::encode(&ServiceDetail::of(state, history, &name, sees), pretty)
     };
-    let folded = fold(name);
-    let topics = || vec![Topic::Service(folded.clone())];
-    read_shared(api, request, &options, topics, |state| state.service_index(&folded), encode).await
+    let topics = vec![Topic::Service(folded.clone())];
+    summary(api, request, &options, topics, move |state| state.service_index(&folded), encode).await
+}
+
+/// Whether the request may read a resource.
+type Sees<'a> = &'a dyn Fn(Resource<'_>) -> bool;
+
+/// Answers a blocking query with a summary of the catalog, which is computed once for all requests.
+async fn summary(
+    api: &ServerApi,
+    request: &Request,
+    options: &ReadOptions,
+    topics: Vec<Topic>,
+    index: impl Fn(&State) -> Index + Send + Sync + 'static,
+    encode: impl FnOnce(&State, &History, Sees<'_>) -> Vec<u8> + Send + 'static,
+) -> Result<Response, ApiError> {
+    let found = read_index(api, options, || topics, &index).await?;
+    let is_large = api.store.read(|state| state.services.len() + state.checks.len() > INLINE_RECORDS_MAX);
+    let store = Arc::clone(&api.store);
+    let encode = move |authorizer: &Authorizer| {
+        let state = store.snapshot();
+        let value = encode(&state, &store.history(), &|resource| authorizer.allows(Access::Read, resource));
+        QueryResult { index: index(&state), value }
+    };
+    let body = api.lists.whole_body(request, found.value, is_large, Box::new(encode)).await?;
+    Ok(found.with_result(body).into_catalog_response())
 }
 
 /// The rules of a token, given its accessor.

@@ -61,7 +61,7 @@ impl<'a, Tags, Definition> GenericCheckView<'a, Tags, Definition> {
 impl<'a> CheckView<'a> {
     /// A check of the catalog or of this agent.
     pub fn new(check: &'a Check) -> Self {
-        GenericCheckView::of(check, &*check.service_tags, DefinitionView::new(&check.definition))
+        GenericCheckView::of(check, check.service_tags.as_slice(), DefinitionView::new(&check.definition))
     }
 }
 

@@ -46,7 +46,7 @@ fn an_instance_with_its_health() {
         notes: "Script based health check".to_owned(),
         service_id: "redis1".to_owned(),
         service_name: "redis".to_owned(),
-        service_tags: strings(&["primary", "v1"]),
+        service_tags: strings(&["primary", "v1"]).into(),
         kind: "tcp".to_owned(),
         definition: CheckDefinition {
             tcp: "localhost:8888".to_owned(),
@@ -54,7 +54,8 @@ fn an_instance_with_its_health() {
             timeout_ms: 1_000,
             deregister_critical_service_after_ms: 30_000,
             ..CheckDefinition::default()
-        },
+        }
+        .into(),
         create_index: 162,
         modify_index: 162,
         ..Check::default()
@@ -90,7 +91,8 @@ fn a_check_with_a_definition_for_others_to_run() {
             timeout_ms: 5_000,
             deregister_critical_service_after_ms: 90 * 60_000,
             ..CheckDefinition::default()
-        },
+        }
+        .into(),
         create_index: 141,
         modify_index: 141,
         ..Check::default()
@@ -127,7 +129,7 @@ fn a_native_service_of_this_agent() {
             ("wan_ipv4".to_owned(), address("9.9.9.9", 8)),
         ]
         .into(),
-        meta: [("a".to_owned(), "b".to_owned())].into(),
+        meta: [("a".to_owned(), "b".to_owned())].into_iter().collect(),
         weights: Weights { passing: 3, warning: 0 },
         connect_native: true,
         ..Service::default()
@@ -189,7 +191,7 @@ fn full_service() -> Service {
         node: "e".to_owned(),
         id: "redis1".to_owned(),
         name: "redis".to_owned(),
-        tags: strings(&["primary", "v1"]),
+        tags: strings(&["primary", "v1"]).into(),
         address: "127.0.0.1".to_owned(),
         port: 8000,
         tagged_addresses: [
@@ -197,7 +199,7 @@ fn full_service() -> Service {
             ("wan".to_owned(), address("198.18.0.1", 80)),
         ]
         .into(),
-        meta: [("redis_version".to_owned(), "4.0".to_owned())].into(),
+        meta: [("redis_version".to_owned(), "4.0".to_owned())].into_iter().collect(),
         create_index: 162,
         modify_index: 162,
         ..Service::default()

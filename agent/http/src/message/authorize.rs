@@ -94,6 +94,17 @@ impl Authorizer {
         self.limits.as_ref().is_some_and(|limits| limits.refused.load(Ordering::Relaxed))
     }
 
+    /// As [`Authorizer::has_refused`], and resets the flag.
+    pub fn take_refused(&self) -> bool {
+        self.limits.as_ref().is_some_and(|limits| limits.refused.swap(false, Ordering::Relaxed))
+    }
+
+    /// An authorizer with the same permissions, without the token's secret and the record of failed checks.
+    pub fn detached(&self) -> Authorizer {
+        let copy = |limits: &Limits| Limits { resolved: limits.resolved.clone(), refused: AtomicBool::new(false) };
+        Authorizer { token: String::new(), limits: self.limits.as_ref().map(copy) }
+    }
+
     /// Records that a reused response was filtered by ACLs.
     pub fn note_refused(&self) {
         if let Some(limits) = &self.limits {

@@ -1,0 +1,194 @@
+//! The list queries of the catalog and health endpoints: their topics, indexes and batches.
+
+use std::borrow::Borrow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use agent_core::acl::{Access, Resource};
+use agent_core::state::State;
+use agent_core::state::catalog::{CheckState, HealthInstance, Instance, Listing, ServiceTags};
+use agent_core::state::tables::{Check, Index, Node, ServiceName};
+use agent_core::state::tree::{Keyed, Leaf, Tree};
+use agent_core::watch::Topic;
+use agent_http::message::json;
+
+use crate::lists::{Batches, ListQuery};
+use crate::view::{ById, CatalogServiceView, CheckView, HealthView, NodeView};
+
+/// The records that a query lists. Service names are folded, except those of the mesh, which ACLs apply to.
+#[derive(Clone, Debug)]
+pub enum Subject {
+    /// All nodes.
+    Nodes,
+    /// All service names with their tags.
+    Services,
+    /// The instances of a service.
+    Instances(ServiceName),
+    /// The instances of a service with their checks.
+    Health(ServiceName),
+    /// The mesh-capable instances of a service.
+    MeshInstances(ServiceName),
+    /// The mesh-capable instances of a service with their checks.
+    MeshHealth(ServiceName),
+    /// The checks of a service's instances.
+    ServiceChecks(ServiceName),
+    /// The checks in a state; none if the state is unknown.
+    ChecksInState(String),
+}
+
+/// A list query of one request.
+pub struct CatalogList<'a> {
+    /// The records to list.
+    pub subject: Subject,
+    /// The selection criteria and permissions.
+    pub listing: Listing<'a>,
+}
+
+impl CatalogList<'_> {
+    /// The topics that wake a blocking query.
+    pub fn topics(&self, state: &State) -> Vec<Topic> {
+        let nodes = (!self.listing.node_meta.is_empty()).then_some(Topic::Nodes);
+        match &self.subject {
+            Subject::Nodes => vec![Topic::Nodes],
+            Subject::Services => [Topic::Services].into_iter().chain(nodes).collect(),
+            Subject::Instances(name) => vec![Topic::ServiceInstances(name.clone())],
+            Subject::Health(name) | Subject::ServiceChecks(name) => vec![Topic::Service(name.clone())],
+            Subject::MeshInstances(name) | Subject::MeshHealth(name) => state.mesh_topics(name),
+            Subject::ChecksInState(_) => [Topic::Checks].into_iter().chain(nodes).collect(),
+        }
+    }
+
+    /// Selects the whole list at once, and then encodes it in batches. Sorting needs this.
+    fn selected_at_once<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
+        let listing = &self.listing;
+        let format = Format { datacenter: &listing.datacenter, pretty };
+        let instances = |found| Batches::of_records(found, move |batch: &[Instance]| format.instances(batch));
+        let health = |found| Batches::of_records(found, move |batch: &[HealthInstance]| format.health(batch));
+        let checks = |found| Batches::of_records(found, move |batch: &[Arc<Check>]| format.checks(batch));
+        match &self.subject {
+            Subject::Nodes => Batches::of_records(listing.nodes(state).value, move |batch| format.nodes(batch)),
+            Subject::Services => self.services(state, pretty).into_object(),
+            Subject::Instances(name) => instances(listing.instances(state, name).value),
+            Subject::MeshInstances(name) => instances(listing.mesh_instances(state, name).value),
+            Subject::Health(name) => health(listing.health(state, name).value),
+            Subject::MeshHealth(name) => health(listing.mesh_health(state, name).value),
+            Subject::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
+            Subject::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
+        }
+    }
+
+    fn services<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
+        if !self.listing.node_meta.is_empty() {
+            return Batches::of_records(state.service_tags.iter(), move |batch| {
+                let selected = batch.iter().filter_map(|service| self.tags_on_selected_nodes(state, &service.name));
+                json::encode(&BTreeMap::from_iter(selected), pretty)
+            });
+        }
+        Batches::of_leaves(leaves(Some(&state.service_tags)), move |batch: &[Arc<ServiceTags>]| {
+            let visible = batch.iter().filter(|service| self.can_read(Resource::Service(&service.name)));
+            let tags = visible.map(|service| (service.name.as_str(), service.tags().collect::<Vec<_>>()));
+            json::encode(&ById(tags.collect()), pretty)
+        })
+    }
+
+    /// A service name with the tags of its instances on the nodes that `node-meta` selects, if there are any.
+    fn tags_on_selected_nodes<'a>(&self, state: &'a State, name: &'a str) -> Option<(&'a str, BTreeSet<&'a String>)> {
+        let instances = state.instances(&name.to_ascii_lowercase())?;
+        let mut tags: Option<BTreeSet<&String>> = None;
+        for HealthInstance { node, service, .. } in instances.iter().map(Arc::as_ref) {
+            // Matching on node metadata reveals it, so that requires access to the node.
+            if service.name == name
+                && self.can_read(Resource::Service(name))
+                && self.can_read(Resource::Node(&service.node))
+                && self.listing.node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value))
+            {
+                tags.get_or_insert_default().extend(service.tags.iter());
+            }
+        }
+        Some((name, tags?))
+    }
+
+    fn can_read(&self, resource: Resource<'_>) -> bool {
+        self.listing.authorizer.allows(Access::Read, resource)
+    }
+}
+
+impl ListQuery for CatalogList<'_> {
+    fn index(&self, state: &State) -> Index {
+        match &self.subject {
+            Subject::Nodes => state.node_list_index(),
+            Subject::Services => state.service_list_index(&self.listing.node_meta),
+            Subject::Instances(name) => state.service_instances_index(name),
+            Subject::Health(name) | Subject::ServiceChecks(name) => state.service_index(name),
+            Subject::MeshInstances(name) | Subject::MeshHealth(name) => state.mesh_index(name),
+            Subject::ChecksInState(_) => self.listing.checks_in_state_index(state),
+        }
+    }
+
+    fn batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
+        let listing = &self.listing;
+        let format = Format { datacenter: &listing.datacenter, pretty };
+        let is_listed = move |check: &&Arc<Check>| listing.lists_check(state, check);
+        match &self.subject {
+            _ if listing.near.sorts() => self.selected_at_once(state, pretty),
+            Subject::MeshInstances(_) | Subject::MeshHealth(_) => self.selected_at_once(state, pretty),
+            Subject::Services => self.services(state, pretty).into_object(),
+            Subject::Nodes => Batches::of_records(state.nodes.values(), move |batch| {
+                format.nodes(batch.iter().copied().filter(|node| listing.lists_node(node)))
+            }),
+            Subject::Instances(name) => Batches::of_leaves(leaves(state.instances(name)), move |batch| {
+                let listed = batch.iter().filter(|one| listing.lists_instance(&one.node, &one.service));
+                let instances = listed.map(|one| Instance { node: one.node.clone(), service: one.service.clone() });
+                format.instances(&instances.collect::<Vec<_>>())
+            }),
+            Subject::Health(name) => Batches::of_leaves(leaves(state.instances(name)), move |batch| {
+                format.health(batch.iter().filter(|instance| listing.lists_health(instance)))
+            }),
+            // An instance includes its node, so a change of the node's metadata changes the leaf.
+            Subject::ServiceChecks(name) => Batches::of_leaves(leaves(state.instances(name)), move |batch| {
+                format.checks(batch.iter().flat_map(|instance| instance.own_checks()).filter(is_listed))
+            }),
+            Subject::ChecksInState(word) => {
+                let leaves = leaves(CheckState::parse(word).map(|wanted| state.check_table(wanted)));
+                match listing.node_meta.is_empty() {
+                    true => Batches::of_leaves(leaves, move |batch| format.checks(batch.iter().filter(is_listed))),
+                    // Node metadata changes without changing the checks.
+                    false => Batches::of_records(leaves.flat_map(|leaf| leaf.records), move |batch| {
+                        format.checks(batch.iter().copied().filter(is_listed))
+                    }),
+                }
+            }
+        }
+    }
+}
+
+fn leaves<T: Keyed>(tree: Option<&Tree<T>>) -> impl Iterator<Item = Leaf<'_, T>> {
+    tree.into_iter().flat_map(|tree| tree.leaves(0..tree.len()))
+}
+
+/// Encodes records as JSON arrays.
+#[derive(Clone, Copy)]
+struct Format<'a> {
+    datacenter: &'a str,
+    pretty: bool,
+}
+
+impl Format<'_> {
+    fn nodes<'a>(self, nodes: impl IntoIterator<Item = &'a Arc<Node>>) -> Vec<u8> {
+        json::encode(&Vec::from_iter(nodes.into_iter().map(|node| NodeView::new(node, self.datacenter))), self.pretty)
+    }
+
+    fn instances(self, instances: &[Instance]) -> Vec<u8> {
+        let views = instances.iter().map(|instance| CatalogServiceView::new(instance, self.datacenter));
+        json::encode(&Vec::from_iter(views), self.pretty)
+    }
+
+    fn health<'a, T: Borrow<HealthInstance> + 'a>(self, instances: impl IntoIterator<Item = &'a T>) -> Vec<u8> {
+        let views = instances.into_iter().map(|instance| HealthView::new(instance.borrow(), self.datacenter));
+        json::encode(&Vec::from_iter(views), self.pretty)
+    }
+
+    fn checks<'a>(self, checks: impl IntoIterator<Item = &'a Arc<Check>>) -> Vec<u8> {
+        json::encode(&Vec::from_iter(checks.into_iter().map(|check| CheckView::new(check))), self.pretty)
+    }
+}

@@ -1,0 +1,62 @@
+//! The list queries of `/v1/kv`: the entries or the key names under a prefix.
+
+use std::sync::Arc;
+
+use agent_core::state::tables::{Index, KvEntry};
+use agent_core::state::{QueryResult, State};
+use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_http::message::json;
+
+use super::{Names, encode};
+use crate::lists::{Batch, Batches, ListQuery};
+
+/// A leaf whose values are larger is encoded one entry at a time, in bytes.
+const BATCH_BYTES_MAX: usize = 64 << 10;
+
+/// A list query of one request.
+pub(super) struct KeyList<'a> {
+    pub names: &'a Names<'a>,
+    /// The separator if only key names are listed.
+    pub separator: Option<&'a str>,
+    pub authorizer: &'a Authorizer,
+}
+
+impl KeyList<'_> {
+    fn can_read(&self, key: &str) -> bool {
+        self.authorizer.allows(Access::Read, Resource::Key(key))
+    }
+
+    /// The prefix to list, with the index of the list.
+    fn prefix(&self, state: &State) -> QueryResult<&str> {
+        let is_empty = |prefix: &&str| !state.kv.under(prefix).any(|entry| self.can_read(&entry.key));
+        self.names.ask(|prefix| QueryResult { index: state.kv_prefix_index(prefix), value: prefix }, is_empty)
+    }
+}
+
+impl ListQuery for KeyList<'_> {
+    fn index(&self, state: &State) -> Index {
+        self.prefix(state).index
+    }
+
+    fn batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
+        let prefix = self.prefix(state).value;
+        if let Some(separator) = self.separator {
+            let names = state.kv.names_under(prefix, separator, move |key| self.can_read(key));
+            return Batches::of_records(names, move |names| {
+                json::encode(&Vec::from_iter(names.iter().flatten()), pretty)
+            });
+        }
+        let encode = move |entries: &[Arc<KvEntry>]| {
+            encode(&Vec::from_iter(entries.iter().filter(|entry| self.can_read(&entry.key)).cloned()), pretty)
+        };
+        // With two candidates for the prefix, the same leaf can contribute different entries.
+        let is_reusable = self.names.clean.is_none();
+        Batches::new(state.kv.leaves_under(prefix).flat_map(move |leaf| {
+            let bytes: usize = leaf.records.iter().map(|entry| entry.value.len()).sum();
+            if is_reusable && bytes <= BATCH_BYTES_MAX {
+                return vec![Batch::of_leaf(&leaf, encode)];
+            }
+            leaf.records.chunks(1).map(|entry| Batch::new(1, move || encode(entry))).collect()
+        }))
+    }
+}

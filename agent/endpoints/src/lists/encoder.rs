@@ -1,0 +1,235 @@
+//! Joins batches of records into one JSON body, and reuses the batches of the previous body.
+//!
+//! Each batch is encoded as a complete array or object. Without its brackets, it is a run of elements that is valid at
+//! any position, so the joined body equals the encoding of the whole list.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use agent_core::state::tables::Index;
+use agent_core::state::tree::{Keyed, Leaf, LeafId};
+use agent_core::state::{QueryResult, State};
+use agent_http::message::authorize::Authorizer;
+use bytes::Bytes;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::ListQuery;
+
+/// The work between two yields, in bytes of JSON. It takes about 0.5 ms.
+const SLICE_WORK: usize = 96 << 10;
+
+/// The work of filtering one record, in the same unit.
+const RECORD_WORK: usize = 64;
+
+/// How many bytes are copied in the time that one byte is encoded.
+const COPIED_PER_ENCODED: usize = 8;
+
+/// The number of records in a batch that is not a leaf.
+const BATCH_RECORDS: usize = 16;
+
+/// A shorter body of a single batch is encoded as quickly as it is found, in bytes.
+const BODY_BYTES_MIN: usize = 512;
+
+/// The memory of a [`Span`] with its key and the leaf's address that the key reserves, in bytes.
+const SPAN_BYTES: usize = 128;
+
+/// A few consecutive records of a list.
+pub struct Batch<'a> {
+    leaf: Option<LeafId>,
+    records: usize,
+    /// Filters the records and encodes them as a complete array or object.
+    encode: Box<dyn FnOnce() -> Vec<u8> + Send + 'a>,
+}
+
+impl<'a> Batch<'a> {
+    /// A batch that is reused while its leaf is unchanged. The result of `encode` may depend only on the records and
+    /// on the request.
+    pub fn of_leaf<T: Keyed>(leaf: &Leaf<'a, T>, encode: impl FnOnce(&'a [T]) -> Vec<u8> + Send + 'a) -> Self {
+        let records = leaf.records;
+        Batch { leaf: Some(leaf.id()), ..Batch::new(records.len(), move || encode(records)) }
+    }
+
+    /// A batch that is encoded every time.
+    pub fn new(records: usize, encode: impl FnOnce() -> Vec<u8> + Send + 'a) -> Self {
+        Batch { leaf: None, records, encode: Box::new(encode) }
+    }
+}
+
+/// The batches of a list, in order.
+pub struct Batches<'a> {
+    brackets: [u8; 2],
+    batches: Box<dyn Iterator<Item = Batch<'a>> + Send + 'a>,
+}
+
+impl<'a> Batches<'a> {
+    /// The batches of an array.
+    pub fn new(batches: impl Iterator<Item = Batch<'a>> + Send + 'a) -> Self {
+        Batches { brackets: *b"[]", batches: Box::new(batches) }
+    }
+
+    /// One reusable batch per leaf. See [`Batch::of_leaf`].
+    pub fn of_leaves<T: Keyed>(
+        leaves: impl Iterator<Item = Leaf<'a, T>> + Send + 'a,
+        encode: impl Fn(&'a [T]) -> Vec<u8> + Copy + Send + 'a,
+    ) -> Self {
+        Batches::new(leaves.map(move |leaf| Batch::of_leaf(&leaf, encode)))
+    }
+
+    /// Batches that are encoded every time.
+    pub fn of_records<T: Send + 'a>(
+        records: impl IntoIterator<Item = T, IntoIter: Send + 'a>,
+        encode: impl Fn(&[T]) -> Vec<u8> + Copy + Send + 'a,
+    ) -> Self {
+        let mut records = records.into_iter().fuse();
+        Batches::new(std::iter::from_fn(move || {
+            let batch: Vec<T> = records.by_ref().take(BATCH_RECORDS).collect();
+            (!batch.is_empty()).then(|| Batch::new(batch.len(), move || encode(&batch)))
+        }))
+    }
+
+    /// The same batches, which are objects instead of arrays.
+    pub fn into_object(self) -> Self {
+        Batches { brackets: *b"{}", ..self }
+    }
+}
+
+/// A complete body.
+#[derive(Debug)]
+pub(super) struct EncodedList {
+    pub index: Index,
+    body: Bytes,
+    /// Whether ACLs removed a record.
+    is_filtered: bool,
+    batches: usize,
+    spans: BTreeMap<LeafId, Span>,
+}
+
+/// The elements that one leaf contributed to a body, without the separator before them.
+#[derive(Debug)]
+struct Span {
+    bytes: Range<usize>,
+    is_filtered: bool,
+}
+
+impl EncodedList {
+    /// A body of which nothing can be reused.
+    pub fn whole(QueryResult { index, mut value }: QueryResult<Vec<u8>>, is_filtered: bool) -> Self {
+        value.shrink_to_fit();
+        EncodedList { index, body: value.into(), is_filtered, batches: 1, spans: BTreeMap::new() }
+    }
+
+    /// The body for a request, whose authorizer learns whether the list is filtered.
+    pub fn result(&self, authorizer: &Authorizer) -> QueryResult<Bytes> {
+        if self.is_filtered {
+            authorizer.note_refused();
+        }
+        QueryResult { index: self.index, value: self.body.clone() }
+    }
+
+    /// Whether caching it would save nothing.
+    pub fn is_trivial(&self) -> bool {
+        self.batches <= 1 && self.body.len() < BODY_BYTES_MIN
+    }
+
+    pub fn size_bytes(&self) -> usize {
+        self.body.len() + self.spans.len() * SPAN_BYTES
+    }
+}
+
+/// Encodes one list.
+pub(super) struct Encoder<'a> {
+    authorizer: &'a Authorizer,
+    pretty: bool,
+    previous: Option<&'a EncodedList>,
+    large_lists: &'a Semaphore,
+    permit: Option<SemaphorePermit<'a>>,
+    /// The work since the last yield.
+    work: usize,
+}
+
+impl<'a> Encoder<'a> {
+    /// `previous` must be a result of the same query with the same permissions.
+    pub fn new(
+        authorizer: &'a Authorizer,
+        pretty: bool,
+        previous: Option<&'a EncodedList>,
+        large_lists: &'a Semaphore,
+    ) -> Self {
+        Encoder { authorizer, pretty, previous, large_lists, permit: None, work: 0 }
+    }
+
+    pub async fn encode(mut self, query: &dyn ListQuery, state: &State) -> EncodedList {
+        // Earlier denials of this request must not be attributed to the shared list.
+        let had_refused = self.authorizer.take_refused();
+        let Batches { brackets, batches } = query.batches(state, self.pretty);
+        let mut list = EncodedList {
+            index: query.index(state),
+            body: Bytes::new(),
+            is_filtered: false,
+            batches: 0,
+            spans: BTreeMap::new(),
+        };
+        let (mut runs, mut length) = (Vec::new(), 0);
+        for Batch { leaf, records, encode } in batches {
+            list.is_filtered |= self.authorizer.take_refused();
+            let (run, is_filtered) = self.reused(leaf.as_ref()).unwrap_or_else(|| self.run(records, encode));
+            let start = length + usize::from(!run.is_empty());
+            length = start + run.len();
+            list.spans.extend(leaf.map(|leaf| (leaf, Span { bytes: start..length, is_filtered })));
+            list.is_filtered |= is_filtered;
+            list.batches += 1;
+            runs.extend(Some(run).filter(|run| !run.is_empty()));
+            self.pace(RECORD_WORK).await;
+        }
+        list.is_filtered |= self.authorizer.has_refused();
+        if had_refused {
+            self.authorizer.note_refused();
+        }
+        list.body = self.join(brackets, runs, length).await;
+        list
+    }
+
+    fn reused(&self, leaf: Option<&LeafId>) -> Option<(Bytes, bool)> {
+        let previous = self.previous?;
+        let Span { bytes, is_filtered } = previous.spans.get(leaf?)?;
+        Some((previous.body.slice(bytes.clone()), *is_filtered))
+    }
+
+    /// Encodes a batch and strips its brackets. Also returns whether ACLs removed a record.
+    fn run(&mut self, records: usize, encode: impl FnOnce() -> Vec<u8>) -> (Bytes, bool) {
+        let json = Bytes::from(encode());
+        self.work += json.len() + records * RECORD_WORK;
+        let end = json.trim_ascii_end().len() - 1;
+        (json.slice(1..json[..end].trim_ascii_end().len()), self.authorizer.take_refused())
+    }
+
+    /// `length` is that of the runs with one separator each.
+    async fn join(&mut self, [open, close]: [u8; 2], runs: Vec<Bytes>, length: usize) -> Bytes {
+        let mut body = Vec::with_capacity(length + 3);
+        body.push(open);
+        for run in runs {
+            if body.len() > 1 {
+                body.push(b',');
+            }
+            body.extend_from_slice(&run);
+            self.pace(run.len() / COPIED_PER_ENCODED).await;
+        }
+        body.extend((self.pretty && length > 0).then_some(b'\n'));
+        body.push(close);
+        body.extend(self.pretty.then_some(b'\n'));
+        body.into()
+    }
+
+    /// Lets other tasks run after each slice. The first slice needs no permit, so small lists never wait.
+    async fn pace(&mut self, work: usize) {
+        self.work += work;
+        if self.work < SLICE_WORK {
+            return;
+        }
+        self.work = 0;
+        if self.permit.is_none() {
+            self.permit = self.large_lists.acquire().await.ok();
+        }
+        tokio::task::yield_now().await;
+    }
+}

@@ -1,0 +1,237 @@
+//! Encodes lists of records at a cost that follows the change, without stalling the runtime.
+//!
+//! - A list is encoded once per query, set of permissions and index. Concurrent requests wait for that result.
+//! - After a change, only the changed leaves of the table are filtered and encoded. The rest is copied from the
+//!   previous body ([`encoder`]).
+//! - A large list is encoded in slices, between which other tasks run. Only a few such lists are in progress at once.
+//!
+//! A list's index changes whenever the list may have changed, so a cached body is never stale.
+
+mod encoder;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use agent_core::state::tables::Index;
+use agent_core::state::{QueryResult, State};
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request};
+use bytes::Bytes;
+use tokio::sync::{OwnedMutexGuard, Semaphore};
+
+pub use encoder::{Batch, Batches};
+use encoder::{EncodedList, Encoder};
+
+use super::encoded::shared_key;
+
+/// The most large lists that are encoded at once. Each takes twice the memory of its body until it is complete.
+const LARGE_LISTS_MAX: usize = 2;
+
+/// The memory of a cache entry in addition to its key and list, in bytes.
+const ENTRY_BYTES: usize = 256;
+
+/// A query whose result is a JSON array or object with one element per record.
+pub trait ListQuery: Sync {
+    /// The index of the result. It must cost much less than the result.
+    fn index(&self, state: &State) -> Index;
+
+    /// The records, filtered by the permissions of the request.
+    fn batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a>;
+}
+
+/// Returns the latest state.
+pub type Latest<'a> = &'a (dyn Fn() -> Arc<State> + Sync);
+
+/// The encoded lists of an agent, bounded in bytes.
+#[derive(Debug)]
+pub struct ListCache {
+    bytes_max: usize,
+    entries: Mutex<Entries>,
+    large_lists: Semaphore,
+    /// One permit, because the `edge` profile has only 2 blocking threads.
+    blocking_thread: Arc<Semaphore>,
+}
+
+/// The latest result of a query for which requests are waiting. The request that holds the lock encodes.
+type Flight = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
+
+#[derive(Debug, Default)]
+struct Entries {
+    /// Each list with its key in `by_age`.
+    lists: BTreeMap<Arc<str>, (u64, Arc<EncodedList>)>,
+    by_age: BTreeMap<u64, Arc<str>>,
+    bytes: usize,
+    /// Each with the number of its requests.
+    flights: BTreeMap<String, (usize, Flight)>,
+}
+
+impl ListCache {
+    /// Creates a cache of at most `bytes_max`.
+    pub fn new(bytes_max: usize) -> Self {
+        let (large_lists, blocking_thread) = (Semaphore::new(LARGE_LISTS_MAX), Arc::new(Semaphore::new(1)));
+        ListCache { bytes_max, entries: Mutex::default(), large_lists, blocking_thread }
+    }
+
+    /// The body for a request, at the query's index `wanted` or a later one.
+    pub async fn body(
+        &self,
+        request: &Request,
+        query: &dyn ListQuery,
+        pretty: bool,
+        wanted: Index,
+        latest: Latest<'_>,
+    ) -> QueryResult<Bytes> {
+        let authorizer = &request.authorizer;
+        // Distances change while the index stays the same.
+        let key = (!request.has("near")).then(|| shared_key(request));
+        if let Some(list) = key.as_ref().and_then(|key| self.cached(key)).filter(|list| list.index == wanted) {
+            return list.result(authorizer);
+        }
+        let encode = async |previous: Option<Arc<EncodedList>>| {
+            let state = latest();
+            let encoder = Encoder::new(authorizer, pretty, previous.as_deref(), &self.large_lists);
+            encoder.encode(query, &state).await
+        };
+        // Boxed, so that blocking queries reserve no space for it.
+        let list = Box::pin(async {
+            let Some(key) = &key else { return Arc::new(encode(None).await) };
+            let mut turn = self.join(key).await;
+            match turn.previous() {
+                Some(list) if list.index >= wanted => list,
+                previous => turn.publish(encode(previous).await),
+            }
+        });
+        list.await.result(authorizer)
+    }
+
+    /// As [`ListCache::body`], for a result that cannot be built in batches. If it `is_large`, `encode` runs on a
+    /// blocking thread.
+    ///
+    /// # Errors
+    /// The agent is shutting down.
+    pub async fn whole_body(
+        &self,
+        request: &Request,
+        wanted: Index,
+        is_large: bool,
+        encode: Box<dyn FnOnce(&Authorizer) -> QueryResult<Vec<u8>> + Send>,
+    ) -> Result<QueryResult<Bytes>, ApiError> {
+        let key = shared_key(request);
+        let mut turn = self.join(&key).await;
+        if let Some(list) = turn.previous().filter(|list| list.index >= wanted) {
+            return Ok(list.result(&request.authorizer));
+        }
+        let authorizer = request.authorizer.detached();
+        let encode = move || EncodedList::whole(encode(&authorizer), authorizer.has_refused());
+        let list = if is_large {
+            let permit = Arc::clone(&self.blocking_thread).acquire_owned().await;
+            let encoded = tokio::task::spawn_blocking(move || (encode(), drop(permit)).0).await;
+            encoded.map_err(|error| ApiError::internal(format!("could not encode the response: {error}")))?
+        } else {
+            encode()
+        };
+        Ok(turn.publish(list).result(&request.authorizer))
+    }
+
+    /// Evicts all lists.
+    pub fn clear(&self) {
+        let mut entries = self.lock();
+        *entries = Entries { flights: std::mem::take(&mut entries.flights), ..Entries::default() };
+    }
+
+    fn cached(&self, key: &str) -> Option<Arc<EncodedList>> {
+        self.lock().lists.get(key).map(|(_, list)| Arc::clone(list))
+    }
+
+    /// Waits for the earlier requests with this key.
+    async fn join<'a>(&'a self, key: &'a str) -> Turn<'a> {
+        let flight = {
+            let mut entries = self.lock();
+            let (requests, flight) = entries.flights.entry(key.to_owned()).or_default();
+            *requests += 1;
+            Arc::clone(flight)
+        };
+        let membership = Membership { cache: self, key };
+        Turn { result: flight.lock_owned().await, membership }
+    }
+
+    /// Every change of `Entries` is complete in itself, so a panic elsewhere leaves it usable.
+    fn lock(&self) -> MutexGuard<'_, Entries> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The exclusive right to encode the list of a key. If its request is canceled, the next one takes over.
+struct Turn<'a> {
+    result: OwnedMutexGuard<Option<Arc<EncodedList>>>,
+    membership: Membership<'a>,
+}
+
+/// Counts a request in its [`Flight`].
+struct Membership<'a> {
+    cache: &'a ListCache,
+    key: &'a str,
+}
+
+impl Turn<'_> {
+    fn previous(&self) -> Option<Arc<EncodedList>> {
+        self.result.clone().or_else(|| self.membership.cache.cached(self.membership.key))
+    }
+
+    /// Shares a list with the waiting requests, even if it is too large for the cache.
+    fn publish(&mut self, list: EncodedList) -> Arc<EncodedList> {
+        let Membership { cache, key } = self.membership;
+        let list = Arc::new(list);
+        cache.lock().replace(key, &list, cache.bytes_max);
+        Arc::clone(self.result.insert(list))
+    }
+}
+
+impl Drop for Membership<'_> {
+    fn drop(&mut self) {
+        let mut entries = self.cache.lock();
+        match entries.flights.get_mut(self.key) {
+            Some((requests, _)) if *requests > 1 => *requests -= 1,
+            _ => drop(entries.flights.remove(self.key)),
+        }
+    }
+}
+
+impl Entries {
+    /// Stores a list, and evicts those that were encoded longest ago.
+    fn replace(&mut self, key: &str, list: &Arc<EncodedList>, bytes_max: usize) {
+        self.remove(key);
+        let bytes = entry_bytes(key, list);
+        if bytes > bytes_max || list.is_trivial() {
+            return;
+        }
+        while self.bytes + bytes > bytes_max
+            && let Some((_, oldest)) = self.by_age.pop_first()
+        {
+            self.remove(&oldest);
+        }
+        let (key, age) = (Arc::<str>::from(key), self.by_age.last_key_value().map_or(0, |(age, _)| age + 1));
+        self.by_age.insert(age, Arc::clone(&key));
+        self.lists.insert(key, (age, Arc::clone(list)));
+        self.bytes += bytes;
+    }
+
+    fn remove(&mut self, key: &str) {
+        if let Some((age, list)) = self.lists.remove(key) {
+            self.by_age.remove(&age);
+            self.bytes -= entry_bytes(key, &list);
+        }
+    }
+}
+
+fn entry_bytes(key: &str, list: &EncodedList) -> usize {
+    ENTRY_BYTES + key.len() + list.size_bytes()
+}
+
+/// Whether a body has no elements.
+pub fn is_empty(body: &[u8]) -> bool {
+    matches!(body.trim_ascii_end(), b"[]" | b"{}")
+}
+
+#[cfg(test)]
+mod tests;

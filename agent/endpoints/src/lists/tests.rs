@@ -1,0 +1,271 @@
+//! Compares cached and reused lists with a direct encoding, and counts the work that a change causes.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use agent_core::acl::rules::{Notation, parse};
+use agent_core::acl::{Access, Authorize, ResolvedToken, Resource};
+use agent_core::filter::{Family, Filter};
+use agent_core::split_mix::SplitMix64;
+use agent_core::state::catalog::{Listing, Near, Register};
+use agent_core::state::command::{KvOp, KvWrite};
+use agent_core::state::tables::{Check, Node, Service, Status};
+use agent_core::state::{Command, Proposal, apply};
+use agent_http::message::json;
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use hyper::Method;
+use hyper::header::HeaderMap;
+
+use super::*;
+use crate::catalog::list::{CatalogList, Subject};
+use crate::kv::KvView;
+use crate::tests::{World, get, send, world};
+use crate::view::{CatalogServiceView, CheckView, HealthView, NodeView};
+
+const RULES: &str = r#"node_prefix "" { policy = "read" } node "n7" { policy = "deny" }
+    service_prefix "" { policy = "read" } service "s3" { policy = "deny" }"#;
+
+fn request(uri: &str, rules: Option<&str>) -> Request {
+    let mut request = Request::new(Method::GET, &uri.parse().unwrap(), &HeaderMap::new(), Bytes::new(), None).unwrap();
+    let resolve = |rules| ResolvedToken::new(parse(rules, Notation::Current).unwrap(), DENY, "accessor").into();
+    request.authorizer.limit(Ok(rules.map(resolve)));
+    request
+}
+
+const DENY: agent_core::acl::Default = agent_core::acl::Default::Deny;
+
+fn listing(authorizer: &(dyn Authorize + Sync)) -> Listing<'_> {
+    let (filter, near) = (Filter::default(), Near::default());
+    Listing { datacenter: "dc1".into(), filter, near, node_meta: [].into(), tags: vec![], passing: false, authorizer }
+}
+
+fn change(state: &mut Arc<State>, command: Command) {
+    let index = state.index + 1;
+    apply(Arc::make_mut(state), index, &Proposal { id: index.into(), now_ms: 0, command });
+}
+
+fn register(node: usize, id: &str, name: &str, variant: usize) -> Command {
+    let meta = [("rack".to_owned(), (variant / 6 % 2).to_string())].into();
+    let tags = vec![format!("<t{}>", variant / 3 % 2)].into();
+    let status = [Status::Passing, Status::Warning, Status::Critical][variant % 3];
+    let service_id = if variant % 5 == 4 { "" } else { id };
+    Command::Register(Box::new(Register {
+        node: Node { name: format!("n{node}"), meta, ..Node::default() },
+        service: Some(Service { id: id.into(), name: name.into(), tags, ..Service::default() }),
+        checks: vec![Check { id: format!("c{id}"), service_id: service_id.into(), status, ..Check::default() }],
+        skip_node_update: false,
+    }))
+}
+
+fn random_change(random: &mut SplitMix64) -> Command {
+    let (node, id) = (random.below(50), random.below(2).to_string());
+    let name =
+        if id == "0" { ["web", "web", "WEB"][random.below(3)].to_owned() } else { format!("s{}", random.below(40)) };
+    match random.below(12) {
+        0 => Command::Deregister { node: format!("n{node}"), service_id: None, check_id: None },
+        1 => Command::Deregister { node: format!("n{node}"), service_id: Some(id), check_id: None },
+        _ => register(node, &id, &name, random.below(60)),
+    }
+}
+
+/// Selects the whole list and encodes it in one piece.
+fn directly(CatalogList { subject, listing }: &CatalogList<'_>, state: &State, pretty: bool) -> Vec<u8> {
+    let checks =
+        |found: Vec<Arc<Check>>| json::encode(&Vec::from_iter(found.iter().map(|one| CheckView::new(one))), pretty);
+    match subject {
+        Subject::Nodes => json::encode(
+            &Vec::from_iter(listing.nodes(state).value.iter().map(|one| NodeView::new(one, "dc1"))),
+            pretty,
+        ),
+        Subject::Instances(name) | Subject::MeshInstances(name) => {
+            let found = listing.instances(state, name).value;
+            json::encode(&Vec::from_iter(found.iter().map(|one| CatalogServiceView::new(one, "dc1"))), pretty)
+        }
+        Subject::Health(name) | Subject::MeshHealth(name) => {
+            let found = listing.health(state, name).value;
+            json::encode(&Vec::from_iter(found.iter().map(|one| HealthView::new(one, "dc1"))), pretty)
+        }
+        Subject::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
+        Subject::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
+        Subject::Services => {
+            let can_read = |resource: Resource<'_>| listing.authorizer.allows(Access::Read, resource);
+            let mut found: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
+            for service in state.services.values().filter(|service| can_read(Resource::Service(&service.name))) {
+                let has_meta = || state.nodes[&service.node].meta == listing.node_meta;
+                if listing.node_meta.is_empty() || can_read(Resource::Node(&service.node)) && has_meta() {
+                    found.entry(&service.name).or_default().extend(service.tags.iter());
+                }
+            }
+            json::encode(&found, pretty)
+        }
+    }
+}
+
+fn catalog_list<'a>(request: &'a Request, subject: &Subject, variant: usize) -> CatalogList<'a> {
+    let mut listing = listing(&request.authorizer);
+    match variant {
+        1 => (listing.passing, listing.tags) = (true, vec!["<T1>".into()]),
+        2 => listing.node_meta = [("rack".to_owned(), "1".to_owned())].into(),
+        3 if matches!(subject, Subject::Health(_)) => {
+            listing.filter =
+                Filter::compile(Family::Health, r#"Node.Node matches "^n1" and Checks.Status == warning"#).unwrap();
+        }
+        3 => listing.near = Near::new("n9", Vec::<(&str, _)>::new()),
+        _ => {}
+    }
+    CatalogList { subject: subject.clone(), listing }
+}
+
+async fn body(cache: &ListCache, request: &Request, query: &dyn ListQuery, state: &Arc<State>) -> Bytes {
+    let found = cache.body(request, query, request.has("pretty"), query.index(state), &|| Arc::clone(state)).await;
+    assert_eq!(found.index, query.index(state));
+    found.value
+}
+
+#[tokio::test]
+async fn every_catalog_list_and_its_acl_header_equal_a_direct_encoding() {
+    let (web, any, critical) = ("web".to_owned(), "any".to_owned(), "critical".to_owned());
+    let of_service = [Subject::Instances, Subject::Health, Subject::ServiceChecks].map(|of| of(web.clone()));
+    let others = [Subject::Nodes, Subject::Services, Subject::ChecksInState(any), Subject::ChecksInState(critical)];
+    let subjects = [&of_service[..], &others].concat();
+    let (cache, mut state, mut random) = (ListCache::new(8 << 20), Arc::default(), SplitMix64::new(1));
+    let mut filtered = BTreeSet::new();
+    for round in 0..60 {
+        for (number, subject) in subjects.iter().enumerate() {
+            for (variant, rules, pretty) in
+                (0..4).flat_map(|variant| [(variant, None, false), (variant, Some(RULES), variant % 2 == 0)])
+            {
+                let uri = format!("/{number}/{variant}{}", if pretty { "?pretty" } else { "" });
+                let direct = request(&uri, rules);
+                let expected = directly(&catalog_list(&direct, subject, variant), &state, pretty);
+                // The second request is answered from the cache.
+                for request in [request(&uri, rules), request(&uri, rules)] {
+                    let found = body(&cache, &request, &catalog_list(&request, subject, variant), &state).await;
+                    assert_eq!(str::from_utf8(&found), str::from_utf8(&expected), "{subject:?} {uri} in round {round}");
+                    assert_eq!(request.authorizer.has_refused(), direct.authorizer.has_refused(), "{subject:?} {uri}");
+                }
+                filtered.extend(rules.map(|_| (number, direct.authorizer.has_refused())));
+            }
+        }
+        (0..if round == 1 { 150 } else { 1 + round % 3 }).for_each(|_| change(&mut state, random_change(&mut random)));
+    }
+    assert_eq!(filtered.len(), 2 * subjects.len(), "each list was both filtered and complete");
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_lists_equal_a_direct_encoding() {
+    let World { api, .. } = world().await;
+    let crate::Api::Server(server) = &*api else { panic!("expected a server") };
+    let mut random = SplitMix64::new(2);
+    for round in 0..200 {
+        let key = format!("{}/{}/{}", ["a", "b", "b", "c"][random.below(4)], random.below(5), random.below(9));
+        let value = vec![round; if random.below(30) == 0 { 70_000 } else { 9 }].into();
+        let op = if random.below(5) == 0 { KvOp::Delete { key } } else { KvOp::Set(KvWrite { key, value, flags: 0 }) };
+        server.write(Command::Kv(op)).await.unwrap();
+        let (state, pretty) = (server.store.snapshot(), round % 20 == 0);
+        let (entries, names) = (state.kv_list("b/").value, state.kv_keys("b/", "/").value);
+        let entries = json::encode(&Vec::from_iter(entries.iter().map(|entry| KvView::new(entry))), pretty);
+        for (query, expected) in [("recurse", entries), ("keys&separator=/", json::encode(&names, pretty))] {
+            let found =
+                get(Arc::clone(&api), format!("/v1/kv/b/?{query}{}", if pretty { "&pretty" } else { "" })).await;
+            assert!(if names.is_empty() { found.status == 404 } else { found.whole() == expected }, "{query} {round}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_summary_of_a_large_catalog_follows_its_changes() {
+    let World { api, .. } = world().await;
+    let crate::Api::Server(server) = &*api else { panic!("expected a server") };
+    let writes = join_all((0..300).map(|node| server.write(register(node, "web", "web", 0)))).await;
+    assert!(writes.iter().all(Result::is_ok));
+    for name in ["first-service", "second-service"] {
+        server.write(register(1, "other", name, 0)).await.unwrap();
+        let overview = send(&api, Method::GET, "/v1/internal/ui/overview", &[], b"").await;
+        assert!(String::from_utf8_lossy(overview.whole()).contains(name));
+    }
+}
+
+/// Allows everything, and counts the instances that are filtered.
+#[derive(Default)]
+struct Counting(AtomicUsize);
+
+impl Authorize for Counting {
+    fn allows(&self, _: Access, resource: Resource<'_>) -> bool {
+        self.0.fetch_add(usize::from(matches!(resource, Resource::Node(_))), Ordering::Relaxed);
+        true
+    }
+}
+
+impl Counting {
+    fn take(&self) -> usize {
+        self.0.swap(0, Ordering::Relaxed)
+    }
+
+    fn web(&self) -> CatalogList<'_> {
+        CatalogList { subject: Subject::Health("web".into()), listing: listing(self) }
+    }
+}
+
+fn web(instances: usize) -> Arc<State> {
+    let mut state = Arc::default();
+    (0..instances).for_each(|node| change(&mut state, register(node, "web", "web", 0)));
+    state
+}
+
+#[tokio::test]
+async fn one_change_is_encoded_once_for_all_requests_and_costs_one_leaf() {
+    let (cache, request, counting, mut state) =
+        (ListCache::new(8 << 20), request("/", None), Counting::default(), web(1000));
+    let list = counting.web();
+    join_all((0..10).map(|_| body(&cache, &request, &list, &state))).await;
+    assert_eq!(counting.take(), 1000);
+    for node in [0, 500, 999, 1000] {
+        change(&mut state, register(node, "web", "web", 1));
+        let bodies = join_all((0..10).map(|_| body(&cache, &request, &list, &state))).await;
+        assert!((1..=17).contains(&counting.take()));
+        assert!(bodies.iter().all(|body| body.as_ptr() == bodies[0].as_ptr()));
+    }
+    assert!(cache.lock().flights.is_empty());
+}
+
+#[tokio::test]
+async fn a_list_that_exceeds_the_cache_is_shared_by_concurrent_requests() {
+    let (cache, request, counting, state) = (ListCache::new(1000), request("/", None), Counting::default(), web(1000));
+    let list = counting.web();
+    join_all((0..10).map(|_| body(&cache, &request, &list, &state))).await;
+    assert_eq!((counting.take(), cache.lock().bytes), (1000, 0));
+}
+
+#[tokio::test]
+async fn large_lists_yield_and_queue_while_small_ones_do_not_wait() {
+    let (cache, counting, large, small) = (ListCache::new(8 << 20), Counting::default(), web(1000), web(50));
+    let (list, requests) = (counting.web(), ["/0", "/1", "/2", "/small"].map(|path| request(path, None)));
+    let mut running: Vec<_> =
+        requests[..3].iter().map(|request| Box::pin(body(&cache, request, &list, &large))).collect();
+    for (round, number) in (0..2).flat_map(|round| (0..3).map(move |number| (round, number))) {
+        assert!((&mut running[number]).now_or_never().is_none());
+        let is_queued = round > 0 && number >= LARGE_LISTS_MAX;
+        assert!(if is_queued { 0..1 } else { 1..250 }.contains(&counting.take()), "{round} {number}");
+    }
+    assert!(body(&cache, &requests[3], &list, &small).now_or_never().is_some());
+
+    let queued = running.pop().unwrap();
+    drop(running);
+    assert!(queued.await == directly(&list, &large, false), "canceled requests release their permits");
+    assert!(cache.lock().flights.is_empty());
+}
+
+#[tokio::test]
+async fn the_cache_is_bounded_and_evicts_the_oldest_list() {
+    let (cache, counting, state) = (ListCache::new(100_000), Counting::default(), web(20));
+    for number in 0..50 {
+        body(&cache, &request(&format!("/{number}"), None), &counting.web(), &state).await;
+    }
+    let is_cached = |path| cache.cached(&shared_key(&request(path, None))).is_some();
+    assert_eq!(["/0", "/48", "/49"].map(is_cached), [false, true, true]);
+    let entries = cache.lock();
+    assert_eq!(entries.bytes, entries.lists.iter().map(|(key, (_, list))| entry_bytes(key, list)).sum::<usize>());
+    assert!(entries.bytes <= 100_000 && entries.by_age.len() == entries.lists.len());
+}

@@ -1,0 +1,262 @@
+//! Prepares large responses for the network: compresses them, and writes them in slices so that other tasks can run.
+
+use std::collections::VecDeque;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use agent_http::message::Response;
+use agent_http::message::response::{Chunks, Content};
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures_util::stream;
+use hyper::StatusCode;
+use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, VARY};
+use hyper::http::request::Parts;
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::task::yield_now;
+
+/// A shorter body is not worth compressing, in bytes.
+const COMPRESSED_BYTES_MIN: usize = 8 << 10;
+
+/// The input that is compressed between two yields, in bytes.
+const COMPRESSION_SLICE_BYTES: usize = 64 << 10;
+
+/// The output that is written between two yields, in bytes.
+const WRITE_SLICE_BYTES: usize = 512 << 10;
+
+/// The most bodies of several slices that are compressed at once.
+const COMPRESSIONS_MAX: usize = 2;
+
+/// The most bodies whose compressed form is shared.
+const SHARED_MAX: usize = 64;
+
+/// The total size of those bodies, apart from the newest, in bytes.
+const SHARED_BYTES_MAX: usize = 4 << 20;
+
+/// The content coding that a request allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Coding {
+    /// The response is not compressed, regardless of `Accept-Encoding`.
+    Fixed,
+    /// The client does not accept gzip.
+    Identity,
+    /// The client accepts gzip.
+    Gzip,
+}
+
+impl Coding {
+    /// Compression would only cost time on the same host. ACL responses contain secrets next to text that other users
+    /// wrote, so their compressed size could reveal the secrets.
+    pub(super) fn of(head: &Parts, peer: Option<SocketAddr>) -> Coding {
+        if peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback()) || head.uri.path().starts_with("/v1/acl/") {
+            return Coding::Fixed;
+        }
+        let weight = |name: &str| {
+            let values = head.headers.get_all(ACCEPT_ENCODING).into_iter().filter_map(|value| value.to_str().ok());
+            values.flat_map(|value| value.split(',')).find_map(|entry| weight_of(name, entry))
+        };
+        match weight("gzip").or_else(|| weight("*")) {
+            Some(weight) if weight > 0.0 => Coding::Gzip,
+            _ => Coding::Identity,
+        }
+    }
+}
+
+/// The weight of an `Accept-Encoding` entry, if it is for this coding (RFC 9110, section 12.5.3).
+fn weight_of(coding: &str, entry: &str) -> Option<f32> {
+    let (name, parameter) = entry.split_once(';').unwrap_or((entry, "q=1"));
+    let weight = || parameter.trim().strip_prefix(['q', 'Q'])?.strip_prefix('=')?.parse().ok();
+    name.trim().eq_ignore_ascii_case(coding).then(|| weight().unwrap_or(0.0))
+}
+
+/// Compresses the responses of one listener. A body that several responses share is compressed once.
+pub(super) struct Compressor {
+    running: Semaphore,
+    /// Bodies with their compressed forms, oldest first. Holding a body keeps its address from being reused.
+    shared: Mutex<VecDeque<(Bytes, Arc<OnceCell<Bytes>>)>>,
+}
+
+impl Compressor {
+    pub(super) fn new() -> Self {
+        Compressor { running: Semaphore::new(COMPRESSIONS_MAX), shared: Mutex::default() }
+    }
+
+    /// Prepares a response. Streams and small responses are unchanged.
+    pub(super) async fn prepare(&self, response: &mut Response, coding: Coding) {
+        if response.whole().len() < COMPRESSED_BYTES_MIN {
+            return;
+        }
+        let is_negotiated = coding != Coding::Fixed && is_compressible(response);
+        let Response { headers, body: Content::Whole(body), .. } = response else { return };
+        if is_negotiated {
+            headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
+        }
+        if is_negotiated && coding == Coding::Gzip {
+            // Boxed, so that other requests reserve no space for it.
+            *body = Box::pin(self.compress(body)).await;
+            headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+            headers.remove(CONTENT_LENGTH);
+        }
+        if body.len() > WRITE_SLICE_BYTES {
+            headers.insert(CONTENT_LENGTH, body.len().into());
+            response.body = Content::Stream(in_slices(std::mem::take(body)));
+        }
+    }
+
+    async fn compress(&self, body: &Bytes) -> Bytes {
+        let compressed = self.cell_for(body).get_or_init(|| self.gzip(body)).await.clone();
+        if body.len() > SHARED_BYTES_MAX {
+            self.lock().retain(|(other, _)| !is_same(other, body));
+        }
+        compressed
+    }
+
+    fn cell_for(&self, body: &Bytes) -> Arc<OnceCell<Bytes>> {
+        if body.is_unique() {
+            return Arc::default();
+        }
+        let mut shared = self.lock();
+        if let Some((_, cell)) = shared.iter().find(|(other, _)| is_same(other, body)) {
+            return Arc::clone(cell);
+        }
+        // No request can have a body that only this list holds.
+        shared.retain(|(other, _)| !other.is_unique());
+        while shared.len() >= SHARED_MAX
+            || shared.iter().map(|(other, _)| other.len()).sum::<usize>() > SHARED_BYTES_MAX
+        {
+            shared.pop_front();
+        }
+        let cell = Arc::default();
+        shared.push_back((body.clone(), Arc::clone(&cell)));
+        cell
+    }
+
+    async fn gzip(&self, body: &[u8]) -> Bytes {
+        let _permit = if body.len() > COMPRESSION_SLICE_BYTES { self.running.acquire().await.ok() } else { None };
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        for (number, slice) in body.chunks(COMPRESSION_SLICE_BYTES).enumerate() {
+            if number > 0 {
+                yield_now().await;
+            }
+            encoder.write_all(slice).expect("writing to a Vec cannot fail");
+        }
+        encoder.finish().expect("writing to a Vec cannot fail").into()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<(Bytes, Arc<OnceCell<Bytes>>)>> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Only JSON and text, which excludes snapshots and plugin files.
+fn is_compressible(Response { status, headers, .. }: &Response) -> bool {
+    let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+    let is_text = kind.starts_with(b"application/json") || kind.starts_with(b"text/plain");
+    *status == StatusCode::OK && is_text && !headers.contains_key(CONTENT_ENCODING)
+}
+
+fn is_same(a: &Bytes, b: &Bytes) -> bool {
+    std::ptr::eq::<[u8]>(&**a, &**b)
+}
+
+/// A fast client never fills the socket's buffer, so writing to it would otherwise never yield.
+fn in_slices(body: Bytes) -> Chunks {
+    Chunks::new(stream::unfold(body, |mut rest| async move {
+        if rest.is_empty() {
+            return None;
+        }
+        yield_now().await;
+        Some((rest.split_to(rest.len().min(WRITE_SLICE_BYTES)), rest))
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use flate2::read::GzDecoder;
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn coding(path: &str, peer: Option<&str>, accepted: &str) -> Coding {
+        let request = hyper::Request::get(path).header(ACCEPT_ENCODING, accepted).body(()).unwrap();
+        Coding::of(&request.into_parts().0, peer.map(|peer| peer.parse().unwrap()))
+    }
+
+    fn json(bytes: usize) -> Bytes {
+        (0..).flat_map(|number: u32| format!("{number},").into_bytes()).take(bytes).collect()
+    }
+
+    async fn prepared(compressor: &Compressor, mut response: Response, coding: Coding) -> Response {
+        compressor.prepare(&mut response, coding).await;
+        response
+    }
+
+    #[test]
+    fn only_a_remote_client_that_accepts_gzip_gets_it() {
+        let remote = Some("192.0.2.1:1");
+        for accepted in ["gzip", "br, GZIP", "gzip ; q=0.5", "*", "identity;q=0,gzip;Q=1"] {
+            assert_eq!(coding("/v1/kv/", remote, accepted), Coding::Gzip, "{accepted}");
+        }
+        for accepted in ["", "br", "gzip;q=0", "*, gzip;q=0.000", "*;q=0", "gzip;q=x", "gzip;q=NaN", "gzipped"] {
+            assert_eq!(coding("/v1/kv/", remote, accepted), Coding::Identity, "{accepted}");
+        }
+        for peer in [None, Some("127.0.0.9:1"), Some("[::1]:1"), Some("[::ffff:127.0.0.1]:1")] {
+            assert_eq!(coding("/v1/kv/", peer, "gzip"), Coding::Fixed, "{peer:?}");
+        }
+        assert_eq!(coding("/v1/acl/tokens", remote, "gzip"), Coding::Fixed);
+    }
+
+    #[tokio::test]
+    async fn a_shared_body_is_compressed_once_and_then_released() {
+        let (compressor, body) = (Compressor::new(), json(300_000));
+        let respond = |body: &Bytes| prepared(&compressor, Response::encoded_json(body.clone()), Coding::Gzip);
+        assert!(respond(&body).now_or_never().is_none(), "it yields, and a canceled request blocks no other");
+        let (first, second) = tokio::join!(respond(&body), respond(&body));
+        assert_eq!(first.whole().as_ptr(), second.whole().as_ptr());
+        assert!(first.headers[CONTENT_ENCODING] == "gzip" && first.headers[VARY] == "Accept-Encoding");
+        let mut decoded = Vec::new();
+        GzDecoder::new(first.whole()).read_to_end(&mut decoded).unwrap();
+        assert!(decoded == body && first.whole().len() < body.len() / 2);
+
+        drop(body);
+        respond(&json(10_000)).await;
+        assert_eq!(compressor.lock().iter().map(|(body, _)| body.len()).collect::<Vec<_>>(), [10_000]);
+    }
+
+    #[tokio::test]
+    async fn other_responses_are_not_compressed() {
+        let compressor = Compressor::new();
+        let with = |name, value| {
+            let mut response = Response::encoded_json(json(10_000));
+            response.set_header(name, value);
+            response
+        };
+        let cases = [
+            (Response::encoded_json(json(10_000)), Coding::Identity, true),
+            (Response::encoded_json(json(10_000)), Coding::Fixed, false),
+            (Response::encoded_json(json(1_000)), Coding::Gzip, false),
+            (with("content-type", "application/x-gzip"), Coding::Gzip, false),
+            (with("content-encoding", "br"), Coding::Gzip, false),
+            (Response::stream(Chunks::new(stream::iter([json(10_000)]))), Coding::Gzip, false),
+        ];
+        for (response, coding, varies) in cases {
+            let (body, encoding) = (response.whole().to_vec(), response.headers.get(CONTENT_ENCODING).cloned());
+            let response = prepared(&compressor, response, coding).await;
+            assert!(response.whole() == body && response.headers.get(CONTENT_ENCODING) == encoding.as_ref());
+            assert_eq!(response.headers.contains_key(VARY), varies);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_large_body_is_written_in_slices_with_its_length() {
+        let body = json(2 * WRITE_SLICE_BYTES + 1);
+        let response = prepared(&Compressor::new(), Response::encoded_json(body.clone()), Coding::Fixed).await;
+        assert!(matches!(response.body, Content::Stream(_)));
+        assert_eq!(response.headers[CONTENT_LENGTH], body.len().to_string());
+        assert!(response.body.whole_within(usize::MAX).await.unwrap() == body);
+    }
+}
