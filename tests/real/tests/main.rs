@@ -54,6 +54,7 @@ mod rollout;
 mod rust_client;
 mod sdk;
 mod secure_example;
+mod site_reports;
 mod sites;
 mod size;
 mod smoke;

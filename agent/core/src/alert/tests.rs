@@ -1,5 +1,7 @@
 //! A notifier, the replicated state and a receiver, on virtual time.
 
+mod sites;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,6 +4,7 @@ mod failover;
 mod operations;
 mod peers;
 mod receiver;
+mod sites;
 
 use std::fmt::Display;
 use std::time::Duration;

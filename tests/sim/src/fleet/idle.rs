@@ -1,8 +1,10 @@
 //! The end of a run: one site goes offline and the others are idle. No time is skipped.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::state::State;
+use agent_core::state::tables::Document;
 use agent_runtime::env::Clock;
 
 use super::checks::Checks;
@@ -27,7 +29,7 @@ const BYTES_MAX: usize = (20_000_000 * PERIOD.as_secs() / (30 * DAY.cast_unsigne
 const REBIND_TIME: Duration = Duration::from_secs(27);
 
 /// The jitter of longer steps causes retransmissions, which would count as idle traffic.
-const METERED_STEP_MS: u64 = 20;
+pub(super) const METERED_STEP_MS: u64 = 20;
 
 impl Fleet {
     pub(super) fn idle(&mut self) -> Result<(), String> {
@@ -58,7 +60,8 @@ impl Fleet {
         })
     }
 
-    /// The hub may write one Raft entry with the status of the sites. No device writes, even if it is being rejected.
+    /// The hub may write one Raft entry with the status of the sites, and one for each report that it had not saved
+    /// yet. No device writes, even if it is being rejected.
     fn check_budgets(&mut self, online: &[Device]) -> Result<(), String> {
         let net = self.ground.net.clone();
         let bytes = |device: &Device| device.servers.iter().map(|node| net.uplink_bytes(node.ip())).sum::<usize>();
@@ -75,7 +78,9 @@ impl Fleet {
         }
         for (node, before) in nodes.into_iter().zip(indexes) {
             let written = self.read_state(node, |state| state.index) - before;
-            if written > u64::from(node.site().is_none()) {
+            let is_new = |(_, report): &(&str, &Arc<Document>)| report.modify_index > before;
+            let reports = self.read_state(node, |state| state.report_documents().filter(is_new).count());
+            if written > u64::from(node.site().is_none()) + reports as u64 {
                 return Err(format!("writes: idle server {} wrote {written} Raft entries", node.name()));
             }
         }
@@ -92,7 +97,7 @@ impl Fleet {
         self.complete(async move { checks.hub_reaches(&device).await.map_err(|error| format!("keepalive: {error}")) })
     }
 
-    fn read_state<T>(&self, node: Node, read: impl FnOnce(&State) -> T) -> T {
+    pub(super) fn read_state<T>(&self, node: Node, read: impl FnOnce(&State) -> T) -> T {
         self.host(node).life.as_ref().and_then(|life| life.store()).expect("a running server").read(read)
     }
 }

@@ -1,1 +1,293 @@
-//! Tests of the reported state.
+//! Building, pacing, transferring, storing and querying reports.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::Instant;
+use crate::acl::rules::Rule;
+use crate::acl::{Default as DefaultPolicy, Permissions};
+use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
+use crate::state::catalog::SERF_HEALTH;
+use crate::state::tables::Check;
+use crate::state::tables::Status::{self, Critical, Passing, Warning};
+use crate::state::trial::{Trial, check, node, registration, service};
+
+fn at(seconds: u64) -> Instant {
+    Instant::from_start(Duration::from_secs(seconds))
+}
+
+fn add(trial: &mut Trial, on: &str, name: &str, status: Status) {
+    let result = Check { output: "x".repeat(4000), ..check(name, name, status) };
+    trial.add(registration(node(on), Some(service(name, name)), vec![result]));
+}
+
+fn add_check(trial: &mut Trial, on: &str, id: &str, service: &str) {
+    trial.add(registration(node(on), None, vec![check(id, service, Critical)]));
+}
+
+fn reported(revision: u64, settled: bool) -> NodeState {
+    NodeState::Reported(NodeStatus { revision, settled, ..NodeStatus::default() })
+}
+
+fn silent(seconds: u64) -> NodeState {
+    NodeState::Silent(Duration::from_secs(seconds))
+}
+
+fn built(trial: &Trial, applied: u64, nodes: &[NodeState], hub_policy: Option<&Permissions>) -> Report {
+    let nodes = (1..).zip(nodes).map(|(number, node)| (format!("n{number}"), node.clone())).collect();
+    build(&trial.state, &SiteFacts { applied, rejected: None, nodes: &nodes, has_definitions: &|_| applied > 0, hub_policy })
+}
+
+fn problem(name: &str, detail: &str) -> Problem {
+    let (node, service) = ("n1".to_owned(), name.to_owned());
+    Problem { kind: ProblemKind::Check, node, service, name: name.to_owned(), detail: detail.to_owned() }
+}
+
+/// A converged site with 50 services, of which these fail.
+fn report(applied: u64, failing: &[&str]) -> Report {
+    let health = |name: String, critical| ServiceHealth { name, passing: 1 - critical, warning: 0, critical };
+    let healthy = (0..50).map(|number| health(format!("service-{number:02}"), 0));
+    Report {
+        applied,
+        converged: true,
+        services: failing.iter().map(|name| health((*name).to_owned(), 1)).chain(healthy).collect(),
+        service_count: 50 + failing.len() as u32,
+        problems: failing.iter().map(|name| problem(name, "refused")).collect(),
+        problem_count: failing.len() as u32,
+        ..Report::default()
+    }
+}
+
+fn size(value: &impl serde::Serialize) -> usize {
+    postcard::to_allocvec(value).unwrap().len()
+}
+
+#[test]
+fn a_site_converges_only_when_every_live_node_has_settled() {
+    for (applied, other, converged, problems) in [
+        (7, reported(7, true), true, 0),
+        (7, reported(7, false), false, 0),
+        (7, reported(6, true), false, 0),
+        (0, reported(7, true), false, 0),
+        (7, silent(0), false, 0),
+        (7, silent(59), false, 0),
+        (7, silent(60), false, 1),
+        (0, silent(9), false, 0),
+        (0, silent(600), true, 0),
+        (7, NodeState::TooOld, true, 1),
+        (0, NodeState::TooOld, true, 0),
+        (7, NodeState::Failed, true, 1),
+    ] {
+        let report = built(&Trial::new(), applied, &[reported(applied, true), other.clone()], None);
+        assert_eq!((report.converged, report.problem_count), (converged, problems), "{applied} {other:?}");
+    }
+}
+
+#[test]
+fn a_status_lasts_while_its_request_is_open_and_is_not_replaced_by_an_older_one() {
+    let message = |instance, sequence, revision| NodeMessage {
+        instance,
+        sequence,
+        status: NodeStatus { revision, settled: true, ..NodeStatus::default() },
+    };
+    let mut statuses = NodeStatuses::default();
+    assert_eq!(statuses.state("n1", at(5)), silent(0));
+    statuses.request_started("n1", message(1, 2, 8), at(6));
+    statuses.request_started("n1", message(1, 1, 7), at(6));
+    statuses.request_ended("n1", at(7));
+    assert_eq!(statuses.state("n1", at(500)), reported(8, true));
+    statuses.request_ended("n1", at(500));
+    assert_eq!([519, 520].map(|now| statuses.state("n1", at(now))), [reported(8, true), silent(20)]);
+    statuses.request_started("n1", message(2, 1, 3), at(530));
+    assert_eq!(statuses.state("n1", at(530)), reported(3, true));
+}
+
+#[test]
+fn maintenance_is_no_problem_and_a_failed_node_is_one() {
+    let mut trial = Trial::new();
+    for (on, name, status) in [("n1", "till", Critical), ("n1", "scale", Warning), ("n1", "door", Critical)] {
+        add(&mut trial, on, name, status);
+    }
+    add_check(&mut trial, "n1", &format!("{SERVICE_MAINTENANCE_PREFIX}door"), "door");
+    for (on, id) in [("n2", NODE_MAINTENANCE_ID), ("n3", SERF_HEALTH)] {
+        add(&mut trial, on, "till", Critical);
+        add_check(&mut trial, on, id, "");
+    }
+
+    let report = built(&trial, 0, &[reported(0, true), NodeState::Failed, NodeState::Failed], None);
+
+    let problems: Vec<_> = report.problems.iter().map(Problem::identity).collect();
+    assert_eq!(problems, [(ProblemKind::Node, "n3", "", ""), (ProblemKind::Check, "n1", "till", "till")]);
+    let services: Vec<_> = report.services.iter().map(|it| (&*it.name, it.passing, it.warning, it.critical)).collect();
+    assert_eq!(services, [("till", 0, 0, 2), ("scale", 0, 1, 0), ("door", 0, 0, 0)]);
+    assert_eq!((report.problem_count, report.checks_critical), (2, 3));
+}
+
+#[test]
+fn truncation_keeps_the_counts_and_every_cause() {
+    let mut trial = Trial::new();
+    (0..60).for_each(|number| add(&mut trial, &format!("a{number}"), "till", Critical));
+    (0..200).for_each(|number| add(&mut trial, "n1", &format!("a-long-service-name-{number}"), Passing));
+    add(&mut trial, "z", "scale", Critical);
+    let templates = (0..40).map(|number| Problem { kind: ProblemKind::Template, ..problem("", &number.to_string()) });
+    let status = NodeStatus::new("n1", NodeProgress::default(), templates.collect());
+
+    let report = built(&trial, 0, &[NodeState::Reported(status)], None);
+
+    assert!(size(&report) <= REPORT_BYTES_MAX);
+    assert_eq!((report.problem_count, report.service_count), (101, 202));
+    let causes: Vec<String> = report.problems.iter().take(3).map(|it| Cause::of(it).to_string()).collect();
+    assert_eq!(causes, ["service:till", "service:scale", "template:"]);
+    assert_eq!(Delta::between(&Report::default(), &report).apply(&Report::default()), Ok(report));
+}
+
+#[test]
+fn the_hub_policy_hides_names_and_errors_but_not_counts() {
+    let mut trial = Trial::new();
+    ["till", "secret"].into_iter().for_each(|name| add(&mut trial, "n1", name, Critical));
+    let template = Problem { kind: ProblemKind::Template, ..problem("", "password") };
+    let nodes = [NodeState::Reported(NodeStatus::new("n1", NodeProgress::default(), vec![template]))];
+    let rules: Vec<Rule> = crate::acl::rules::parse(r#"node "n1" { policy = "read" } service "till" { policy = "read" }"#).unwrap();
+
+    let report = built(&trial, 0, &nodes, Some(&Permissions::new(rules, DefaultPolicy::Deny)));
+
+    let text = format!("{report:?}");
+    assert!(text.contains("till") && !text.contains("secret") && !text.contains("password"), "{text}");
+    assert_eq!((report.problems.len(), report.problem_count), (2, 3));
+}
+
+#[test]
+fn the_hub_cleans_text_and_rejects_what_does_not_fit() {
+    let empty = Report::default();
+    let receive = |report: &Report| Delta::between(&empty, report).apply(&empty);
+    let received = receive(&Report { problems: vec![problem("a\x1b[2Jb", "c\r\n\u{9b}\u{202e}d")], ..empty.clone() });
+    let expected = Report { problems: vec![problem("a [2Jb", "c    d")], problem_count: 1, ..empty.clone() };
+    assert_eq!(received, Ok(expected));
+    for problems in [vec![problem("a", &"x".repeat(REPORT_BYTES_MAX))], vec![problem("", ""); 33]] {
+        assert_eq!(receive(&Report { problems, ..empty.clone() }), Err(InvalidReport::TooLarge));
+    }
+    assert_eq!(Delta::between(&report(1, &[]), &report(2, &[])).apply(&empty), Err(InvalidReport::Mismatch));
+}
+
+#[test]
+fn a_delta_does_not_repeat_unchanged_services() {
+    assert!(size(&report(1, &[])) > 700);
+    assert!(size(&Delta::between(&report(1, &[]), &report(2, &[]))) < 16);
+    assert!(size(&Delta::between(&report(2, &[]), &report(2, &["till"]))) < 64);
+}
+
+proptest! {
+    #[test]
+    fn the_hub_rebuilds_every_report(history in prop::collection::vec(prop::collection::vec("[a-f]", 0..8), 1..8)) {
+        let mut at_hub = Report::default();
+        for failing in history {
+            let next = report(1, &failing.iter().map(String::as_str).collect::<Vec<_>>());
+            at_hub = Delta::between(&at_hub, &next).apply(&at_hub).unwrap();
+            prop_assert_eq!(&at_hub, &next);
+        }
+    }
+}
+
+/// Offers the report of each second, and returns the seconds at which one was sent.
+fn sent(pacer: &mut Pacer, seconds: std::ops::Range<u64>, current: impl Fn(u64) -> Report) -> Vec<u64> {
+    let is_sent = |second: &u64| match pacer.plan(at(*second), current(*second)) {
+        Step::Wait(due) => {
+            assert!(due > at(*second), "the sender would spin");
+            false
+        }
+        step => step != Step::Idle,
+    };
+    seconds.filter(is_sent).collect()
+}
+
+fn flapping(second: u64, period: u64) -> Report {
+    report(1, if (second / period).is_multiple_of(2) { &[] } else { &["link"] })
+}
+
+#[test]
+fn check_output_alone_sends_nothing() {
+    let current = |second: u64| {
+        let detail = if second < 3 { String::new() } else { second.to_string() };
+        Report { problems: vec![problem("till", &detail)], ..report(1, &["till"]) }
+    };
+    assert_eq!(sent(&mut Pacer::default(), 0..3600, current), [0, 10]);
+}
+
+#[test]
+fn flapping_is_reported_ever_more_seldom_and_the_backoff_ends_with_it() {
+    for period in [1, 7, 30, 120] {
+        let mut pacer = Pacer::default();
+        let times = sent(&mut pacer, 0..7200, |second| flapping(second, period));
+        assert!(times[1..].windows(2).all(|pair| pair[1] - pair[0] >= 10), "{times:?}");
+        let late = times.iter().filter(|second| **second >= 3600).count();
+        assert!((6..=12).contains(&late), "{period}: {times:?}");
+        assert!(sent(&mut pacer, 7200..12_000, |_| report(1, &[])).iter().all(|second| *second <= 7500));
+        assert_eq!(sent(&mut pacer, 12_000..12_030, |second| flapping(second + 15, 15)), [12_000, 12_015]);
+    }
+}
+
+#[test]
+fn a_revision_and_new_problems_do_not_wait_for_the_backoff() {
+    let mut pacer = Pacer::default();
+    sent(&mut pacer, 0..3600, |second| flapping(second, 1));
+    let current = |second| match second {
+        ..3602 => Report { converged: false, ..report(2, &[]) },
+        3602..3604 => report(2, &[]),
+        3604 => report(2, &["till"]),
+        3605..3620 => report(2, &["till", "scale"]),
+        _ => Report { rejected: Some(RejectedRevision { revision: 3, error: "no".into() }), ..report(2, &[]) },
+    };
+    assert_eq!(sent(&mut pacer, 3600..3700, current), [3600, 3602, 3604, 3614, 3620]);
+}
+
+#[test]
+fn a_crash_loop_or_ever_new_checks_do_not_defeat_the_backoff() {
+    let restarting = |second: u64| Report { converged: second.is_multiple_of(2), ..report(1, &[]) };
+    assert!(sent(&mut Pacer::default(), 0..3600, restarting).len() < 30);
+    assert!(sent(&mut Pacer::default(), 0..3600, |second| report(1, &[&second.to_string()])).len() < 30);
+}
+
+fn stored(history: &[(u64, Report)]) -> Option<StoredReport> {
+    history.iter().fold(None, |previous: Option<StoredReport>, (minute, report)| {
+        Some(StoredReport::new(previous.as_ref(), Arc::new(report.clone()), 1, minute * 60_000))
+    })
+}
+
+#[test]
+fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
+    let server = Default::default();
+    let (address, holder) = (([192, 0, 2, 1], 1).into(), String::new());
+    let presence =
+        Presence { holder, server, instance: 0, address, is_tcp: false, since_ms: 0, clock_skew_ms: 0, duplicate: None };
+    let site = |is_online: bool, history: &[(u64, Report)]| SiteState {
+        connection: is_online.then(|| Arc::new(presence.clone())),
+        report: stored(history),
+        ..SiteState::default()
+    };
+    let broken = [(0, report(41, &["door"])), (5, report(42, &["door"])), (6, report(42, &["door", "till"]))];
+    let later = [(0, report(41, &[])), (5, report(42, &[])), (30, report(42, &["till"]))];
+    let texts = |sites: &[SiteState]| group_by_cause(sites).iter().map(CauseGroup::text).collect::<Vec<_>>();
+
+    let mut sites = vec![site(true, &broken), site(true, &broken), site(false, &broken)];
+    assert_eq!(texts(&sites), ["door is failing at 2 sites", "till is failing at 2 sites since revision 42"]);
+    sites.push(site(true, &later));
+    assert_eq!(texts(&sites)[0], "till is failing at 3 sites (2 since revision 42)");
+}
+
+#[test]
+fn a_report_is_saved_seldom_and_only_when_it_has_changed() {
+    let (old, same) = ([(0, report(1, &[]))], [(0, report(1, &[])), (9, report(1, &[]))]);
+    let changed = stored(&[(0, report(1, &[])), (1, report(1, &["till"]))]).unwrap();
+    let expected = BTreeMap::from([((true, true), 60), ((true, false), 0), ((false, false), 10), ((false, true), 60)]);
+    for ((was_online, is_online), minutes) in expected {
+        let saved = SavedReport { stored: stored(&old).unwrap(), written_ms: 0, was_online };
+        assert_eq!(saved.replace_at(&stored(&same).unwrap(), is_online, 1), None);
+        assert_eq!(saved.replace_at(&changed, is_online, 1), Some(minutes * 60_000));
+    }
+    let after_clock_step = stored(&[(9, report(1, &[])), (0, report(2, &[]))]).unwrap();
+    assert!(after_clock_step.supersedes(&stored(&same).unwrap()));
+}

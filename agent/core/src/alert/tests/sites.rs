@@ -1,0 +1,134 @@
+//! The alerts of a hub, on virtual time.
+
+use super::*;
+use crate::fleet::PinnedCa;
+use crate::fleet::registry::{Device, Site};
+use crate::fleet::report::{Presence, Report, StoredReport};
+
+/// `offline_after` and `for` together.
+const OFFLINE_S: u64 = 120 + DELAY_S;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Is {
+    Healthy,
+    Unhealthy,
+    Offline,
+}
+
+fn sites(count: usize, condition: impl Fn(usize) -> Is) -> Vec<SiteState> {
+    let (server, address) = (crate::fleet::wire::ServerInfo::default(), ([192, 0, 2, 1], 1).into());
+    let device =
+        Device { ca: PinnedCa::new(b""), external_ca: false, invitation: None, server: server.clone(), address, since_ms: 0 };
+    let record = Arc::new(Site { device: Some(device), ..Site::default() });
+    let holder = String::new();
+    let presence =
+        Presence { holder, server, instance: 0, address, is_tcp: false, since_ms: 0, clock_skew_ms: 0, duplicate: None };
+    let site = |number| {
+        let report = Report { problem_count: u32::from(condition(number) == Is::Unhealthy), ..Report::default() };
+        SiteState {
+            name: format!("s{number}"),
+            record: Arc::clone(&record),
+            connection: (condition(number) != Is::Offline).then(|| Arc::new(presence.clone())),
+            desired: None,
+            report: Some(StoredReport { report: Arc::new(report), ..StoredReport::default() }),
+        }
+    };
+    (0..count).map(site).collect()
+}
+
+impl World {
+    fn hub(count: usize) -> World {
+        let mut world = World::standard();
+        world.settings.sources = Sources { checks: false, offline_sites: true, unhealthy_sites: true, rollouts: true };
+        world.elect_with(count, |_| Is::Healthy);
+        world
+    }
+
+    fn elect_with(&mut self, count: usize, condition: impl Fn(usize) -> Is) {
+        self.notifier = Notifier::new(NAME, "hub", &self.settings, self.trial.index << 32);
+        self.observe(count, condition, 0);
+    }
+
+    fn observe(&mut self, count: usize, condition: impl Fn(usize) -> Is, seconds: u64) {
+        self.notifier.set_sites(sites(count, condition));
+        self.settle();
+        self.wait(seconds);
+    }
+
+    fn new_titles(&mut self) -> Vec<String> {
+        self.received.drain(..).map(|message| message.title).collect()
+    }
+}
+
+#[test]
+fn a_site_alerts_once_and_its_alerts_survive_elections() {
+    let mut world = World::hub(3);
+    world.set("web", Critical);
+    let broken = |number| [Is::Healthy, Is::Unhealthy, Is::Offline][number];
+    world.observe(3, broken, OFFLINE_S - 1);
+    assert_eq!(world.new_titles(), ["CRITICAL: site s1 is unhealthy"]);
+    world.wait(1);
+    assert_eq!(world.new_titles(), ["CRITICAL: site s2 is offline"]);
+
+    world.elect_with(3, |_| Is::Offline);
+    world.wait(100);
+    world.observe(3, broken, 3600);
+    assert_eq!(world.new_titles(), [""; 0]);
+
+    world.observe(2, |_| Is::Healthy, WINDOW_S);
+    assert_eq!(
+        world.new_titles(),
+        ["RESOLVED: site s2 is offline (no longer monitored)", "RESOLVED: site s1 is unhealthy"]
+    );
+}
+
+#[test]
+fn a_mass_outage_is_one_alert_and_hides_no_later_failure() {
+    let mut world = World::hub(5000);
+    for step in 1..=10 {
+        world.observe(5000, |number| if number < step * 400 { Is::Offline } else { Is::Healthy }, 2);
+    }
+    world.wait(600);
+    assert!(world.received[0].checks[0].output.ends_with(" and 3980 more"));
+    assert_eq!(world.new_titles(), ["CRITICAL: 4000 sites are offline"]);
+
+    let outage = |number| if number < 4000 || number == 4999 { Is::Offline } else { Is::Healthy };
+    world.observe(5000, outage, OFFLINE_S);
+    assert_eq!(world.new_titles(), ["CRITICAL: site s4999 is offline"]);
+    world.elect_with(5000, outage);
+    world.wait(3600);
+    assert_eq!(world.new_titles(), [""; 0]);
+
+    world.observe(5000, |number| if number == 7 || number == 4999 { Is::Offline } else { Is::Healthy }, 3600);
+    assert_eq!(world.new_titles(), ["CRITICAL: site s7 is offline", "RESOLVED: 4000 sites are offline"]);
+    assert_eq!(world.notifier.deadline(), None);
+}
+
+#[test]
+fn sites_that_fail_one_after_another_send_few_messages() {
+    let mut world = World::hub(300);
+    for step in 1..=300 {
+        world.observe(300, |number| if number < step { Is::Unhealthy } else { Is::Healthy }, 1);
+    }
+    world.wait(3600);
+    assert!(world.received.len() <= 35, "{:?}", world.titles());
+}
+
+#[test]
+fn a_stopped_rollout_alerts_until_an_operator_acts() {
+    let mut world = World::hub(0);
+    let mut set = |id: u64, failure: Option<&str>| {
+        let text = serde_json::json!({"Rollout": {"ID": id, "To": 40 + id, "Failure": failure}}).to_string();
+        let document = Box::new(Document::new(Collection::Rollout, "head", text.into()));
+        world.write(vec![DocumentOp::Put { document, cas: None }]);
+        world.settle();
+        world.wait(WINDOW_S);
+        world.elect_with(0, |_| Is::Healthy);
+        world.new_titles().join("; ")
+    };
+    assert_eq!(set(1, None), "");
+    assert_eq!(set(1, Some("2 sites failed")), "CRITICAL: the rollout of revision 41 has stopped");
+    assert_eq!(set(1, None), "RESOLVED: the rollout of revision 41 has stopped");
+    assert_eq!(set(2, Some("1 site failed")), "CRITICAL: the rollout of revision 42 has stopped");
+    assert_eq!(set(3, None), "RESOLVED: the rollout of revision 42 has stopped (superseded)");
+}

@@ -1,0 +1,34 @@
+//! A hub's alerts about its sites.
+
+use real::agent::{Agent, Binary};
+use rustix::process::Signal;
+
+use super::receiver::Receiver;
+use super::{Server, plugin_block, set};
+
+#[test]
+fn a_hub_reports_an_unhealthy_and_an_offline_site() {
+    let receiver = Receiver::start();
+    let url = format!("http://{}/", receiver.address);
+    let notify = format!(
+        r#"notify "fleet" {{
+          plugin = "webhook" config = {{ url = "{url}fleet" }} sources = ["offline-sites", "unhealthy-sites"]
+          for = "0s" flap_window = "0s" offline_after = "5s"
+        }}"#
+    );
+    let hub = Server::start(&format!("{}{notify}", plugin_block("webhook", &format!("urls = [{url:?}]"))), &[]);
+    let (_, invitation) = hub.agent.command(&["invite", "-site"]);
+    let invitation = invitation.lines().next().expect("an invitation");
+    let arguments = ["-dev", "-datacenter=shop", "-retry-join-wan", invitation, r#"-hcl=wan { keep_alive = "5s" }"#];
+    let mut shop = Agent::start(Binary::Lictor, &arguments);
+    shop.wait_for_line("site connection established");
+
+    set(&hub.agent, "critical", "not selected");
+    set(&shop, "critical", "too high");
+    let unhealthy = receiver.wait_for("/fleet", 1)[0].json();
+    assert_eq!(unhealthy["title"], "CRITICAL: site shop is unhealthy");
+    assert_eq!((&unhealthy["labels"]["site"], &unhealthy["checks"][0]["output"]), (&"shop".into(), &"too high".into()));
+
+    shop.signal(Signal::TERM);
+    assert_eq!(receiver.wait_for("/fleet", 2)[1].json()["title"], "CRITICAL: site shop is offline");
+}

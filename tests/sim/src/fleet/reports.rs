@@ -1,0 +1,146 @@
+//! Two stories about the reports of sites: what they cost, and what the hub knows after failures.
+
+use std::time::Duration;
+
+use agent_core::state::State;
+use serde_json::{Value, json};
+
+use super::idle::METERED_STEP_MS;
+use super::model::{Device, Node, site_name};
+use super::{Fleet, Plan, Site, simulate};
+use crate::federation::DAY;
+use crate::federation::api::ROOT_TOKEN;
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+use crate::world::Report;
+
+const SERVICES: usize = 40;
+
+/// How long the flapping check keeps each status. It is not a divisor of the longest report interval.
+const FLAP_INTERVAL: Duration = Duration::from_secs(7);
+
+/// The time in which the report interval reaches its maximum, and the time in which traffic is counted.
+const WARM_UP: Duration = Duration::from_secs(600);
+const PERIOD: Duration = Duration::from_secs(1200);
+
+/// Covers an election, a reconnection and the longest backoff of a report.
+const TIMEOUT: Duration = Duration::from_secs(400);
+
+/// Measures the monthly traffic of an idle site and of a site with a flapping check. The trace has the figures.
+pub fn traffic(seed: u64) -> Report {
+    simulate(seed, Plan::default(), Fleet::measure_traffic)
+}
+
+/// Restarts servers of a site and of the hub, and removes a site.
+pub fn failures(seed: u64) -> Report {
+    let mut plan = Plan { hub_is_cluster: true, hub_has_acls: true, ..Plan::default() };
+    plan.sites[0] = Site { is_cluster: true, has_acls: true, ..Site::default() };
+    simulate(seed, plan, Fleet::survive_failures)
+}
+
+impl Fleet {
+    fn device(&self, site: usize) -> Result<Device, String> {
+        self.device_at(site).ok_or_else(|| format!("reports: {} is not admitted", site_name(site)))
+    }
+
+    /// Registers a service on a node without an agent.
+    fn set_service(&mut self, device: &Device, name: &str, status: &str) -> Result<(), String> {
+        let output = format!("{} {}", self.ground.clock.us(), "connection refused ".repeat(50));
+        let check = json!({"CheckID": name, "Name": name, "ServiceID": name, "Status": status, "Output": output});
+        let body = json!({"Node": "counter", "Address": "192.0.2.1", "Service": {"Service": name}, "Check": check});
+        self.request(device.servers[0], device.token, "PUT catalog/register", body.to_string()).map(drop)
+    }
+
+    /// Waits until every hub server shows a site with these values, given by JSON pointers.
+    fn until_shown(&mut self, site: usize, expected: &[(&str, Value)]) -> Result<(), String> {
+        let end_us = self.ground.clock.after(TIMEOUT);
+        for node in self.hub() {
+            loop {
+                let view = self.request(node, ROOT_TOKEN, &format!("GET site/{}", site_name(site)), "")?.json();
+                if expected.iter().all(|(pointer, value)| view.pointer(pointer) == Some(value)) {
+                    break;
+                }
+                if self.ground.clock.us() > end_us {
+                    return Err(format!("reports: {} shows {view}, expected {expected:?}", node.name()));
+                }
+                self.run_for(Duration::from_secs(1))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn flap(&mut self, device: &Device, time: Duration) -> Result<(), String> {
+        let end_us = self.ground.clock.after(time);
+        for status in ["critical", "passing"].into_iter().cycle() {
+            if self.ground.clock.us() >= end_us {
+                break;
+            }
+            self.set_service(device, "service-number-7", status)?;
+            self.run_for(FLAP_INTERVAL)?;
+        }
+        Ok(())
+    }
+
+    fn measure_traffic(&mut self) -> Result<(), String> {
+        self.install()?;
+        let devices = [self.device(0)?, self.device(1)?];
+        self.cut_power(&self.device(2)?.servers);
+        for (device, number) in devices.iter().flat_map(|device| (0..SERVICES).map(move |number| (device, number))) {
+            self.set_service(device, &format!("service-number-{number}"), "passing")?;
+        }
+        self.flap(&devices[1], WARM_UP)?;
+        self.until_shown(0, &[("/Report/ServiceCount", json!(SERVICES))])?;
+        let (net, hub) = (self.ground.net.clone(), self.hub()[0]);
+        let bytes = || devices.each_ref().map(|device| net.uplink_bytes(device.servers[0].ip()));
+        let saved = |state: &State| state.report_documents().map(|(_, document)| document.modify_index).max();
+        let (before, saved_before, started_us) = (bytes(), self.read_state(hub, saved), self.ground.clock.us());
+        self.step_ms_max = METERED_STEP_MS;
+        self.flap(&devices[1], PERIOD)?;
+        let months = (self.ground.clock.us() - started_us) as f64 / 1e6 / (30 * DAY) as f64;
+        let [idle, flapping] = [0, 1].map(|site| (bytes()[site] - before[site]) as f64 / 1e6 / months);
+        self.ground.trace.note(format_args!("MB per month: {idle:.1} idle, {flapping:.1} with a flapping check"));
+        if idle >= 20.0 || flapping >= 40.0 || flapping <= idle {
+            return Err(format!("traffic: {idle:.1} MB per month idle, and {flapping:.1} MB with a flapping check"));
+        }
+        if self.read_state(hub, saved) != saved_before {
+            return Err("writes: the hub saved the report of an online site twice within an hour".to_owned());
+        }
+        self.set_service(&devices[1], "service-number-7", "warning")?;
+        self.until_shown(1, &[("/Health", json!("warning"))])
+    }
+
+    fn restart(&mut self, nodes: &[Node]) {
+        self.cut_power(nodes);
+        self.hosts.iter_mut().filter(|host| nodes.contains(&host.node)).for_each(|host| host.boot(&self.ground));
+    }
+
+    fn survive_failures(&mut self) -> Result<(), String> {
+        self.install()?;
+        let till = || ("/Report/Problems/0/Service", json!("till"));
+        for site in 0..3 {
+            self.until_shown(site, &[("/Health", json!("passing")), ("/Report/Converged", json!(true))])?;
+        }
+        // The first reports are saved by now, so the next ones are saved only when their site goes offline.
+        self.run_for(Duration::from_secs(30))?;
+        for site in 0..3 {
+            self.set_service(&self.device(site)?, "till", "critical")?;
+            self.until_shown(site, &[till()])?;
+        }
+
+        let leader = self.read_site(0)?["Device"]["Node"].clone();
+        self.cut_power(&[self.nodes(|node| leader == node.name()), self.device(1)?.servers].concat());
+        self.until_shown(0, &[("/Report/Problems/0/Node", leader), ("/Report/ProblemCount", json!(2))])?;
+        self.until_shown(1, &[("/Status", json!("offline")), till()])?;
+
+        self.manage(&format!("DELETE site/{}", site_name(2)), "")?;
+        self.until_shown(2, &[("/Report", Value::Null)])?;
+        self.run_for(Duration::from_secs(40))?;
+        self.restart(&self.hub());
+        self.until_shown(1, &[("/Status", json!("offline")), till()])?;
+        self.until_shown(0, &[("/Status", json!("online")), ("/Report/ProblemCount", json!(2))])?;
+        match self.read_state(self.hub()[0], |state| state.report_document(&site_name(2))) {
+            Some(_) => Err("reports: the hub still stores the report of a removed site".to_owned()),
+            None => Ok(()),
+        }
+    }
+}
