@@ -46,6 +46,9 @@ pub struct Counts {
     pub packets_sent: u64,
     /// Sent packets that were lost.
     pub packets_lost: u64,
+    /// Datagrams in both directions.
+    #[serde(skip)]
+    pub datagrams: u64,
 }
 
 pub(crate) enum Path {
@@ -162,6 +165,7 @@ impl Uplink {
             bytes_received: stats.udp_rx.bytes,
             packets_sent: stats.path.sent_packets,
             packets_lost: stats.path.lost_packets,
+            datagrams: stats.udp_tx.datagrams + stats.udp_rx.datagrams,
         }
     }
 

@@ -40,6 +40,8 @@ fn main() -> ExitCode {
     let mut arguments = env::args().skip(1).peekable();
     let result = if arguments.next_if_eq("serve-limit").is_some() {
         serve_limit(arguments.next())
+    } else if arguments.next_if_eq("serve-sites").is_some() {
+        parts::fleet::serve_sites(arguments)
     } else {
         match Options::parse(arguments).and_then(chosen) {
             Ok((options, parts)) => measure(&options, &parts),

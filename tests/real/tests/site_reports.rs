@@ -115,7 +115,9 @@ fn the_hub_answers_fleet_queries_from_reports() {
     let watched = run(&hub, &["watch", "-type=sites", "-failing"]);
     assert!(watched.contains("shop") && !watched.contains("depot") && !watched.contains("AgeSeconds"), "{watched}");
     let metrics = metrics();
-    for series in [r#"site_checks_critical{site="shop"} 1"#, r#"site_behind{site="shop"} 0"#, "site_bytes{", "site_report_age{"] {
+    for series in
+        [r#"site_checks_critical{site="shop"} 1"#, r#"site_behind{site="shop"} 0"#, "site_bytes{", "site_report_age{"]
+    {
         assert!(metrics.contains(series), "{series}: {metrics}");
     }
 }
@@ -148,7 +150,8 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
 fn the_pass_through_needs_agent_read_within_the_hub_policy() {
     let directory = tempfile::tempdir().unwrap();
     let hub = server(directory.path(), "hub", &[&acls()]);
-    let shop = site(directory.path(), &hub, "shop", &[r#"-hcl=http_config { block_endpoints = ["/v1/agent/plugins"] }"#]);
+    let shop =
+        site(directory.path(), &hub, "shop", &[r#"-hcl=http_config { block_endpoints = ["/v1/agent/plugins"] }"#]);
     let _strict = site(directory.path(), &hub, "strict", &[r#"-hcl=wan { hub_policy = "operator = \"read\"" }"#]);
     let token = |name: &str, rules: &str| {
         let secret = format!("0d5c2a1e-3f4b-4c6d-8e7f-{:012}", name.len());

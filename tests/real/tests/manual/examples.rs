@@ -49,6 +49,7 @@ pages! {
     plugins: "docs/plugins.md", "";
     services: "docs/services.md", "";
     fleet: "docs/fleet.md", "";
+    site_reports: "docs/site-reports.md", "";
     sites: "docs/sites.md", "";
     storage: "docs/storage.md", "stopped_server";
     streams: "docs/streams.md", "running_agent -dev";

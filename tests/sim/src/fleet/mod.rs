@@ -10,6 +10,7 @@ mod idle;
 mod model;
 mod operator;
 mod plan;
+pub mod reports;
 pub mod rollout;
 mod setup;
 mod workload;

@@ -64,6 +64,20 @@ fn a_tcp_site_notices_a_dead_connection() {
 }
 
 #[test]
+fn reports_stay_within_the_monthly_traffic() {
+    let report = sim::fleet::reports::traffic(0);
+    println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
+    assert!(report.broken.is_empty(), "{:#?}", report.broken);
+}
+
+#[test]
+fn reports_survive_failures_of_the_site_and_the_hub() {
+    sim::log::listen();
+    let report = sim::fleet::reports::failures(0);
+    assert!(report.broken.is_empty(), "{:#?}\n{}", report.broken, report.tail);
+}
+
+#[test]
 fn a_planted_revocation_bug_is_found() {
     finds(Bug::LateRemoval, &[Change::Remove], "revocation: ");
 }

@@ -17,12 +17,26 @@ enum Is {
 
 fn sites(count: usize, condition: impl Fn(usize) -> Is) -> Vec<SiteState> {
     let (server, address) = (crate::fleet::wire::ServerInfo::default(), ([192, 0, 2, 1], 1).into());
-    let device =
-        Device { ca: PinnedCa::new(b""), external_ca: false, invitation: None, server: server.clone(), address, since_ms: 0 };
+    let device = Device {
+        ca: PinnedCa::new(b""),
+        external_ca: false,
+        invitation: None,
+        server: server.clone(),
+        address,
+        since_ms: 0,
+    };
     let record = Arc::new(Site { device: Some(device), ..Site::default() });
     let holder = String::new();
-    let presence =
-        Presence { holder, server, instance: 0, address, is_tcp: false, since_ms: 0, clock_skew_ms: 0, duplicate: None };
+    let presence = Presence {
+        holder,
+        server,
+        instance: 0,
+        address,
+        is_tcp: false,
+        since_ms: 0,
+        clock_skew_ms: 0,
+        duplicate: None,
+    };
     let site = |number| {
         let report = Report { problem_count: u32::from(condition(number) == Is::Unhealthy), ..Report::default() };
         SiteState {

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::Instant;
-use crate::acl::rules::Rule;
+use crate::acl::rules::{Notation, parse};
 use crate::acl::{Default as DefaultPolicy, Permissions};
 use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::catalog::SERF_HEALTH;
@@ -39,7 +39,10 @@ fn silent(seconds: u64) -> NodeState {
 
 fn built(trial: &Trial, applied: u64, nodes: &[NodeState], hub_policy: Option<&Permissions>) -> Report {
     let nodes = (1..).zip(nodes).map(|(number, node)| (format!("n{number}"), node.clone())).collect();
-    build(&trial.state, &SiteFacts { applied, rejected: None, nodes: &nodes, has_definitions: &|_| applied > 0, hub_policy })
+    build(
+        &trial.state,
+        &SiteFacts { applied, rejected: None, nodes: &nodes, has_definitions: &|_| applied > 0, hub_policy },
+    )
 }
 
 fn problem(name: &str, detail: &str) -> Problem {
@@ -151,7 +154,8 @@ fn the_hub_policy_hides_names_and_errors_but_not_counts() {
     ["till", "secret"].into_iter().for_each(|name| add(&mut trial, "n1", name, Critical));
     let template = Problem { kind: ProblemKind::Template, ..problem("", "password") };
     let nodes = [NodeState::Reported(NodeStatus::new("n1", NodeProgress::default(), vec![template]))];
-    let rules: Vec<Rule> = crate::acl::rules::parse(r#"node "n1" { policy = "read" } service "till" { policy = "read" }"#).unwrap();
+    let rules =
+        parse(r#"node "n1" { policy = "read" } service "till" { policy = "read" }"#, Notation::Current).unwrap();
 
     let report = built(&trial, 0, &nodes, Some(&Permissions::new(rules, DefaultPolicy::Deny)));
 
@@ -261,8 +265,16 @@ fn stored(history: &[(u64, Report)]) -> Option<StoredReport> {
 fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
     let server = Default::default();
     let (address, holder) = (([192, 0, 2, 1], 1).into(), String::new());
-    let presence =
-        Presence { holder, server, instance: 0, address, is_tcp: false, since_ms: 0, clock_skew_ms: 0, duplicate: None };
+    let presence = Presence {
+        holder,
+        server,
+        instance: 0,
+        address,
+        is_tcp: false,
+        since_ms: 0,
+        clock_skew_ms: 0,
+        duplicate: None,
+    };
     let site = |is_online: bool, history: &[(u64, Report)]| SiteState {
         connection: is_online.then(|| Arc::new(presence.clone())),
         report: stored(history),

@@ -1,6 +1,8 @@
-//! A hub with thousands of site connections: idle, after a crash, and after losing one of three servers.
+//! A hub with thousands of site connections: idle, during a change and queries, after a crash, and after losing one of three servers.
 
+pub mod operate;
 mod sites;
+mod state;
 
 use std::io;
 use std::process::Command;
@@ -45,11 +47,24 @@ pub fn fleet(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok([one_server(options, kind)?, three_servers(options, kind)?].concat())
 }
 
+/// Runs `serve-sites INVITATION COUNT`: connects simulated sites to another hub until the process is killed.
+pub fn serve_sites(mut arguments: impl Iterator<Item = String>) -> io::Result<bool> {
+    let invitation = arguments.next().and_then(|text| Invitation::for_site(&text));
+    let parsed = invitation.zip(arguments.next().and_then(|text| text.parse().ok()));
+    let (invitation, count) =
+        parsed.ok_or_else(|| io::Error::other("serve-sites needs a site invitation and a count"))?;
+    let _sites = Sites::start(count, &invitation)?;
+    loop {
+        std::thread::park();
+    }
+}
+
 fn one_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut hub = Subject::ready(options, kind, Mode::Quick)?;
     let empty = hub.usage()?;
     let sites = enroll(options, &hub)?;
     let enrolled = Instant::now();
+    operate::prepare(options, &mut hub)?;
     hub.pause(SETTLE);
     let before = hub.usage()?;
     hub.pause(IDLE_PERIOD);
@@ -62,7 +77,8 @@ fn one_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         (EACH, after.anonymous.saturating_sub(empty.anonymous) as f64 / 1024.0 / options.sites as f64),
         (SHARE, 100.0 * (after.cpu - before.cpu).div_duration_f64(IDLE_PERIOD)),
     ];
-    Ok([figures(IDLE, &idle), restart(options, &mut hub, &sites)?].concat())
+    let (change, queries) = (operate::change(options, &mut hub, &sites)?, operate::queries(options, &mut hub, &sites)?);
+    Ok([figures(IDLE, &idle), change, queries, restart(options, &mut hub, &sites)?].concat())
 }
 
 fn restart(options: &Options, hub: &mut Subject, sites: &Sites) -> io::Result<Vec<Figure>> {

@@ -8,22 +8,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::ca::invitation::Invitation;
+use agent_core::fleet::desired::Bundle;
 use agent_core::fleet::dial::{HubSchedule, Outcome};
 use agent_core::fleet::wire::{Credential, Hello, ServerInfo, Verdict};
 use agent_core::plugin::digest::Digest;
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
 use agent_tls::issue::{Names, SigningCa, Validity, authority};
-use agent_uplink::{Dialer, HubDialOptions, Quic, Transport, Uplink, reset_key};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use agent_uplink::{Counts, Dialer, HubDialOptions, Quic, Transport, Uplink, reset_key};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, timeout};
+
+use super::state::{self, read, write};
 
 /// The sites share this many loopback addresses and UDP sockets, because each endpoint reserves 3 MB.
 const ADDRESSES: usize = 250;
 
 /// New sites start at this interval for each server of the hub.
 const START_INTERVAL: Duration = Duration::from_millis(10);
+
+const IP_AND_UDP_HEADER_BYTES: u64 = 28;
 
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -40,7 +44,22 @@ pub struct Connection {
 pub struct Status {
     /// The open connections, by site number.
     pub connections: BTreeMap<usize, Connection>,
+    uplinks: BTreeMap<usize, Uplink>,
+    /// When each site last received a revision.
+    pub updated: BTreeMap<usize, Instant>,
+    /// The requests and updates that all sites have received.
+    pub messages: u64,
     pub last_error: String,
+}
+
+impl Status {
+    /// The traffic of the open connections in both directions, with headers.
+    pub fn wan_bytes(&self) -> u64 {
+        let total = |Counts { bytes_sent, bytes_received, datagrams, .. }| {
+            bytes_sent + bytes_received + datagrams * IP_AND_UDP_HEADER_BYTES
+        };
+        self.uplinks.values().map(|uplink| total(uplink.counts())).sum()
+    }
 }
 
 /// The running sites. Dropping it stops them.
@@ -114,13 +133,13 @@ struct Site {
 impl Site {
     async fn run(mut self, addresses: Vec<String>) {
         sleep(START_INTERVAL * (self.number / addresses.len().max(1)) as u32).await;
-        let mut schedule = HubSchedule::new(self.env.random.u64());
+        let (mut schedule, mut bundle) = (HubSchedule::new(self.env.random.u64()), Bundle::default());
         while let Some(address) = schedule.address(&addresses) {
             let (outcome, error) = match self.handshake(address).await {
                 Ok((uplink, Verdict::Accepted(welcome))) => {
                     (self.hello.invitation, self.hello.ticket) = (None, welcome.ticket);
                     (
-                        Outcome::Closed(self.hold(&uplink, welcome.server_addresses.len() > 1).await),
+                        Outcome::Closed(self.hold(&uplink, &mut bundle, welcome.server_addresses.len() > 1).await),
                         uplink.closed().await,
                     )
                 }
@@ -135,39 +154,41 @@ impl Site {
 
     async fn handshake(&self, address: &str) -> Result<(Uplink, Verdict), Box<dyn Error + Send + Sync>> {
         let uplink = self.dialer.dial_hub(address, &HubDialOptions::default()).await?;
-        let hello = postcard::to_allocvec(&Hello { wall_ms: self.env.clock.wall_ms(), ..self.hello.clone() })?;
+        let hello = postcard::to_allocvec(&Hello { wall_ms: self.env.clock.wall_ms(), ..self.hello.clone() });
         let exchange = async {
             let mut stream = uplink.open().await?;
-            stream.write_all(&framed(&hello)).await?;
-            let (length, mut message) = (stream.read_u32().await?, Vec::new());
-            stream.take(length.into()).read_to_end(&mut message).await?;
-            Ok((uplink, postcard::from_bytes(&message)?))
+            write(&mut stream, hello).await?;
+            Ok((uplink, postcard::from_bytes(&read(&mut stream).await?)?))
         };
         timeout(VERDICT_TIMEOUT, exchange).await?
     }
 
     /// Returns how long the connection lasted.
-    async fn hold(&self, uplink: &Uplink, has_alternative: bool) -> Duration {
+    async fn hold(&self, uplink: &Uplink, bundle: &mut Bundle, has_alternative: bool) -> Duration {
         let since = Instant::now();
         let connection = Connection { server: uplink.address().ip(), since, transport: uplink.transport() };
         lock(&self.status).connections.insert(self.number, connection);
+        lock(&self.status).uplinks.insert(self.number, uplink.clone());
+        let received = |revision: Option<u64>| {
+            let mut status = lock(&self.status);
+            status.messages += 1;
+            status.updated.extend(revision.map(|_| (self.number, Instant::now())));
+        };
         let serving = async {
             while let Ok(mut stream) = uplink.next().await {
+                received(None);
                 // The hub sends only pings, whose response is empty. A lost connection ends the loop.
-                let _ = stream.write_all(&framed(&[])).await;
+                let _ = write(&mut stream, Ok(Vec::new())).await;
             }
         };
         tokio::select! {
             biased;
             () = serving => {}
+            Err(error) = state::run((self.number, &self.env, uplink), bundle, received) => uplink.close(&error.to_string()),
             _ = uplink.close_when_silent(agent_uplink::KEEP_ALIVE_DEFAULT), if has_alternative => {}
         }
         lock(&self.status).connections.remove(&self.number);
+        lock(&self.status).uplinks.remove(&self.number);
         since.elapsed()
     }
-}
-
-/// The framing of WAN messages, repeated here so that the benchmark builds without Raft.
-fn framed(message: &[u8]) -> Vec<u8> {
-    [&(message.len() as u32).to_be_bytes(), message].concat()
 }

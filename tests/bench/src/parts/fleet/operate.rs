@@ -1,0 +1,119 @@
+//! Operating a fleet from its hub: a change for all sites, and queries about all sites.
+
+use std::io;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::sites::Sites;
+use super::{POLL_INTERVAL, figures};
+use crate::options::Options;
+use crate::report::{Figure, Metric, TIME, WORST, median};
+use crate::subject::Subject;
+
+/// From the start of `fleet apply` until 99% of the sites have the new value.
+pub const CHANGE: &str = "a 1 KiB change, until 99% of the sites have it";
+/// `/v1/sites?failing&service=till`, which selects every 30th site.
+pub const QUERY: &str = "fleet query for one failing service";
+/// `/v1/sites/summary`.
+pub const SUMMARY: &str = "fleet summary";
+/// `/v1/sites`.
+pub const LIST: &str = "list of all sites";
+
+/// Both directions, with IPv4 and UDP headers. It includes the keepalives of the period.
+pub const WAN_BYTES: Metric = Metric { name: "WAN traffic", unit: "bytes per site" };
+/// The requests and updates that sites received.
+pub const MESSAGES: Metric = Metric { name: "messages to sites", unit: "in all" };
+const REPORTED: Metric = Metric { name: "until the hub shows 99%", unit: "ms" };
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Covers the second report of each site, and the last acknowledgments.
+const TAIL: Duration = Duration::from_secs(3);
+
+const QUERIES: usize = 20;
+
+/// Starts a revision in which one key has 1 KiB of this character.
+fn apply(options: &Options, hub: &Subject, character: &str) -> io::Result<()> {
+    let (directory, value) = (tempfile::tempdir()?, character.repeat(1024));
+    let text =
+        format!(r#"assignment "all" {{ keys "config/" {{ values = {{ prices = "{value}", currency = "EUR" }} }} }}"#);
+    std::fs::write(directory.path().join("fleet.hcl"), text)?;
+    let mut command = Command::new(&options.lictor);
+    let output = command
+        .args(["fleet", "apply", "-detach", &format!("-http-addr={}", hub.api())])
+        .arg(directory.path())
+        .output()?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("fleet apply failed: {}", String::from_utf8_lossy(&output.stderr)))),
+    }
+}
+
+/// Waits until the hub shows that `count` sites have applied a revision.
+fn until_reported(hub: &mut Subject, revision: u64, count: usize) -> io::Result<()> {
+    let started = Instant::now();
+    loop {
+        let summary: Value = serde_json::from_slice(&hub.caller.get("/v1/sites/summary")?)?;
+        if summary["Revisions"][revision.to_string()].as_u64() >= Some(count as u64) {
+            return Ok(());
+        }
+        if started.elapsed() > TIMEOUT {
+            return Err(io::Error::other(format!("the sites did not report revision {revision}: {summary}")));
+        }
+        hub.pause(5 * POLL_INTERVAL);
+    }
+}
+
+/// Gives every site its first revision.
+pub(super) fn prepare(options: &Options, hub: &mut Subject) -> io::Result<()> {
+    apply(options, hub, "a")?;
+    until_reported(hub, 1, options.sites)
+}
+
+pub(super) fn change(options: &Options, hub: &mut Subject, sites: &Sites) -> io::Result<Vec<Figure>> {
+    let most = (options.sites * 99).div_ceil(100);
+    let (bytes, started) = (sites.status().wan_bytes(), Instant::now());
+    apply(options, hub, "b")?;
+    until_reported(hub, 2, most)?;
+    let reported = started.elapsed();
+    until_reported(hub, 2, options.sites)?;
+    hub.pause(TAIL);
+    let status = sites.status();
+    let mut arrivals: Vec<Instant> = status.updated.values().copied().collect();
+    arrivals.sort();
+    let values = [
+        (TIME, (arrivals[most - 1] - started).as_secs_f64() * 1e3),
+        (REPORTED, reported.as_secs_f64() * 1e3),
+        (WAN_BYTES, status.wan_bytes().saturating_sub(bytes) as f64 / options.sites as f64),
+    ];
+    Ok(figures(CHANGE, &values))
+}
+
+pub(super) fn queries(options: &Options, hub: &mut Subject, sites: &Sites) -> io::Result<Vec<Figure>> {
+    let mut found = Vec::new();
+    for (line, path) in [(QUERY, "/v1/sites?failing&service=till"), (SUMMARY, "/v1/sites/summary"), (LIST, "/v1/sites")]
+    {
+        let bytes = sites.status().wan_bytes();
+        let (messages, mut times) = (sites.status().messages, Vec::new());
+        for _ in 0..QUERIES {
+            let sent = Instant::now();
+            let body = hub.caller.get(path)?;
+            times.push(sent.elapsed().as_secs_f64() * 1e3);
+            if !String::from_utf8_lossy(&body).contains("till") {
+                return Err(io::Error::other(format!("{path} does not show the failing service")));
+            }
+        }
+        let status = sites.status();
+        let values = [
+            (TIME, median(&times)),
+            (WORST, times.iter().copied().fold(0.0, f64::max)),
+            (MESSAGES, (status.messages - messages) as f64),
+            (WAN_BYTES, status.wan_bytes().saturating_sub(bytes) as f64 / options.sites as f64),
+        ];
+        found.extend(figures(line, &values));
+    }
+    Ok(found)
+}

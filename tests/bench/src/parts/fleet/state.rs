@@ -1,0 +1,117 @@
+//! The desired and reported state of a simulated site. It uses the wire format and the pacing of a real site, but has no
+//! Raft log to write.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use agent_core::fleet::delivery::{Position, Update};
+use agent_core::fleet::desired::{Bundle, RevisionId};
+use agent_core::fleet::report::{Pacer, Problem, ProblemKind, Report, ReportUpdate, ServiceHealth, Step};
+use agent_core::fleet::wire::SiteRequest;
+use agent_runtime::env::Env;
+use agent_uplink::Uplink;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+const SERVICES: usize = 36;
+
+/// The first services. One of them fails at every tenth site.
+const FAILING: [&str; 3] = ["till", "scale", "printer"];
+
+/// How long the nodes of a site take to run a new revision.
+const CONVERGENCE: Duration = Duration::from_millis(500);
+
+/// The framing of WAN messages, repeated here so that the benchmark builds without Raft.
+pub(super) async fn write(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: postcard::Result<Vec<u8>>,
+) -> io::Result<()> {
+    let message = message.map_err(io::Error::other)?;
+    stream.write_all(&[&(message.len() as u32).to_be_bytes(), &message[..]].concat()).await
+}
+
+pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; stream.read_u32().await? as usize];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+fn report(site: usize, applied: RevisionId, converged: bool) -> Report {
+    let failing = site.is_multiple_of(10).then(|| FAILING[site / 10 % FAILING.len()]);
+    let others = (FAILING.len()..SERVICES).map(|number| format!("back-office-{number}"));
+    let health = |name: String| {
+        let critical = u32::from(failing == Some(&name));
+        ServiceHealth { name, passing: 2 - critical, warning: 0, critical }
+    };
+    let problem = |service: &str| Problem {
+        kind: ProblemKind::Check,
+        node: format!("shop-{site}"),
+        service: service.to_owned(),
+        name: format!("service:{service}"),
+        detail: "dial tcp 127.0.0.1:8080: connect: connection refused".to_owned(),
+    };
+    Report {
+        applied,
+        converged,
+        rejected: None,
+        services: FAILING.map(String::from).into_iter().chain(others).map(health).collect(),
+        problems: failing.map(problem).into_iter().collect(),
+        problem_count: failing.is_some().into(),
+        service_count: SERVICES as u32,
+        checks_critical: failing.is_some().into(),
+    }
+}
+
+/// Follows the hub's revisions and sends reports, until the connection fails. `received` is called for each message of
+/// the hub, with its revision if it has one.
+pub(super) async fn run(
+    (site, env, uplink): (usize, &Env, &Uplink),
+    bundle: &mut Bundle,
+    received: impl Fn(Option<RevisionId>),
+) -> io::Result<Infallible> {
+    let (mut updates, reports) = tokio::try_join!(uplink.open(), uplink.open()).map_err(io::Error::other)?;
+    let (mut requests, mut reports) = tokio::io::split(reports);
+    // The applied revision, whether the site has converged, and the hub's last request.
+    let (state, mut changes) = watch::channel((bundle.revision, true, 0));
+    let following = async {
+        write(&mut updates, postcard::to_allocvec(&SiteRequest::Follow(Position::of(bundle)))).await?;
+        loop {
+            let update: Update = postcard::from_bytes(&read(&mut updates).await?).map_err(io::Error::other)?;
+            update.apply_to(bundle).map_err(io::Error::other)?;
+            received(Some(bundle.revision));
+            state.send_modify(|state| (state.0, state.1) = (bundle.revision, false));
+            sleep(CONVERGENCE).await;
+            state.send_modify(|state| state.1 = true);
+        }
+    };
+    let listening = async {
+        loop {
+            let request = postcard::from_bytes(&read(&mut requests).await?).map_err(io::Error::other)?;
+            received(None);
+            state.send_modify(|state| state.2 = request);
+        }
+    };
+    let reporting = async {
+        write(&mut reports, postcard::to_allocvec(&SiteRequest::Reports)).await?;
+        let (mut pacer, mut answered) = (Pacer::default(), 0);
+        loop {
+            let (applied, converged, request) = *changes.borrow_and_update();
+            let (now, report) = (env.now(), report(site, applied, converged));
+            let is_requested = request != std::mem::replace(&mut answered, request);
+            if let Step::Send(delta) =
+                if is_requested { Step::Send(pacer.send(now, report)) } else { pacer.plan(now, report) }
+            {
+                write(&mut reports, postcard::to_allocvec(&ReportUpdate { request, delta })).await?;
+            }
+            changes.changed().await.map_err(io::Error::other)?;
+        }
+    };
+    tokio::select! {
+        biased;
+        error = following => error,
+        error = listening => error,
+        error = reporting => error,
+    }
+}
