@@ -64,12 +64,13 @@ fn report_until(hub: &Agent, site: &str, condition: impl Fn(&Value) -> bool) -> 
 fn names(response: &Response) -> Vec<String> {
     let sites = json_of(response);
     let sites = sites.as_array().unwrap_or_else(|| panic!("{}", response.text()));
-    sites.iter().map(|site| site["Name"].as_str().unwrap().to_owned()).collect()
+    sites.iter().map(|site| site["Name"].as_str().expect("a name").to_owned()).collect()
 }
 
 fn start_get(agent: &Agent, path: &str) -> Connection {
-    let mut connection = Connection::open(agent.address).unwrap().with_patience(TIMEOUT).unwrap();
-    connection.send(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).unwrap();
+    let mut connection =
+        Connection::open(agent.address).and_then(|open| open.with_patience(TIMEOUT)).expect("a connection");
+    connection.send(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).expect("a sent request");
     connection
 }
 

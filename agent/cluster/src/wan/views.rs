@@ -46,7 +46,7 @@ impl LinkView {
 
     /// The remote server's name, and the connection's metrics.
     pub fn figures(&self) -> (&str, [(&'static str, f64); 6]) {
-        let Counts { bytes_sent, bytes_received, packets_sent, packets_lost } = self.counts;
+        let Counts { bytes_sent, bytes_received, packets_sent, packets_lost, .. } = self.counts;
         let figures = [
             ("wan.link.up_seconds", self.up_seconds as f64),
             ("wan.link.round_trip_ms", self.round_trip_ms),

@@ -38,7 +38,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
 /// The reports in one Raft entry. Together they stay below the size limit of a command.
-const BATCH: usize = 12;
+const BATCH: usize = 8;
 
 /// Why a site did not send its report on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -11,7 +11,7 @@ use super::sites::Sites;
 use super::{POLL_INTERVAL, figures};
 use crate::options::Options;
 use crate::report::{Figure, Metric, TIME, WORST, median};
-use crate::subject::Subject;
+use crate::subject::{Subject, Target};
 
 /// From the start of `fleet apply` until 99% of the sites have the new value.
 pub const CHANGE: &str = "a 1 KiB change, until 99% of the sites have it";
