@@ -17,9 +17,10 @@ use agent_core::plugin::release::{Release, store_name};
 use agent_core::plugin::signature::{self, PublicKey};
 use agent_local::plugin::settings::{self, Origin};
 use agent_local::plugin::trust::{distrust_text, parse_sig_file};
-use agent_render::{Dialect, Template};
 use agent_wasm::Host;
 use serde_json::{Map, Value};
+
+use super::restrictions;
 
 /// The name of an inline template in its error messages.
 pub const TEMPLATE_NAME: &str = "contents";
@@ -55,6 +56,7 @@ pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Summa
                 return Err(local_only("token"));
             }
             let name = services.first().map(|spec| spec.service.id.clone()).unwrap_or_default();
+            restrictions::check_service_id(&name)?;
             let checks = services.into_iter().flat_map(|service| service.checks).collect();
             (name, checks, definition::warnings_of(body, &[], Source::File))
         }
@@ -82,6 +84,7 @@ fn check_command(field: &str, words: &[String], example: &str) -> Result<(), Str
 
 /// Returns the plugin that the check uses.
 fn check_check(check: &CheckSpec) -> Result<Option<String>, String> {
+    restrictions::check_check_id(&check.id)?;
     if !check.token.is_empty() {
         return Err(local_only("token"));
     }
@@ -89,6 +92,7 @@ fn check_check(check: &CheckSpec) -> Result<Option<String>, String> {
         return Err(local_only("deregister_critical_service_after"));
     }
     match &check.kind {
+        CheckKind::Fixed => Err(local_only("os_service")),
         CheckKind::Docker { .. } => Err(local_only("docker_container_id")),
         CheckKind::Script { args } => check_command("args", args, "[\"check-printer\"]").map(|()| None),
         CheckKind::Plugin { plugin, .. } => Ok(Some(plugin.clone())),
@@ -106,6 +110,7 @@ fn check_template(body: &Value) -> Result<Summary, String> {
     };
     if let Some(exec) = &template.exec {
         check_command("command", &exec.command, "\"reload-nginx\"")?;
+        restrictions::check_command_timeout(exec.timeout)?;
     }
     if let Some(check) = &template.check {
         check_command("check", std::slice::from_ref(check), "\"test-nginx\"")?;
@@ -113,16 +118,25 @@ fn check_template(body: &Value) -> Result<Summary, String> {
     if template.perms.is_some_and(|mode| mode > 0o777) {
         return Err("perms must be at most 0777".to_owned());
     }
-    let path = template.destination.strip_prefix('/');
-    if path.is_none_or(|path| path.split('/').any(|part| part.is_empty() || part.starts_with('.'))) {
-        return Err("destination must be the absolute path of a file, and no name in it may start with a dot".into());
-    }
+    check_destination(&template.destination)?;
     let plugins: Vec<_> = Some(template.renderer).filter(|renderer| !renderer.is_empty()).into_iter().collect();
     if plugins.is_empty() {
-        Template::parse(TEMPLATE_NAME, template.contents, &template.delimiters, &Dialect::ConsulTemplate)
-            .map_err(|error| error.to_string())?;
+        restrictions::check_template(TEMPLATE_NAME, &template.contents, &template.delimiters)?;
     }
     Ok(Summary { name: template.destination, plugins, warnings: settings.warnings })
+}
+
+/// Only the site knows which part of the path is one of its template directories, where any name is allowed.
+fn check_destination(destination: &str) -> Result<(), String> {
+    let mut names = destination.strip_prefix('/').unwrap_or_default().rsplit('/');
+    match names.next().is_some_and(restrictions::is_file_name) && names.all(|name| !matches!(name, "" | "." | "..")) {
+        true => Ok(()),
+        false => {
+            Err("destination must be an absolute path without \"..\", and its file name must consist of letters, \
+            digits and ._-+@ and not start with a dot"
+                .to_owned())
+        }
+    }
 }
 
 /// Validates a `plugin` block. `has_file` tells whether its assignment also has the plugin's file.

@@ -2,6 +2,7 @@
 
 pub(crate) mod blob;
 pub mod content;
+pub mod restrictions;
 pub(crate) mod revision;
 #[cfg(test)]
 mod revision_tests;

@@ -4,7 +4,6 @@
 //! compile until it has been classified.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use agent_api::definition::{Defaults, decode_check, decode_services};
 use agent_core::acl::{Access, Resource};
@@ -12,21 +11,11 @@ use agent_core::fleet::applied::NamedDefinition;
 use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::desired::ItemKind;
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
-use agent_core::state::catalog::SERF_HEALTH;
+use agent_endpoints::fleet::restrictions::{self, DENIED_FUNCTIONS, is_file_name};
 use agent_local::plugin::settings::{Origin, PluginSettings, settings as decode_plugin};
-use agent_render::language::{Functions, Refusal};
-use agent_render::{Dialect, Template, Value};
 use agent_template::settings::{Exec, TemplateSettings, of_agent};
 
 use crate::config::FleetLimits;
-
-/// The template functions that run commands, or read or write the node's files, environment, output or private keys.
-const DENIED_FUNCTIONS: [&str; 9] =
-    ["plugin", "file", "writeToFile", "env", "envOrDefault", "mustEnv", "caLeaf", "spew_dump", "spew_printf"];
-
-/// The longest `command_timeout`. A new revision waits for a running command.
-pub(super) const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
 /// A definition that is ready to run.
 pub(super) enum Block {
@@ -84,9 +73,7 @@ fn plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<PluginSettin
 fn service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermissions) -> Result<ServiceSpec, String> {
     let ServiceSpec { service, checks, token } = spec;
     forbid(!token.is_empty(), "token")?;
-    if service.id == "consul" {
-        return Err("the service ID \"consul\" is reserved".to_owned());
-    }
+    restrictions::check_service_id(&service.id)?;
     if !service.kind.is_empty() && !limits.allow_proxies {
         return Err("a proxy or sidecar needs fleet.allow_proxies = true at the site".to_owned());
     }
@@ -115,9 +102,7 @@ fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String>
         failures_before_critical: _,
         output_bytes_max: _,
     } = &mut spec;
-    if [SERF_HEALTH, NODE_MAINTENANCE_ID].contains(&id.as_str()) || id.starts_with(SERVICE_MAINTENANCE_PREFIX) {
-        return Err(format!("the check ID {id:?} is reserved"));
-    }
+    restrictions::check_check_id(id)?;
     forbid(!token.is_empty(), "token")?;
     // The service would disappear from the site's report instead of failing.
     forbid(*deregister_critical_service_after_ms > 0, "deregister_critical_service_after")?;
@@ -186,16 +171,12 @@ fn template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<Temp
     (options.sandbox, *is_confined) = (directory_of(destination, &limits.template_directories)?, true);
     options.denied.extend(DENIED_FUNCTIONS.map(str::to_owned));
     if renderer.is_empty() {
-        Template::parse(destination, contents.clone(), delimiters, &AllowedFunctions).map_err(|error| {
-            format!("{error} (a template from the hub cannot call {})", DENIED_FUNCTIONS.join(", "))
-        })?;
+        restrictions::check_template(destination, contents, delimiters)?;
     }
     if let Some(exec) = exec {
         let Exec { command, timeout, .. } = exec.clone();
         forbid(*exec != Exec { command: command.clone(), timeout, ..Exec::default() }, "exec")?;
-        if timeout.is_zero() || timeout > COMMAND_TIMEOUT_MAX {
-            return Err("command_timeout must be more than 0s and at most 5m".to_owned());
-        }
+        restrictions::check_command_timeout(timeout)?;
         exec.command = named_command(&command, limits)?.to_vec();
     }
     if let Some(check) = check {
@@ -211,35 +192,15 @@ fn template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<Temp
 
 /// The allowed directory that contains a destination. Symbolic links are checked when the file is written.
 fn directory_of(destination: &str, directories: &[PathBuf]) -> Result<String, String> {
-    // A `check` command receives the path in a shell line.
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-+@".contains(&byte);
-    let is_name = |name: &str| !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain);
     let mut below = directories.iter().filter_map(|directory| {
         let rest = destination.strip_prefix(directory.to_str()?.trim_end_matches('/'))?.strip_prefix('/')?;
         Some((Path::new(directory), rest))
     });
     match below.next() {
-        Some((directory, rest)) if rest.split('/').all(is_name) => Ok(directory.display().to_string()),
+        Some((directory, rest)) if rest.split('/').all(is_file_name) => Ok(directory.display().to_string()),
         Some(_) => Err("each name in the destination must consist of letters, digits and ._-+@, and must not start \
             with a dot"
             .to_owned()),
         None => Err("the destination is not in the site's fleet.template_directories".to_owned()),
-    }
-}
-
-/// Rejects a denied function when the template is parsed. The renderer rejects it again when it is called.
-struct AllowedFunctions;
-
-impl Functions for AllowedFunctions {
-    fn knows(&self, name: &str) -> bool {
-        !DENIED_FUNCTIONS.contains(&name) && Dialect::ConsulTemplate.knows(name)
-    }
-
-    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
-        Dialect::ConsulTemplate.call(name, arguments)
-    }
-
-    fn execute_template(&self) -> &'static str {
-        Dialect::ConsulTemplate.execute_template()
     }
 }

@@ -13,6 +13,7 @@ use agent_core::fleet::report::{NodeProgress, Problem, ProblemKind};
 use agent_core::local::{Input, LocalView, Source};
 use agent_core::plugin::digest::Digest;
 use agent_endpoints::Api;
+use agent_endpoints::fleet::restrictions::COMMAND_TIMEOUT_MAX;
 use agent_endpoints::own_api::OwnApi;
 use agent_local::plugin::Slot;
 use agent_template::Settings;
@@ -20,7 +21,6 @@ use agent_template::settings::of_agent;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::decode::COMMAND_TIMEOUT_MAX;
 use super::plan::Plan;
 use crate::agent::templates::Templates;
 

@@ -57,7 +57,7 @@ fn every_type_of_block_becomes_items_that_the_hub_accepts() {
           policy "read" { source = "files/read.hcl" }
           service { name = "web" id = "web-1" check { plugin = "p" interval = "1s" } }
           check { name = "disk" plugin = "other" interval = "1s" }
-          template { source = "files/t.tpl" destination = "/etc/t" command = "reload" }
+          template { source = "files/t.tpl" destination = "/srv/.app/t" command = "reload" }
         }"#;
     let root = tree(&[
         ("fleet.hcl", fleet),
@@ -78,14 +78,14 @@ fn every_type_of_block_becomes_items_that_the_hub_accepts() {
     let plugin = ["p", "p--release", "p", "p--release", "p"];
     assert_eq!(
         items,
-        [&["c/", "c/Name", "c/sub/app.json", "read"][..], &plugin, &["web-1", "disk", "/etc/t"]].concat()
+        [&["c/", "c/Name", "c/sub/app.json", "read"][..], &plugin, &["web-1", "disk", "/srv/.app/t"]].concat()
     );
     assert_eq!(content(&directory, "shop", ItemKind::Key, "c/Name"), b"shop");
     assert_eq!(content(&directory, "shop", ItemKind::Key, "c/sub/app.json"), b"\xff\r\n");
-    let template: Value = serde_json::from_slice(&content(&directory, "x", ItemKind::Template, "/etc/t")).unwrap();
+    let template: Value = serde_json::from_slice(&content(&directory, "x", ItemKind::Template, "/srv/.app/t")).unwrap();
     assert_eq!(
         template["Body"],
-        json!({"contents": "{{ key \"c/Name\" }}", "destination": "/etc/t", "command": "reload"})
+        json!({"contents": "{{ key \"c/Name\" }}", "destination": "/srv/.app/t", "command": "reload"})
     );
     let [warning] = &lines(&root, &directory.warnings)[..] else { panic!("{:?}", directory.warnings) };
     assert!(warning.starts_with("fleet.hcl:7: the directory assigns no plugin \"other\""), "{warning}");
@@ -109,6 +109,8 @@ fn every_invalid_block_is_reported_with_its_line() {
         ("template { destination = \"/a\"\nsource = \"files/bad.tpl\" }", 1, "files/bad.tpl:2"),
         ("template { contents = \"x\"\ndestination = \"/a/../b\" }", 1, "destination must be"),
         ("template { contents = \"x\" destination = \"/a\"\ncommand = \"rm -r /\" }", 1, "name of a command"),
+        ("template { destination = \"/a\"\ncontents = \"{{ env \\\"A\\\" }}\" }", 1, "from the hub cannot call"),
+        ("check { ttl = \"1s\"\nid = \"serfHealth\" }", 1, "is reserved"),
         ("policy \"p\" {\nrules = \"key \\\"a\\\" { policy = \\\"all\\\" }\" }", 1, "policy \"p\": rules: "),
         ("plugin \"a\" {\nallow {\nnetwrk = [] } }", 2, "unknown key allow.netwrk"),
         ("plugin \"b\" {\nsource = \"files/bad.tpl\" }", 1, "not a WebAssembly component"),

@@ -1,0 +1,78 @@
+//! Restrictions on definitions from a hub. The hub checks them before it stores a revision, and each site enforces them.
+
+use std::time::Duration;
+
+use agent_core::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
+use agent_core::state::catalog::SERF_HEALTH;
+use agent_render::language::{Functions, Refusal};
+use agent_render::{Delimiters, Dialect, Template, Value};
+
+/// The template functions that run commands, or read or write the node's files, environment, output or private keys.
+pub const DENIED_FUNCTIONS: [&str; 9] =
+    ["plugin", "file", "writeToFile", "env", "envOrDefault", "mustEnv", "caLeaf", "spew_dump", "spew_printf"];
+
+/// The longest `command_timeout`. A new revision waits for a running command.
+pub const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(300);
+
+/// Validates the ID of a service.
+///
+/// # Errors
+/// The ID is that of the servers' own service.
+pub fn check_service_id(id: &str) -> Result<(), String> {
+    if id == "consul" { Err("the service ID \"consul\" is reserved".to_owned()) } else { Ok(()) }
+}
+
+/// Validates the ID of a check.
+///
+/// # Errors
+/// The ID is that of a built-in check.
+pub fn check_check_id(id: &str) -> Result<(), String> {
+    let is_reserved = [SERF_HEALTH, NODE_MAINTENANCE_ID].contains(&id) || id.starts_with(SERVICE_MAINTENANCE_PREFIX);
+    if is_reserved { Err(format!("the check ID {id:?} is reserved")) } else { Ok(()) }
+}
+
+/// Validates a template's `command_timeout`.
+///
+/// # Errors
+/// The timeout is unlimited or too long.
+pub fn check_command_timeout(timeout: Duration) -> Result<(), String> {
+    if timeout.is_zero() || timeout > COMMAND_TIMEOUT_MAX {
+        return Err("command_timeout must be more than 0s and at most 5m".to_owned());
+    }
+    Ok(())
+}
+
+/// Whether a hub may choose this name in a destination. A `check` command receives the path in a shell line.
+pub fn is_file_name(name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-+@".contains(&byte);
+    !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
+}
+
+/// Parses a template. `name` appears in the error.
+///
+/// # Errors
+/// The syntax is wrong, or the template calls one of [`DENIED_FUNCTIONS`].
+pub fn check_template(name: &str, contents: &str, delimiters: &Delimiters) -> Result<(), String> {
+    let parse = |functions: &dyn Functions| Template::parse(name, contents, delimiters, functions).map(drop);
+    parse(&AllowedFunctions).map_err(|error| match parse(&Dialect::ConsulTemplate) {
+        Ok(()) => format!("{error} (a template from the hub cannot call {})", DENIED_FUNCTIONS.join(", ")),
+        Err(error) => error.to_string(),
+    })
+}
+
+/// Rejects a denied function when the template is parsed. The renderer rejects it again when it is called.
+struct AllowedFunctions;
+
+impl Functions for AllowedFunctions {
+    fn knows(&self, name: &str) -> bool {
+        !DENIED_FUNCTIONS.contains(&name) && Dialect::ConsulTemplate.knows(name)
+    }
+
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+        Dialect::ConsulTemplate.call(name, arguments)
+    }
+
+    fn execute_template(&self) -> &'static str {
+        Dialect::ConsulTemplate.execute_template()
+    }
+}
