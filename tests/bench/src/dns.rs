@@ -64,7 +64,7 @@ impl Resolver {
 
 /// Whether a packet answers this query, without an error, with as many records as go without EDNS, the first of them of
 /// the type and about the name that was asked for.
-fn is_answer(packet: &[u8], query: &[u8]) -> bool {
+pub fn is_answer(packet: &[u8], query: &[u8]) -> bool {
     let Some((question, records)) = packet.split_at_checked(query.len()) else { return false };
     let kind = &query[query.len() - 4..query.len() - 2];
     question[..2] == query[..2]
@@ -77,7 +77,7 @@ fn is_answer(packet: &[u8], query: &[u8]) -> bool {
 }
 
 /// Renders a query with the id zero.
-fn query(name: &str, kind: u16) -> Vec<u8> {
+pub fn query(name: &str, kind: u16) -> Vec<u8> {
     // Recursion desired, one question.
     let mut packet = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {

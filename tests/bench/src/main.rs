@@ -47,7 +47,7 @@ fn main() -> ExitCode {
             Ok((options, parts)) => measure(&options, &parts),
             Err(error) => {
                 eprintln!("{error}\n{USAGE}");
-                PARTS.iter().for_each(|part| eprintln!("  {:9} {}", part.name, part.about));
+                PARTS.iter().for_each(|part| eprintln!("  {:12} {}", part.name, part.about));
                 return ExitCode::from(2);
             }
         }
@@ -69,13 +69,20 @@ fn serve_limit(address: Option<String>) -> io::Result<bool> {
     Ok(true)
 }
 
-/// The parts asked for; without names all that end by themselves soon.
+/// The parts asked for, where `churn` stands for all `churn-*` parts; without names all that end by themselves soon.
 fn chosen(options: Options) -> Result<(Options, Vec<&'static Part>), String> {
-    let find = |name: &String| PARTS.iter().find(|part| part.name == name).ok_or(format!("no part is called {name:?}"));
+    let find = |name: &String| {
+        let in_group = |part: &&Part| part.name.split_once('-').is_some_and(|(group, _)| group == name);
+        let found: Vec<&Part> = match PARTS.iter().find(|part| part.name == name) {
+            Some(part) => vec![part],
+            None => PARTS.iter().filter(in_group).collect(),
+        };
+        if found.is_empty() { Err(format!("no part is called {name:?}")) } else { Ok(found) }
+    };
     let parts = if options.parts.is_empty() {
         PARTS.iter().filter(|part| !part.long).collect()
     } else {
-        options.parts.iter().map(find).collect::<Result<_, _>>()?
+        options.parts.iter().map(find).collect::<Result<Vec<_>, _>>()?.concat()
     };
     Ok((options, parts))
 }

@@ -11,11 +11,14 @@ use crate::relay::Relay;
 
 /// What the command line may say; printed when it says something else.
 pub const USAGE: &str = "usage: bench [--rounds N] [--seconds N] [--soak-seconds N] [--followers N] [--sites N]
-             [--only lictor|consul] [PART...]
+             [--nodes N] [--agents N] [--only lictor|consul] [PART...]
   LICTOR=path   the agent built from this tree (default: beside this binary)
   CONSUL=path   the real Consul 1.8.7 (default: where tests/real/get-consul puts it)
   ETCD=path     etcd 3.5 (default: where `tests/real/get-consul --etcd` puts it)
 parts:";
+
+/// With fewer nodes, the small catalog would have too few instances for a full DNS answer.
+const NODES_MIN: u64 = 100;
 
 /// Who is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,6 +54,10 @@ pub struct Options {
     pub followers: usize,
     /// How many sites connect to the hub.
     pub sites: usize,
+    /// The nodes of the large catalog that changes.
+    pub nodes: u64,
+    /// How many client agents watch a deployment.
+    pub agents: usize,
     /// Only this agent, without limits.
     pub only: Option<Kind>,
     /// The names of the parts to run; all but the soak when empty.
@@ -75,6 +82,8 @@ impl Options {
                 "--soak-seconds" => options.soak = Duration::from_secs(whole(&value()?)?),
                 "--followers" => options.followers = whole(&value()?)? as usize,
                 "--sites" => options.sites = whole(&value()?)? as usize,
+                "--nodes" => options.nodes = whole(&value()?)?.max(NODES_MIN),
+                "--agents" => options.agents = whole(&value()?)? as usize,
                 "--only" => options.only = Some(kind(&value()?)?),
                 flag if flag.starts_with('-') => return Err(format!("unknown flag {flag}")),
                 name => options.parts.push(name.to_owned()),
@@ -100,6 +109,8 @@ impl Options {
             soak: Duration::from_secs(600),
             followers: 10_000,
             sites: 5_000,
+            nodes: 5_000,
+            agents: 50,
             only: None,
             parts: Vec::new(),
             relay: Arc::new(Relay::of(1)),

@@ -3,6 +3,8 @@
 //! Reads `/proc` (proc(5)) and nothing else. Processor time is in clock ticks of 10 ms there, so shares are
 //! good to a percent only over windows of seconds.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -44,6 +46,46 @@ pub fn usage(id: u32) -> io::Result<Usage> {
         resident: number_after(&status, "VmRSS:") * 1024,
         anonymous: number_after(&status, "RssAnon:") * 1024,
     })
+}
+
+/// Measures the CPU time of a process in nanoseconds, for windows that are too short for clock ticks. It misses the
+/// threads that exit during the window.
+pub struct CpuTimer {
+    id: u32,
+    start: BTreeMap<OsString, u64>,
+}
+
+impl CpuTimer {
+    /// Starts to measure the process `id`.
+    ///
+    /// # Errors
+    /// The process is gone, or the kernel has no scheduler statistics.
+    pub fn start(id: u32) -> io::Result<CpuTimer> {
+        Ok(CpuTimer { id, start: thread_times(id)? })
+    }
+
+    /// The CPU time since the start.
+    ///
+    /// # Errors
+    /// As [`CpuTimer::start`].
+    pub fn elapsed(&self) -> io::Result<Duration> {
+        let since_start = |(thread, ns): (OsString, u64)| ns.saturating_sub(*self.start.get(&thread).unwrap_or(&0));
+        Ok(Duration::from_nanos(thread_times(self.id)?.into_iter().map(since_start).sum()))
+    }
+}
+
+/// The CPU time of each thread, in nanoseconds.
+fn thread_times(id: u32) -> io::Result<BTreeMap<OsString, u64>> {
+    let time = |thread: fs::DirEntry| {
+        Some((thread.file_name(), number_after(&fs::read_to_string(thread.path().join("schedstat")).ok()?, "")))
+    };
+    let times: BTreeMap<_, _> = fs::read_dir(format!("/proc/{id}/task"))?.flatten().filter_map(time).collect();
+    match times.values().any(|ns| *ns > 0) {
+        true => Ok(times),
+        false => {
+            Err(io::Error::other("could not read /proc/PID/task/TID/schedstat: the kernel needs CONFIG_SCHED_INFO"))
+        }
+    }
 }
 
 /// The highest resident memory since the last [`reset_peak`], in bytes.

@@ -113,6 +113,7 @@ impl Report {
             let cell = |kind| row.values.get(&kind).map_or("–".to_owned(), |values| spread(values));
             let median_of = |kind| row.values.get(&kind).map(|values| median(values));
             let ratio = match (median_of(Kind::Lictor), median_of(Kind::Consul)) {
+                (Some(ours), Some(theirs)) if ours < theirs / 10.0 => format!("{:.3}", ours / theirs),
                 (Some(ours), Some(theirs)) if theirs > 0.0 => format!("{:.2}", ours / theirs),
                 _ => "–".to_owned(),
             };

@@ -1,6 +1,7 @@
 //! What lictor promises at least, line by line, and whether this run kept it.
 
 use crate::options::Kind;
+use crate::parts::churn::{deployment, edge, reads};
 use crate::parts::{
     backup, catalog, cluster, dns, failover, fleet, idle, key, mesh, ping, plugin, pool, register, restart, sites,
     snapshot, soak, start, streams, template, tls, token, watch,
@@ -38,6 +39,22 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (token::TOKEN, CPU, Bound::ShareOfLine(1.03, token::OPEN)),
     (catalog::HEALTH, RATE, Bound::Times(8.0)),
     (catalog::SERVICES, RATE, Bound::Times(8.0)),
+    (reads::PASSING.large, CPU, Bound::Share(0.05)),
+    (reads::FILTER.large, CPU, Bound::Share(0.1)),
+    (reads::DNS.large, CPU, Bound::Share(0.03)),
+    (reads::SERVICES.large, CPU, Bound::Share(0.03)),
+    (reads::CRITICAL.large, CPU, Bound::Share(0.6)),
+    (reads::WATCHERS.large, reads::SENT, Bound::AtMost(2.0)),
+    (reads::CACHED_WATCHERS.large, reads::SENT, Bound::AtMost(2.0)),
+    // Less than one RPC costs: the server is idle.
+    (reads::CLIENT_DNS.large, CPU, Bound::AtMost(2.0)),
+    (reads::CATALOG.large, ANONYMOUS, Bound::Share(0.12)),
+    (reads::DNS.large, CPU, Bound::ShareOfLine(2.0, reads::DNS.small)),
+    (reads::CRITICAL.large, CPU, Bound::ShareOfLine(2.0, reads::CRITICAL.small)),
+    (reads::KEYS.large, CPU, Bound::ShareOfLine(2.0, reads::KEYS.small)),
+    (deployment::DEPLOYMENT, P99, Bound::AtMost(100_000.0)),
+    (deployment::DEPLOYMENT, CPU, Bound::Share(0.05)),
+    (edge::EDGE_DNS, P99, Bound::AtMost(10_000.0)),
     (register::REGISTER, RATE, Bound::Times(4.0)),
     (dns::A_3, RATE, Bound::Times(3.0)),
     (dns::SRV_3, RATE, Bound::Times(3.0)),
@@ -168,7 +185,7 @@ fn judge(bound: Bound, metric: Metric, ours: Option<f64>, theirs: Option<f64>) -
         }
         Bound::Share(share) => {
             let ratio = ours / theirs?;
-            (format!("{share:.2} of Consul's or less"), format!("{ratio:.2}"), ratio <= share)
+            (format!("{share:.2} of Consul's or less"), format!("{ratio:.3}"), ratio <= share)
         }
         Bound::AtMost(most) => (format!("{} {} or less", number(most), metric.unit), number(ours), ours <= most),
     })

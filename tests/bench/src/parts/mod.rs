@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod catalog;
+pub mod churn;
 pub mod cluster;
 pub mod dns;
 pub mod failover;
@@ -98,6 +99,23 @@ pub const PARTS: &[Part] = &[
     part("sidecars", "ten proxies that the agent runs itself", &[Kind::Lictor], mesh::sidecars),
     part("template", "1 000 templates over 10 000 keys, rendered by the agent", &[Kind::Lictor], template::template),
     part("failover", "kill -9 of the leader of three servers", BOTH, failover::failover),
+    Part {
+        long: true,
+        ..part("churn-reads", "reads that follow a write, at two catalog sizes", BOTH, churn::reads::reads)
+    },
+    Part {
+        long: true,
+        ..part(
+            "churn-deploy",
+            "50 changes per second, watched through client agents",
+            BOTH,
+            churn::deployment::deployment,
+        )
+    },
+    Part {
+        long: true,
+        ..part("churn-edge", "DNS on one thread while the catalog is listed", &[Kind::Lictor], churn::edge::edge)
+    },
     Part { long: true, ..part("pool", "a pool of three servers and 97 clients, idle", BOTH, pool::pool) },
     Part {
         long: true,

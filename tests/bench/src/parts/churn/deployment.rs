@@ -1,0 +1,150 @@
+//! A rolling deployment: each instance of a service is updated once, while every client agent watches the service.
+
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::runtime::Builder;
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::{LOADERS, address_of, start_client};
+use crate::caller::PATIENCE;
+use crate::histogram::Histogram;
+use crate::http::each;
+use crate::options::{Kind, Options};
+use crate::process::CpuTimer;
+use crate::report::{CPU, Figure, P50, P99};
+use crate::subject::{Mode, Subject, Target};
+use crate::wire::{self, Connection};
+
+/// The line of the deployment.
+pub const DEPLOYMENT: &str = "rolling deployment: write to watcher";
+
+/// 50 changes per second.
+const INTERVAL: Duration = Duration::from_millis(20);
+
+/// A slow write must not delay the next one.
+const WRITERS: usize = 25;
+
+/// The index and the arrival time of each response to one watcher.
+type Responses = Rc<RefCell<Vec<(u64, Instant)>>>;
+
+/// The latency of every change at every watcher, and the server's CPU time per change.
+pub fn deployment(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let (server, instances) = (Subject::ready(options, kind, Mode::Quick)?, options.nodes / 10);
+    each(&server, LOADERS, instances, |number, request| register(number, "1", request))?;
+    let mut clients = (0..options.agents).map(|_| start_client(options, &server)).collect::<io::Result<Vec<_>>>()?;
+    clients.iter_mut().try_for_each(Subject::wait_for_leadership)?;
+    server.settle()?;
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let (latencies, cpu) = LocalSet::new().block_on(&runtime, deploy(&server, &clients, instances))?;
+    let figure = |metric, time: Duration| Figure { line: DEPLOYMENT, metric, value: time.as_secs_f64() * 1e6 };
+    let cpu = cpu.div_f64(instances as f64);
+    Ok(vec![figure(P50, latencies.quantile(0.5)), figure(P99, latencies.quantile(0.99)), figure(CPU, cpu)])
+}
+
+fn register(number: u64, version: &str, request: &mut Vec<u8>) {
+    let body = json!({"Node": format!("n{number}"), "Address": address_of(number),
+        "Service": {"Service": "web", "Port": number + 1, "Tags": ["http"], "Meta": {"version": version}},
+        "Check": {"CheckID": "http", "Name": "http", "ServiceID": "web", "Status": "passing"}});
+    wire::put(request, format_args!("/v1/catalog/register"), body.to_string().as_bytes());
+}
+
+async fn deploy(server: &Subject, clients: &[Subject], instances: u64) -> io::Result<(Histogram, Duration)> {
+    let mut watchers = JoinSet::new();
+    let responses: Vec<Responses> = clients.iter().map(|_| Responses::default()).collect();
+    for (client, responses) in clients.iter().zip(&responses) {
+        watchers.spawn_local(watch(client.api(), Rc::clone(responses)));
+    }
+    wait_for_index(1, &responses, &mut watchers).await?;
+
+    let (timer, start, address) = (CpuTimer::start(server.id())?, Instant::now() + 5 * INTERVAL, server.api());
+    // The writes have their own thread, so that reading responses does not delay them.
+    let write = move || Builder::new_current_thread().enable_all().build()?.block_on(update(address, instances, start));
+    tokio::task::spawn_blocking(write).await??;
+    let changes = modify_indexes(address).await?;
+    let last = changes.iter().map(|(_, index)| *index).max().unwrap_or(0);
+    wait_for_index(last, &responses, &mut watchers).await?;
+    let cpu = timer.elapsed()?;
+
+    let mut latencies = Histogram::new();
+    for responses in responses.iter().map(|responses| responses.borrow()) {
+        for (number, index) in &changes {
+            let (_, arrival) = responses.iter().find(|(seen, _)| seen >= index).expect("it has seen the last change");
+            latencies.record(*arrival - due(start, *number));
+        }
+    }
+    Ok((latencies, cpu))
+}
+
+/// The scheduled time of an update. Latency counts from here, even if the write is sent late.
+fn due(start: Instant, number: u64) -> Instant {
+    start + INTERVAL * number as u32
+}
+
+async fn update(server: SocketAddr, instances: u64, start: Instant) -> io::Result<()> {
+    let mut writers = JoinSet::new();
+    for first in 0..WRITERS as u64 {
+        writers.spawn(async move {
+            let mut connection = Connection::open(server).await?;
+            for number in (first..instances).step_by(WRITERS) {
+                let mut request = Vec::new();
+                register(number, "2", &mut request);
+                sleep_until(due(start, number)).await;
+                exchange(&mut connection, &request).await?;
+            }
+            Ok(())
+        });
+    }
+    writers.join_all().await.into_iter().collect()
+}
+
+async fn watch(client: SocketAddr, responses: Responses) -> io::Result<()> {
+    let (mut connection, mut index) = (Connection::open(client).await?, 0);
+    loop {
+        let mut request = Vec::new();
+        wire::get(&mut request, format_args!("/v1/health/service/web?passing&stale&index={index}"));
+        index = exchange(&mut connection, &request).await?.index.unwrap_or(0);
+        responses.borrow_mut().push((index, Instant::now()));
+    }
+}
+
+async fn wait_for_index(index: u64, responses: &[Responses], watchers: &mut JoinSet<io::Result<()>>) -> io::Result<()> {
+    let deadline = Instant::now() + PATIENCE;
+    while responses.iter().any(|responses| responses.borrow().last().is_none_or(|(seen, _)| *seen < index)) {
+        if let Some(ended) = watchers.try_join_next() {
+            ended??;
+        }
+        if Instant::now() > deadline {
+            return Err(io::Error::other(format!("timed out waiting for all watchers to reach index {index}")));
+        }
+        sleep(INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// The number of each instance with the index of its update.
+async fn modify_indexes(server: SocketAddr) -> io::Result<Vec<(u64, u64)>> {
+    let (mut connection, mut request) = (Connection::open(server).await?, Vec::new());
+    wire::get(&mut request, format_args!("/v1/health/service/web"));
+    exchange(&mut connection, &request).await?;
+    let instances: Vec<Value> = serde_json::from_slice(&connection.body)?;
+    let change = |service: &Value| {
+        let index = service["ModifyIndex"].as_u64().filter(|_| service["Meta"]["version"] == "2")?;
+        Some((service["Port"].as_u64()? - 1, index))
+    };
+    let changes: Option<Vec<_>> = instances.iter().map(|instance| change(&instance["Service"])).collect();
+    changes.ok_or_else(|| io::Error::other("an instance was not updated"))
+}
+
+async fn exchange(connection: &mut Connection, request: &[u8]) -> io::Result<wire::Head> {
+    let head = connection.exchange(request).await?;
+    match head.status {
+        200 => Ok(head),
+        status => Err(io::Error::other(format!("status {status}: {}", String::from_utf8_lossy(&connection.body)))),
+    }
+}

@@ -1,0 +1,127 @@
+//! A catalog that changes: every read follows a write that changes its result, so no response can be repeated.
+//!
+//! This file builds the catalog and its changes. Each node has 10 instances with one check each. The service `big` runs
+//! on every second node.
+
+pub mod deployment;
+pub mod edge;
+pub mod reads;
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+
+use real::address::own_address;
+use serde_json::{Value, json};
+
+use crate::caller::{Caller, PATIENCE};
+use crate::http::each;
+use crate::options::Options;
+use crate::subject::{Mode, Role, Subject};
+use crate::{dns, wire};
+
+const INSTANCES_PER_NODE: u64 = 10;
+
+/// Consul accepts 64 operations in a transaction.
+const NODES_PER_TRANSACTION: u64 = 3;
+
+/// The connections that load the data.
+const LOADERS: usize = 8;
+
+fn load_catalog(server: &Subject, nodes: u64) -> io::Result<()> {
+    each(server, LOADERS, nodes.div_ceil(NODES_PER_TRANSACTION), move |number, request| {
+        let numbers = (number * NODES_PER_TRANSACTION..nodes).take(NODES_PER_TRANSACTION as usize);
+        let operations: Value = numbers.flat_map(|node| node_operations(node, nodes)).collect();
+        wire::put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());
+    })
+}
+
+fn node_operations(number: u64, nodes: u64) -> Vec<Value> {
+    let (node, address) = (format!("n{number}"), address_of(number));
+    let record = json!({"Node": node, "Address": address, "Meta": {"rack": (number % 40).to_string()}});
+    let mut operations = vec![json!({"Node": {"Verb": "set", "Node": record}})];
+    for slot in 0..INSTANCES_PER_NODE {
+        let name = match (slot, number % 2) {
+            (0, 0) => "big".to_owned(),
+            _ => format!("svc{}", (number * INSTANCES_PER_NODE + slot) % nodes.div_ceil(5)),
+        };
+        let (id, meta) = (format!("s{slot}"), json!({"v": (number % 50).to_string()}));
+        let service = json!({"ID": id, "Service": name, "Port": 80, "Tags": ["v1", "http"], "Meta": meta});
+        let check = json!({"Node": node, "CheckID": format!("c{slot}"), "Name": "c", "ServiceID": id,
+            "Status": "passing", "Output": "HTTP GET: 200 OK"});
+        operations.push(json!({"Service": {"Verb": "set", "Node": node, "Service": service}}));
+        operations.push(json!({"Check": {"Verb": "set", "Check": check}}));
+    }
+    operations
+}
+
+/// An address in the range that RFC 2544 reserves for benchmarks. Nothing is sent to it.
+fn address_of(node: u64) -> String {
+    Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 1).to_bits() + node as u32).to_string()
+}
+
+/// Starts a client agent and does not wait for it.
+fn start_client(options: &Options, server: &Subject) -> io::Result<Subject> {
+    Subject::start_at(own_address(), Role::Client(vec![server.address]), &[], options, server.kind, Mode::Quick)
+}
+
+/// Makes writes that each change something.
+struct Writer {
+    caller: Caller,
+    is_critical: bool,
+    writes: u64,
+}
+
+impl Writer {
+    fn new(server: Ipv4Addr) -> io::Result<Writer> {
+        Ok(Writer { caller: Caller::new(server)?, is_critical: false, writes: 0 })
+    }
+
+    /// Changes the status of one instance of `big`, whose metadata is `v = 2`.
+    fn flip_check(&mut self) -> io::Result<()> {
+        self.is_critical = !self.is_critical;
+        let status = if self.is_critical { "critical" } else { "passing" };
+        self.register("Check", json!({"CheckID": "c0", "Name": "c", "ServiceID": "s0", "Status": status}))
+    }
+
+    /// Changes the tags of a service.
+    fn retag(&mut self) -> io::Result<()> {
+        self.writes += 1;
+        self.register("Service", json!({"ID": "retagged", "Service": "retagged", "Tags": [self.writes.to_string()]}))
+    }
+
+    /// Changes a key beside the directories of the key listing.
+    fn put_key(&mut self) -> io::Result<()> {
+        self.writes += 1;
+        self.caller.put("/v1/kv/tree/changed", self.writes.to_string().as_bytes()).map(drop)
+    }
+
+    fn register(&mut self, field: &str, record: Value) -> io::Result<()> {
+        let body = json!({"Node": "n2", "Address": address_of(2), "SkipNodeUpdate": true, field: record});
+        self.caller.put("/v1/catalog/register", body.to_string().as_bytes()).map(drop)
+    }
+}
+
+/// Sends one A query for `big` at a time.
+struct Resolver {
+    socket: UdpSocket,
+    query: Vec<u8>,
+}
+
+impl Resolver {
+    fn new(agent: SocketAddr) -> io::Result<Resolver> {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+        socket.connect(agent)?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        Ok(Resolver { socket, query: dns::query("big.service.consul", dns::A) })
+    }
+
+    fn resolve(&self) -> io::Result<()> {
+        let mut answer = [0; 512];
+        self.socket.send(&self.query)?;
+        let length = self.socket.recv(&mut answer)?;
+        match dns::is_answer(&answer[..length], &self.query) {
+            true => Ok(()),
+            false => Err(io::Error::other(format!("not a positive DNS answer: {:02x?}", &answer[..12]))),
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! The server's cost for one write and one read, in a large catalog and in one of 10% of its size.
+
+use std::io;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{LOADERS, Resolver, Writer, load_catalog, start_client};
+use crate::caller::Caller;
+use crate::crowd::{Crowd, Way};
+use crate::http::each;
+use crate::options::{Kind, Options};
+use crate::process::CpuTimer;
+use crate::report::{ANONYMOUS, CPU, Figure, Metric, mib};
+use crate::subject::{Mode, Subject, Target};
+use crate::wire;
+
+/// The names of a line for the two sizes.
+#[derive(Clone, Copy)]
+pub struct Line {
+    /// For the small catalog.
+    pub small: &'static str,
+    /// For the large catalog.
+    pub large: &'static str,
+}
+
+macro_rules! sized {
+    ($name:literal) => {
+        Line { small: concat!("small catalog: ", $name), large: concat!("large catalog: ", $name) }
+    };
+}
+
+/// The line of the catalog's size and memory.
+pub const CATALOG: Line = sized!("after loading");
+/// The line of a write without a read.
+pub const WRITE: Line = sized!("write only");
+/// The line of the large service's passing instances.
+pub const PASSING: Line = sized!("write + health/service?passing");
+/// The line of a filter that selects 4% of the large service.
+pub const FILTER: Line = sized!("write + health/service?filter");
+/// The line of the large service's addresses.
+pub const DNS: Line = sized!("write + DNS A query");
+/// The line of the service names.
+pub const SERVICES: Line = sized!("write + catalog/services");
+/// The line of at most one critical check.
+pub const CRITICAL: Line = sized!("write + health/state/critical");
+/// The line of a key listing with 11 results.
+pub const KEYS: Line = sized!("write + kv?keys&separator=/");
+/// The line of blocking queries through a client agent.
+pub const WATCHERS: Line = sized!("write, 10 watchers on a client agent");
+/// The same with `?cached`.
+pub const CACHED_WATCHERS: Line = sized!("write, 10 ?cached watchers on a client agent");
+/// The line of DNS queries to a client agent.
+pub const CLIENT_DNS: Line = sized!("DNS through a client agent, no change");
+
+/// The bytes that the server sends to the client agent for each change.
+pub const SENT: Metric = Metric { name: "sent to the client agent", unit: "KiB each" };
+const NODES: Metric = Metric { name: "size", unit: "nodes" };
+
+const WATCHER_COUNT: usize = 10;
+const WATCHED_CHANGES: u32 = 6;
+const KEYS_PER_NODE: u64 = 20;
+const KEYS_PER_TRANSACTION: u64 = 50;
+
+/// Each operation is repeated for this long, and at least [`REPETITIONS_MIN`] times.
+const WINDOW: Duration = Duration::from_secs(1);
+const REPETITIONS_MIN: u32 = 10;
+
+/// Both sizes, each on a new server.
+pub fn reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let mut figures = Vec::new();
+    for is_large in [false, true] {
+        let nodes = if is_large { options.nodes } else { options.nodes / 10 };
+        for (Line { small, large }, metric, value) in measure(options, kind, nodes)? {
+            figures.push(Figure { line: if is_large { large } else { small }, metric, value });
+        }
+    }
+    Ok(figures)
+}
+
+fn measure(options: &Options, kind: Kind, nodes: u64) -> io::Result<Vec<(Line, Metric, f64)>> {
+    let server = Subject::ready(options, kind, Mode::Quick)?;
+    load_catalog(&server, nodes)?;
+    server.settle()?;
+    let mut found = vec![(CATALOG, NODES, nodes as f64), (CATALOG, ANONYMOUS, mib(server.usage()?.anonymous))];
+    let (mut writer, mut reader) = (Writer::new(server.address)?, Caller::new(server.address)?);
+    found.push((WRITE, CPU, cost(&server, || writer.flip_check())?));
+    let reads: [(Line, fn(&mut Writer) -> io::Result<()>, &str); 4] = [
+        (PASSING, Writer::flip_check, "/v1/health/service/big?passing"),
+        (FILTER, Writer::flip_check, "/v1/health/service/big?filter=Service.Meta.v==%222%22"),
+        (SERVICES, Writer::retag, "/v1/catalog/services"),
+        (CRITICAL, Writer::flip_check, "/v1/health/state/critical"),
+    ];
+    for (line, write, path) in reads {
+        found.push((line, CPU, cost(&server, || write(&mut writer).and_then(|()| reader.get(path).map(drop)))?));
+    }
+    let resolver = Resolver::new(server.dns())?;
+    found.push((DNS, CPU, cost(&server, || writer.flip_check().and_then(|()| resolver.resolve()))?));
+    found.extend(through_client(options, &server, &mut writer)?);
+
+    load_keys(&server, nodes * KEYS_PER_NODE)?;
+    server.settle()?;
+    let list = || writer.put_key().and_then(|()| reader.get("/v1/kv/tree/?keys&separator=/").map(drop));
+    found.push((KEYS, CPU, cost(&server, list)?));
+    Ok(found)
+}
+
+/// The server's CPU time for one operation, in microseconds. The first two runs are a warm-up.
+fn cost(server: &Subject, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
+    operation().and_then(|()| operation())?;
+    let (timer, end, mut count) = (CpuTimer::start(server.id())?, Instant::now() + WINDOW, 0);
+    while count < REPETITIONS_MIN || Instant::now() < end {
+        operation()?;
+        count += 1;
+    }
+    Ok(timer.elapsed()?.as_secs_f64() * 1e6 / f64::from(count))
+}
+
+fn through_client(options: &Options, server: &Subject, writer: &mut Writer) -> io::Result<Vec<(Line, Metric, f64)>> {
+    let mut client = start_client(options, server)?;
+    client.wait_for_leadership()?;
+    server.settle()?;
+    let resolver = Resolver::new(client.dns())?;
+    let mut found = vec![(CLIENT_DNS, CPU, cost(server, || resolver.resolve())?)];
+    let paths: [(Line, fn(usize) -> String); 2] = [
+        (WATCHERS, |_| "/v1/health/service/big?stale".to_owned()),
+        (CACHED_WATCHERS, |_| "/v1/health/service/big?stale&cached".to_owned()),
+    ];
+    for (line, path) in paths {
+        let mut watchers = Crowd::gather(client.api(), Way::Queries, WATCHER_COUNT, path)?;
+        server.settle()?;
+        let (timer, sent_before) = (CpuTimer::start(server.id())?, rpc_bytes_sent(server)?);
+        for _ in 0..WATCHED_CHANGES {
+            writer.flip_check()?;
+            watchers.all_awake()?;
+            // The watchers need time to send their next query.
+            server.pause(Duration::from_millis(100));
+        }
+        let each = |total: f64| total / f64::from(WATCHED_CHANGES);
+        found.push((line, CPU, each(timer.elapsed()?.as_secs_f64() * 1e6)));
+        let sent = rpc_bytes_sent(server)?.checked_sub(sent_before).filter(|sent| *sent > 0);
+        let sent = sent.ok_or_else(|| io::Error::other("ss reports no traffic to the client agent"))?;
+        found.push((line, SENT, each(sent as f64 / 1024.0)));
+        // The watchers end with their next response.
+        drop(watchers);
+        writer.flip_check()?;
+        server.settle()?;
+    }
+    Ok(found)
+}
+
+/// The bytes sent on the open connections of the server's RPC port, as the kernel counts them.
+fn rpc_bytes_sent(server: &Subject) -> io::Result<u64> {
+    let output = Command::new("ss").args(["-tinH", "src", &format!("{}:8300", server.address)]).output();
+    let output = output.map_err(|error| io::Error::other(format!("could not run ss (install iproute2): {error}")))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    Ok(text.split_whitespace().filter_map(|word| word.strip_prefix("bytes_sent:")?.parse::<u64>().ok()).sum())
+}
+
+/// Writes keys in 10 directories.
+fn load_keys(server: &Subject, count: u64) -> io::Result<()> {
+    each(server, LOADERS, count.div_ceil(KEYS_PER_TRANSACTION), |number, request| {
+        let set = |key| json!({"KV": {"Verb": "set", "Key": format!("tree/{}/{number}/{key}", number % 10)}});
+        let operations: Value = (0..KEYS_PER_TRANSACTION).map(set).collect();
+        wire::put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());
+    })
+}
