@@ -198,7 +198,7 @@ fn authority(view: &View<'_>) -> Answer {
 fn name_servers(view: &View<'_>) -> Answer {
     let mut answer = Answer::empty(Code::NoError);
     let ttl_s = view.config.node_ttl_s;
-    for instance in service::healthy(view, "consul", None, NAME_SERVERS_MAX).take(NAME_SERVERS_MAX) {
+    for instance in service::healthy(view, "consul", None).take(NAME_SERVERS_MAX) {
         let name = node_name(view, &instance.node);
         let owner = Owner::Name(view.config.domain.clone());
         answer.answers.push(Record { owner, ttl_s, data: Data::Ns(name.clone()) });

@@ -14,9 +14,9 @@ use crate::split_mix::shuffle;
 use crate::state::catalog::{HealthInstance, tagged};
 use crate::state::tables::{Status, fold};
 
-/// The answer for a service. It stops after `answers_max` records, so its cost does not depend on the service's size.
+/// The answer for a service. It stops after `answers_max` records.
 pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: Scope) -> Answer {
-    of_instances(view, healthy(view, name, tag, scope.answers_max), view.config.service_ttl_s(name), scope)
+    of_instances(view, healthy(view, name, tag), view.config.service_ttl_s(name), scope)
 }
 
 /// Where a service is reached through the mesh.
@@ -103,16 +103,16 @@ fn of_instances(
     answer
 }
 
-/// The instances that may be answered, in the order of the view's seed. The first `wanted` are cheap to get.
+/// The instances that may be answered, in the order of the view's seed. Only those that the caller takes are
+/// examined.
 pub(super) fn healthy<'a>(
     view: &'a View<'_>,
     name: &str,
     tag: Option<&str>,
-    wanted: usize,
 ) -> impl Iterator<Item = Cow<'a, HealthInstance>> {
     let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
-    let instances = view.state.instances(&fold(name));
-    let shuffled = instances.map(|instances| in_random_order(instances, view.seed, wanted)).into_iter().flatten();
+    let instances = view.state.instances(&fold(name)).map(|instances| instances.iter().collect::<Vec<_>>());
+    let shuffled = in_random_order(instances.unwrap_or_default(), view.seed);
     let selected = shuffled.filter(move |instance| is_answered(view, instance, &tags));
     selected.map(|instance| as_addressed(view, instance))
 }

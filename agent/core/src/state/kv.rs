@@ -1,14 +1,20 @@
 //! The KV store: its rules and queries.
 //!
-//! Owns `kv`, `tombstones`, `session_keys` and `lock_delays`. A query for a deleted key returns its tombstone's index.
-//! The newest reaped index is the minimum for queries of missing keys and prefixes, so no query index ever decreases.
+//! Owns `kv`, `tombstones`, `kv_directories`, `session_keys` and `lock_delays`. A query for a deleted key returns its
+//! tombstone's index. The newest reaped index is the minimum for queries of missing keys and prefixes, so no query
+//! index ever decreases.
 
+mod directories;
 mod keys;
 mod records;
 
+use std::ops::Bound;
 use std::sync::Arc;
 
-pub use keys::{Keys, Tombstones};
+use imbl::OrdMap;
+
+pub use directories::Directories;
+pub use keys::Keys;
 pub use records::{KvEntry, KvOp, KvWrite};
 
 use super::QueryResult;
@@ -44,7 +50,7 @@ impl State {
         let value = self.kv.get(key);
         let index = match value {
             Some(entry) => entry.modify_index,
-            None => self.tombstones.get(key).unwrap_or(0).max(self.indexes.tombstones_reaped).max(1),
+            None => self.tombstones.get(key).copied().unwrap_or(0).max(self.indexes.tombstones_reaped).max(1),
         };
         QueryResult { index, value }
     }
@@ -61,8 +67,9 @@ impl State {
             return None;
         }
         let changed = self.kv.under(prefix).filter(|entry| entry.modify_index > since).cloned().collect();
-        let gone = self.tombstones.under(prefix).filter(|(key, at)| *at > since && self.kv.get(key).is_none());
-        Some((changed, gone.map(|(key, _)| key.to_owned()).collect()))
+        let below = self.tombstones.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
+        let gone = below.filter(|(key, at)| **at > since && self.kv.get(key).is_none());
+        Some((changed, gone.map(|(key, _)| key.clone()).collect()))
     }
 
     /// The names under `prefix`, cut after the first `separator` that follows it
@@ -74,13 +81,17 @@ impl State {
         QueryResult { index: self.kv_prefix_index(prefix), value: names.map(str::to_owned).collect() }
     }
 
-    /// The index of every query about the keys under `prefix`. It does not visit them.
+    /// The index of every query about the keys under `prefix`. It visits those keys unless the prefix is empty or a
+    /// tracked directory.
     pub fn kv_prefix_index(&self, prefix: &str) -> Index {
         if prefix.is_empty() {
             return self.indexes.kv.max(1);
         }
-        let newest = self.kv.newest_under(prefix).max(self.tombstones.newest_under(prefix));
-        newest.max(self.indexes.tombstones_reaped).max(1)
+        let scan = || {
+            let deleted = under(&self.tombstones, prefix).map(|(_, index)| *index);
+            self.kv.under(prefix).map(|entry| entry.modify_index).chain(deleted).max().unwrap_or(0)
+        };
+        self.directory_index(prefix).unwrap_or_else(scan).max(self.indexes.tombstones_reaped).max(1)
     }
 }
 
@@ -90,8 +101,15 @@ impl State {
         if !entry.session.is_empty() {
             self.session_keys.insert((entry.session.clone(), entry.key.clone()), ());
         }
+        self.note_key_change(&entry.key, entry.modify_index);
         self.kv.insert(entry);
     }
+}
+
+/// The entries of `table` whose key starts with `prefix`, in order.
+fn under<'a, V: Clone>(table: &'a OrdMap<String, V>, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a V)> {
+    let range: (Bound<&str>, Bound<&str>) = (Bound::Included(prefix), Bound::Unbounded);
+    table.range::<_, str>(range).take_while(move |(key, _)| key.starts_with(prefix))
 }
 
 /// What a key/value operation came to.
@@ -244,6 +262,7 @@ impl Write<'_> {
         }
         for key in &keys {
             self.kv_remove(key);
+            self.state.note_key_change(key, self.index);
         }
         self.state.indexes.kv = self.index;
         self.touched.insert(Topic::KvPrefix(prefix.to_string()));
@@ -264,6 +283,7 @@ impl Write<'_> {
 
     fn mark_key(&mut self, key: &str) {
         self.state.indexes.kv = self.index;
+        self.state.note_key_change(key, self.index);
         self.touched.insert(Topic::KvKey(key.to_string()));
     }
 
@@ -285,12 +305,13 @@ impl Write<'_> {
 
     /// Forgets tombstones up to an index, and lock-delays that are over.
     pub fn reap(&mut self, up_to: Index) {
-        let old = self.state.tombstones.under("").filter(|(_, at)| *at <= up_to);
-        let dead: Vec<(String, Index)> = old.take(REAPED_MAX).map(|(key, at)| (key.to_owned(), at)).collect();
+        let old = self.state.tombstones.iter().filter(|(_, at)| **at <= up_to);
+        let dead: Vec<(String, Index)> = old.take(REAPED_MAX).map(|(key, at)| (key.clone(), *at)).collect();
         for (key, at) in dead {
             self.state.tombstones.remove(&key);
             self.state.indexes.tombstones_reaped = self.state.indexes.tombstones_reaped.max(at);
         }
+        self.state.reap_directories();
         let now_ms = self.now_ms;
         let over = self.state.lock_delays.iter().filter(|(_, until_ms)| !delays(**until_ms, now_ms));
         let over: Vec<String> = over.take(REAPED_MAX).map(|(key, _)| key.clone()).collect();
@@ -310,7 +331,7 @@ fn delays(until_ms: u64, now_ms: u64) -> bool {
 pub(super) fn invariants(state: &State) -> Result<(), String> {
     let mut held = 0;
     for (key, entry) in state.kv.iter() {
-        ensure(state.tombstones.get(key).is_none(), || format!("key {key:?} has a tombstone"))?;
+        ensure(!state.tombstones.contains_key(key), || format!("key {key:?} has a tombstone"))?;
         if entry.session.is_empty() {
             continue;
         }
@@ -320,9 +341,10 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
         ensure(known, || format!("session_keys does not list key {key:?}"))?;
     }
     ensure(held == state.session_keys.len(), || "session_keys lists keys that are not locked".to_string())?;
+    ensure(state.has_exact_directories(), || "kv_directories does not match the keys and tombstones".to_string())?;
     let entries = state.kv.values().map(|entry| (entry.create_index, entry.modify_index));
     indexes_in_order("kv", entries, state.indexes.kv)?;
-    indexes_in_order("tombstones", state.tombstones.under("").map(|(_, at)| (at, at)), state.indexes.kv)
+    indexes_in_order("tombstones", state.tombstones.values().map(|at| (*at, *at)), state.indexes.kv)
 }
 
 #[cfg(test)]

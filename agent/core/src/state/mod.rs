@@ -35,7 +35,6 @@ pub mod session;
 pub mod snapshot;
 pub mod stored;
 pub mod tables;
-pub mod tree;
 pub mod txn;
 mod write;
 

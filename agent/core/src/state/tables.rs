@@ -16,11 +16,10 @@ pub use super::catalog::{
 use super::catalog::{HealthInstance, NodeTable, ServiceTags};
 pub use super::document::{Collection, Document, DocumentIndexes, DocumentOp, Documents};
 pub use super::kv::KvEntry;
-use super::kv::{Keys, Tombstones};
+use super::kv::{Directories, Keys};
 pub use super::plugin::{Plugin, PluginFile, PluginIndexes, PluginVersion};
 pub use super::restore::{RestoreChunk, RestoreDraft};
 pub use super::session::{Session, SessionBehavior, SessionId};
-use super::tree::Tree;
 use super::{autopilot, catalog, document, kv, plugin, session};
 use crate::plugin::digest::Digest;
 
@@ -92,7 +91,7 @@ pub struct State {
     /// Instances with their nodes and checks, by folded service name: the index behind every lookup.
     pub instances: OrdMap<ServiceName, NodeTable<HealthInstance>>,
     /// The service names with their tags.
-    pub service_tags: Tree<Arc<ServiceTags>>,
+    pub service_tags: OrdMap<Arc<str>, Arc<ServiceTags>>,
     /// Instances that speak the mesh protocol, by the folded name of the service that they speak for.
     pub speakers: OrdMap<(ServiceName, NodeName, ServiceId), ()>,
     /// Checks by folded node name and id.
@@ -102,7 +101,9 @@ pub struct State {
     /// Keys.
     pub kv: Keys,
     /// When a key that is gone was deleted.
-    pub tombstones: Tombstones,
+    pub tombstones: OrdMap<String, Index>,
+    /// The last change under each directory of keys.
+    pub kv_directories: Directories,
     /// Sessions.
     pub sessions: OrdMap<SessionId, Arc<Session>>,
     /// Sessions by folded node name.
@@ -206,7 +207,7 @@ impl State {
             .chain(self.services.values().cloned().map(Record::Service))
             .chain(self.checks.values().cloned().map(Record::Check))
             .chain(self.kv.values().cloned().map(Record::Kv))
-            .chain(self.tombstones.under("").map(|(key, at)| Record::Tombstone(key.to_owned(), at)))
+            .chain(self.tombstones.iter().map(|(key, at)| Record::Tombstone(key.clone(), *at)))
             .chain(self.sessions.values().cloned().map(Record::Session))
             .chain(self.lock_delays.iter().map(|(key, until_ms)| Record::LockDelay(key.clone(), *until_ms)))
             .chain(self.service_indexes.iter().map(|(name, at)| Record::ServiceIndex(name.clone(), *at)))
@@ -243,7 +244,10 @@ impl Restore {
             Record::Service(service) => drop(state.store_service(service)),
             Record::Check(check) => state.store_check(check),
             Record::Kv(entry) => state.restore_key(entry),
-            Record::Tombstone(key, at) => state.tombstones.insert(key, at),
+            Record::Tombstone(key, at) => {
+                state.note_key_change(&key, at);
+                state.tombstones.insert(key, at);
+            }
             Record::Session(session) => state.restore_session(session),
             Record::LockDelay(key, until_ms) => {
                 state.lock_delays.insert(key, until_ms);

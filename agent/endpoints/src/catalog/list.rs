@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use agent_core::acl::{Access, Resource};
 use agent_core::state::State;
-use agent_core::state::catalog::{CheckState, HealthInstance, Instance, Listing, ServiceTags};
+use agent_core::state::catalog::{CheckState, HealthInstance, Instance, Listing, NodeTable, OnNode};
 use agent_core::state::tables::{Check, Index, Node, ServiceName};
-use agent_core::state::tree::{Keyed, Leaf, Tree};
 use agent_core::watch::Topic;
 use agent_http::message::json;
 
@@ -79,12 +78,12 @@ impl CatalogList<'_> {
 
     fn services<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         if !self.listing.node_meta.is_empty() {
-            return Batches::of_records(state.service_tags.iter(), move |batch| {
+            return Batches::of_records(state.service_tags.values(), move |batch| {
                 let selected = batch.iter().filter_map(|service| self.tags_on_selected_nodes(state, &service.name));
                 json::encode(&BTreeMap::from_iter(selected), pretty)
             });
         }
-        Batches::of_leaves(leaves(Some(&state.service_tags)), move |batch: &[Arc<ServiceTags>]| {
+        Batches::reusable(state.service_tags.values(), move |batch| {
             let visible = batch.iter().filter(|service| self.can_read(Resource::Service(&service.name)));
             let tags = visible.map(|service| (service.name.as_str(), service.tags().collect::<Vec<_>>()));
             json::encode(&ById(tags.collect()), pretty)
@@ -136,34 +135,33 @@ impl ListQuery for CatalogList<'_> {
             Subject::Nodes => Batches::of_records(state.nodes.values(), move |batch| {
                 format.nodes(batch.iter().copied().filter(|node| listing.lists_node(node)))
             }),
-            Subject::Instances(name) => Batches::of_leaves(leaves(state.instances(name)), move |batch| {
+            Subject::Instances(name) => Batches::reusable(records(state.instances(name)), move |batch| {
                 let listed = batch.iter().filter(|one| listing.lists_instance(&one.node, &one.service));
                 let instances = listed.map(|one| Instance { node: one.node.clone(), service: one.service.clone() });
                 format.instances(&instances.collect::<Vec<_>>())
             }),
-            Subject::Health(name) => Batches::of_leaves(leaves(state.instances(name)), move |batch| {
-                format.health(batch.iter().filter(|instance| listing.lists_health(instance)))
+            Subject::Health(name) => Batches::reusable(records(state.instances(name)), move |batch| {
+                format.health(batch.iter().copied().filter(|instance| listing.lists_health(instance)))
             }),
-            // An instance includes its node, so a change of the node's metadata changes the leaf.
-            Subject::ServiceChecks(name) => Batches::of_leaves(leaves(state.instances(name)), move |batch| {
+            // An instance includes its node, so a change of the node's metadata replaces the instance.
+            Subject::ServiceChecks(name) => Batches::reusable(records(state.instances(name)), move |batch| {
                 format.checks(batch.iter().flat_map(|instance| instance.own_checks()).filter(is_listed))
             }),
             Subject::ChecksInState(word) => {
-                let leaves = leaves(CheckState::parse(word).map(|wanted| state.check_table(wanted)));
+                let checks = records(CheckState::parse(word).map(|wanted| state.check_table(wanted)));
+                let encode = move |batch: &[&'a Arc<Check>]| format.checks(batch.iter().copied().filter(is_listed));
                 match listing.node_meta.is_empty() {
-                    true => Batches::of_leaves(leaves, move |batch| format.checks(batch.iter().filter(is_listed))),
+                    true => Batches::reusable(checks, encode),
                     // Node metadata changes without changing the checks.
-                    false => Batches::of_records(leaves.flat_map(|leaf| leaf.records), move |batch| {
-                        format.checks(batch.iter().copied().filter(is_listed))
-                    }),
+                    false => Batches::of_records(checks, encode),
                 }
             }
         }
     }
 }
 
-fn leaves<T: Keyed>(tree: Option<&Tree<T>>) -> impl Iterator<Item = Leaf<'_, T>> {
-    tree.into_iter().flat_map(|tree| tree.leaves(0..tree.len()))
+fn records<T: OnNode>(table: Option<&NodeTable<T>>) -> impl Iterator<Item = &Arc<T>> {
+    table.into_iter().flat_map(NodeTable::iter)
 }
 
 /// Encodes records as JSON arrays.

@@ -1,17 +1,12 @@
 //! The list queries of `/v1/kv`: the entries or the key names under a prefix.
 
-use std::sync::Arc;
-
-use agent_core::state::tables::{Index, KvEntry};
+use agent_core::state::tables::Index;
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::json;
 
 use super::{Names, encode};
-use crate::lists::{Batch, Batches, ListQuery};
-
-/// A leaf whose values are larger is encoded one entry at a time, in bytes.
-const BATCH_BYTES_MAX: usize = 64 << 10;
+use crate::lists::{Batches, ListQuery};
 
 /// A list query of one request.
 pub(super) struct KeyList<'a> {
@@ -46,17 +41,8 @@ impl ListQuery for KeyList<'_> {
                 json::encode(&Vec::from_iter(names.iter().flatten()), pretty)
             });
         }
-        let encode = move |entries: &[Arc<KvEntry>]| {
-            encode(&Vec::from_iter(entries.iter().filter(|entry| self.can_read(&entry.key)).cloned()), pretty)
-        };
-        // With two candidates for the prefix, the same leaf can contribute different entries.
-        let is_reusable = self.names.clean.is_none();
-        Batches::new(state.kv.leaves_under(prefix).flat_map(move |leaf| {
-            let bytes: usize = leaf.records.iter().map(|entry| entry.value.len()).sum();
-            if is_reusable && bytes <= BATCH_BYTES_MAX {
-                return vec![Batch::of_leaf(&leaf, encode)];
-            }
-            leaf.records.chunks(1).map(|entry| Batch::new(1, move || encode(entry))).collect()
-        }))
+        Batches::reusable(state.kv.under(prefix), move |batch| {
+            encode(&Vec::from_iter(batch.iter().filter(|entry| self.can_read(&entry.key)).copied().cloned()), pretty)
+        })
     }
 }

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use agent_core::state::tables::Index;
-use agent_core::state::tree::{Keyed, Leaf, LeafId};
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::Authorizer;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::ListQuery;
+use super::batch::{Batch, BatchId, Batches};
 
 /// The work between two yields, in bytes of JSON. It takes about 0.5 ms.
 const SLICE_WORK: usize = 96 << 10;
@@ -24,74 +24,11 @@ const RECORD_WORK: usize = 64;
 /// How many bytes are copied in the time that one byte is encoded.
 const COPIED_PER_ENCODED: usize = 8;
 
-/// The number of records in a batch that is not a leaf.
-const BATCH_RECORDS: usize = 16;
-
 /// A shorter body of a single batch is encoded as quickly as it is found, in bytes.
 const BODY_BYTES_MIN: usize = 512;
 
-/// The memory of a [`Span`] with its key and the leaf's address that the key reserves, in bytes.
-const SPAN_BYTES: usize = 128;
-
-/// A few consecutive records of a list.
-pub struct Batch<'a> {
-    leaf: Option<LeafId>,
-    records: usize,
-    /// Filters the records and encodes them as a complete array or object.
-    encode: Box<dyn FnOnce() -> Vec<u8> + Send + 'a>,
-}
-
-impl<'a> Batch<'a> {
-    /// A batch that is reused while its leaf is unchanged. The result of `encode` may depend only on the records and
-    /// on the request.
-    pub fn of_leaf<T: Keyed>(leaf: &Leaf<'a, T>, encode: impl FnOnce(&'a [T]) -> Vec<u8> + Send + 'a) -> Self {
-        let records = leaf.records;
-        Batch { leaf: Some(leaf.id()), ..Batch::new(records.len(), move || encode(records)) }
-    }
-
-    /// A batch that is encoded every time.
-    pub fn new(records: usize, encode: impl FnOnce() -> Vec<u8> + Send + 'a) -> Self {
-        Batch { leaf: None, records, encode: Box::new(encode) }
-    }
-}
-
-/// The batches of a list, in order.
-pub struct Batches<'a> {
-    brackets: [u8; 2],
-    batches: Box<dyn Iterator<Item = Batch<'a>> + Send + 'a>,
-}
-
-impl<'a> Batches<'a> {
-    /// The batches of an array.
-    pub fn new(batches: impl Iterator<Item = Batch<'a>> + Send + 'a) -> Self {
-        Batches { brackets: *b"[]", batches: Box::new(batches) }
-    }
-
-    /// One reusable batch per leaf. See [`Batch::of_leaf`].
-    pub fn of_leaves<T: Keyed>(
-        leaves: impl Iterator<Item = Leaf<'a, T>> + Send + 'a,
-        encode: impl Fn(&'a [T]) -> Vec<u8> + Copy + Send + 'a,
-    ) -> Self {
-        Batches::new(leaves.map(move |leaf| Batch::of_leaf(&leaf, encode)))
-    }
-
-    /// Batches that are encoded every time.
-    pub fn of_records<T: Send + 'a>(
-        records: impl IntoIterator<Item = T, IntoIter: Send + 'a>,
-        encode: impl Fn(&[T]) -> Vec<u8> + Copy + Send + 'a,
-    ) -> Self {
-        let mut records = records.into_iter().fuse();
-        Batches::new(std::iter::from_fn(move || {
-            let batch: Vec<T> = records.by_ref().take(BATCH_RECORDS).collect();
-            (!batch.is_empty()).then(|| Batch::new(batch.len(), move || encode(&batch)))
-        }))
-    }
-
-    /// The same batches, which are objects instead of arrays.
-    pub fn into_object(self) -> Self {
-        Batches { brackets: *b"{}", ..self }
-    }
-}
+/// The memory of a [`Span`] and its place in the map, in bytes.
+const SPAN_BYTES: usize = 64;
 
 /// A complete body.
 #[derive(Debug)]
@@ -101,10 +38,10 @@ pub(super) struct EncodedList {
     /// Whether ACLs removed a record.
     is_filtered: bool,
     batches: usize,
-    spans: BTreeMap<LeafId, Span>,
+    spans: BTreeMap<BatchId, Span>,
 }
 
-/// The elements that one leaf contributed to a body, without the separator before them.
+/// The elements that one batch contributed to a body, without the separator before them.
 #[derive(Debug)]
 struct Span {
     bytes: Range<usize>,
@@ -132,7 +69,7 @@ impl EncodedList {
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.body.len() + self.spans.len() * SPAN_BYTES
+        self.body.len() + self.spans.keys().map(|id| SPAN_BYTES + id.size_bytes()).sum::<usize>()
     }
 }
 
@@ -170,16 +107,16 @@ impl<'a> Encoder<'a> {
             spans: BTreeMap::new(),
         };
         let (mut runs, mut length) = (Vec::new(), 0);
-        for Batch { leaf, records, encode } in batches {
+        for Batch { id, records, encode } in batches {
             list.is_filtered |= self.authorizer.take_refused();
-            let (run, is_filtered) = self.reused(leaf.as_ref()).unwrap_or_else(|| self.run(records, encode));
+            let (run, is_filtered) = self.reused(id.as_ref()).unwrap_or_else(|| self.run(records, encode));
             let start = length + usize::from(!run.is_empty());
             length = start + run.len();
-            list.spans.extend(leaf.map(|leaf| (leaf, Span { bytes: start..length, is_filtered })));
+            list.spans.extend(id.map(|id| (id, Span { bytes: start..length, is_filtered })));
             list.is_filtered |= is_filtered;
             list.batches += 1;
             runs.extend(Some(run).filter(|run| !run.is_empty()));
-            self.pace(RECORD_WORK).await;
+            self.pace(records * RECORD_WORK / COPIED_PER_ENCODED).await;
         }
         list.is_filtered |= self.authorizer.has_refused();
         if had_refused {
@@ -189,9 +126,9 @@ impl<'a> Encoder<'a> {
         list
     }
 
-    fn reused(&self, leaf: Option<&LeafId>) -> Option<(Bytes, bool)> {
+    fn reused(&self, id: Option<&BatchId>) -> Option<(Bytes, bool)> {
         let previous = self.previous?;
-        let Span { bytes, is_filtered } = previous.spans.get(leaf?)?;
+        let Span { bytes, is_filtered } = previous.spans.get(id?)?;
         Some((previous.body.slice(bytes.clone()), *is_filtered))
     }
 

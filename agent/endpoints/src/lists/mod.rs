@@ -1,12 +1,13 @@
 //! Encodes lists of records at a cost that follows the change, without stalling the runtime.
 //!
 //! - A list is encoded once per query, set of permissions and index. Concurrent requests wait for that result.
-//! - After a change, only the changed leaves of the table are filtered and encoded. The rest is copied from the
-//!   previous body ([`encoder`]).
+//! - After a change, only the batches with changed records are filtered and encoded ([`batch`]). The rest is copied
+//!   from the previous body ([`encoder`]).
 //! - A large list is encoded in slices, between which other tasks run. Only a few such lists are in progress at once.
 //!
 //! A list's index changes whenever the list may have changed, so a cached body is never stale.
 
+mod batch;
 mod encoder;
 
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use agent_http::message::{ApiError, Request};
 use bytes::Bytes;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 
-pub use encoder::{Batch, Batches};
+pub use batch::{Batches, Listed};
 use encoder::{EncodedList, Encoder};
 
 use super::encoded::shared_key;

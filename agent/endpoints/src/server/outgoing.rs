@@ -178,8 +178,10 @@ mod tests {
 
     use flate2::read::GzDecoder;
     use futures_util::FutureExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+    use crate::tests::{World, get, put, world};
 
     fn coding(path: &str, peer: Option<&str>, accepted: &str) -> Coding {
         let request = hyper::Request::get(path).header(ACCEPT_ENCODING, accepted).body(()).unwrap();
@@ -248,6 +250,34 @@ mod tests {
             let response = prepared(&compressor, response, coding).await;
             assert!(response.whole() == body && response.headers.get(CONTENT_ENCODING) == encoding.as_ref());
             assert_eq!(response.headers.contains_key(VARY), varies);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_remote_client_receives_the_same_list_with_and_without_gzip() {
+        let World { api, .. } = world().await;
+        for key in ["a", "b"] {
+            put(&api, key, &"x".repeat(WRITE_SLICE_BYTES / 2)).await;
+        }
+        let expected = get(Arc::clone(&api), "/v1/kv/?recurse".to_owned()).await;
+        for accepted in ["gzip", "identity"] {
+            let (mut client, stream) = tokio::io::duplex(1 << 16);
+            let (peer, compressor) = ("192.0.2.1:1".parse().ok(), Arc::new(Compressor::new()));
+            tokio::spawn(crate::server::connection(Box::new(stream), peer, Arc::clone(&api), compressor, None));
+            let request =
+                format!("GET /v1/kv/?recurse HTTP/1.1\r\nAccept-Encoding: {accepted}\r\nConnection: close\r\n\r\n");
+            client.write_all(request.as_bytes()).await.unwrap();
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).await.unwrap();
+            let mut body = received.split_off(received.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap() + 4);
+            let head = String::from_utf8(received).unwrap();
+            assert!(head.contains(&format!("Content-Length: {}\r", body.len())), "{head}");
+            assert!(head.contains("Vary: Accept-Encoding") && !head.contains("chunked"), "{head}");
+            assert_eq!(head.contains("Content-Encoding: gzip"), accepted == "gzip");
+            if accepted == "gzip" {
+                GzDecoder::new(&std::mem::take(&mut body)[..]).read_to_end(&mut body).unwrap();
+            }
+            assert!(body == expected.whole());
         }
     }
 

@@ -3,13 +3,12 @@
 //! These functions are the only writers of the catalog's tables. They apply no rules and advance no query index. Store a
 //! node before its instances, and drop it after them.
 
-use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::node_table::OnNode;
+use imbl::OrdMap;
+
 use super::{Check, HealthInstance, Node, Service, ServiceName, fold_name};
 use crate::state::tables::State;
-use crate::state::tree::{Keyed, Tree};
 
 /// A service name as registered, with the tags of all instances that have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,40 +16,23 @@ pub struct ServiceTags {
     /// The name. Names that differ in case are listed separately.
     pub name: ServiceName,
     instances: usize,
-    tags: Tree<TagCount>,
-}
-
-/// A tag and the number of its uses.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct TagCount(Arc<str>, usize);
-
-impl Keyed for Arc<ServiceTags> {
-    fn compare(&self, other: &Self) -> Ordering {
-        self.name.cmp(&other.name)
-    }
-}
-
-impl Keyed for TagCount {
-    fn compare(&self, other: &Self) -> Ordering {
-        self.0.cmp(&other.0)
-    }
+    /// The number of uses of each tag.
+    tags: OrdMap<Arc<str>, usize>,
 }
 
 impl ServiceTags {
     /// The distinct tags, in order.
     pub fn tags(&self) -> impl Iterator<Item = &str> {
-        self.tags.iter().map(|TagCount(tag, _)| &**tag)
+        self.tags.keys().map(|tag| &**tag)
     }
 
     /// Adds (1) or subtracts (-1) an instance.
     fn count(&mut self, service: &Service, change: isize) {
         self.instances = self.instances.saturating_add_signed(change);
         for tag in service.tags.iter().map(String::as_str) {
-            let key = |other: &TagCount| (*other.0).cmp(tag);
-            let TagCount(tag, uses) = self.tags.search(key).cloned().unwrap_or_else(|| TagCount(tag.into(), 0));
-            match uses.saturating_add_signed(change) {
-                0 => self.tags.remove(key),
-                uses => self.tags.insert(TagCount(tag, uses)),
+            match self.tags.get(tag).unwrap_or(&0).saturating_add_signed(change) {
+                0 => self.tags.remove(tag),
+                uses => self.tags.insert(tag.into(), uses),
             };
         }
     }
@@ -147,23 +129,22 @@ impl State {
     /// Shares tags and metadata with the adjacent instances of the service. This needs no pool of values to clean up.
     fn share_fields(&self, name: &ServiceName, service: &mut Service) {
         let Some(instances) = self.instances.get(name) else { return };
-        let position = instances.position_of(service.key());
-        for neighbor in instances.range(position.saturating_sub(1)..position + 1) {
+        for neighbor in instances.around(&*service).into_iter().flatten() {
             service.tags.share_with(&neighbor.service.tags);
             service.meta.share_with(&neighbor.service.meta);
         }
     }
 
     fn count_tags(&mut self, service: &Service, change: isize) {
-        let key = |other: &Arc<ServiceTags>| other.name.cmp(&service.name);
-        let mut summary = match self.service_tags.search(key) {
+        let key = service.name.as_str();
+        let mut summary = match self.service_tags.get(key) {
             Some(known) => ServiceTags::clone(known),
-            None => ServiceTags { name: service.name.clone(), instances: 0, tags: Tree::default() },
+            None => ServiceTags { name: service.name.clone(), instances: 0, tags: OrdMap::new() },
         };
         summary.count(service, change);
         match summary.instances {
             0 => self.service_tags.remove(key),
-            _ => self.service_tags.insert(Arc::new(summary)),
+            _ => self.service_tags.insert(key.into(), Arc::new(summary)),
         };
     }
 

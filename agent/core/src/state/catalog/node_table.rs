@@ -1,13 +1,20 @@
 //! A table of the records that belong to nodes: service instances or checks.
+//!
+//! Each record contains its key, so the table stores no second copy, and copying a tree node copies no strings.
 
+use std::borrow::Borrow;
 use std::cmp::Ordering;
+use std::fmt;
+use std::ops::Bound;
 use std::sync::Arc;
 
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+
 use super::{Check, HealthInstance, NodeName, Service};
-use crate::state::tree::{Keyed, Tree};
 
 /// A record that is identified by its node and an ID.
-pub trait OnNode: Send + Sync + 'static {
+pub trait OnNode {
     /// The node name as registered, and the ID.
     fn key(&self) -> (&str, &str);
 }
@@ -30,32 +37,31 @@ impl OnNode for HealthInstance {
     }
 }
 
-impl<T: OnNode> Keyed for Arc<T> {
-    fn compare(&self, other: &Self) -> Ordering {
-        compare_keys(self.key(), other.key())
-    }
-}
-
-fn compare_keys((node, id): (&str, &str), (other_node, other_id): (&str, &str)) -> Ordering {
-    compare_folded(node, other_node).then_with(|| id.cmp(other_id))
-}
-
-/// Compares the folded forms of two names, without allocating them.
-fn compare_folded(a: &str, b: &str) -> Ordering {
-    let differs = |(a, b): &(u8, u8)| a != b && !a.eq_ignore_ascii_case(b);
-    match a.bytes().zip(b.bytes()).find(differs) {
-        Some((a, b)) => a.to_ascii_lowercase().cmp(&b.to_ascii_lowercase()),
-        None => a.len().cmp(&b.len()),
+impl OnNode for (&str, &str) {
+    fn key(&self) -> (&str, &str) {
+        *self
     }
 }
 
 /// Records by folded node name and ID. `clone` is a snapshot and copies nothing.
-pub type NodeTable<T> = Tree<Arc<T>>;
+///
+/// The record is also the map's value, because [`OrdMap::diff`] detects a replacement only by its value.
+pub struct NodeTable<T>(OrdMap<ByKey<T>, Arc<T>>);
 
 impl<T: OnNode> NodeTable<T> {
+    /// The number of records.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether there are no records.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The record with an ID on a node.
     pub fn find(&self, node: &str, id: &str) -> Option<&Arc<T>> {
-        self.search(|record| compare_keys(record.key(), (node, id)))
+        self.0.get(&(node, id) as &dyn OnNode)
     }
 
     /// As [`NodeTable::find`].
@@ -69,23 +75,141 @@ impl<T: OnNode> NodeTable<T> {
     }
 
     /// All records, by node and ID.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<T>> {
+        self.0.values()
+    }
+
+    /// As [`NodeTable::iter`].
     pub fn values(&self) -> impl Iterator<Item = &Arc<T>> {
         self.iter()
     }
 
     /// The records of a node, by ID.
     pub fn on<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<T>> {
-        let records = self.range(self.position_of((node, ""))..self.len());
-        records.take_while(move |record| record.key().0.eq_ignore_ascii_case(node))
+        let first: &dyn OnNode = &(node, "");
+        let records = self.0.range::<_, dyn OnNode>((Bound::Included(first), Bound::Unbounded));
+        records.map(|(_, record)| record).take_while(move |record| record.key().0.eq_ignore_ascii_case(node))
     }
 
-    /// The position that a record with this key has or would have.
-    pub(super) fn position_of(&self, key: (&str, &str)) -> usize {
-        self.position(|record| compare_keys(record.key(), key).is_lt())
+    /// The records that differ in `newer`, in order, each as its old and its new version. The cost is proportional to
+    /// the changes between two versions of a table.
+    pub fn diff<'a>(&'a self, newer: &'a Self) -> impl Iterator<Item = (Option<&'a Arc<T>>, Option<&'a Arc<T>>)>
+    where
+        T: Eq,
+    {
+        self.0.diff(&newer.0).map(|item| match item {
+            DiffItem::Add(_, new) => (None, Some(new)),
+            DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
+            DiffItem::Remove(_, old) => (Some(old), None),
+        })
+    }
+
+    /// The record with a key, or else the records before and after that key.
+    pub(super) fn around(&self, key: &dyn OnNode) -> [Option<&Arc<T>>; 2] {
+        [self.0.get_prev(key), self.0.get_next(key)].map(|entry| entry.map(|(_, record)| record))
+    }
+
+    /// Stores a record, and returns the one that had its key.
+    pub(super) fn insert(&mut self, record: Arc<T>) -> Option<Arc<T>> {
+        self.0.insert(ByKey(record.clone()), record)
     }
 
     /// Removes the record with an ID on a node.
     pub(super) fn take(&mut self, node: &str, id: &str) -> Option<Arc<T>> {
-        self.remove(|record| compare_keys(record.key(), (node, id)))
+        self.0.remove(&(node, id) as &dyn OnNode)
+    }
+}
+
+impl<T> Clone for NodeTable<T> {
+    fn clone(&self) -> Self {
+        NodeTable(self.0.clone())
+    }
+}
+
+impl<T> Default for NodeTable<T> {
+    fn default() -> Self {
+        NodeTable(OrdMap::new())
+    }
+}
+
+impl<T: OnNode + Eq> PartialEq for NodeTable<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.diff(other).next().is_none()
+    }
+}
+
+impl<T: OnNode + Eq> Eq for NodeTable<T> {}
+
+impl<T: OnNode + fmt::Debug> fmt::Debug for NodeTable<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+/// A record, ordered by its key alone.
+struct ByKey<T>(Arc<T>);
+
+impl<T> Clone for ByKey<T> {
+    fn clone(&self) -> Self {
+        ByKey(self.0.clone())
+    }
+}
+
+impl<'a, T: OnNode + 'a> Borrow<dyn OnNode + 'a> for ByKey<T> {
+    fn borrow(&self) -> &(dyn OnNode + 'a) {
+        &*self.0
+    }
+}
+
+impl<T: OnNode> Ord for ByKey<T> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        compare_keys(self.0.key(), other.0.key())
+    }
+}
+
+impl<T: OnNode> PartialOrd for ByKey<T> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl<T: OnNode> PartialEq for ByKey<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl<T: OnNode> Eq for ByKey<T> {}
+
+impl Ord for dyn OnNode + '_ {
+    fn cmp(&self, other: &Self) -> Ordering {
+        compare_keys(self.key(), other.key())
+    }
+}
+
+impl PartialOrd for dyn OnNode + '_ {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for dyn OnNode + '_ {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for dyn OnNode + '_ {}
+
+fn compare_keys((node, id): (&str, &str), (other_node, other_id): (&str, &str)) -> Ordering {
+    compare_folded(node, other_node).then_with(|| id.cmp(other_id))
+}
+
+/// Compares the folded forms of two names, without allocating them.
+fn compare_folded(a: &str, b: &str) -> Ordering {
+    let differs = |(a, b): &(u8, u8)| a != b && !a.eq_ignore_ascii_case(b);
+    match a.bytes().zip(b.bytes()).find(differs) {
+        Some((a, b)) => a.to_ascii_lowercase().cmp(&b.to_ascii_lowercase()),
+        None => a.len().cmp(&b.len()),
     }
 }

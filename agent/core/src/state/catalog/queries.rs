@@ -80,7 +80,7 @@ impl State {
         let mut value: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         if meta.is_empty() {
             value.extend(
-                self.service_tags.iter().map(|one| (one.name.clone(), one.tags().map(str::to_owned).collect())),
+                self.service_tags.values().map(|one| (one.name.clone(), one.tags().map(str::to_owned).collect())),
             );
         } else {
             let nodes = self.nodes.values().filter(|node| carries(node, meta));

@@ -1,45 +1,61 @@
-//! The tables of keys and tombstones, with one pointer per key.
+//! The KV table, with one pointer per key.
 //!
-//! Each entry contains its key, so a table stores no second copy. This saves tens of megabytes at 500,000 keys. The
-//! last change under a prefix is found without visiting its keys.
+//! Each entry contains its key, so the table stores no second copy. This saves tens of megabytes at 500,000 keys, and
+//! copying a tree node increments reference counts instead of copying strings.
 
+use std::borrow::Borrow;
 use std::cmp::Ordering;
-use std::ops::Range;
+use std::fmt;
+use std::ops::Bound;
 use std::sync::Arc;
 
+use imbl::OrdMap;
+
 use super::KvEntry;
-use crate::state::tables::Index;
-use crate::state::tree::{Keyed, Leaf, Tree};
 
 /// Entries by key. `clone` is a snapshot and copies nothing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Keys(Tree<Arc<KvEntry>>);
+#[derive(Clone, Default)]
+pub struct Keys(OrdMap<ByKey, ()>);
 
-impl Keyed for Arc<KvEntry> {
-    fn compare(&self, other: &Self) -> Ordering {
-        self.key.cmp(&other.key)
-    }
+/// An entry, ordered by its key alone.
+#[derive(Clone)]
+struct ByKey(Arc<KvEntry>);
 
-    fn modify_index(&self) -> Index {
-        self.modify_index
+impl Borrow<str> for ByKey {
+    fn borrow(&self) -> &str {
+        &self.0.key
     }
 }
 
-/// The positions of the keys that start with `prefix`.
-fn positions<T: Keyed>(tree: &Tree<T>, prefix: &str, key: impl Fn(&T) -> &str) -> Range<usize> {
-    let end = tree.position(|record| key(record) < prefix || key(record).starts_with(prefix));
-    tree.position(|record| key(record) < prefix)..end
+impl PartialEq for ByKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.key == other.0.key
+    }
+}
+
+impl Eq for ByKey {}
+
+impl PartialOrd for ByKey {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for ByKey {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.0.key.cmp(&other.0.key)
+    }
 }
 
 impl Keys {
     /// The entry of a key.
     pub fn get(&self, key: &str) -> Option<&Arc<KvEntry>> {
-        self.0.search(|entry| entry.key.as_str().cmp(key))
+        self.0.get_key_value(key).map(|(ByKey(entry), ())| entry)
     }
 
     /// Whether there is such a key.
     pub fn contains_key(&self, key: &str) -> bool {
-        self.get(key).is_some()
+        self.0.contains_key(key)
     }
 
     /// How many keys there are.
@@ -59,17 +75,14 @@ impl Keys {
 
     /// Every entry, in the order of the keys.
     pub fn values(&self) -> impl Iterator<Item = &Arc<KvEntry>> {
-        self.0.iter()
+        self.0.keys().map(|ByKey(entry)| entry)
     }
 
     /// The entries whose key starts with `prefix`, in the order of the keys.
-    pub fn under<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a Arc<KvEntry>> + use<'a> {
-        self.0.range(self.positions(prefix))
-    }
-
-    /// As [`Keys::under`], grouped by leaf.
-    pub fn leaves_under<'a>(&'a self, prefix: &str) -> impl Iterator<Item = Leaf<'a, Arc<KvEntry>>> + use<'a> {
-        self.0.leaves(self.positions(prefix))
+    pub fn under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<KvEntry>> {
+        let range: (Bound<&str>, Bound<&str>) = (Bound::Included(prefix), Bound::Unbounded);
+        let entries = self.0.range::<_, str>(range).map(|(ByKey(entry), ())| entry);
+        entries.take_while(move |entry| entry.key.starts_with(prefix))
     }
 
     /// The names under `prefix`, each cut after the first `separator` that follows the prefix, without repeats and in
@@ -83,90 +96,51 @@ impl Keys {
         separator: &'a str,
         visible: impl Fn(&str) -> bool,
     ) -> impl Iterator<Item = Option<&'a str>> {
-        let all = self.positions(prefix);
-        let mut entries = self.0.range(all.clone());
+        let from = |first: &str| self.0.range::<_, str>((Bound::Included(first), Bound::Unbounded));
+        let mut entries = Some(from(prefix));
         std::iter::from_fn(move || {
-            let key = entries.next()?.key.as_str();
+            let (ByKey(entry), ()) = entries.as_mut()?.next()?;
+            let (key, rest) = (entry.key.as_str(), entry.key.strip_prefix(prefix)?);
             if !visible(key) {
                 return Some(None);
             }
-            let found = if separator.is_empty() { None } else { key[prefix.len()..].find(separator) };
-            let Some(at) = found else { return Some(Some(key)) };
+            let Some(at) = rest.find(separator).filter(|_| !separator.is_empty()) else { return Some(Some(key)) };
             let directory = &key[..prefix.len() + at + separator.len()];
-            entries = self.0.range(self.positions(directory).end..all.end);
+            entries = successor(directory).map(|next| from(&next));
             Some(Some(directory))
         })
     }
 
-    /// The last change of an entry under `prefix`; zero if there is none.
-    pub(super) fn newest_under(&self, prefix: &str) -> Index {
-        self.0.newest(self.positions(prefix))
-    }
-
-    fn positions(&self, prefix: &str) -> Range<usize> {
-        positions(&self.0, prefix, |entry| &entry.key)
-    }
-
     /// Stores an entry in place of the one with the same key.
     pub(super) fn insert(&mut self, entry: Arc<KvEntry>) {
-        self.0.insert(entry);
+        self.0.insert(ByKey(entry), ());
     }
 
     /// Removes a key; returns its entry.
     pub(super) fn remove(&mut self, key: &str) -> Option<Arc<KvEntry>> {
-        self.0.remove(|entry| entry.key.as_str().cmp(key))
+        self.0.remove_with_key(key).map(|(ByKey(entry), ())| entry)
     }
 }
 
-/// The deleted keys, each with the index of its deletion.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tombstones(Tree<Tombstone>);
+/// The first string after all those that start with `prefix`, if there is one.
+fn successor(prefix: &str) -> Option<String> {
+    let mut stem = prefix.trim_end_matches(char::MAX).to_owned();
+    let last = stem.pop()?;
+    stem.extend((last..=char::MAX).nth(1));
+    Some(stem)
+}
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Tombstone(Arc<str>, Index);
-
-impl Keyed for Tombstone {
-    fn compare(&self, other: &Self) -> Ordering {
-        self.0.cmp(&other.0)
-    }
-
-    fn modify_index(&self) -> Index {
-        self.1
+impl PartialEq for Keys {
+    fn eq(&self, other: &Self) -> bool {
+        self.len() == other.len() && self.values().eq(other.values())
     }
 }
 
-impl Tombstones {
-    /// The index at which a key was deleted.
-    pub fn get(&self, key: &str) -> Option<Index> {
-        self.0.search(|tombstone| (*tombstone.0).cmp(key)).map(|tombstone| tombstone.1)
-    }
+impl Eq for Keys {}
 
-    /// Whether there are no tombstones.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// The tombstones whose key starts with `prefix`, in order.
-    pub fn under<'a>(&'a self, prefix: &str) -> impl Iterator<Item = (&'a str, Index)> + use<'a> {
-        self.0.range(self.positions(prefix)).map(|Tombstone(key, index)| (&**key, *index))
-    }
-
-    /// Records the deletion of a key.
-    pub fn insert(&mut self, key: String, index: Index) {
-        self.0.insert(Tombstone(key.into(), index));
-    }
-
-    pub(super) fn remove(&mut self, key: &str) {
-        self.0.remove(|tombstone| (*tombstone.0).cmp(key));
-    }
-
-    /// The last deletion under `prefix`; zero if there is none.
-    pub(super) fn newest_under(&self, prefix: &str) -> Index {
-        self.0.newest(self.positions(prefix))
-    }
-
-    fn positions(&self, prefix: &str) -> Range<usize> {
-        positions(&self.0, prefix, |tombstone| &tombstone.0)
+impl fmt::Debug for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
     }
 }
 
@@ -177,9 +151,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::state::State;
 
-    fn entry(key: &str, modify_index: Index) -> Arc<KvEntry> {
-        Arc::new(KvEntry { key: key.to_owned(), modify_index, ..KvEntry::default() })
+    fn entry(key: &str, flags: u64) -> Arc<KvEntry> {
+        Arc::new(KvEntry { key: key.to_owned(), flags, ..KvEntry::default() })
     }
 
     #[test]
@@ -190,7 +165,7 @@ mod tests {
 
         keys.insert(entry("a", 2));
 
-        assert_eq!((keys.len(), keys.newest_under("a"), before.newest_under("a")), (1, 2, 1));
+        assert_eq!((keys.len(), keys.get("a").unwrap().flags, before.get("a").unwrap().flags), (1, 2, 1));
         assert_ne!(keys, before, "tables are equal when their entries are");
     }
 
@@ -209,20 +184,19 @@ mod tests {
     proptest! {
         #[test]
         fn listings_and_indexes_equal_a_full_scan(
-            written in prop::collection::vec(("[ab/é]{1,6}", 1..500u64), 0..200),
-            prefix in "[ab/é]{0,2}",
-            separator in "[a/é]{0,2}",
-            hidden in "[ab/]{2}",
+            written in prop::collection::btree_map("[a/0\u{d7ff}\u{10ffff}]{1,6}", 1..500u64, 0..200),
+            prefix in "a?/{0,4}",
+            separator in "[a/\u{d7ff}\u{10ffff}]{0,2}",
+            hidden in "[a/0]{2}",
         ) {
-            let (mut keys, mut tombstones) = (Keys::default(), Tombstones::default());
-            for (key, index) in written {
-                keys.insert(entry(&key, index));
-                tombstones.insert(key, index);
+            let mut state = State::default();
+            for (key, modify_index) in written {
+                state.indexes.kv = state.indexes.kv.max(modify_index);
+                state.restore_key(Arc::new(KvEntry { key, modify_index, ..KvEntry::default() }));
             }
-            let under: Vec<_> = keys.values().filter(|entry| entry.key.starts_with(&prefix)).collect();
-            let newest = under.iter().map(|entry| entry.modify_index).max().unwrap_or(0);
-            prop_assert_eq!([keys.newest_under(&prefix), tombstones.newest_under(&prefix)], [newest; 2]);
-            prop_assert_eq!(&keys.under(&prefix).collect::<Vec<_>>(), &under);
+            let under: Vec<_> = state.kv.values().filter(|entry| entry.key.starts_with(&prefix)).collect();
+            let newest = under.iter().map(|entry| entry.modify_index).max().unwrap_or(1);
+            prop_assert_eq!(state.kv_prefix_index(&prefix), newest);
 
             let visible = |key: &str| !key.contains(&hidden);
             let name = |key: &str| match key[prefix.len()..].split_once(&separator) {
@@ -231,7 +205,7 @@ mod tests {
             };
             let mut expected: Vec<_> = under.iter().filter(|one| visible(&one.key)).map(|one| name(&one.key)).collect();
             expected.dedup();
-            prop_assert_eq!(keys.names_under(&prefix, &separator, visible).flatten().collect::<Vec<_>>(), expected);
+            prop_assert_eq!(state.kv.names_under(&prefix, &separator, visible).flatten().collect::<Vec<_>>(), expected);
         }
     }
 }

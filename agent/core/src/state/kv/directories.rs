@@ -1,0 +1,62 @@
+//! The last change under each directory, so that the index of a listing does not require visiting every key.
+//!
+//! A directory is a key prefix that ends in `/`. Only short, shallow directories are tracked, which bounds the cost of
+//! a write. Other prefixes are scanned.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use crate::state::tables::{Index, State};
+
+/// The most directories that are tracked for one key.
+const DEPTH_MAX: usize = 3;
+
+/// The longest tracked directory, in bytes.
+const NAME_BYTES_MAX: usize = 256;
+
+/// The last change of a key or tombstone under each tracked directory. A directory is absent if that change is not
+/// newer than the last reaped tombstone, whose index is the minimum for every prefix.
+pub type Directories = OrdMap<Arc<str>, Index>;
+
+/// The tracked directories that contain a key.
+fn directories(key: &str) -> impl Iterator<Item = &str> {
+    let slashes = key.bytes().take(NAME_BYTES_MAX).enumerate().filter(|(_, byte)| *byte == b'/');
+    slashes.take(DEPTH_MAX).map(|(at, _)| &key[..=at])
+}
+
+impl State {
+    /// Records the change or deletion of a key.
+    pub(in crate::state) fn note_key_change(&mut self, key: &str, index: Index) {
+        if index <= self.indexes.tombstones_reaped {
+            return;
+        }
+        for directory in directories(key) {
+            match self.kv_directories.get_mut(directory) {
+                Some(newest) => *newest = index.max(*newest),
+                None => _ = self.kv_directories.insert(directory.into(), index),
+            }
+        }
+    }
+
+    /// Drops the directories that have not changed since the last reaped tombstone.
+    pub(super) fn reap_directories(&mut self) {
+        let old = self.kv_directories.iter().filter(|(_, newest)| **newest <= self.indexes.tombstones_reaped);
+        for directory in old.map(|(directory, _)| directory.clone()).collect::<Vec<_>>() {
+            self.kv_directories.remove(&directory);
+        }
+    }
+
+    /// The entry of a prefix, or zero if it is absent; `None` if the prefix is not a tracked directory.
+    pub(super) fn directory_index(&self, prefix: &str) -> Option<Index> {
+        (directories(prefix).last()? == prefix).then(|| self.kv_directories.get(prefix).copied().unwrap_or(0))
+    }
+
+    /// Whether the table equals one that is rebuilt from all keys and tombstones.
+    pub(super) fn has_exact_directories(&self) -> bool {
+        let mut rebuilt = State { indexes: self.indexes, ..State::default() };
+        self.kv.values().for_each(|entry| rebuilt.note_key_change(&entry.key, entry.modify_index));
+        self.tombstones.iter().for_each(|(key, index)| rebuilt.note_key_change(key, *index));
+        rebuilt.kv_directories == self.kv_directories
+    }
+}

@@ -1,0 +1,160 @@
+//! Splits a list into batches of a few records, and recognizes the batches that a change did not affect.
+
+use std::cmp::Ordering;
+use std::sync::{Arc, Weak};
+
+use agent_core::split_mix::mixed;
+use agent_core::state::catalog::{HealthInstance, OnNode, ServiceTags};
+use agent_core::state::tables::{Check, KvEntry};
+
+/// The average number of records in a batch.
+const RECORDS_MEAN: usize = 16;
+
+/// The most records in a batch.
+const RECORDS_MAX: usize = 64;
+
+/// An entry with a larger value ends its batch, which bounds the size of a batch, in bytes.
+const VALUE_BYTES_MAX: usize = 4 << 10;
+
+/// The memory of a record in a [`BatchId`], with an allowance for the addresses of replaced records, in bytes.
+const RECORD_BYTES: usize = 48;
+
+/// A record of the state. A change replaces its `Arc`.
+pub trait Listed: Send + Sync + 'static {
+    /// Whether a batch ends after this record. It depends only on the record, so that adding or removing a record
+    /// does not move the boundaries of the other batches.
+    fn ends_batch(&self) -> bool;
+}
+
+impl Listed for HealthInstance {
+    fn ends_batch(&self) -> bool {
+        is_boundary(self.key())
+    }
+}
+
+impl Listed for Check {
+    fn ends_batch(&self) -> bool {
+        is_boundary(self.key())
+    }
+}
+
+impl Listed for ServiceTags {
+    fn ends_batch(&self) -> bool {
+        is_boundary((&self.name, ""))
+    }
+}
+
+impl Listed for KvEntry {
+    fn ends_batch(&self) -> bool {
+        self.value.len() > VALUE_BYTES_MAX || is_boundary((&self.key, ""))
+    }
+}
+
+/// True for one key in [`RECORDS_MEAN`].
+fn is_boundary((first, second): (&str, &str)) -> bool {
+    let hash =
+        |hash, text: &str| text.bytes().fold(hash, |hash: u64, byte| hash.wrapping_mul(257).wrapping_add(byte.into()));
+    mixed(hash(hash(1, first), second)).is_multiple_of(RECORDS_MEAN as u64)
+}
+
+/// The identity of a batch: the addresses of its records. Two batches with the same identity have the same records.
+///
+/// It keeps no record alive, but prevents the reuse of their addresses.
+#[derive(Debug)]
+pub(super) struct BatchId(Vec<Weak<dyn Send + Sync>>);
+
+impl BatchId {
+    fn of<T: Listed>(records: &[&Arc<T>]) -> BatchId {
+        let weak = |record: &&Arc<T>| -> Weak<dyn Send + Sync> { Arc::<T>::downgrade(record) };
+        BatchId(records.iter().map(weak).collect())
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = usize> {
+        self.0.iter().map(|record| record.as_ptr().addr())
+    }
+
+    pub fn size_bytes(&self) -> usize {
+        self.0.len() * RECORD_BYTES
+    }
+}
+
+impl Ord for BatchId {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.addresses().cmp(other.addresses())
+    }
+}
+
+impl PartialOrd for BatchId {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for BatchId {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for BatchId {}
+
+/// A few consecutive records of a list.
+pub(super) struct Batch<'a> {
+    /// `None` if the batch cannot be reused.
+    pub id: Option<BatchId>,
+    pub records: usize,
+    /// Filters the records and encodes them as a complete array or object.
+    pub encode: Box<dyn FnOnce() -> Vec<u8> + Send + 'a>,
+}
+
+/// The batches of a list, in order.
+pub struct Batches<'a> {
+    pub(super) brackets: [u8; 2],
+    pub(super) batches: Box<dyn Iterator<Item = Batch<'a>> + Send + 'a>,
+}
+
+impl<'a> Batches<'a> {
+    /// Batches that are reused while their records are unchanged. The result of `encode`, an array, may depend only on
+    /// the records and on the request.
+    pub fn reusable<T: Listed>(
+        records: impl Iterator<Item = &'a Arc<T>> + Send + 'a,
+        encode: impl Fn(&[&'a Arc<T>]) -> Vec<u8> + Copy + Send + 'a,
+    ) -> Self {
+        let mut records = records.fuse();
+        Batches::from_fn(move || {
+            let mut batch = Vec::with_capacity(RECORDS_MAX);
+            for record in records.by_ref().take(RECORDS_MAX) {
+                batch.push(record);
+                if record.ends_batch() {
+                    break;
+                }
+            }
+            Batch { id: Some(BatchId::of(&batch)), records: batch.len(), encode: Box::new(move || encode(&batch)) }
+        })
+    }
+
+    /// Batches that are encoded every time. `encode` returns an array.
+    pub fn of_records<T: Send + 'a>(
+        records: impl IntoIterator<Item = T, IntoIter: Send + 'a>,
+        encode: impl Fn(&[T]) -> Vec<u8> + Copy + Send + 'a,
+    ) -> Self {
+        let mut records = records.into_iter().fuse();
+        Batches::from_fn(move || {
+            let batch: Vec<T> = records.by_ref().take(RECORDS_MEAN).collect();
+            Batch { id: None, records: batch.len(), encode: Box::new(move || encode(&batch)) }
+        })
+    }
+
+    /// The same batches, which are objects instead of arrays.
+    pub fn into_object(self) -> Self {
+        Batches { brackets: *b"{}", ..self }
+    }
+
+    /// The list ends at the first empty batch.
+    fn from_fn(next: impl FnMut() -> Batch<'a> + Send + 'a) -> Self {
+        Batches {
+            brackets: *b"[]",
+            batches: Box::new(std::iter::repeat_with(next).take_while(|batch| batch.records > 0)),
+        }
+    }
+}
