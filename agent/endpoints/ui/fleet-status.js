@@ -114,8 +114,8 @@ export function fleetIssues({ Causes: causes, Offline: offline, Warning: warning
       href: linkToFleet('', { cause }),
     })),
     rollout?.Failure && { condition: rollout.Phase === 'undone' ? 'warning' : 'failing', title: `The ${describeRollout(rollout)}`, detail: rollout.Failure, href: linkToRollout() },
-    offline && { condition: 'warning', title: `${sitesAre(offline)} offline`, href: linkToFleet('', { show: 'offline' }) },
-    warning && { condition: 'warning', title: warnings(warning), href: linkToFleet('', { show: 'warning' }) },
-    pending && { condition: 'warning', title: approvals(pending), href: linkTo('approvals', '', { dc: '' }) },
+    offline && { condition: 'warning', title: `${sitesAre(offline)} offline`, note: 'An offline site cannot report problems.', href: linkToFleet('', { show: 'offline' }) },
+    warning && { condition: 'warning', title: warnings(warning), note: 'A health check has a warning.', href: linkToFleet('', { show: 'warning' }) },
+    pending && { condition: 'warning', title: approvals(pending), note: 'Check the fingerprint before you approve.', href: linkTo('approvals', '', { dc: '' }) },
   ].flatMap(issue => issue || []);
 }

@@ -24,7 +24,6 @@ const FILTERS = {
 /** @param {{ route: Route }} props */
 export function Fleet({ route }) {
   const { summary, rollout, answers: [answer] } = useFleet();
-  const [showsAll, setShowsAll] = useState(false);
   const at = useNow();
   if (!answer.data) return html`<${Instead} answer=${answer} />`;
   if (!summary) return html`<div class="empty">
@@ -33,25 +32,47 @@ export function Fleet({ route }) {
     <pre>lictor invite -site</pre>
   </div>`;
 
-  // The results of a link or a search must not be pushed off the screen by the causes.
-  const isDrillDown = ['cause', 'label', 'show', 'after'].some(name => route.query.get(name));
-  const shownMax = showsAll ? Infinity : CAUSES_SHOWN;
-  const issues = fleetIssues(summary, undefined, shownMax);
-  const hidden = summary.CauseCount - Math.min(summary.Causes.length, shownMax);
+  // The causes would push the results of a search or filter off the screen.
+  const isFiltered = ['find', 'show', 'cause', 'label', 'after'].some(name => route.query.get(name));
   const fine = answer.error ? 'The current status is unknown' : 'No problems reported';
   return html`
     <div class="headline">
       <h1 aria-live="polite">${sentence(fleetPhrases(summary, rollout)) || fine}</h1>
       <p>${many(summary.Online + summary.Offline, 'site')}, ${summary.Online.toLocaleString('en')} online</p>
     </div>
-    ${!isDrillDown && rollout && html`<${RolloutCard} rollout=${rollout} />`}
-    ${!isDrillDown && issues.length > 0 && html`<section aria-label="Needs attention" class="causes">
-      ${issues.map(issue => html`<${IssueCard} key=${issue.href} ...${issue} at=${at} />`)}
-      ${hidden > 0 && html`<p class="more">
-        ${showsAll ? `and ${many(hidden, 'less common cause')}` : html`<button type="button" onClick=${() => setShowsAll(true)}>Show ${many(hidden, 'more cause')}</button>`}
-      </p>`}
-    </section>`}
+    <${Tools} route=${route} summary=${summary} />
+    ${!isFiltered && rollout && html`<${RolloutCard} rollout=${rollout} />`}
+    ${!isFiltered && html`<${Causes} summary=${summary} at=${at} />`}
     <${Sites} ...${{ route, summary, at }} />`;
+}
+
+/** @param {{ route: Route, summary: Summary }} props */
+function Tools({ route, summary }) {
+  const { show, cause } = Object.fromEntries(route.query);
+  const choose = (/** @type {string} */ name) => narrow(route, { show: name, cause: '', after: '' });
+  return html`<div class="tools">
+    <${Search} route=${route} what="Find a site by name or label" />
+    <div class="choice" role="group" aria-label="Show">
+      <button type="button" aria-pressed=${!show && !cause} onClick=${() => choose('')}>All</button>
+      ${Object.entries(FILTERS).filter(([name, { count }]) => count(summary) > 0 || name === show).map(([name, { condition, count }]) => html`
+        <button type="button" key=${name} aria-pressed=${name === show} onClick=${() => choose(name)}>
+          ${condition && html`<${State} of=${condition} />`}${name} <b>${count(summary).toLocaleString('en')}</b>
+        </button>`)}
+    </div>
+  </div>`;
+}
+
+/** @param {{ summary: Summary, at: number }} props */
+function Causes({ summary, at }) {
+  const [shownMax, setShownMax] = useState(CAUSES_SHOWN);
+  const issues = fleetIssues(summary, undefined, shownMax);
+  const [collapsed, unlisted] = [summary.Causes.length - shownMax, summary.CauseCount - summary.Causes.length];
+  return issues.length > 0 && html`<section aria-label="Needs attention" class="causes">
+    ${issues.map(issue => html`<${IssueCard} key=${issue.href} ...${issue} at=${at} />`)}
+    ${collapsed > 0
+      ? html`<p class="more"><button type="button" onClick=${() => setShownMax(Infinity)}>Show ${many(collapsed, 'more cause')}</button></p>`
+      : unlisted > 0 && html`<p class="more">and ${many(unlisted, 'less common cause')}</p>`}
+  </section>`;
 }
 
 /** @param {{ route: Route, summary: Summary, at: number }} props */
@@ -60,18 +81,7 @@ function Sites({ route, summary, at }) {
   const filter = Object.hasOwn(FILTERS, show) ? FILTERS[show].query : {};
   const answer = useSites({ ...filter, ...(cause && { cause, status: 'online' }), ...(label && { label }), ...(find && { search: find.trim() }) }, after);
   const causeText = summary.Causes.find(({ ID }) => ID === cause)?.Text ?? cause;
-  const choose = (/** @type {string} */ name) => narrow(route, { show: name, cause: '', after: '' });
   return html`<section aria-label="Sites">
-    <div class="tools">
-      <${Search} route=${route} what="Find a site by name or label" />
-      <div class="choice" role="group" aria-label="Show">
-        <button type="button" aria-pressed=${!show && !cause} onClick=${() => choose('')}>All</button>
-        ${Object.entries(FILTERS).filter(([name, { count }]) => count(summary) > 0 || name === show).map(([name, { condition, count }]) => html`
-          <button type="button" key=${name} aria-pressed=${name === show} onClick=${() => choose(name)}>
-            ${condition && html`<${State} of=${condition} />`}${name} <b>${count(summary).toLocaleString('en')}</b>
-          </button>`)}
-      </div>
-    </div>
     ${(cause || label) && html`<p class="note filter">
       <b>${[causeText, label && `Sites with the label ${label}`].filter(Boolean).join('. ')}</b><a class="button" href=${linkToFleet()}>Show all</a>
     </p>`}
@@ -107,6 +117,13 @@ function Row({ site, at }) {
   </a></li>`;
 }
 
+/** @param {MouseEvent & { target: Element }} event */
+function toTop(event) {
+  if (!event.target.matches('a')) return;
+  scrollTo(0, 0);
+  document.getElementById('main')?.focus({ preventScroll: true });
+}
+
 /**
  * The number of matches, and links to the first and the next page.
  * @param {{ route: Route, answer: ReturnType<typeof useSites> }} props
@@ -115,7 +132,7 @@ export function Pages({ route, answer: { data: sites = [], total = 0, next } }) 
   const link = (/** @type {string} */ after) => linkTo(route.page, '', { ...Object.fromEntries(route.query), after });
   const isFirst = !route.query.get('after');
   if (isFirst && !next) return null;
-  return html`<nav class="pages" aria-label="Pages of sites">
+  return html`<nav class="pages" aria-label="Pages of sites" onClick=${toTop}>
     <span>${sites.length} of ${many(total, 'site')}</span>
     ${!isFirst && html`<a class="button" href=${link('')}>First page</a>`}
     ${next && html`<a class="button" href=${link(next)}>Next page</a>`}

@@ -5,7 +5,8 @@ import { PendingDevices } from './approvals.js';
 import { conditionOf, labelsOf, linkToFleet } from './fleet-status.js';
 import { html, useState } from './html.js';
 import { useAnswer, useLive } from './live.js';
-import { contains, Copy, Icon, Instead, many, Search, State, useNow } from './parts.js';
+import { contains, Copy, Icon, Instead, many, Refused, Search, State, useNow } from './parts.js';
+import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
 import { duration } from './time.js';
 
@@ -30,6 +31,7 @@ function Known({ site, route, path }) {
   const at = useNow();
   const { Name: name, Status: status, Since: since } = site;
   const isOnline = status === 'online';
+  const [mayReadAgent] = useAllowed(['agent', 'read', site.Device?.Node]);
   const view = (isOnline && route.query.get('view')) || '';
   const presence = { online: 'Online', offline: 'Offline', pending: 'Waiting for approval', removed: 'Removed' }[status];
   return html`
@@ -39,8 +41,8 @@ function Known({ site, route, path }) {
       <p class="tags">${labelsOf(site).map(label => html`<a href=${linkToFleet('', { label })}><i>${label}</i></a>`)}</p>
     </div>
     ${isOnline && html`<nav class="tools" aria-label="Views of the site"><div class="choice">
-      ${Object.entries(VIEWS).map(([id, title]) => html`<a class="button" href=${linkToFleet(name, { view: id })} aria-current=${id === view ? 'page' : undefined}>${title}</a>`)}
-      <a class="button" href=${linkTo('services', '', { dc: name })}>Browse services</a>
+      ${mayReadAgent && Object.entries(VIEWS).map(([id, title]) => html`<a class="button" href=${linkToFleet(name, { view: id })} aria-current=${id === view ? 'page' : undefined}>${title}</a>`)}
+      <a class="button" href=${linkTo('services', '', { dc: name })}>Services</a>
     </div></nav>`}
     ${view === 'log' ? html`<${Log} route=${route} path=${`${path}/agent/monitor`} />`
       : view === 'metrics' ? html`<${Metrics} route=${route} path=${`${path}/agent/metrics`} />`
@@ -136,7 +138,7 @@ function Metrics({ route, path }) {
       <${Search} route=${route} what="Find a metric" />
       <button type="button" onClick=${() => setTurn(turn + 1)}>Refresh</button>
     </div>
-    <${Instead} answer=${answer.error ? { error: answer.error } : answer} />
+    ${answer.error ? html`<${Refused} what="Could not load the metrics" failure=${answer.error} />` : html`<${Instead} answer=${answer} />`}
     <ul class="rows metrics">${rows.slice(0, METRICS_SHOWN).map(([name, labels, value]) => html`<li class="row">
       <code>${name}</code><span class="said">${labels}</span><span class="amount">${value}</span>
     </li>`)}</ul>
