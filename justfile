@@ -158,12 +158,18 @@ ui *FLOWS: plugins
     fi
     node --test tests/ui/
     cargo build --workspace --all-targets --quiet
-    timeout 300 tests/ui/flows.py "${CARGO_TARGET_DIR:-target}/debug/lictor" {{FLOWS}}
+    timeout 600 tests/ui/flows.py "${CARGO_TARGET_DIR:-target}/debug/lictor" {{FLOWS}}
 
-# Start a demo cluster with changing services. Edits to the UI's files appear when you reload the page.
-demo:
+# Start a demo: a `cluster` with changing services, or a `fleet` of 20 sites with a bad rollout.
+demo KIND="cluster":
+    @[[ "{{KIND}}" =~ ^(cluster|fleet)$ ]] || { echo "unknown demo {{KIND}}: use cluster or fleet" >&2; exit 2; }
     cargo build --workspace --quiet
-    tests/ui/demo.py "${CARGO_TARGET_DIR:-target}/debug/lictor"
+    tests/ui/{{ if KIND == "fleet" { "demo_fleet" } else { "demo" } }}.py "${CARGO_TARGET_DIR:-target}/debug/lictor"
+
+# Measure how long the web UI's pages take to open at a hub with SITES simulated sites.
+ui-speed SITES="5000":
+    cargo build --workspace --quiet
+    tests/ui/fleet_speed.py "${CARGO_TARGET_DIR:-target}"/debug/{lictor,bench} {{SITES}}
 
 # Run only the tests that use real processes and third-party clients.
 real *ARGS:

@@ -29,7 +29,7 @@ class Site:
         try:
             until(self.is_up, 60)
         except BaseException:
-            self.stop()
+            self.kill()
             raise
 
     def is_up(self):
@@ -41,6 +41,11 @@ class Site:
 
     def stop(self):
         self.agent.terminate()
+        self.agent.wait()
+
+    def kill(self):
+        """Ends the agent without waiting for its shutdown, which takes seconds at a hub or a site."""
+        self.agent.kill()
         self.agent.wait()
 
     def api(self, method, path, body=None):

@@ -12,6 +12,7 @@ import urllib.request
 
 from browser import Browser, until
 from agent_site import DENY, MASTER, Site
+from fleet_flows import devices_are_approved_replaced_and_rejected, failing_sites_are_grouped_by_cause, rollouts_are_controlled
 from plots import measured_values_are_plotted
 from status_flows import failing_template_is_a_problem, hung_agent_is_detected, instances_show_their_tags
 
@@ -376,8 +377,9 @@ def files_are_small(site, browser):
 OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests_for_a_reason, text_stays_text, key_is_made_changed_and_brought_back,
         nobody_is_overwritten, folder_is_copied_and_deleted_alone, browsers_follow_keys, rules_of_the_mesh_are_written, cluster_and_agent_are_shown, lost_agent_is_said_and_found_again, keyboard_is_enough,
         fits_small_screens, words_can_be_read, many_nodes_open_quickly, idle_page_is_quiet, files_are_small,
-        hung_agent_is_detected, failing_template_is_a_problem, instances_show_their_tags]
-WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted]
+        hung_agent_is_detected, failing_template_is_a_problem, instances_show_their_tags, failing_sites_are_grouped_by_cause]
+WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted,
+               rollouts_are_controlled, devices_are_approved_replaced_and_rejected]
 
 
 def run(flow, lictor, browser, folder):
@@ -396,7 +398,7 @@ def run(flow, lictor, browser, folder):
         print(f"The page said:\n{browser.text()[:1000]}\n{browser.complaints()}", flush=True)
         return False
     finally:
-        site.stop()
+        site.kill()
 
 
 def main():

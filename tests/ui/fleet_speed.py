@@ -1,0 +1,99 @@
+#!/usr/bin/env python3
+"""Measures how long the pages of a large hub take to open. The sites are the simulated ones of tests/bench.
+
+    tests/ui/fleet_speed.py path/to/lictor path/to/bench [SITES]
+
+Each page is loaded several times with an empty browser cache. The browser's clock measures the time from the start of
+the navigation until the first frame that shows the page's data.
+"""
+import contextlib
+import pathlib
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+
+from agent_site import Site
+from browser import Browser, until
+from fleet_sites import Sites
+
+LOADS = 5
+# The name of each page, its address, and an element that exists only after its data has arrived.
+PAGES = [
+    ("start page", "#/", ".cause"),
+    ("fleet", "#/fleet", ".sites .row"),
+    ("failing sites", "#/fleet?show=failing", ".sites .row"),
+    ("search", "#/fleet?find=shop-42", ".sites .row"),
+    ("site", "#/fleet/shop-10", ".facts"),
+    ("rollout", "#/rollout", ".stages .row"),
+    ("approvals", "#/approvals", ".empty"),
+    ("cluster", "#/cluster", "[aria-label=Members]"),
+]
+OBSERVER = """new MutationObserver((_, observer) => {
+  if (!document.querySelector(%r)) return;
+  observer.disconnect();
+  requestAnimationFrame(() => (window.shownAt = performance.now()));
+}).observe(document, { childList: true, subtree: true })"""
+API_BYTES = "return performance.getEntriesByType('resource').filter(one => one.initiatorType === 'fetch').reduce((sum, one) => sum + one.decodedBodySize, 0)"
+
+
+def devtools(browser: Browser, command: str, **parameters: object) -> dict:
+    return browser.call("goog/cdp/execute", {"cmd": command, "params": parameters})
+
+
+def measure(browser: Browser, url: str, element: str) -> str:
+    script = devtools(browser, "Page.addScriptToEvaluateOnNewDocument", source=OBSERVER % element)
+    times = []
+    for _ in range(LOADS):
+        devtools(browser, "Network.clearBrowserCache")
+        browser.open(url)
+        times.append(until(lambda: browser.js("return window.shownAt"), 60))
+    devtools(browser, "Page.removeScriptToEvaluateOnNewDocument", **script)
+    return f"{statistics.median(times):.0f} ms | {max(times):.0f} ms | {browser.js(API_BYTES) / 1024:.0f} KiB"
+
+
+def check_paging(hub: Site, browser: Browser) -> None:
+    """The browser tests have too few sites for a second page."""
+    names = [site["Name"] for site in hub.api("GET", "/v1/sites?limit=100")]
+    browser.open(hub.ui + "#/fleet")
+    until(lambda: browser.text(".sites b").split() == names[:50])
+    if len(names) > 50:
+        browser.press("Next page")
+        until(lambda: browser.text(".sites b").split() == names[50:])
+
+
+def wait_for_sites(hub: Site, count: int, revision: int) -> None:
+    until(lambda: time.sleep(1) or hub.api("GET", "/v1/sites/summary")["Revisions"].get(str(revision)) == count, 600)
+
+
+def keys(value: int) -> str:
+    return f'assignment "base" {{ keys "config/" {{ values = {{ version = "{value}" }} }} }}'
+
+
+def main() -> None:
+    lictor, bench, count = sys.argv[1], sys.argv[2], int(sys.argv[3]) if len(sys.argv) > 3 else 5000
+    with contextlib.ExitStack() as stack:
+        folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        hub = Site(lictor, folder, flags=["-datacenter=hub", "-log-level=warn"])
+        stack.callback(hub.kill)
+        sites = Sites(hub)
+        invitation = hub.run("invite", "-site", f"-uses={count}", "-label=ring=1", "-label=country=de")
+        revision = sites.apply(keys(1))
+        simulated = stack.enter_context(subprocess.Popen([bench, "serve-sites", invitation, str(count)]))
+        stack.callback(simulated.terminate)
+        wait_for_sites(hub, count, revision)
+        wait_for_sites(hub, (count + 9) // 10, sites.apply(keys(2), "-stages=10%,50%", "-wait=1h"))
+
+        browser = Browser(folder)
+        stack.callback(browser.end)
+        summary = hub.api("GET", "/v1/sites/summary")
+        print(f"{summary['Online']} sites online, {summary['Failing']} failing, with a rollout in progress\n")
+        print("| Page | Median | Slowest | API responses |\n|---|---|---|---|")
+        for name, address, element in PAGES:
+            print(f"| {name} | {measure(browser, hub.ui + address, element)} |", flush=True)
+        check_paging(hub, browser)
+
+
+if __name__ == "__main__":
+    main()
