@@ -133,6 +133,10 @@ worlds COUNT="1000" FIRST="0":
     seq {{FIRST}} 25 $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} \
         env SEED={} SEEDS=25 cargo test -p sim --quiet --test agents one_world -- --nocapture
 
+# Compare a client agent's views with direct reads, under faults: COUNT seeds starting at FIRST.
+views COUNT="500" FIRST="0":
+    SEED={{FIRST}} SEEDS={{COUNT}} cargo test -p features -p sim --quiet --test agents views_equal_direct_reads
+
 # Simulate a week at a small site in an optimized build: COUNT seeds starting at FIRST, on all cores.
 week COUNT="100" FIRST="0":
     cargo test --workspace --test week --no-run --quiet --config profile.dev.opt-level=1

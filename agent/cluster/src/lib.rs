@@ -12,6 +12,7 @@
 //! | [`ca`] | Agent certificates from the built-in CA |
 //! | [`wan`], [`replication`] | Connections to other datacenters, and the data replicated from them |
 //! | [`notify`] | Alerts and their delivery |
+//! | [`views`] | Subscriptions to services at the servers or in other datacenters |
 //! | [`load_shedding`] | Memory and rate limits |
 //!
 //! # Forwarding
@@ -46,6 +47,7 @@ pub mod peering;
 pub mod replication;
 pub mod rpc;
 mod server;
+pub mod views;
 pub mod wan;
 
 pub use server::{Server, ServerError};

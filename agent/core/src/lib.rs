@@ -69,6 +69,7 @@ pub mod replication;
 pub mod split_mix;
 pub mod state;
 pub mod store;
+pub mod subscription;
 pub mod token_bucket;
 pub mod wan;
 pub mod watch;

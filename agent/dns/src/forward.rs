@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, RecursorResponses};
+use agent_cluster::views::Contents;
 use agent_cluster::wan::RemoteQueryResult;
 use agent_core::dns::DnsConfig;
 use agent_core::query::Query;
@@ -43,6 +44,11 @@ pub trait ServerResolver: Send + Sync {
     /// Has any server answer. `None` when none can be reached, as soon as that is known; the future is dropped when the
     /// answer would come too late.
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>>;
+
+    /// A current local copy of all records that the answer to a packet needs, if there is one.
+    fn current_view(&self, _packet: &[u8], _config: &DnsConfig) -> Option<Arc<Contents>> {
+        None
+    }
 }
 
 /// Resolves DNS questions in remote datacenters.
@@ -59,7 +65,7 @@ pub trait RemoteResolver: Send + Sync {
 
 /// What a client has instead of a catalog.
 pub(super) struct Forwarder {
-    servers: Arc<dyn ServerResolver>,
+    pub(super) servers: Arc<dyn ServerResolver>,
     places: Arc<Semaphore>,
     /// The policy that was encoded last.
     policy: ArcSwap<(Arc<DnsConfig>, Arc<[u8]>)>,

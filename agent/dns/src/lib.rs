@@ -4,6 +4,7 @@
 //! udp, tcp, encrypted -+-> cache      encoded service answers, for UDP
 //!                      +-> respond    packet -> question -> answer from the published state -> packet
 //!                            +-> recursor                      names outside the domain
+//!                            +-> local                         services, from a client agent's views
 //!                            +-> forward -> RPC -> responder   the catalog, from a client agent
 //! ```
 //!
@@ -22,6 +23,7 @@ mod client_tests;
 mod encrypted;
 mod forward;
 mod fragment;
+mod local;
 pub mod packet;
 pub mod policy;
 mod recursor;
@@ -57,7 +59,8 @@ use stream::StreamHandler;
 
 pub use encrypted::{EncryptedAddresses, EncryptedDns};
 pub use forward::{RemoteResolver, ServerResolver};
-pub use remote::{ServersDns, WanDns, remote_query};
+pub use local::ServersDns;
+pub use remote::{WanDns, remote_query};
 pub use responder::{DnsResponder, RemoteLookup};
 
 /// How often a port that is free for TCP may turn out to be taken for UDP, when the system chooses it.

@@ -1,10 +1,9 @@
-//! Forwards DNS queries: from a client agent to its servers, and from a server to other datacenters.
+//! Forwards a server's DNS queries to other datacenters.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_cluster::acl::{AccessControl, TokenUse};
-use agent_cluster::client::Servers;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError, RemoteQueryResult, Wan};
 use agent_core::plugin::digest::Digest;
@@ -16,16 +15,6 @@ use hickory_proto::serialize::binary::BinEncodable;
 
 use super::packet::{HEADER_BYTES, decode};
 use super::{RemoteResolver, ServerResolver};
-
-/// Forwards the queries of a client agent.
-pub struct ServersDns(pub Arc<Servers>);
-
-impl ServerResolver for ServersDns {
-    fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
-        let servers = Arc::clone(&self.0);
-        Box::pin(async move { servers.dns(&question, &cache_key(&question)).await })
-    }
-}
 
 /// Forwards a server's queries to remote datacenters.
 pub struct WanDns(pub Arc<Wan>, pub Arc<AccessControl>);
@@ -86,7 +75,7 @@ fn fingerprint(packet: &[u8]) -> Digest {
 }
 
 /// The cache key of a question. It omits the policy, because an answer under an older policy is better than none.
-fn cache_key(question: &DnsQuestion) -> Vec<u8> {
+pub(super) fn cache_key(question: &DnsQuestion) -> Vec<u8> {
     let DnsQuestion { head, packet } = question;
     let mut key = vec![u8::from(head.tcp)];
     match decode(packet) {

@@ -359,8 +359,15 @@ impl Responder {
                 })
             }
             Catalog::AtServers(asking) => {
-                self.with_view(&asking.nothing, None, seed, &self.nothing_resolved, |view, _| {
-                    relay(view, bytes, transport, out)
+                let contents = asking.servers.current_view(bytes, &self.config.load());
+                let local = contents.as_ref().and_then(|contents| contents.instances());
+                let state = local.map_or(&asking.nothing, |local| &local.state);
+                self.with_view(state, None, seed, &self.nothing_resolved, |view, config| {
+                    let Some(local) = local else { return relay(view, bytes, transport, out) };
+                    match cache.is_some_and(|cache| cache.answer(&view, config, local.cursor.permissions, bytes, out)) {
+                        true => ResponseOutcome { next: Next::Send, asked: QueryKind::Domain },
+                        false => respond(view, bytes, transport, out),
+                    }
                 })
             }
         };

@@ -35,6 +35,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::snapshot::status::BackupStatus;
 use super::stream::shared::NextEvents;
+use super::subscription::Subscriptions;
 use super::ui::sessions::Sessions;
 use super::{BodyCache, Limits, ListCache};
 
@@ -120,6 +121,8 @@ pub struct AgentApi {
     pub sessions: Sessions,
     /// The pending events that streams share.
     pub next_events: NextEvents,
+    /// The views of remote data, and the subscriptions of other agents.
+    pub subscriptions: Subscriptions,
     /// The outcome of scheduled backups, if they are configured.
     pub backup: ArcSwapOption<BackupStatus>,
     /// The cached leaf certificates.
@@ -179,6 +182,7 @@ pub enum Api {
 impl Api {
     /// Evicts all cached responses.
     pub fn forget(&self) {
+        self.subscriptions.clear();
         match self {
             Api::Server(server) => {
                 server.encoded.clear();

@@ -33,6 +33,10 @@ impl ClientApi {
     /// # Errors
     /// 500 with Consul's message if no server responds.
     pub async fn by_server(&self, request: &Request) -> Result<Response, ApiError> {
+        // A server accepts polls from any agent, so those of HTTP clients must end here.
+        if request.path == agent_cluster::views::wire::PATH {
+            return Err(ApiError::denied());
+        }
         let servers = &self.servers;
         let options = match request.method {
             Method::GET => ReadOptions::parse(self, request).ok(),
@@ -159,6 +163,7 @@ impl ClientApi {
     /// Drops everything that is cached for a token that the servers no longer know.
     fn evict(&self, secret: &str) {
         self.servers.seen.evict_ending_with(&token_suffix(secret));
+        self.subscriptions.evict_token(secret);
         // The result is always "unknown token".
         let _ = self.access.record(secret, Lookup::Unknown);
     }
@@ -190,6 +195,7 @@ impl ServerApi {
         let response = result.map_err(|error| ApiError::internal(error.to_string()))?;
         if rejects_token(request, &response) {
             self.wan.evict_token(datacenter, token);
+            self.subscriptions.views.evict_token(datacenter, token);
         }
         Ok(response)
     }

@@ -62,6 +62,7 @@ mod story_tests;
 mod stream;
 #[cfg(test)]
 mod stream_tests;
+mod subscription;
 pub mod txn;
 mod ui;
 mod usage;
@@ -86,6 +87,7 @@ pub use limits::{Limits, MeshSwitches};
 pub use lists::ListCache;
 pub use site::node_status::run as report_node_status;
 pub use stream::shared::NextEvents;
+pub use subscription::Subscriptions;
 pub use ui::Ui;
 pub use ui::sessions::Sessions;
 

@@ -92,6 +92,9 @@ impl ReadOptions {
             (false, true) => Consistency::Consistent,
             (false, false) => Consistency::Default,
         };
+        if consistency == Consistency::Consistent && request.has("cached") {
+            return Err(ApiError::bad_request("Cannot specify ?cached with ?consistent, conflicting semantics."));
+        }
         let (index, wait) = parse_wait(api, request)?;
         let pairs = request.parameters("node-meta").map(|pair| pair.split_once(':').unwrap_or((pair, "")));
         let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();

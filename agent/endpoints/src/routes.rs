@@ -17,6 +17,7 @@ use hyper::{Method, StatusCode};
 
 use super::identify::{self, identify, identify_here};
 use super::read::{ReadOptions, check_namespace};
+use super::subscription::{self, Via};
 use super::{
     AgentApi, Api, ServerApi, acl, agent, autopilot, catalog, coordinate, event, health, invitation, keyring, kv,
     notify, operator, plugin, query, session, site, snapshot, status, txn, ui, wan, wan_addresses,
@@ -202,6 +203,7 @@ const FAMILIES: &[&[Route]] = &[
     site::ROUTES,
     snapshot::ROUTES,
     status::ROUTES,
+    subscription::ROUTES,
     txn::ROUTES,
     ui::ROUTES,
     super::usage::ROUTES,
@@ -407,7 +409,10 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
             as_wanted(api, request, answered).await
         }
         (Handler::Server(_), Api::Client(client)) => {
-            let answered = Box::pin(client.by_server(request)).await;
+            let answered = match subscription::applies_to(request) {
+                true => Box::pin(subscription::read(Via::Servers(client), request)).await,
+                false => Box::pin(client.by_server(request)).await,
+            };
             as_wanted(api, request, answered).await
         }
     }
@@ -453,6 +458,9 @@ async fn answer_at_server(
 ) -> Result<Response, ApiError> {
     identify(api, request, route).await?;
     if let Some(datacenter) = check(api, request, route)? {
+        if subscription::applies_to(request) {
+            return Box::pin(subscription::read(Via::Datacenter(api, datacenter), request)).await;
+        }
         return Box::pin(api.forward_to_datacenter(datacenter, request)).await;
     }
     if let Some(peer) = named_peer(request).map(str::to_owned) {
@@ -532,7 +540,8 @@ pub(crate) fn no_path_to_datacenter() -> ApiError {
 /// The response, an error logged and in Consul's form.
 fn shown(request: &Request, answered: Result<Response, ApiError>) -> Response {
     match answered {
-        Ok(mut response) => {
+        Ok(response) => {
+            let mut response = subscription::mark_cached(request, response);
             if request.method == Method::GET && request.authorizer.has_refused() && response.status.is_success() {
                 response.header(&names::FILTERED, HeaderValue::from_static("true"));
             }

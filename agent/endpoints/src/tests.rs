@@ -268,7 +268,9 @@ async fn server(
     let (renewed, renewals) = mpsc::channel(16);
     let (control, limits) = (control::channel().0, Limits::default());
     let gossip = pool().await;
+    let views = agent_cluster::views::Views::new(env.clone(), Arc::clone(&metrics), "n1", 16 << 20);
     let agent = AgentApi {
+        subscriptions: crate::Subscriptions::new(&env, views),
         agent_tls: Arc::default(),
         https_tls: Arc::default(),
         metrics,

@@ -64,5 +64,6 @@ mod supervised;
 mod template;
 mod template_reloads;
 mod tidy;
+mod views;
 mod wan_repairs;
 mod watch;

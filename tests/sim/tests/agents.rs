@@ -103,6 +103,17 @@ fn alerts_arrive_in_order_through_outages_and_leader_changes() {
     }
 }
 
+/// The seeds from `SEED`, as many as `SEEDS` says; without them a few.
+#[test]
+fn views_equal_direct_reads() {
+    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let (first, count) = (number("SEED").unwrap_or(0), number("SEEDS").unwrap_or(seeds::selected(6, 500).end));
+    for seed in first..first + count {
+        let report = sim::agents::views::run(seed);
+        assert!(report.broken.is_empty(), "{}\n{:#?}\njust views 1 {seed}", report.tail, report.broken);
+    }
+}
+
 /// The first seed that finds a bug, with what it says.
 fn first_to_find(bugs: Bugs) -> (u64, String) {
     let found = (0..40).find_map(|seed| Some((seed, world(seed, bugs).broken.into_iter().next()?)));

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use agent_core::client::last_seen::StaleCache;
 use agent_http::message::Response;
@@ -58,8 +59,7 @@ impl StaleResponses {
             return self.entries().forget(question.as_bytes());
         }
         let Some(cached) = CachedResponse::of(response) else { return };
-        let headers = cached.headers.iter().map(|(name, value)| (name.as_str().len() + value.len()).max(64));
-        let size = cached.body.len() + headers.sum::<usize>();
+        let size = cached.bytes();
         self.entries().keep(self.env.now(), question.as_bytes(), cached, size);
     }
 
@@ -80,12 +80,14 @@ impl StaleResponses {
 }
 
 impl StaleDnsAnswers {
-    /// Caches and returns a fresh answer, or falls back to the cached one after an error.
+    /// Caches and returns a fresh answer. After an error, falls back to an answer that is `newer` than the given age,
+    /// or else to the cached one.
     pub fn or_cached<E: fmt::Display>(
         &self,
         cache_key: &[u8],
         token: &str,
         answered: Result<DnsAnswer, E>,
+        newer: impl FnOnce(Duration) -> Option<DnsAnswer>,
     ) -> Option<DnsAnswer> {
         let key = [&token.len().to_be_bytes()[..], token.as_bytes(), cache_key].concat();
         match answered {
@@ -98,7 +100,9 @@ impl StaleDnsAnswers {
             }
             Err(error) => {
                 tracing::debug!(%error, "no server responded to a DNS query; using cached answers");
-                self.entries().find(&key).map(|(answer, _)| answer)
+                let cached = self.entries().find(&key);
+                let age = cached.as_ref().map_or(Duration::MAX, |(_, since)| self.env.now().saturating_since(*since));
+                newer(age).or(cached.map(|(answer, _)| answer))
             }
         }
     }
@@ -107,9 +111,25 @@ impl StaleDnsAnswers {
 impl CachedResponse {
     /// Copies a response, if it is cacheable.
     pub(crate) fn of(response: &Response) -> Option<CachedResponse> {
+        let is_cacheable = !response.status.is_server_error() && response.headers.contains_key(&names::INDEX);
+        is_cacheable.then(|| CachedResponse::of_whole(response))?
+    }
+
+    /// Copies any response with a complete body.
+    pub fn of_whole(response: &Response) -> Option<CachedResponse> {
         let Response { status, headers, body: Content::Whole(body) } = response else { return None };
-        let is_cacheable = !status.is_server_error() && headers.contains_key(&names::INDEX);
-        is_cacheable.then(|| CachedResponse { status: *status, headers: headers.clone(), body: body.clone() })
+        Some(CachedResponse { status: *status, headers: headers.clone(), body: body.clone() })
+    }
+
+    /// The approximate memory of the response.
+    pub fn bytes(&self) -> usize {
+        let headers = self.headers.iter().map(|(name, value)| (name.as_str().len() + value.len()).max(64));
+        self.body.len() + headers.sum::<usize>()
+    }
+
+    /// The response as it was received.
+    pub fn original(&self) -> Response {
+        Response { status: self.status, headers: self.headers.clone(), body: Content::Whole(self.body.clone()) }
     }
 
     /// The stored form: the status and the headers in postcard, then the body.
@@ -127,7 +147,7 @@ impl CachedResponse {
     }
 
     /// Whether the token of its request has expired.
-    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+    pub fn has_expired(&self, now_ms: u64) -> bool {
         let expires_ms = self.headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
         expires_ms.is_some_and(|expires_ms| now_ms >= expires_ms)
     }
@@ -141,12 +161,17 @@ impl CachedResponse {
     pub fn response(self, age_ms: u64) -> Response {
         let CachedResponse { status, headers, body } = self;
         let mut response = Response { status, headers, body: Content::Whole(body) };
-        response.header(&names::LAST_CONTACT, age_ms.max(1).into());
-        response.header(&names::KNOWN_LEADER, HeaderValue::from_static("false"));
-        response.header(&AGE, (age_ms / 1000).into());
-        if response.headers.contains_key(&names::CONSISTENCY) {
-            response.header(&names::CONSISTENCY, HeaderValue::from_static("stale"));
-        }
+        mark_outdated(&mut response, age_ms);
         response
+    }
+}
+
+/// Sets the headers of a response that may have missed the changes of the last `age_ms`.
+pub fn mark_outdated(response: &mut Response, age_ms: u64) {
+    response.header(&names::LAST_CONTACT, age_ms.max(1).into());
+    response.header(&names::KNOWN_LEADER, HeaderValue::from_static("false"));
+    response.header(&AGE, (age_ms / 1000).into());
+    if response.headers.contains_key(&names::CONSISTENCY) {
+        response.header(&names::CONSISTENCY, HeaderValue::from_static("stale"));
     }
 }

@@ -15,14 +15,25 @@ const LIMIT: Duration = Duration::from_secs(1);
 pub const DNS_STALE_AFTER: Duration = LIMIT.saturating_sub(Duration::from_millis(250));
 
 impl Servers {
-    /// Forwards a query to a server, or returns the answer cached under `cache_key` if none responds.
-    pub async fn dns(&self, question: &DnsQuestion, cache_key: &[u8]) -> Option<DnsAnswer> {
+    /// The token for DNS queries.
+    pub fn dns_token(&self) -> String {
+        self.access.token(TokenUse::Dns)
+    }
+
+    /// Forwards a query to a server. If none responds, returns the answer cached under `cache_key`, unless the caller
+    /// has one that is `newer` than its age.
+    pub async fn dns(
+        &self,
+        question: &DnsQuestion,
+        cache_key: &[u8],
+        newer: impl FnOnce(Duration) -> Option<DnsAnswer>,
+    ) -> Option<DnsAnswer> {
         // Resolvers ask again by themselves.
         let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: Some(LIMIT) };
         let token = self.token(|access| access.token(TokenUse::Dns));
         let answered = self.call_rate_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;
         match self.access.settings.serves_cached() {
-            true => self.dns_cache.or_cached(cache_key, &self.access.token(TokenUse::Dns), answered),
+            true => self.dns_cache.or_cached(cache_key, &self.dns_token(), answered, newer),
             false => answered.ok(),
         }
     }

@@ -13,6 +13,7 @@ mod cache;
 mod catalog;
 mod count;
 mod dns;
+mod poll;
 #[cfg(test)]
 mod tests;
 
@@ -38,7 +39,7 @@ use crate::load_shedding::rate::{Budget, RateLimiter};
 use crate::rpc::{CallError, Pool};
 use count::Count;
 
-pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses};
+pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, mark_outdated};
 pub use catalog::ServersCatalog;
 pub use dns::DNS_STALE_AFTER;
 
@@ -175,11 +176,15 @@ impl Servers {
     where
         F: Future<Output = Result<T, CallError>>,
     {
-        if let Some(rates) = self.rates.get() {
-            let admitted = rates.admit(Budget::Rpc, self.env.now(), &self.metrics);
-            admitted.map_err(|error| ForwardError::Unreachable(error.to_string()))?;
-        }
+        self.admit()?;
         self.ask(patience, call).await
+    }
+
+    /// Counts a request against `limits.rpc_rate`.
+    fn admit(&self) -> Result<(), ForwardError> {
+        let Some(rates) = self.rates.get() else { return Ok(()) };
+        let admitted = rates.admit(Budget::Rpc, self.env.now(), &self.metrics);
+        admitted.map_err(|error| ForwardError::Unreachable(error.to_string()))
     }
 
     /// The number of servers that are alive in gossip.

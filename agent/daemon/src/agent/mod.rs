@@ -37,10 +37,11 @@ use agent_cluster::catalog::Catalog;
 use agent_cluster::gossip::{self, GossipHandle};
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::notify::NotificationSender;
+use agent_cluster::views::Views;
 use agent_core::local::Definitions;
 use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns, WanDns};
 use agent_endpoints::own_api::OwnApi;
-use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions};
+use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions, Subscriptions};
 use agent_local::checks::Prober;
 use agent_local::discovery::{DiscoverDeclarations, Discovery};
 use agent_local::persist::RecordStore;
@@ -195,7 +196,8 @@ impl Agent {
         give_token(&access, &mut settings.definitions);
         let restored = hub::Restored::load(&mut settings, parts.plugins.as_deref(), &access).await;
         let prepared = Prepared::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
-        let dns = start_dns(&settings, &env, &prepared, (&metrics, &access), &https_tls).await?;
+        let views = views(&settings, &env, &metrics);
+        let dns = start_dns(&settings, &env, &prepared, (&metrics, &access, &views), &https_tls).await?;
         let role = prepared.settle(&*parts.disks, &settings, &env, &metrics).await?;
         if let RoleParts::Server(server) = &role {
             settings.gossip.identity.cluster = server.cluster();
@@ -211,6 +213,7 @@ impl Agent {
         let agent = AgentApi {
             sessions: Sessions::new(env.clone(), &settings.identity.node_id),
             next_events: NextEvents::default(),
+            subscriptions: Subscriptions::new(&env, views),
             backup: arc_swap::ArcSwapOption::empty(),
             leaves: Default::default(),
             env,
@@ -431,11 +434,15 @@ fn do_without(what: &str, address: SocketAddr, error: &io::Error) {
     tracing::warn!(%address, %error, "could not listen for {what} on this loopback address; continuing on the agent's other addresses");
 }
 
+fn views(settings: &Settings, env: &Env, metrics: &Arc<Metrics>) -> Arc<Views> {
+    Views::new(env.clone(), Arc::clone(metrics), &settings.identity.node_name, settings.resources.view_bytes_max)
+}
+
 async fn start_dns(
     settings: &Settings,
     env: &Env,
     prepared: &Prepared,
-    (metrics, access): (&Arc<Metrics>, &Arc<AccessControl>),
+    (metrics, access, views): (&Arc<Metrics>, &Arc<AccessControl>, &Arc<Views>),
     certificate: &Arc<PortTls>,
 ) -> Result<DnsServer, AgentError> {
     let source = match prepared {
@@ -443,7 +450,12 @@ async fn start_dns(
             Arc::clone(&prepared.store),
             Some(Arc::new(WanDns(Arc::clone(&prepared.wan), Arc::clone(access)))),
         ),
-        Prepared::Client(parts) => agent_dns::Source::Servers(Arc::new(ServersDns(Arc::clone(&parts.servers)))),
+        Prepared::Client(parts) => agent_dns::Source::Servers(Arc::new(ServersDns {
+            servers: Arc::clone(&parts.servers),
+            views: Arc::clone(views),
+            datacenter: settings.identity.datacenter.as_str().into(),
+            env: env.clone(),
+        })),
     };
     let mut addresses = settings.dns_addresses.clone();
     if let Some(address) = settings.dns_extra_loopback {

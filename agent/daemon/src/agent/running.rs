@@ -47,6 +47,7 @@ impl Running {
         self.send_metrics(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
         self.follow_containers(&settings.containers, &api.local);
+        self.run_subscriptions(api);
         if let Some(plugins) = api.plugins.clone() {
             let local = api.local.clone();
             self.spawn_until_stopped(async move { plugins.histories.prune(&local).await });
@@ -57,6 +58,11 @@ impl Running {
         if settings.runs_sidecars {
             self.run_sidecars(api);
         }
+    }
+
+    fn run_subscriptions(&mut self, api: &Arc<Api>) {
+        let (api, stopped) = (Arc::clone(api), self.until_stopped());
+        self.tasks.spawn(async move { api.subscriptions.run(stopped).await });
     }
 
     /// Keeps memory below a limit, if there is one.

@@ -20,6 +20,8 @@ pub struct Resources {
     pub seen_bytes_max: usize,
     /// The size of the cache of encoded lists, in bytes.
     pub list_bytes_max: usize,
+    /// The size limit for all views, in bytes.
+    pub view_bytes_max: usize,
     /// What is kept of the rights of tokens, in bytes.
     pub rights_bytes_max: usize,
     /// The default of `limits.http_max_conns_per_client`.
@@ -41,6 +43,7 @@ impl Default for Resources {
             dns_sockets_max: 4,
             seen_bytes_max: 4 << 20,
             list_bytes_max: 32 << 20,
+            view_bytes_max: 64 << 20,
             rights_bytes_max: 1 << 20,
             http_conns_per_client_max: 200,
             plugin_memory_bytes_max: 64 << 20,
@@ -64,6 +67,7 @@ impl Resources {
                 dns_sockets_max: 1,
                 seen_bytes_max: 512 << 10,
                 list_bytes_max: 2 << 20,
+                view_bytes_max: 16 << 20,
                 rights_bytes_max: 64 << 10,
                 http_conns_per_client_max: 32,
                 plugin_memory_bytes_max: 16 << 20,

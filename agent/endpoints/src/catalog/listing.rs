@@ -20,15 +20,28 @@ pub async fn parse<'a>(
     options: &ReadOptions,
     family: Family,
 ) -> Result<Listing<'a>, ApiError> {
+    let listing = parse_unsorted(api, request, options, family)?;
+    Ok(Listing { near: near(api, request, request.parameter("near").unwrap_or_default()).await?, ..listing })
+}
+
+/// As [`parse`], without `near`.
+///
+/// # Errors
+/// As [`parse`].
+pub fn parse_unsorted<'a>(
+    api: &AgentApi,
+    request: &'a Request,
+    options: &ReadOptions,
+    family: Family,
+) -> Result<Listing<'a>, ApiError> {
     let filter = Filter::compile(family, &options.filter).map_err(|error| ApiError::internal(error.to_string()))?;
     let passing = match request.parameter("passing").filter(|_| family == Family::Health) {
         None => false,
         Some("") => true,
         Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing"))?,
     };
-    let near = near(api, request, request.parameter("near").unwrap_or_default()).await?;
     let tags = request.parameters("tag").map(str::to_owned).collect();
-    Ok(Listing { filter, near, tags, passing, ..by_node_meta(api, request, options) })
+    Ok(Listing { filter, tags, passing, ..by_node_meta(api, request, options) })
 }
 
 /// A listing that selects only by `node-meta` and permissions.

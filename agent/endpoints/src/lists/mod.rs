@@ -82,9 +82,21 @@ impl ListCache {
         wanted: Index,
         latest: Latest<'_>,
     ) -> QueryResult<Bytes> {
-        let authorizer = &request.authorizer;
         // Distances change while the index stays the same.
         let key = (!request.has("near")).then(|| shared_key(request));
+        self.keyed_body(key, &request.authorizer, query, pretty, wanted, latest).await
+    }
+
+    /// As [`ListCache::body`], under the caller's own key. Without a key, the body is not shared.
+    pub async fn keyed_body(
+        &self,
+        key: Option<String>,
+        authorizer: &Authorizer,
+        query: &dyn ListQuery,
+        pretty: bool,
+        wanted: Index,
+        latest: Latest<'_>,
+    ) -> QueryResult<Bytes> {
         if let Some(list) = key.as_ref().and_then(|key| self.cached(key)).filter(|list| list.index == wanted) {
             return list.result(authorizer);
         }

@@ -27,6 +27,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/health/state/"),
     ("GET", "/v1/internal/dns"),
     ("POST", "/v1/internal/query"),
+    ("GET", "/v1/internal/view"),
     ("GET", "/v1/kv/"),
     ("PUT", "/v1/kv/"),
     ("DELETE", "/v1/kv/"),

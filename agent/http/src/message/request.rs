@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use agent_compat::go;
 use agent_core::acl::ResolvedToken;
+use agent_core::subscription::cache_control::CacheControl;
 use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName};
+use hyper::header::{AUTHORIZATION, CACHE_CONTROL, HeaderMap, HeaderName};
 use hyper::{Method, Uri};
 
 use super::authorize::{Access, Authorizer, Resource, UnknownToken};
@@ -44,6 +45,8 @@ pub struct Request {
     pub session: Option<Box<String>>,
     /// Where it goes on from, if every new answer is wanted and not the next one alone.
     pub follows: Option<Box<String>>,
+    /// The `Cache-Control` header of a request with `?cached`.
+    pub cache_control: Option<Box<CacheControl>>,
 }
 
 impl Request {
@@ -70,6 +73,7 @@ impl Request {
         };
         let query = go::parse_query(uri.query().unwrap_or_default()).ok_or_else(|| ApiError::internal(""))?;
         let token = token(headers, &query);
+        let cache_control = cache_control(headers, &query)?;
         Ok(Request {
             method,
             path,
@@ -85,6 +89,7 @@ impl Request {
             of_peer: None,
             session: None,
             follows: None,
+            cache_control,
         })
     }
 
@@ -138,6 +143,14 @@ impl Request {
     pub fn peer_label(&self) -> String {
         self.peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string())
     }
+}
+
+fn cache_control(headers: &HeaderMap, query: &[(String, String)]) -> Result<Option<Box<CacheControl>>, ApiError> {
+    let is_cached = query.iter().any(|(name, _)| name == "cached");
+    let Some(header) = is_cached.then(|| headers.get(CACHE_CONTROL)).flatten() else { return Ok(None) };
+    let invalid = "Invalid Cache-Control header: max-age and stale-if-error must be numbers of seconds";
+    let parsed = header.to_str().ok().and_then(CacheControl::parse).ok_or_else(|| ApiError::bad_request(invalid))?;
+    Ok(Some(Box::new(parsed)))
 }
 
 /// The token of a request: header, bearer, query, in this order.

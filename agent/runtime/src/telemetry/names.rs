@@ -25,6 +25,14 @@ pub enum Counter {
     RpcExceeded,
     /// Requests above `limits.request_limits`.
     RateLimitExceeded,
+    /// Updates that replaced a whole view.
+    ViewSnapshot,
+    /// Updates that carried only changes.
+    ViewDelta,
+    /// Requests and DNS queries that a view answered.
+    ViewHit,
+    /// Blocking queries that received the response to an identical one.
+    SharedQuery,
 }
 
 /// Something that takes time, in milliseconds.
@@ -57,7 +65,7 @@ pub enum Timer {
 }
 
 /// Every counter, in the order of its discriminants.
-pub(super) const COUNTERS: [(Counter, &str); 10] = [
+pub(super) const COUNTERS: [(Counter, &str); 14] = [
     (Counter::RaftApply, "raft.apply"),
     (Counter::RaftLeader, "raft.state.leader"),
     (Counter::Query, "rpc.query"),
@@ -68,6 +76,10 @@ pub(super) const COUNTERS: [(Counter, &str); 10] = [
     (Counter::RpcUnanswered, "rpc.unanswered"),
     (Counter::RpcExceeded, "client.rpc.exceeded"),
     (Counter::RateLimitExceeded, "rpc.rate_limit.exceeded"),
+    (Counter::ViewSnapshot, "view.snapshots"),
+    (Counter::ViewDelta, "view.deltas"),
+    (Counter::ViewHit, "view.hits"),
+    (Counter::SharedQuery, "view.shared_queries"),
 ];
 
 /// Every timer, in the order of its discriminants.

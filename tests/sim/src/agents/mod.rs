@@ -25,6 +25,7 @@ pub mod snapshot;
 pub mod sockets;
 pub mod streams;
 pub mod upgrade;
+pub mod views;
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;

@@ -1,0 +1,33 @@
+//! Sends the polls of a client agent's views.
+
+use std::time::Duration;
+
+use agent_api::Rejection;
+use agent_http::message::{Request, Response};
+use agent_runtime::telemetry::Counter;
+
+use super::{ForwardError, Servers};
+use crate::rpc::{Head, HttpHead};
+
+impl Servers {
+    /// Sends a poll to one server, so that the view learns of a failure before other servers are tried.
+    pub(crate) async fn poll(&self, request: &Request, limit: Duration) -> Result<Response, ForwardError> {
+        self.admit()?;
+        let address = self.list().order().next().ok_or(ForwardError::NoServers)?;
+        self.metrics.count(Counter::Rpc);
+        let head = Head::Http(HttpHead::of(request, ""));
+        let call = self.pool.forward_http(address, &head, request.body.clone());
+        let failure = match self.ask_one(address, Some(limit), call).await {
+            Ok(response) if request.has("dc") || !is_unavailable(&response) => return Ok(response),
+            Ok(_) => ForwardError::Unreachable("the server has no leader".to_owned()),
+            Err(error) => ForwardError::of(error, true),
+        };
+        self.fail(address);
+        Err(failure)
+    }
+}
+
+fn is_unavailable(response: &Response) -> bool {
+    let rejection = || Rejection::classify(response.status.as_u16(), response.whole());
+    response.status.is_server_error() && matches!(rejection(), Rejection::NoLeader | Rejection::ServerStopped)
+}

@@ -1,0 +1,349 @@
+//! Materialized views: local copies of remote data that subscriptions keep current.
+//!
+//! A client agent subscribes at its servers, and a server at other datacenters. Each view has one task, which polls its
+//! [`Upstream`]. A poll is a forwarded HTTP request, so it is authorized, routed and limited like any other, and a 0.6
+//! server rejects it with 404. The rules are in [`agent_core::subscription`].
+//!
+//! Views are bounded in number and bytes. An unused view stops polling but keeps its contents, which serve during an
+//! outage and make the next subscription cheap.
+
+mod poller;
+mod upstream;
+pub mod wire;
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_core::Instant;
+use agent_core::plugin::digest::Digest;
+use agent_core::state::tables::{Index, UnixMs};
+use agent_core::subscription::Subject;
+use agent_core::subscription::status::{Decision, Link, Query, Status};
+use agent_core::subscription::view::View;
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::{Counter, Metrics};
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::sleep_until;
+
+use crate::client::CachedResponse;
+use poller::Poller;
+pub use upstream::Upstream;
+
+/// The number of views is limited to one per this many bytes of the size limit.
+const BYTES_PER_VIEW: usize = 64 << 10;
+
+/// The most subscriptions to one remote datacenter. Each occupies one of the streams of a site connection.
+const REMOTE_SUBSCRIPTIONS_MAX: usize = 32;
+
+/// The data that a view copies.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    /// The instances of a service, which are updated by deltas.
+    Instances(Subject),
+    /// The response to a blocking query with this path and query string, which is replaced whole.
+    Response(String),
+}
+
+/// Identifies a view.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ViewKey {
+    /// The remote datacenter that a server subscribes at; empty on a client agent.
+    pub datacenter: String,
+    /// The data.
+    pub source: Source,
+    /// The secret of the ACL token.
+    pub token: String,
+    /// The token's permissions on the subscribing server, and their index. A hub cannot see a site's token change.
+    pub local_permissions: Option<(Digest, Index)>,
+}
+
+/// The data of a view.
+pub enum Data {
+    /// For [`Source::Instances`].
+    Instances(Box<View>),
+    /// For [`Source::Response`].
+    Response(CachedResponse),
+}
+
+/// One version of a view.
+pub struct Contents {
+    /// The data.
+    pub data: Data,
+    /// Its `X-Consul-Index`.
+    pub index: Index,
+    /// When the token expires.
+    pub expires_ms: Option<UnixMs>,
+}
+
+impl Contents {
+    /// The instances, if this is a view of instances.
+    pub fn instances(&self) -> Option<&View> {
+        if let Data::Instances(view) = &self.data { Some(view) } else { None }
+    }
+
+    fn permissions(&self) -> Option<Digest> {
+        self.instances()?.cursor.permissions
+    }
+
+    fn bytes(&self) -> usize {
+        match &self.data {
+            Data::Instances(view) => view.bytes(),
+            Data::Response(response) => response.bytes(),
+        }
+    }
+}
+
+/// The contents of a view at one moment.
+pub struct Reading {
+    /// The contents.
+    pub contents: Arc<Contents>,
+    /// For how long they may have missed changes; `None` if they are current.
+    pub outdated: Option<Duration>,
+}
+
+struct Slot {
+    status: Status,
+    contents: Option<Arc<Contents>>,
+    used: Instant,
+    /// Notifies the [`Subscription`]s, each of which holds one reference.
+    changed: Arc<Notify>,
+    task: AbortHandle,
+}
+
+impl Slot {
+    fn has_users(&self) -> bool {
+        Arc::strong_count(&self.changed) > 1
+    }
+
+    fn is_polling(&self) -> bool {
+        !matches!(self.status.link, Link::Idle | Link::Rejected)
+    }
+
+    fn bytes(&self) -> usize {
+        self.contents.as_ref().map_or(0, |contents| contents.bytes())
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.task.abort();
+        self.changed.notify_waiters();
+    }
+}
+
+#[derive(Default)]
+struct Table {
+    slots: BTreeMap<Arc<ViewKey>, Slot>,
+    bytes: usize,
+    is_closed: bool,
+}
+
+impl Table {
+    fn remove(&mut self, key: &ViewKey) {
+        self.bytes -= self.slots.remove(key).map_or(0, |slot| slot.bytes());
+    }
+
+    fn retain(&mut self, keeps: impl Fn(&ViewKey, &Slot) -> bool) {
+        self.slots.retain(|key, slot| keeps(key, slot));
+        self.bytes = self.slots.values().map(Slot::bytes).sum();
+    }
+
+    /// Evicts the least recently used of the selected views that no request is waiting on. Returns whether there was one.
+    fn evict_one(&mut self, selects: impl Fn(&ViewKey, &Slot) -> bool) -> bool {
+        let unused = self.slots.iter().filter(|(key, slot)| !slot.has_users() && selects(key, slot));
+        let oldest = unused.min_by_key(|(_, slot)| slot.used).map(|(key, _)| Arc::clone(key));
+        oldest.map(|key| self.remove(&key)).is_some()
+    }
+
+    fn has_room_to_poll(&mut self, datacenter: &str) -> bool {
+        let competes = |key: &ViewKey, slot: &Slot| key.datacenter == datacenter && slot.is_polling();
+        datacenter.is_empty()
+            || self.slots.iter().filter(|(key, slot)| competes(key, slot)).count() < REMOTE_SUBSCRIPTIONS_MAX
+            || self.evict_one(competes)
+    }
+}
+
+/// Figures for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ViewStats {
+    /// The views that are current.
+    pub live: usize,
+    /// The views whose subscription is connecting or failing.
+    pub disconnected: usize,
+    /// The views that are not updated.
+    pub idle: usize,
+    /// The approximate memory of all views.
+    pub bytes: usize,
+    /// The total size of all updates so far, as transferred.
+    pub received_bytes: u64,
+}
+
+/// All views of an agent.
+pub struct Views {
+    env: Env,
+    metrics: Arc<Metrics>,
+    node: String,
+    bytes_max: usize,
+    table: Mutex<Table>,
+    received_bytes: AtomicU64,
+}
+
+impl Views {
+    /// Creates an empty set of views for the agent of `node`.
+    pub fn new(env: Env, metrics: Arc<Metrics>, node: &str, bytes_max: usize) -> Arc<Views> {
+        let (table, received_bytes) = Default::default();
+        Arc::new(Views { env, metrics, node: node.to_owned(), bytes_max, table, received_bytes })
+    }
+
+    /// Each update is complete in itself, so a panic elsewhere leaves the table usable.
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The size limit for all views.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
+    /// Uses a view, and starts its subscription if necessary. Returns `None` if there is no capacity for it.
+    pub fn subscribe(self: &Arc<Self>, key: ViewKey, upstream: &Upstream) -> Option<Subscription> {
+        let (now, mut table) = (self.env.now(), self.table());
+        let known = table.slots.get_key_value(&key).map(|(key, slot)| (Arc::clone(key), slot.status.link));
+        let (key, link) = known.map_or_else(|| (Arc::new(key), None), |(key, link)| (key, Some(link)));
+        let start = |changed: &Arc<Notify>| Poller::spawn(self, &key, changed, upstream);
+        if matches!(link, None | Some(Link::Idle)) && (table.is_closed || !table.has_room_to_poll(&key.datacenter)) {
+            return None;
+        }
+        if link.is_none() {
+            if table.slots.len() >= self.bytes_max / BYTES_PER_VIEW && !table.evict_one(|_, _| true) {
+                return None;
+            }
+            let changed = Arc::new(Notify::new());
+            let slot = Slot { status: Status::new(now), contents: None, used: now, task: start(&changed), changed };
+            table.slots.insert(Arc::clone(&key), slot);
+        }
+        let slot = table.slots.get_mut(&*key)?;
+        if link == Some(Link::Idle) {
+            std::mem::replace(&mut slot.task, start(&slot.changed)).abort();
+            slot.status.link = Link::Connecting;
+        }
+        let (changed, connect_grace) = (Arc::clone(&slot.changed), upstream.timing().connect_grace);
+        Some(Subscription { views: Arc::clone(self), key, changed, connect_grace })
+    }
+
+    /// The contents of a view, however old, without counting as a use.
+    pub fn peek(&self, key: &ViewKey) -> Option<Reading> {
+        self.read(self.table().slots.get(key)?)
+    }
+
+    fn read(&self, slot: &Slot) -> Option<Reading> {
+        let is_valid = |contents: &Arc<Contents>| contents.expires_ms.is_none_or(|ms| self.env.clock.wall_ms() < ms);
+        let outdated = (slot.status.link != Link::Live).then(|| slot.status.age(self.env.now()));
+        Some(Reading { contents: slot.contents.clone().filter(is_valid)?, outdated })
+    }
+
+    /// Evicts the views of a token that is no longer valid. `datacenter` is as in [`ViewKey`].
+    pub fn evict_token(&self, datacenter: &str, token: &str) {
+        let is_affected = |key: &ViewKey| key.token == token && key.datacenter == datacenter;
+        // A rejected view is kept, because it delays the next attempt.
+        self.table().retain(|key, slot| !is_affected(key) || slot.status.link == Link::Rejected);
+    }
+
+    /// Evicts all views. Their blocking queries are forwarded.
+    pub fn clear(&self) {
+        self.table().retain(|_, _| false);
+    }
+
+    /// Ends all subscriptions for good.
+    pub fn close(&self) {
+        self.table().is_closed = true;
+        self.clear();
+    }
+
+    /// The current figures.
+    pub fn stats(&self) -> ViewStats {
+        let table = self.table();
+        let count = |links: &[Link]| table.slots.values().filter(|slot| links.contains(&slot.status.link)).count();
+        ViewStats {
+            live: count(&[Link::Live]),
+            disconnected: count(&[Link::Connecting, Link::Down]),
+            idle: count(&[Link::Idle]),
+            bytes: table.bytes,
+            received_bytes: self.received_bytes.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// One use of a view. The view is not evicted for another one while this exists.
+pub struct Subscription {
+    views: Arc<Views>,
+    key: Arc<ViewKey>,
+    changed: Arc<Notify>,
+    connect_grace: Duration,
+}
+
+impl Subscription {
+    fn slot<T>(&self, act: impl FnOnce(&mut Slot) -> T) -> Option<T> {
+        self.views.table().slots.get_mut(&*self.key).filter(|slot| Arc::ptr_eq(&slot.changed, &self.changed)).map(act)
+    }
+
+    /// The contents, if they are current.
+    pub fn current(&self) -> Option<Arc<Contents>> {
+        let reading = self.slot(|slot| self.views.read(slot))??;
+        reading.outdated.is_none().then_some(reading.contents)
+    }
+
+    /// Whether the view has contents, however old.
+    pub fn has_contents(&self) -> bool {
+        self.slot(|slot| slot.contents.is_some()) == Some(true)
+    }
+
+    /// Counts a response from this view.
+    pub fn count_hit(&self) {
+        self.views.metrics.count(Counter::ViewHit);
+    }
+
+    /// Waits until the view can answer a query for an index above `index`, the token's permissions change, or the
+    /// `deadline` passes. Returns `None` if the query must be forwarded.
+    pub async fn wait(&self, index: Index, deadline: tokio::time::Instant, accepts_outdated: bool) -> Option<Reading> {
+        let (mut permissions, mut grace_ends) = (None, None);
+        loop {
+            let mut changed = pin!(self.changed.notified());
+            changed.as_mut().enable();
+            let (status, reading) = self.slot(|slot| (slot.status, self.views.read(slot)))?;
+            let now = tokio::time::Instant::now();
+            grace_ends = (status.link == Link::Connecting).then(|| grace_ends.unwrap_or(now + self.connect_grace));
+            let current = reading.as_ref().map(|reading| reading.contents.permissions());
+            let is_rebuilt = current.is_some_and(|current| *permissions.get_or_insert(current) != current);
+            let is_due = now >= deadline;
+            let query = Query {
+                index,
+                accepts_outdated,
+                is_due: is_due || is_rebuilt,
+                is_impatient: grace_ends.is_some_and(|ends| now >= ends) || index > 0 && is_due,
+            };
+            match status.decide(reading.as_ref().map(|reading| reading.contents.index), query) {
+                Decision::Serve => return reading,
+                Decision::Forward => return None,
+                // A waiting query must not keep an old version in memory.
+                Decision::Wait => drop(reading),
+            }
+            let wakes = [Some(deadline), grace_ends].into_iter().flatten().filter(|at| *at > now).min();
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = sleep_until(wakes?) => {}
+            }
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.slot(|slot| slot.used = self.views.env.now());
+    }
+}

@@ -1,0 +1,252 @@
+//! The task that keeps one view current.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use agent_core::subscription::cache_control::CACHE_TTL;
+use agent_core::subscription::status::Link;
+use agent_core::subscription::view::{UpdateError, View};
+use agent_core::subscription::{Base, Poll, Subject};
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::response::{Content, names};
+use agent_http::message::{Request, Response};
+use agent_runtime::telemetry::Counter;
+use bytes::Bytes;
+use hyper::header::AGE;
+use hyper::{HeaderMap, Method, StatusCode};
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::upstream::PollError;
+use super::{Contents, Data, Slot, Source, Table, Upstream, ViewKey, Views, wire};
+use crate::client::CachedResponse;
+
+/// How long a poll blocks. The server adds up to a sixteenth.
+const WAIT: Duration = Duration::from_secs(5 * 60);
+
+/// The shortest time between two polls that bring no change.
+const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after the second failed poll in a row. It then doubles.
+const BACKOFF: Duration = Duration::from_millis(100);
+
+/// One view may use this fraction of the size limit for all views.
+const VIEW_SHARE: usize = 2;
+
+/// One encoded update may have this fraction of the size limit. Decoded records are several times larger.
+const UPDATE_SHARE: usize = 8;
+
+pub(super) struct Poller {
+    views: Arc<Views>,
+    key: Arc<ViewKey>,
+    /// Identifies the slot, which may be evicted and created again under the same key.
+    slot: Weak<Notify>,
+    upstream: Upstream,
+}
+
+impl Poller {
+    pub fn spawn(views: &Arc<Views>, key: &Arc<ViewKey>, slot: &Arc<Notify>, upstream: &Upstream) -> AbortHandle {
+        let (views, key, upstream) = (Arc::clone(views), Arc::clone(key), upstream.clone());
+        tokio::spawn(Poller { views, key, slot: Arc::downgrade(slot), upstream }.run()).abort_handle()
+    }
+
+    fn slot<'a>(&self, table: &'a mut Table) -> Option<&'a mut Slot> {
+        table.slots.get_mut(&*self.key).filter(|slot| Arc::as_ptr(&slot.changed) == self.slot.as_ptr())
+    }
+
+    fn change<T>(&self, act: impl FnOnce(&mut Slot, agent_core::Instant) -> T) -> Option<T> {
+        self.slot(&mut self.views.table()).map(|slot| act(slot, self.views.env.now()))
+    }
+
+    async fn run(self) {
+        let retention = tokio::select! {
+            biased;
+            () = self.suspend_when_unused() => CACHE_TTL,
+            retry_after = Box::pin(self.poll_until_rejected()) => retry_after,
+        };
+        sleep(retention).await;
+        let mut table = self.views.table();
+        if self.slot(&mut table).is_some_and(|slot| !slot.is_polling()) {
+            table.remove(&self.key);
+        }
+    }
+
+    async fn suspend_when_unused(&self) {
+        let linger = self.upstream.timing().linger;
+        let remaining = |slot: &mut Slot, now: agent_core::Instant| {
+            let remaining = if slot.has_users() { linger } else { (slot.used + linger).saturating_since(now) };
+            if remaining.is_zero() {
+                slot.status.suspend(now);
+            }
+            remaining
+        };
+        while let Some(remaining) = self.change(remaining).filter(|remaining| !remaining.is_zero()) {
+            sleep(remaining).await;
+        }
+    }
+
+    /// Returns how long to wait before the next subscription.
+    async fn poll_until_rejected(&self) -> Duration {
+        let (timing, mut backoff) = (self.upstream.timing(), Duration::ZERO);
+        while let Some((link, old)) = self.change(|slot, _| (slot.status.link, slot.contents.clone())) {
+            let (started, old_index) = (Instant::now(), old.as_ref().map(|old| old.index));
+            let result = self.poll(old, link == Link::Live).await;
+            match result.and_then(|contents| self.publish(contents)) {
+                Ok(index) => {
+                    backoff = Duration::ZERO;
+                    let is_unchanged = link == Link::Live && Some(index) == old_index;
+                    let next = started + if is_unchanged { UNCHANGED_INTERVAL } else { timing.interval };
+                    if next > Instant::now() {
+                        sleep_until(next).await;
+                    }
+                }
+                Err(PollError::Failed(error)) => {
+                    tracing::debug!(%error, "could not update a view; retrying");
+                    self.change(|slot, now| {
+                        slot.status.fail(now);
+                        slot.changed.notify_waiters();
+                    });
+                    // The jitter spreads the subscribers of a server that returns.
+                    let jitter = (self.views.env.random.u64() % 512) as f64 / 1024.0;
+                    sleep(backoff.mul_f64(1.0 - jitter)).await;
+                    backoff = (backoff * 2).clamp(BACKOFF, timing.backoff_max);
+                }
+                Err(PollError::Rejected(error, retry_after)) => {
+                    tracing::debug!(%error, "could not subscribe; forwarding requests instead");
+                    self.discard();
+                    return retry_after;
+                }
+            }
+        }
+        Duration::ZERO
+    }
+
+    /// Replaces the contents, and returns their index.
+    fn publish(&self, contents: Contents) -> Result<u64, PollError> {
+        let (index, bytes) = (contents.index, contents.bytes());
+        let mut table = self.views.table();
+        let Some(old_bytes) = self.slot(&mut table).map(|slot| slot.bytes()) else { return Ok(index) };
+        while table.bytes - old_bytes + bytes > self.views.bytes_max {
+            if !table.evict_one(|key, slot| *key != *self.key && slot.contents.is_some()) {
+                return Err(PollError::unsupported("the views in use have reached their size limit"));
+            }
+        }
+        table.bytes = table.bytes - old_bytes + bytes;
+        if let Some(slot) = self.slot(&mut table) {
+            slot.contents = Some(Arc::new(contents));
+            slot.status.confirm(self.views.env.now());
+            slot.changed.notify_waiters();
+        }
+        Ok(index)
+    }
+
+    fn discard(&self) {
+        let mut table = self.views.table();
+        let Some(slot) = self.slot(&mut table) else { return };
+        let bytes = slot.bytes();
+        (slot.contents, slot.status.link) = (None, Link::Rejected);
+        slot.changed.notify_waiters();
+        table.bytes -= bytes;
+    }
+
+    /// Fetches the next contents. Without `blocks`, the server responds at once.
+    async fn poll(&self, old: Option<Arc<Contents>>, blocks: bool) -> Result<Contents, PollError> {
+        let index = old.as_ref().filter(|_| blocks).map(|old| old.index);
+        let (data, headers) = match &self.key.source {
+            Source::Instances(subject) => {
+                let (view, headers) = self.poll_instances(subject, old, index).await?;
+                (Data::Instances(Box::new(view)), headers)
+            }
+            Source::Response(target) => {
+                let (status, headers, body) = self.fetch(target, Bytes::new(), index, old.is_some()).await?;
+                let response = Response { status, headers, body: Content::Whole(body) };
+                let cached = CachedResponse::of(&response).ok_or_else(|| PollError::rejected(status))?;
+                self.views.metrics.count(Counter::ViewSnapshot);
+                (Data::Response(cached), response.headers)
+            }
+        };
+        let index = match &data {
+            Data::Instances(view) => Some(view.index),
+            Data::Response(response) => response.index(),
+        };
+        let index = index.filter(|index| *index > 0).ok_or_else(|| PollError::unsupported("the index is invalid"))?;
+        let expires_ms = headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse().ok());
+        Ok(Contents { data, index, expires_ms })
+    }
+
+    async fn poll_instances(
+        &self,
+        subject: &Subject,
+        mut old: Option<Arc<Contents>>,
+        mut index: Option<u64>,
+    ) -> Result<(View, HeaderMap), PollError> {
+        let had_contents = old.is_some();
+        loop {
+            let cursor = old.as_ref().and_then(|old| Some(old.instances()?.cursor.clone()));
+            let poll =
+                postcard::to_allocvec(&Poll { subject: subject.clone(), cursor }).expect("polls can be serialized");
+            let (status, headers, message) = self.fetch(wire::PATH, poll.into(), index.take(), had_contents).await?;
+            if status == StatusCode::NOT_FOUND {
+                return Err(PollError::unsupported("the server does not support subscriptions"));
+            }
+            let (is_small, has_base) = (wire::is_small(&message), old.is_some());
+            let (views, subject, base) = (Arc::clone(&self.views), subject.clone(), old.take());
+            let apply = move || apply(&views, &subject, base.as_deref(), &message);
+            let applied = match is_small {
+                true => apply(),
+                false => tokio::task::spawn_blocking(apply).await.map_err(PollError::unsupported)?,
+            };
+            match applied? {
+                Some(view) => return Ok((view, headers)),
+                None if has_base => tracing::debug!("a view has diverged from the server; requesting a snapshot"),
+                None => return Err(PollError::unsupported(UpdateError::Diverged)),
+            }
+        }
+    }
+
+    /// Sends one request. Returns only current responses with status 200 or 404.
+    async fn fetch(
+        &self,
+        target: &str,
+        body: Bytes,
+        index: Option<u64>,
+        has_contents: bool,
+    ) -> Result<(StatusCode, HeaderMap, Bytes), PollError> {
+        let separator = if target.contains('?') { '&' } else { '?' };
+        let (target, wait) = match index {
+            Some(index) => (format!("{target}{separator}index={index}&wait={}s", WAIT.as_secs()), WAIT + WAIT / 16),
+            None => (target.to_owned(), Duration::ZERO),
+        };
+        let uri = target.parse().map_err(PollError::unsupported)?;
+        let request = Request::new(Method::GET, &uri, &HeaderMap::new(), body, None).map_err(PollError::unsupported)?;
+        let (authorizer, agent) = (Authorizer::new(self.key.token.clone()), Some(self.views.node.as_str().into()));
+        let (request, limit) = (Request { authorizer, agent, ..request }, wait + self.upstream.timing().timeout);
+        let exchange = async {
+            let Response { status, headers, body } = self.upstream.send(&self.key.datacenter, &request, limit).await?;
+            let body = body.whole_within(self.views.bytes_max / UPDATE_SHARE).await.map_err(PollError::unsupported)?;
+            Ok((status, headers, body))
+        };
+        let result = timeout(limit, exchange).await.map_err(|elapsed| PollError::Failed(elapsed.to_string()))?;
+        let (status, headers, body) = result?;
+        self.views.received_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
+        match status {
+            _ if body.len() > self.views.bytes_max / UPDATE_SHARE => Err(PollError::unsupported(UpdateError::TooLarge)),
+            StatusCode::OK | StatusCode::NOT_FOUND if !headers.contains_key(AGE) => Ok((status, headers, body)),
+            StatusCode::INTERNAL_SERVER_ERROR if has_contents => Err(PollError::Failed(status.to_string())),
+            _ => Err(PollError::rejected(status)),
+        }
+    }
+}
+
+/// Decodes and applies an update. Returns `None` if the view needs a snapshot.
+fn apply(views: &Views, subject: &Subject, old: Option<&Contents>, message: &[u8]) -> Result<Option<View>, PollError> {
+    let update = wire::decode(message, views.bytes_max / UPDATE_SHARE).map_err(PollError::unsupported)?;
+    views.metrics.count(if update.base == Base::Empty { Counter::ViewSnapshot } else { Counter::ViewDelta });
+    match View::updated(old.and_then(Contents::instances), subject, update, views.bytes_max / VIEW_SHARE) {
+        Ok(view) => Ok(Some(view)),
+        Err(UpdateError::Diverged) => Ok(None),
+        Err(error) => Err(PollError::unsupported(error)),
+    }
+}

@@ -1,0 +1,98 @@
+//! Sends polls to this datacenter's servers or to a remote datacenter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::wan::target::RemoteTarget;
+use agent_http::message::{Request, Response};
+
+use crate::client::Servers;
+use crate::wan::{RemoteError, Wan};
+
+/// The origin of a view's updates.
+#[derive(Clone)]
+pub enum Upstream {
+    /// The servers of a client agent.
+    Servers(Arc<Servers>),
+    /// The datacenter that the view's key names.
+    Wan(Arc<Wan>),
+}
+
+/// The timers of a subscription.
+pub(super) struct Timing {
+    /// How long a request waits for the subscription to connect before it is forwarded.
+    pub connect_grace: Duration,
+    /// The time limit for a poll, in addition to the time for which it blocks.
+    pub timeout: Duration,
+    /// The shortest time between two polls. Changes in between are merged.
+    pub interval: Duration,
+    /// The longest pause after failed polls.
+    pub backoff_max: Duration,
+    /// How long the subscription continues after the last use of its view.
+    pub linger: Duration,
+}
+
+const LAN: Timing = Timing {
+    connect_grace: Duration::from_secs(1),
+    timeout: Duration::from_secs(15),
+    interval: Duration::ZERO,
+    backoff_max: Duration::from_secs(5),
+    linger: Duration::from_secs(10 * 60),
+};
+
+/// Connections may be slow and metered, and a site has a request quota.
+const WAN: Timing = Timing {
+    connect_grace: Duration::from_secs(3),
+    timeout: Duration::from_secs(120),
+    interval: Duration::from_millis(100),
+    backoff_max: Duration::from_secs(10),
+    linger: Duration::from_secs(60),
+};
+
+/// Why a poll produced no update.
+#[derive(Debug)]
+pub(super) enum PollError {
+    /// The poll is retried, and the view keeps its contents.
+    Failed(String),
+    /// The view loses its contents, and no poll is sent for this long.
+    Rejected(String, Duration),
+}
+
+impl PollError {
+    /// A rejection whose cause may be gone soon.
+    pub fn rejected(cause: impl ToString) -> PollError {
+        PollError::Rejected(cause.to_string(), Duration::from_secs(5))
+    }
+
+    /// A rejection whose cause is likely to last.
+    pub fn unsupported(cause: impl ToString) -> PollError {
+        PollError::Rejected(cause.to_string(), Duration::from_secs(5 * 60))
+    }
+}
+
+impl Upstream {
+    pub(super) fn timing(&self) -> &'static Timing {
+        match self {
+            Upstream::Servers(_) => &LAN,
+            Upstream::Wan(_) => &WAN,
+        }
+    }
+
+    pub(super) async fn send(
+        &self,
+        datacenter: &str,
+        request: &Request,
+        limit: Duration,
+    ) -> Result<Response, PollError> {
+        match self {
+            Upstream::Servers(servers) => {
+                servers.poll(request, limit).await.map_err(|error| PollError::Failed(error.to_string()))
+            }
+            Upstream::Wan(wan) => match wan.http(RemoteTarget::Datacenter(datacenter), request, false).await {
+                Ok(response) => Ok(response),
+                Err(error @ RemoteError::NoPath) => Err(PollError::rejected(error)),
+                Err(error) => Err(PollError::Failed(error.to_string())),
+            },
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The encoding of polls and updates: postcard, compressed if that is worthwhile.
+
+use std::io::{Read, Write};
+
+use agent_core::subscription::Update;
+use flate2::Compression;
+use flate2::read::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+
+/// The route that serves polls. The request body is a [`agent_core::subscription::Poll`].
+pub const PATH: &str = "/v1/internal/view";
+
+/// The first byte of an update.
+const PLAIN: u8 = 0;
+const DEFLATE: u8 = 1;
+
+/// Shorter updates are not compressed, in bytes. On the LAN, CPU time matters more than a few hundred bytes.
+const LAN_PLAIN_BYTES_MAX: usize = 1024;
+const WAN_PLAIN_BYTES_MAX: usize = 256;
+
+/// Why an update could not be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum DecodeError {
+    #[error("the update is malformed")]
+    Malformed,
+    #[error("the update is too large for a view")]
+    TooLarge,
+}
+
+/// Encodes an update for a subscriber in this or another datacenter.
+pub fn encode(update: &Update, is_remote: bool) -> Vec<u8> {
+    let plain = postcard::to_extend(update, vec![PLAIN]).expect("updates can be serialized");
+    let (plain_bytes_max, level) = match is_remote {
+        true => (WAN_PLAIN_BYTES_MAX, Compression::default()),
+        false => (LAN_PLAIN_BYTES_MAX, Compression::fast()),
+    };
+    if plain.len() <= plain_bytes_max {
+        return plain;
+    }
+    let mut encoder = DeflateEncoder::new(vec![DEFLATE], level);
+    encoder.write_all(&plain[1..]).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail")
+}
+
+/// Whether decoding takes only a moment.
+pub(super) fn is_small(message: &[u8]) -> bool {
+    message.len() <= LAN_PLAIN_BYTES_MAX && message.first() == Some(&PLAIN)
+}
+
+/// Decodes an update of at most `bytes_max` uncompressed bytes.
+pub(super) fn decode(message: &[u8], bytes_max: usize) -> Result<Update, DecodeError> {
+    let mut inflated = Vec::new();
+    let plain = match message.split_first() {
+        Some((&PLAIN, plain)) => plain,
+        Some((&DEFLATE, compressed)) => {
+            let mut decoder = DeflateDecoder::new(compressed).take(bytes_max as u64 + 1);
+            decoder.read_to_end(&mut inflated).map_err(|_| DecodeError::Malformed)?;
+            &inflated[..]
+        }
+        _ => return Err(DecodeError::Malformed),
+    };
+    if plain.len() > bytes_max {
+        return Err(DecodeError::TooLarge);
+    }
+    postcard::from_bytes(plain).map_err(|_| DecodeError::Malformed)
+}
+
+#[cfg(test)]
+mod tests {
+    use agent_core::subscription::{Base, Cursor};
+
+    use super::*;
+
+    #[test]
+    fn large_updates_are_compressed_and_bounded() {
+        let cursor = Cursor { publisher: 1, version: 2, state_index: 3, permissions: None, is_filtered: false };
+        let base = Base::Delta { removed: vec![("node".to_owned(), "web".to_owned()); 10_000] };
+        let update = Update { cursor, index: 2, pretty: false, base, instances: Vec::new() };
+        let message = encode(&update, true);
+        assert!(message.len() < 1000, "{}", message.len());
+        assert_eq!(decode(&message, 100_000), Ok(update));
+        assert_eq!(decode(&message, 10_000), Err(DecodeError::TooLarge));
+        for malformed in [&message[..20], &[], &[PLAIN], &[7, 0]] {
+            assert_eq!(decode(malformed, 100_000), Err(DecodeError::Malformed));
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Subscriptions to the instances of a service: a snapshot, then deltas.
+//!
+//! ```text
+//! subscriber: View ── Poll { subject, cursor } ──▶ server: Publisher
+//!                  ◀── Update { cursor, base, instances } ──
+//! ```
+//!
+//! The subscriber polls, and the server responds once there is a change. The server therefore holds no queue: a slow
+//! subscriber receives one merged delta. [`publisher`] computes updates, [`view`] applies them, and [`status`] decides
+//! which requests a view may answer. [`cache_control`] has the rules for responses that are cached without a
+//! subscription.
+
+pub mod cache_control;
+pub mod publisher;
+pub mod status;
+#[cfg(test)]
+mod tests;
+pub mod view;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::plugin::digest::Digest;
+use crate::state::catalog::HealthInstance;
+use crate::state::tables::{Check, Index, Node, NodeName, Service, ServiceId, ServiceName, fold};
+
+/// The longest service name that can be subscribed to, in bytes.
+pub const NAME_BYTES_MAX: usize = 256;
+
+/// The instances that a subscription covers. Variants are only appended.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Subject {
+    /// The instances of a service, by its folded name.
+    Service(ServiceName),
+    /// The proxies and native instances of a service in the mesh. The name is not folded, because ACLs apply to it.
+    Connect(ServiceName),
+}
+
+impl Subject {
+    /// The subject for a name as a client wrote it; `None` if the name is empty or too long.
+    pub fn new(name: &str, connect: bool) -> Option<Subject> {
+        let subject = || if connect { Subject::Connect(name.to_owned()) } else { Subject::Service(fold(name)) };
+        (1..=NAME_BYTES_MAX).contains(&name.len()).then(subject)
+    }
+
+    /// The name of the service.
+    pub fn name(&self) -> &ServiceName {
+        let (Subject::Service(name) | Subject::Connect(name)) = self;
+        name
+    }
+
+    fn includes(&self, service: &Service) -> bool {
+        match self {
+            Subject::Service(name) => service.name.eq_ignore_ascii_case(name),
+            Subject::Connect(name) => service.mesh_service_name().is_some_and(|own| own.eq_ignore_ascii_case(name)),
+        }
+    }
+}
+
+/// The folded node name and the ID of an instance.
+pub type InstanceKey = (NodeName, ServiceId);
+
+fn key_of(service: &Service) -> InstanceKey {
+    (fold(&service.node), service.id.clone())
+}
+
+/// Identifies the contents of a view.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    /// The server process that sent the last update.
+    pub publisher: u64,
+    /// The index of the subject's last change.
+    pub version: Index,
+    /// The index of the state that the last update was computed from.
+    pub state_index: Index,
+    /// The fingerprint of the permissions that selected the instances; `None` if unrestricted.
+    pub permissions: Option<Digest>,
+    /// Whether those permissions hide any instance.
+    pub is_filtered: bool,
+}
+
+/// A request for the next update.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Poll {
+    /// The subscribed instances.
+    pub subject: Subject,
+    /// The subscriber's position; `None` requests a snapshot.
+    pub cursor: Option<Cursor>,
+}
+
+/// The part of a view that an update keeps. Variants are only appended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Base {
+    /// Nothing: the update is a snapshot.
+    Empty,
+    /// Everything except these instances.
+    Delta {
+        /// The instances that no longer exist.
+        removed: Vec<InstanceKey>,
+    },
+    /// The server does not have the subscriber's version, so it names the instances that have not changed since.
+    Resume {
+        /// The unchanged instances; `None` for all.
+        unchanged: Option<Vec<InstanceKey>>,
+        /// The digest of the resulting view. It detects a cursor from a history that the servers have lost.
+        digest: Digest,
+    },
+}
+
+/// An instance with its node and checks, as sent between agents.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstanceRecords {
+    /// The node.
+    pub node: Arc<Node>,
+    /// The instance.
+    pub service: Arc<Service>,
+    /// The checks of the node and of the instance.
+    pub checks: Vec<Arc<Check>>,
+}
+
+impl From<&HealthInstance> for InstanceRecords {
+    fn from(instance: &HealthInstance) -> Self {
+        let HealthInstance { node, service, checks } = instance;
+        InstanceRecords { node: node.clone(), service: service.clone(), checks: checks.to_vec() }
+    }
+}
+
+/// The response to a [`Poll`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Update {
+    /// The subscriber's position after this update.
+    pub cursor: Cursor,
+    /// The `X-Consul-Index` of a direct read with the same token.
+    pub index: Index,
+    /// Whether the server indents all JSON responses.
+    pub pretty: bool,
+    /// The part of the view that is kept.
+    pub base: Base,
+    /// The new and changed instances.
+    pub instances: Vec<InstanceRecords>,
+}
+
+/// A digest of a set of instances that does not depend on their order.
+fn digest<'a>(instances: impl Iterator<Item = &'a HealthInstance>) -> Digest {
+    let of_one = |one: &HealthInstance| {
+        Digest::of(&postcard::to_allocvec(&InstanceRecords::from(one)).expect("records can be serialized"))
+    };
+    let mut digests: Vec<Digest> = instances.map(of_one).collect();
+    digests.sort_unstable();
+    Digest::of_chunks(digests.iter().map(|digest| &digest.as_bytes()[..]))
+}

@@ -1,0 +1,108 @@
+//! Decides which requests a view may answer.
+//!
+//! A view answers blocking queries only while its subscription works. Otherwise they are forwarded, so every error and
+//! every stale response is the one that an agent without views returns. `?cached` also accepts an outdated view.
+
+use std::time::Duration;
+
+use crate::Instant;
+use crate::state::tables::Index;
+
+/// The longest time until an RPC connection to a frozen server fails. Changes may have been missed for this long.
+const DETECTION_TIME: Duration = Duration::from_secs(15);
+
+/// The state of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Link {
+    /// The first poll, or the first one after an interruption, is in flight.
+    Connecting,
+    /// The view is current.
+    Live,
+    /// No server could be reached, or none has a leader. Polls are retried.
+    Down,
+    /// The view was not used for a while, so it is no longer updated.
+    Idle,
+    /// A server rejected the subscription, or the view is too large. There are no contents.
+    Rejected,
+}
+
+/// The state of a subscription and the age of its view.
+#[derive(Clone, Copy, Debug)]
+pub struct Status {
+    /// The state of the subscription.
+    pub link: Link,
+    /// The last time at which the view is known to have been current.
+    confirmed: Instant,
+}
+
+/// A request that a view might answer.
+#[derive(Clone, Copy, Debug)]
+pub struct Query {
+    /// The request waits for a greater index; zero if it does not block.
+    pub index: Index,
+    /// Whether the request has `?cached`, and the ACL down policy allows cached responses.
+    pub accepts_outdated: bool,
+    /// Whether the request's wait time is over.
+    pub is_due: bool,
+    /// Whether the request has waited long enough for the subscription to connect.
+    pub is_impatient: bool,
+}
+
+/// What to do with a [`Query`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Answer from the view.
+    Serve,
+    /// Decide again after the next change or deadline.
+    Wait,
+    /// Forward the request.
+    Forward,
+}
+
+impl Status {
+    /// The status of a new subscription.
+    pub fn new(now: Instant) -> Status {
+        Status { link: Link::Connecting, confirmed: now }
+    }
+
+    /// Records an update.
+    pub fn confirm(&mut self, now: Instant) {
+        *self = Status { link: Link::Live, confirmed: now };
+    }
+
+    /// Records a failed poll. The first failure is usually just a change of server.
+    pub fn fail(&mut self, now: Instant) {
+        if self.link == Link::Live {
+            let undetected = Instant::from_start(now.since_start().saturating_sub(DETECTION_TIME));
+            *self = Status { link: Link::Connecting, confirmed: self.confirmed.max(undetected) };
+        } else {
+            self.link = Link::Down;
+        }
+    }
+
+    /// Records that polling has stopped.
+    pub fn suspend(&mut self, now: Instant) {
+        *self = Status { link: Link::Idle, confirmed: if self.link == Link::Live { now } else { self.confirmed } };
+    }
+
+    /// For how long the view may have missed changes.
+    pub fn age(&self, now: Instant) -> Duration {
+        if self.link == Link::Live { Duration::ZERO } else { now.saturating_since(self.confirmed) }
+    }
+
+    /// Decides on a query, given the index of the view's contents, if it has any.
+    pub fn decide(&self, contents: Option<Index>, query: Query) -> Decision {
+        let is_usable = match self.link {
+            Link::Live => true,
+            Link::Connecting if !query.is_impatient => return Decision::Wait,
+            Link::Connecting | Link::Down => query.accepts_outdated,
+            Link::Idle | Link::Rejected => false,
+        };
+        match contents.filter(|_| is_usable) {
+            Some(index) if index > query.index || index == query.index && query.is_due => Decision::Serve,
+            Some(index) if index == query.index => Decision::Wait,
+            // The client has seen a newer result than the view has, and must not see an older one.
+            Some(_) | None => Decision::Forward,
+        }
+    }
+}

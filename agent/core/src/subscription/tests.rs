@@ -1,0 +1,249 @@
+//! Views against direct reads, and the rules for answering from them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::cache_control::CacheControl;
+use super::publisher::{Publisher, SUBJECTS_MAX, VERSIONS_MAX};
+use super::status::{Decision, Link, Query, Status as SubscriptionStatus};
+use super::view::{UpdateError, View};
+use super::*;
+use crate::Instant;
+use crate::acl::rules::{Grant, Kind, Rule};
+use crate::acl::{Access, Authorize, Default as ByDefault, ResolvedToken, Resource};
+use crate::filter::{Family, Filter};
+use crate::state::catalog::{Listing, Near};
+use crate::state::tables::Status;
+use crate::state::trial::{Trial, check, node, node_with_id, registration, service};
+use crate::state::{Command, State};
+
+type Token = Option<Arc<ResolvedToken>>;
+
+/// A token that may read everything except one node or service.
+fn all_except(kind: Kind, name: &str) -> Token {
+    Some(Arc::new(ResolvedToken::new(vec![Rule::exact(kind, name, Grant::Deny)], ByDefault::Allow, "accessor")))
+}
+
+struct Caller(Token, AtomicBool);
+
+impl Authorize for Caller {
+    fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
+        let allows = self.0.as_ref().is_none_or(|token| token.rights.allows(access, resource));
+        self.1.fetch_or(!allows, Ordering::Relaxed);
+        allows
+    }
+}
+
+/// The index and the instances of a direct read, and whether ACLs filtered it.
+fn read(state: &State, subject: &Subject, token: &Token) -> (Index, Vec<InstanceRecords>, bool) {
+    let caller = Caller(token.clone(), AtomicBool::new(false));
+    let listing = Listing {
+        datacenter: "dc1".to_owned(),
+        filter: Filter::compile(Family::Health, "").unwrap(),
+        near: Near::default(),
+        node_meta: BTreeMap::new(),
+        tags: Vec::new(),
+        passing: false,
+        authorizer: &caller,
+    };
+    let found = match subject {
+        Subject::Service(name) => listing.health(state, name),
+        Subject::Connect(name) => listing.mesh_health(state, name),
+    };
+    (found.index, found.value.iter().map(InstanceRecords::from).collect(), caller.1.load(Ordering::Relaxed))
+}
+
+struct Subscriber {
+    subject: Subject,
+    view: Option<View>,
+}
+
+impl Subscriber {
+    fn of_web() -> Subscriber {
+        Subscriber { subject: Subject::Service("web".to_owned()), view: None }
+    }
+
+    fn fetch(&self, publisher: &mut Publisher, state: &State, token: &Token) -> Update {
+        let poll = Poll { subject: self.subject.clone(), cursor: self.view.as_ref().map(|view| view.cursor.clone()) };
+        publisher.plan(Instant::START, Arc::new(state.clone()), poll, token.clone()).update(false)
+    }
+
+    /// Polls once, and compares the resulting view with a direct read.
+    fn poll(&mut self, publisher: &mut Publisher, state: &State, token: &Token) -> Update {
+        let update = self.fetch(publisher, state, token);
+        let view = View::updated(self.view.as_ref(), &self.subject, update.clone(), usize::MAX).unwrap();
+        let (index, instances, _) = read(&view.state, &self.subject, &None);
+        assert_eq!((index, instances, view.cursor.is_filtered), read(state, &self.subject, token));
+        assert_eq!(view.state.nodes.is_empty(), view.bytes() == 0);
+        self.view = Some(view);
+        update
+    }
+}
+
+fn command() -> impl Strategy<Value = Command> {
+    let pick = |texts: &'static [&'static str]| prop::sample::select(texts);
+    let nodes = || pick(&["a", "A", "b", "c"]);
+    let instance = (pick(&["i1", "i2"]), pick(&["web", "Web", "db", "proxy"]), pick(&["", "web", "db", "native"]));
+    let instance = instance.prop_map(|(id, name, mesh)| match mesh {
+        "" | "native" => Service { connect_native: mesh == "native", ..service(id, name) },
+        destination => Service {
+            kind: "connect-proxy".to_owned(),
+            proxy_json: format!(r#"{{"DestinationServiceName":"{destination}"}}"#),
+            ..service(id, name)
+        },
+    });
+    let checks = (pick(&["c1", "c2"]), pick(&["", "i1", "i2"]), any::<bool>())
+        .prop_map(|(id, of, passes)| check(id, of, if passes { Status::Passing } else { Status::Critical }));
+    let host = (nodes(), prop::option::of(prop::sample::select(vec!['x', 'y'])))
+        .prop_map(|(name, id)| id.map_or_else(|| node(name), |id| node_with_id(name, id)));
+    let register = (host, prop::option::of(instance), prop::collection::vec(checks, 0..3))
+        .prop_map(|(node, service, checks)| Command::Register(registration(node, service, checks).into()));
+    let deregister = (nodes(), prop::option::of(pick(&["i1", "i2"])), prop::option::of(pick(&["c1", "c2"])));
+    let deregister = deregister.prop_map(|(node, service, check)| Command::Deregister {
+        node: node.to_owned(),
+        service_id: service.map(str::to_owned),
+        check_id: check.map(str::to_owned),
+    });
+    prop_oneof![3 => register, 1 => deregister]
+}
+
+proptest! {
+    #[test]
+    fn a_view_equals_a_direct_read(steps in prop::collection::vec((command(), 0..16u8), 1..60), first in 0..4usize) {
+        let tokens = [None, all_except(Kind::Node, "a"), all_except(Kind::Service, "proxy"), all_except(Kind::Service, "web")];
+        let (mut trial, mut servers) = (Trial::new(), [Publisher::new(1), Publisher::new(2)]);
+        let mut subscribers = [false, true].map(|connect| Subscriber { subject: Subject::new("web", connect).unwrap(), view: None });
+        let (mut server, mut token) = (0, first);
+        for (command, event) in steps {
+            trial.apply(command);
+            match event {
+                0..=3 => continue,
+                4 | 5 => server = 1 - server,
+                6 => token = (token + 1) % tokens.len(),
+                _ => {}
+            }
+            for subscriber in &mut subscribers {
+                subscriber.poll(&mut servers[server], &trial.state, &tokens[token]);
+            }
+        }
+    }
+}
+
+fn set(trial: &mut Trial, name: &str, status: Status) {
+    trial.add(registration(node(name), Some(service("web", "web")), vec![check("alive", "web", status)]));
+}
+
+fn with_instances(count: usize) -> Trial {
+    let mut trial = Trial::new();
+    (0..count).for_each(|number| set(&mut trial, &format!("n{number}"), Status::Passing));
+    trial
+}
+
+#[test]
+fn only_changed_instances_are_sent_by_any_server() {
+    let (mut trial, mut publisher, mut subscriber) = (with_instances(50), Publisher::new(1), Subscriber::of_web());
+    assert_eq!(subscriber.poll(&mut publisher, &trial.state, &None).instances.len(), 50);
+    for status in [Status::Warning, Status::Critical] {
+        set(&mut trial, "n7", status);
+    }
+    trial.deregister("n8", None, None);
+
+    let merged = subscriber.poll(&mut publisher, &trial.state, &None);
+    assert_eq!((merged.base, merged.instances.len()), (Base::Delta { removed: vec![("n8".into(), "web".into())] }, 1));
+
+    set(&mut trial, "n9", Status::Critical);
+    trial.deregister("n10", None, None);
+    assert_eq!(subscriber.poll(&mut Publisher::new(2), &trial.state, &None).instances.len(), 1);
+}
+
+#[test]
+fn an_update_does_not_name_a_hidden_instance() {
+    let (mut trial, mut publisher, mut subscriber) = (with_instances(3), Publisher::new(1), Subscriber::of_web());
+    let token = all_except(Kind::Node, "n1");
+    assert!(subscriber.poll(&mut publisher, &trial.state, &token).cursor.is_filtered);
+    trial.deregister("n1", None, None);
+    let update = subscriber.poll(&mut publisher, &trial.state, &token);
+    assert_eq!((update.base, update.instances), (Base::Delta { removed: Vec::new() }, Vec::new()));
+}
+
+#[test]
+fn a_cursor_from_a_lost_history_is_detected() {
+    let (mut lost, mut other, mut subscriber) = (with_instances(2), with_instances(2), Subscriber::of_web());
+    set(&mut lost, "n0", Status::Warning);
+    subscriber.poll(&mut Publisher::new(1), &lost.state, &None);
+    assert_eq!(subscriber.fetch(&mut Publisher::new(2), &other.state, &None).base, Base::Empty);
+
+    set(&mut other, "n0", Status::Critical);
+    let update = subscriber.fetch(&mut Publisher::new(2), &other.state, &None);
+    let result = View::updated(subscriber.view.as_ref(), &subscriber.subject, update, usize::MAX);
+    assert_eq!(result.err(), Some(UpdateError::Diverged));
+}
+
+#[test]
+fn oversized_and_foreign_updates_are_rejected() {
+    let subscriber = Subscriber::of_web();
+    let update = subscriber.fetch(&mut Publisher::new(1), &with_instances(10).state, &None);
+    let error = |subject: &Subject, bytes_max| View::updated(None, subject, update.clone(), bytes_max).err();
+    assert_eq!(error(&subscriber.subject, 4096), Some(UpdateError::TooLarge));
+    assert_eq!(error(&Subject::Service("db".to_owned()), usize::MAX), Some(UpdateError::Invalid));
+}
+
+#[test]
+fn the_publisher_is_bounded() {
+    let (mut trial, mut publisher, mut subscriber) = (with_instances(1), Publisher::new(1), Subscriber::of_web());
+    subscriber.poll(&mut publisher, &trial.state, &None);
+    for number in 0..=VERSIONS_MAX {
+        set(&mut trial, "n0", [Status::Critical, Status::Passing][number % 2]);
+        publisher.latest(Instant::START, &trial.state, &subscriber.subject);
+    }
+    assert!(matches!(subscriber.poll(&mut publisher, &trial.state, &None).base, Base::Resume { .. }));
+
+    for number in 0..SUBJECTS_MAX + 10 {
+        publisher.latest(Instant::START, &trial.state, &Subject::Service(number.to_string()));
+    }
+    assert_eq!(publisher.subjects(), SUBJECTS_MAX);
+    publisher.expire(Instant::START + Duration::from_secs(3600));
+    assert_eq!(publisher.subjects(), 0);
+}
+
+#[test]
+fn only_cached_queries_accept_a_view_without_a_working_subscription() {
+    let at = |seconds| Instant::START + Duration::from_secs(seconds);
+    let blocking = Query { index: 5, accepts_outdated: false, is_due: false, is_impatient: false };
+    let cached = Query { index: 0, accepts_outdated: true, ..blocking };
+    let mut status = SubscriptionStatus::new(at(0));
+    assert_eq!(status.decide(None, cached), Decision::Wait);
+    assert_eq!(status.decide(None, Query { is_impatient: true, ..cached }), Decision::Forward);
+
+    status.confirm(at(1));
+    let decisions = [4, 5, 6].map(|index| status.decide(Some(index), blocking));
+    assert_eq!(decisions, [Decision::Forward, Decision::Wait, Decision::Serve]);
+    assert_eq!(status.decide(Some(5), Query { is_due: true, ..blocking }), Decision::Serve);
+    assert_eq!(status.age(at(100)), Duration::ZERO);
+
+    status.fail(at(100));
+    assert_eq!(status.decide(Some(6), blocking), Decision::Wait);
+    status.fail(at(101));
+    assert_eq!([blocking, cached].map(|query| status.decide(Some(6), query)), [Decision::Forward, Decision::Serve]);
+    assert_eq!((status.link, status.age(at(110))), (Link::Down, Duration::from_secs(25)));
+}
+
+#[test]
+fn cache_control_limits_the_age() {
+    let at_65_s = |header| {
+        let (control, age) = (CacheControl::parse(header)?, Duration::from_secs(65));
+        Some((control.is_fresh(age), control.allows_after_error(age)))
+    };
+    assert_eq!(at_65_s("no-transform"), Some((true, false)));
+    assert_eq!(at_65_s("Max-Age=100"), Some((true, false)));
+    assert_eq!(at_65_s("max-age=30"), Some((false, false)));
+    assert_eq!(at_65_s("max-age=30 stale-if-error=259200"), Some((false, true)));
+    assert_eq!(at_65_s("must-revalidate, max-age=100, stale-if-error=60"), Some((false, false)));
+    for invalid in ["max-age", "max-age=soon", "max-age=-1", "stale-if-error=inf"] {
+        assert_eq!(at_65_s(invalid), None, "{invalid}");
+    }
+}

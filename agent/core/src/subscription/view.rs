@@ -1,0 +1,196 @@
+//! A subscriber's copy of the instances of one subject.
+//!
+//! The copy is a [`State`] that holds nothing else, so the queries of a server run on it unchanged. Updates may come
+//! from a site, which is not trusted, so they are validated and bounded.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use super::publisher::Version;
+use super::{Base, Cursor, InstanceKey, InstanceRecords, Subject, Update, digest, key_of};
+use crate::state::State;
+use crate::state::tables::{Check, Index};
+
+/// The approximate memory of a record without its text, including its entries in the state's indexes, in bytes.
+const RECORD_BYTES: usize = 512;
+
+/// The approximate memory of a tag or a map entry without its text, in bytes.
+const ENTRY_BYTES: usize = 96;
+
+/// Why an update was not applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UpdateError {
+    /// The view needs a snapshot.
+    #[error("the update does not continue this view")]
+    Diverged,
+    /// The records contradict each other or the subject.
+    #[error("the update contains an invalid instance")]
+    Invalid,
+    /// The view would exceed its size limit.
+    #[error("the service is too large for a view")]
+    TooLarge,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    bytes: usize,
+    has_host_name: bool,
+}
+
+/// The instances of a subject that one token may read.
+#[derive(Clone, Debug)]
+pub struct View {
+    /// The instances with their nodes and checks.
+    pub state: Arc<State>,
+    /// The position to poll from.
+    pub cursor: Cursor,
+    /// The `X-Consul-Index` of responses.
+    pub index: Index,
+    /// Whether responses are always indented.
+    pub pretty: bool,
+    entries: OrdMap<InstanceKey, Entry>,
+    bytes: usize,
+    host_names: usize,
+}
+
+impl View {
+    /// Returns the view that results from an update.
+    ///
+    /// # Errors
+    /// [`UpdateError`].
+    pub fn updated(
+        old: Option<&View>,
+        subject: &Subject,
+        update: Update,
+        bytes_max: usize,
+    ) -> Result<View, UpdateError> {
+        let Update { cursor, index, pretty, base, instances } = update;
+        let mut view = match (&base, old) {
+            (Base::Empty, _) => {
+                View { state: Arc::default(), cursor, index, pretty, entries: OrdMap::new(), bytes: 0, host_names: 0 }
+            }
+            (_, Some(old)) => View { cursor, index, pretty, ..old.clone() },
+            (_, None) => return Err(UpdateError::Diverged),
+        };
+        match &base {
+            Base::Empty | Base::Resume { unchanged: None, .. } => {}
+            Base::Delta { removed } => removed.iter().for_each(|key| view.remove(key)),
+            Base::Resume { unchanged: Some(unchanged), .. } => {
+                let unchanged: BTreeSet<_> = unchanged.iter().collect();
+                view.entries.clone().keys().filter(|key| !unchanged.contains(key)).for_each(|key| view.remove(key));
+            }
+        }
+        for instance in instances {
+            if !is_valid(subject, &instance) {
+                return Err(UpdateError::Invalid);
+            }
+            view.insert(instance);
+            if view.bytes > bytes_max {
+                return Err(UpdateError::TooLarge);
+            }
+        }
+        // Caches of encoded answers compare these indexes. A service without an index of its own has the first.
+        let state = Arc::make_mut(&mut view.state);
+        (state.indexes.service_extinction, state.indexes.services, state.index) = (index, index, index);
+        match base {
+            Base::Resume { digest: expected, .. }
+                if digest(Version::of(&view.state, subject).instances(subject)) != expected =>
+            {
+                Err(UpdateError::Diverged)
+            }
+            _ => Ok(view),
+        }
+    }
+
+    /// The approximate memory of the view.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether every instance has an IP address. A DNS answer for a host name may need other records of the catalog.
+    pub fn has_only_ip_addresses(&self) -> bool {
+        self.host_names == 0
+    }
+
+    fn uncount(&mut self, key: &InstanceKey) {
+        if let Some(entry) = self.entries.remove(key) {
+            self.bytes -= entry.bytes;
+            self.host_names -= usize::from(entry.has_host_name);
+        }
+    }
+
+    /// Drops the checks on a node that are selected.
+    fn drop_checks(&mut self, node: &str, is_selected: impl Fn(&Check) -> bool) {
+        let selected: Vec<_> = self.state.checks.on(node).filter(|check| is_selected(check)).cloned().collect();
+        for check in selected {
+            Arc::make_mut(&mut self.state).drop_check(node, &check.id);
+        }
+    }
+
+    fn remove(&mut self, key: &InstanceKey) {
+        let (node, id) = key;
+        self.uncount(key);
+        self.drop_checks(node, |check| check.service_id == *id);
+        Arc::make_mut(&mut self.state).drop_service(node, id);
+        if self.state.services.on(node).next().is_none() {
+            self.drop_checks(node, |_| true);
+            Arc::make_mut(&mut self.state).drop_node(node);
+        }
+    }
+
+    fn insert(&mut self, instance: InstanceRecords) {
+        let (key, bytes) = (key_of(&instance.service), bytes_of(&instance));
+        let InstanceRecords { node, service, checks } = instance;
+        let address = if service.address.is_empty() { &node.address } else { &service.address };
+        let entry = Entry { bytes, has_host_name: address.parse::<IpAddr>().is_err() };
+        self.uncount(&key);
+        self.bytes += entry.bytes;
+        self.host_names += usize::from(entry.has_host_name);
+        let current: BTreeSet<&str> = checks.iter().map(|check| check.id.as_str()).collect();
+        self.drop_checks(&key.0, |old| applies_to(old, &key.1) && !current.contains(old.id.as_str()));
+        // An equal record is not stored again, so that its encoded form stays reusable.
+        if self.state.nodes.get(&key.0) != Some(&node) {
+            Arc::make_mut(&mut self.state).store_node(node);
+        }
+        if self.state.services.get(&key) != Some(&service) {
+            Arc::make_mut(&mut self.state).store_service(service);
+        }
+        for check in checks {
+            if self.state.checks.get(&(key.0.clone(), check.id.clone())) != Some(&check) {
+                Arc::make_mut(&mut self.state).store_check(check);
+            }
+        }
+        self.entries.insert(key, entry);
+    }
+}
+
+fn applies_to(check: &Check, service_id: &str) -> bool {
+    check.service_id.is_empty() || check.service_id == service_id
+}
+
+fn is_valid(subject: &Subject, InstanceRecords { node, service, checks }: &InstanceRecords) -> bool {
+    let is_own = |check: &Arc<Check>| check.node.eq_ignore_ascii_case(&node.name) && applies_to(check, &service.id);
+    subject.includes(service)
+        && !service.id.is_empty()
+        && service.node.eq_ignore_ascii_case(&node.name)
+        && checks.iter().all(is_own)
+}
+
+fn bytes_of(instance: &InstanceRecords) -> usize {
+    let InstanceRecords { node, service, checks } = instance;
+    let of_check = |check: &Arc<Check>| {
+        let headers = check.definition.header.values().map(|values| 1 + values.len());
+        check.service_tags.len() + headers.sum::<usize>()
+    };
+    let entries = node.tagged_addresses.len()
+        + node.meta.len()
+        + service.tags.len()
+        + service.tagged_addresses.len()
+        + service.meta.len()
+        + checks.iter().map(of_check).sum::<usize>();
+    let text = postcard::experimental::serialized_size(instance).expect("records can be serialized");
+    (2 + checks.len()) * RECORD_BYTES + entries * ENTRY_BYTES + text
+}

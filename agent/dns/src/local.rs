@@ -1,0 +1,95 @@
+//! Answers service lookups on a client agent from its views, without a request to a server.
+//!
+//! The first lookup of a service is forwarded and starts a subscription. Lookups are also forwarded while the
+//! subscription is interrupted, and if an instance has a host name, because the answer may then need other records.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::client::Servers;
+use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
+use agent_cluster::views::{Contents, Source, Upstream, ViewKey, Views};
+use agent_core::dns::name::{Question, parse};
+use agent_core::dns::{DnsConfig, Kind, View};
+use agent_core::subscription::Subject;
+use agent_core::subscription::view::View as Instances;
+use agent_runtime::env::{BoxFuture, Env};
+
+use super::ServerResolver;
+use super::packet::decode;
+use super::policy::{self, Policy};
+use super::remote::cache_key;
+use super::respond::{Transport, respond_as};
+
+/// Resolves the catalog questions of a client agent.
+#[derive(Clone)]
+pub struct ServersDns {
+    /// The servers to which questions are forwarded.
+    pub servers: Arc<Servers>,
+    /// The agent's views.
+    pub views: Arc<Views>,
+    /// The agent's datacenter.
+    pub datacenter: Arc<str>,
+    /// Wall time and randomness.
+    pub env: Env,
+}
+
+impl ServersDns {
+    /// The view that holds all records for a question, if there can be one.
+    fn key(&self, packet: &[u8], config: &DnsConfig) -> Option<ViewKey> {
+        let request =
+            decode(packet).ok().filter(|request| !matches!(request.kind, Kind::Soa | Kind::Ns | Kind::Axfr))?;
+        let (subject, datacenter) = match parse(&request.name, request.kind, config) {
+            Question::Service { name, datacenter, .. } => (Subject::new(name, false)?, datacenter),
+            Question::Connect { name, datacenter } => (Subject::new(name, true)?, datacenter),
+            _ => return None,
+        };
+        datacenter.is_none_or(|named| named.eq_ignore_ascii_case(&self.datacenter)).then(|| ViewKey {
+            datacenter: String::new(),
+            source: Source::Instances(subject),
+            token: self.servers.dns_token(),
+            local_permissions: None,
+        })
+    }
+
+    /// Answers during an outage, if the view is newer than a cached answer of this age.
+    fn answer_outdated(&self, question: &DnsQuestion, cached_age: Duration) -> Option<DnsAnswer> {
+        let Policy { config, recursion } = policy::decode(&question.head.policy).ok()?;
+        let reading = self.views.peek(&self.key(&question.packet, &config)?)?;
+        let instances = usable(&reading.contents).filter(|_| reading.outdated.is_none_or(|age| age <= cached_age))?;
+        let view = View {
+            state: &instances.state,
+            config: &config,
+            datacenter: &self.datacenter,
+            unix_s: u32::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(u32::MAX),
+            seed: self.env.random.u64(),
+            resolved: &BTreeMap::new(),
+            rights: None,
+        };
+        let (transport, mut packet) = (if question.head.tcp { Transport::Tcp } else { Transport::Udp }, Vec::new());
+        respond_as(view, recursion, &question.packet, transport, &mut packet);
+        Some(DnsAnswer { head: DnsReply::Whole, packet: packet.into() })
+    }
+}
+
+fn usable(contents: &Contents) -> Option<&Instances> {
+    contents.instances().filter(|instances| instances.has_only_ip_addresses())
+}
+
+impl ServerResolver for ServersDns {
+    fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
+        let this = self.clone();
+        Box::pin(async move {
+            this.servers.dns(&question, &cache_key(&question), |age| this.answer_outdated(&question, age)).await
+        })
+    }
+
+    fn current_view(&self, packet: &[u8], config: &DnsConfig) -> Option<Arc<Contents>> {
+        let upstream = Upstream::Servers(Arc::clone(&self.servers));
+        let subscription = self.views.subscribe(self.key(packet, config)?, &upstream)?;
+        let contents = subscription.current().filter(|contents| usable(contents).is_some())?;
+        subscription.count_hit();
+        Some(contents)
+    }
+}

@@ -1,0 +1,270 @@
+//! Answers reads of remote data without forwarding each one: on a client agent, and on a server for `?dc=`.
+//!
+//! | Request | Answered by |
+//! |---|---|
+//! | a blocking or `?cached` query for the health of a service | a view that receives deltas ([`render`]) |
+//! | another `?cached` query that can block | a view that holds the whole response |
+//! | a `?cached` query that cannot block | a cache that follows `Cache-Control` ([`simple`]) |
+//! | another blocking query | one forwarded request for all identical ones ([`shared`]) |
+//!
+//! All other requests, and those that a view cannot answer at the moment, are forwarded. [`publish`] is the server's side
+//! of a subscription.
+
+mod publish;
+mod render;
+mod shared;
+mod simple;
+mod via;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::client::mark_outdated;
+use agent_cluster::views::{Reading, Source, ViewKey, Views};
+use agent_compat::go::{encode_query, escape_path};
+use agent_core::state::tables::Index;
+use agent_core::subscription::Subject;
+use agent_http::message::response::names;
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::env::Env;
+use agent_runtime::telemetry::exposition::Gauge;
+use hyper::header::{AGE, HeaderName, HeaderValue};
+use hyper::{Method, StatusCode};
+use tokio::time::Instant;
+
+use crate::ListCache;
+use crate::gauges::plain;
+use crate::read::{Consistency, ReadOptions, check_namespace};
+use crate::routes::{elsewhere, named_peer};
+pub(crate) use publish::ROUTES;
+pub(crate) use via::Via;
+
+static X_CACHE: HeaderName = HeaderName::from_static("x-cache");
+
+/// The routes whose `?cached` responses are refreshed in the background.
+const REFRESHED: [&str; 10] = [
+    "/v1/agent/connect/ca/roots",
+    "/v1/catalog/connect/",
+    "/v1/catalog/service/",
+    "/v1/catalog/services",
+    "/v1/connect/ca/roots",
+    "/v1/connect/intentions/match",
+    "/v1/discovery-chain/",
+    "/v1/health/connect/",
+    "/v1/health/ingress/",
+    "/v1/health/service/",
+];
+
+/// Both sides of an agent's subscriptions.
+pub struct Subscriptions {
+    /// The views that this agent holds.
+    pub views: Arc<Views>,
+    publications: publish::Publications,
+    lists: ListCache,
+    flights: shared::Flights,
+    simple: simple::SimpleCache,
+}
+
+impl Subscriptions {
+    /// Creates the state. The caches of encoded responses are sized in proportion to the views.
+    pub fn new(env: &Env, views: Arc<Views>) -> Subscriptions {
+        Subscriptions {
+            publications: publish::Publications::new(env),
+            lists: ListCache::new(views.bytes_max() / 4),
+            flights: shared::Flights::default(),
+            simple: simple::SimpleCache::new(env.clone(), views.bytes_max() / 64),
+            views,
+        }
+    }
+
+    /// Frees unused memory until `stop` resolves, and then ends all subscriptions.
+    pub async fn run(&self, stop: impl Future<Output = ()>) {
+        tokio::select! {
+            biased;
+            () = stop => self.views.close(),
+            () = self.publications.expire() => {}
+        }
+    }
+
+    /// Evicts everything that can be fetched or computed again.
+    pub(crate) fn clear(&self) {
+        self.views.clear();
+        self.publications.clear();
+        self.lists.clear();
+        self.simple.clear();
+    }
+
+    /// Evicts the data of a token that the servers of this client agent no longer know.
+    pub(crate) fn evict_token(&self, token: &str) {
+        self.views.evict_token("", token);
+        self.simple.evict_token(token);
+    }
+
+    pub(crate) fn gauges(&self) -> Vec<Gauge> {
+        let stats = self.views.stats();
+        let count = |(state, count): (&str, usize)| Gauge {
+            labels: vec![("state".into(), state.to_owned())],
+            ..plain("view.count", count as f64)
+        };
+        let counts = [("live", stats.live), ("disconnected", stats.disconnected), ("idle", stats.idle)].map(count);
+        let totals = [
+            plain("view.bytes", stats.bytes as f64),
+            plain("view.received_bytes", stats.received_bytes as f64),
+            plain("view.published_services", self.publications.subjects() as f64),
+        ];
+        counts.into_iter().chain(totals).collect()
+    }
+}
+
+/// Whether [`read`] may do more for a request than forward it.
+pub(crate) fn applies_to(request: &Request) -> bool {
+    let is_stale_health = || request.has("stale") && request.path.starts_with("/v1/health/");
+    request.method == Method::GET
+        && (request.has("index") || request.has("cached") || is_stale_health())
+        && !request.path.starts_with("/v1/internal/")
+}
+
+/// Answers a read of data that is reached `via` the servers or another datacenter.
+///
+/// # Errors
+/// Those of the forwarded request.
+pub(crate) async fn read(via: Via<'_>, request: &Request) -> Result<Response, ApiError> {
+    let Ok(options) = check_namespace(request).and_then(|()| ReadOptions::parse(via.api(), request)) else {
+        return Box::pin(via.forward(request)).await;
+    };
+    if options.consistency == Consistency::Consistent {
+        return Box::pin(via.forward(request)).await;
+    }
+    let is_cached = request.has("cached");
+    if let (Via::Servers(client), true) = (via, is_cached && simple::applies_to(request)) {
+        return Box::pin(simple::read(client, request)).await;
+    }
+    let mut deadline = Instant::now() + if options.index > 0 { options.wait } else { Duration::ZERO };
+    let key = source_of(via, request, &options).and_then(|source| via.key(source, request));
+    if let Some(key) = key.as_ref().filter(|_| is_cached || options.index > 0) {
+        tokio::select! {
+            biased;
+            () = via.permissions_changed(request) => deadline = Instant::now(),
+            served = from_view(via, key, request, &options, deadline) => if let Some(response) = served {
+                return Ok(response);
+            },
+        }
+    }
+    let result = match options.index {
+        0 => Box::pin(via.forward(request)).await,
+        index => Box::pin(shared::forward(via, request, index, deadline, key.is_some())).await,
+    };
+    match key.filter(|_| is_cached || options.consistency == Consistency::Stale) {
+        Some(key) => Box::pin(or_newer_view(via, &key, request, &options, result)).await,
+        None => result,
+    }
+}
+
+/// Adds `X-Cache` to a response to `?cached` that no view has marked.
+pub(crate) fn mark_cached(request: &Request, mut response: Response) -> Response {
+    let is_cached = request.has("cached") && (is_refreshed(request) || simple::applies_to(request));
+    if is_cached && response.status.is_success() && !response.headers.contains_key(&X_CACHE) {
+        let is_hit = response.headers.contains_key(AGE);
+        set_cache_status(&mut response, is_hit);
+    }
+    response
+}
+
+fn set_cache_status(response: &mut Response, is_hit: bool) {
+    response.header(&X_CACHE, HeaderValue::from_static(if is_hit { "HIT" } else { "MISS" }));
+    response.headers.entry(AGE).or_insert(HeaderValue::from_static("0"));
+}
+
+fn is_refreshed(request: &Request) -> bool {
+    request.method == Method::GET && REFRESHED.iter().any(|route| request.path.starts_with(route))
+}
+
+/// The view that could answer a request.
+fn source_of(via: Via<'_>, request: &Request, options: &ReadOptions) -> Option<Source> {
+    let is_client = matches!(via, Via::Servers(_));
+    // A client agent leaves remote data to its server, so that each change crosses the WAN once for all its clients.
+    let is_relayed = named_peer(request).is_some() || is_client && elsewhere(via.api(), request).is_some();
+    // The order depends on coordinates, and on the agent that received the request.
+    let is_sorted = request.has("near");
+    let subject = |route: &str, connect| Subject::new(request.path.strip_prefix(route)?, connect);
+    if let Some(subject) = subject("/v1/health/service/", false).or_else(|| subject("/v1/health/connect/", true))
+        && !is_relayed
+        && !is_sorted
+    {
+        return render::listing(via, request, options).map(|_| Source::Instances(subject));
+    }
+    if !request.has("cached") || !is_refreshed(request) || is_sorted && !is_client {
+        return None;
+    }
+    let mut query = request.query.clone();
+    query.retain(|(name, _)| !["index", "wait", "stale", "cached", "token"].contains(&name.as_str()));
+    Some(Source::Response(format!("{}?{}", escape_path(&request.path), encode_query(&query))))
+}
+
+async fn from_view(
+    via: Via<'_>,
+    key: &ViewKey,
+    request: &Request,
+    options: &ReadOptions,
+    deadline: Instant,
+) -> Option<Response> {
+    let (api, is_cached) = (via.api(), request.has("cached"));
+    let subscription = api.subscriptions.views.subscribe(key.clone(), &via.upstream())?;
+    let is_hit = subscription.has_contents();
+    let reading = subscription.wait(options.index, deadline, is_cached && api.access.settings.serves_cached()).await?;
+    let mut response = Box::pin(respond(via, key, request, options, &reading)).await?;
+    if reading.outdated.is_none() {
+        via.remember(request, &response);
+    }
+    if is_cached {
+        set_cache_status(&mut response, is_hit);
+    }
+    subscription.count_hit();
+    Some(response)
+}
+
+/// Encodes the contents of a view, unless the token's permissions on this agent have changed meanwhile.
+async fn respond(
+    via: Via<'_>,
+    key: &ViewKey,
+    request: &Request,
+    options: &ReadOptions,
+    reading: &Reading,
+) -> Option<Response> {
+    via.key(key.source.clone(), request).filter(|current| current == key)?;
+    let mut response = render::response(via, &key.source, request, options, &reading.contents).await?;
+    if let Some(age) = reading.outdated {
+        mark_outdated(&mut response, u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+    }
+    Some(response)
+}
+
+/// For a read that accepts stale data, prefers a view to an error or to the older data of a cache or a lagging server.
+async fn or_newer_view(
+    via: Via<'_>,
+    key: &ViewKey,
+    request: &Request,
+    options: &ReadOptions,
+    result: Result<Response, ApiError>,
+) -> Result<Response, ApiError> {
+    let (is_outage, index_min) = match &result {
+        Ok(response) if response.status == StatusCode::OK => {
+            let lacks_leader = response.headers.get(&names::KNOWN_LEADER).is_some_and(|known| known == "false");
+            (lacks_leader, index_of(response).map_or(Index::MAX, |index| index.saturating_add(1)))
+        }
+        Ok(response) if response.status != StatusCode::INTERNAL_SERVER_ERROR => return result,
+        Ok(_) | Err(_) => (true, 0),
+    };
+    let accepts_outdated = is_outage && via.api().access.settings.serves_cached();
+    let is_better = |reading: &Reading| {
+        reading.contents.index >= index_min.max(options.index)
+            && (accepts_outdated || !is_outage && reading.outdated.is_none())
+    };
+    let Some(mut reading) = via.api().subscriptions.views.peek(key).filter(is_better) else { return result };
+    reading.outdated = is_outage.then(|| reading.outdated.unwrap_or_default());
+    respond(via, key, request, options, &reading).await.map_or(result, Ok)
+}
+
+fn index_of(response: &Response) -> Option<Index> {
+    response.headers.get(&names::INDEX)?.to_str().ok()?.parse().ok()
+}

@@ -1,0 +1,149 @@
+//! Serves the polls of subscribers. A poll is a blocking query whose response is an update.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_cluster::views::wire;
+use agent_core::subscription::publisher::{Publisher, Version};
+use agent_core::subscription::{NAME_BYTES_MAX, Poll, Subject};
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::env::Env;
+use hyper::StatusCode;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::ServerApi;
+use crate::read::{Consistency, ReadOptions, barrier};
+use crate::routes::{Reach, Route, route};
+
+pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/view" => poll).reaching(Reach::Here)];
+
+/// How often a blocked poll checks that this server still has a leader, and so still receives changes.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often old versions are evicted while there are subscribers.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The largest delta that is encoded on the runtime's own thread, in instances.
+const INLINE_INSTANCES_MAX: usize = 32;
+
+/// The state of a server's side of all subscriptions.
+pub(super) struct Publications {
+    env: Env,
+    publisher: Mutex<Publisher>,
+    polled: Notify,
+    /// Large updates are computed one at a time, so that subscribers that all reconnect at once take one thread.
+    large_updates: Semaphore,
+}
+
+impl Publications {
+    pub fn new(env: &Env) -> Publications {
+        let publisher = Mutex::new(Publisher::new(env.random.u64()));
+        Publications { env: env.clone(), publisher, polled: Notify::new(), large_updates: Semaphore::new(1) }
+    }
+
+    /// Read the state while holding this lock: the publisher must see states in order.
+    fn publisher(&self) -> MutexGuard<'_, Publisher> {
+        self.publisher.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn subjects(&self) -> usize {
+        self.publisher().subjects()
+    }
+
+    pub fn clear(&self) {
+        self.publisher().clear();
+    }
+
+    /// Evicts old versions, forever. It sets no timer while there are no subscribers.
+    pub async fn expire(&self) {
+        loop {
+            self.polled.notified().await;
+            while self.subjects() > 0 {
+                sleep(EXPIRY_INTERVAL).await;
+                self.publisher().expire(self.env.now());
+            }
+        }
+    }
+
+    async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+        let _turn = self.large_updates.acquire().await;
+        let result = tokio::task::spawn_blocking(work).await;
+        result.map_err(|error| ApiError::internal(format!("could not compute the update of a view: {error}")))
+    }
+}
+
+async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    // For HTTP clients, this route would bypass `http_config.block_endpoints`.
+    if request.agent.is_none() {
+        return Err(ApiError::denied());
+    }
+    let poll = postcard::from_bytes::<Poll>(&request.body).ok();
+    let poll = poll.filter(|poll| poll.subject.name().len() <= NAME_BYTES_MAX);
+    let poll = poll.ok_or_else(|| ApiError::bad_request("the request body is not a valid subscription"))?;
+    let (mut options, token, secret) =
+        (ReadOptions::parse(api, request)?, request.limits()?, request.authorizer.token());
+    let publications = &api.subscriptions.publications;
+    api.metrics.count_read();
+    if api.access.is_of_primary(&api.store, secret) {
+        // Nothing signals a change of a token in the primary datacenter.
+        options.wait = options.wait.min(api.access.settings.token_ttl);
+    }
+    if options.index > 0 && publications.publisher().continues(&poll, token.map(|token| &**token)) {
+        wait_for_change(api, &poll.subject, &options).await;
+    }
+    // A subscriber that is ahead starts over with a smaller index, which only a loss of the servers' data justifies.
+    let is_ahead =
+        || poll.cursor.as_ref().is_some_and(|cursor| cursor.state_index > api.store.read(|state| state.index));
+    Box::pin(barrier(api, if is_ahead() { Consistency::Consistent } else { Consistency::Default })).await?;
+    let plan = {
+        let mut publisher = publications.publisher();
+        // The permissions must be no older than the state, which may have caught up since they were resolved.
+        let state = api.store.snapshot();
+        publisher.plan(api.env.now(), state, poll, api.access.cached(&api.store, secret)?)
+    };
+    publications.polled.notify_one();
+    let (pretty, is_remote) = (api.limits.pretty, request.is_remote_origin);
+    let body = match plan.is_delta().then(|| plan.update(pretty)) {
+        Some(update) if update.instances.len() <= INLINE_INSTANCES_MAX => wire::encode(&update, is_remote),
+        delta => {
+            let encode = move || wire::encode(&delta.unwrap_or_else(|| plan.update(pretty)), is_remote);
+            Box::pin(publications.compute(encode)).await?
+        }
+    };
+    Ok(Response::text(StatusCode::OK, body))
+}
+
+fn latest(api: &ServerApi, subject: &Subject) -> Arc<Version> {
+    let mut publisher = api.subscriptions.publications.publisher();
+    publisher.latest(api.env.now(), &api.store.snapshot(), subject)
+}
+
+/// Waits until the subject changes, the wait time is over, or this server has lost its leader.
+async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptions) {
+    let (deadline, _waiting) = (Instant::now() + options.wait, api.metrics.waiting());
+    let position = || {
+        let version = latest(api, subject);
+        (version.index.max(options.index_min), version.topics.clone())
+    };
+    loop {
+        let (index, topics) = position();
+        if index != options.index {
+            return;
+        }
+        let mut changed = api.store.watch(&topics);
+        if position() != (index, topics) {
+            continue;
+        }
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut changed => break,
+                () = sleep_until(deadline.min(Instant::now() + LEADER_CHECK_INTERVAL)) => {}
+            }
+            if Instant::now() >= deadline || !api.consensus.has_leader() {
+                return;
+            }
+        }
+    }
+}

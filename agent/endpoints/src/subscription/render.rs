@@ -1,0 +1,74 @@
+//! Turns the contents of a view into the response that a server would send, with the server's own queries and encoder.
+
+use std::sync::Arc;
+
+use agent_cluster::views::{Contents, Data, Source};
+use agent_core::filter::Family;
+use agent_core::state::catalog::Listing;
+use agent_core::subscription::Subject;
+use agent_core::subscription::view::View;
+use agent_http::message::response::names;
+use agent_http::message::{Request, Response};
+use hyper::header::HeaderValue;
+
+use super::Via;
+use crate::catalog::list::{self, CatalogList};
+use crate::catalog::listing::parse_unsorted;
+use crate::question_of;
+use crate::read::{Consistency, ReadOptions};
+
+/// The selection criteria of a health query; `None` if they are invalid, which a server then reports.
+pub(super) fn listing<'a>(via: Via<'_>, request: &'a Request, options: &ReadOptions) -> Option<Listing<'a>> {
+    let listing = parse_unsorted(via.api(), request, options, Family::Health).ok()?;
+    Some(Listing { datacenter: via.datacenter().to_owned(), ..listing })
+}
+
+pub(super) async fn response(
+    via: Via<'_>,
+    source: &Source,
+    request: &Request,
+    options: &ReadOptions,
+    contents: &Contents,
+) -> Option<Response> {
+    let mut response = match (source, &contents.data) {
+        (Source::Instances(subject), Data::Instances(view)) => instances(via, subject, request, options, view).await?,
+        (_, Data::Response(cached)) => cached.original(),
+        (Source::Response(_), Data::Instances(_)) => return None,
+    };
+    if options.consistency == Consistency::Stale && response.headers.contains_key(&names::CONSISTENCY) {
+        response.header(&names::CONSISTENCY, HeaderValue::from_static("stale"));
+    }
+    if let Some(expires_ms) = contents.expires_ms {
+        response.header(&names::TOKEN_EXPIRES, expires_ms.into());
+    }
+    Some(response)
+}
+
+async fn instances(
+    via: Via<'_>,
+    subject: &Subject,
+    request: &Request,
+    options: &ReadOptions,
+    view: &View,
+) -> Option<Response> {
+    let subject = match subject {
+        Subject::Service(name) => list::Subject::Health(name.clone()),
+        Subject::Connect(name) => list::Subject::MeshHealth(name.clone()),
+    };
+    let (query, cursor) = (CatalogList { subject, listing: listing(via, request, options)? }, &view.cursor);
+    // An index identifies a result only within one server's history and for the same permissions.
+    let permissions = cursor.permissions.map(|permissions| permissions.hex()).unwrap_or_default();
+    let key = format!("{} {permissions} {} {}", cursor.publisher, cursor.is_filtered, question_of(request));
+    let (lists, pretty) = (&via.api().subscriptions.lists, view.pretty || request.has("pretty"));
+    let state = || Arc::clone(&view.state);
+    let body = lists.keyed_body(Some(key), &request.authorizer, &query, pretty, view.index, &state).await;
+    let mut response = Response::encoded_json(body.value);
+    response.header(&names::INDEX, body.index.into());
+    response.header(&names::KNOWN_LEADER, HeaderValue::from_static("true"));
+    response.header(&names::LAST_CONTACT, HeaderValue::from_static("0"));
+    response.header(&names::CONSISTENCY, HeaderValue::from_static("leader"));
+    if cursor.is_filtered {
+        response.header(&names::FILTERED, HeaderValue::from_static("true"));
+    }
+    Some(response)
+}

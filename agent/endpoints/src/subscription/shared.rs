@@ -1,0 +1,162 @@
+//! Forwards identical blocking queries as one request.
+//!
+//! The first query sends the request, and the others wait for its response. If it is canceled or times out without a
+//! change, one of the others takes over.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use agent_cluster::client::CachedResponse;
+use agent_core::plugin::digest::Digest;
+use agent_core::state::tables::Index;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::response::Content;
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::telemetry::Counter;
+use hyper::HeaderMap;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Via, index_of};
+use crate::question_of;
+
+/// The largest streamed response that is collected for several queries, in bytes.
+const BODY_BYTES_MAX: usize = 64 << 20;
+
+/// The requests in flight, by query.
+#[derive(Default)]
+pub(super) struct Flights(Mutex<BTreeMap<Digest, Arc<Flight>>>);
+
+#[derive(Default)]
+struct Flight {
+    /// `None` if the request brought no change for the other queries.
+    outcome: OnceLock<Option<Box<Result<CachedResponse, ApiError>>>>,
+    ended: Notify,
+}
+
+impl Flights {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Arc<Flight>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts a flight, or returns the one that is under way.
+    fn start(&self, key: Digest) -> Result<Sender<'_>, Arc<Flight>> {
+        let mut flights = self.lock();
+        if let Some(flight) = flights.get(&key) {
+            return Err(Arc::clone(flight));
+        }
+        Ok(Sender { flights: self, key: Some(key), flight: Arc::clone(flights.entry(key).or_default()) })
+    }
+}
+
+/// The query that sends a flight's request. Dropping it ends the flight.
+struct Sender<'a> {
+    flights: &'a Flights,
+    key: Option<Digest>,
+    flight: Arc<Flight>,
+}
+
+impl Sender<'_> {
+    /// Admits no more queries.
+    fn close(&mut self) {
+        self.key.take().and_then(|key| self.flights.lock().remove(&key));
+    }
+
+    async fn share(mut self, index: Index, result: Result<Response, ApiError>) -> Result<Response, ApiError> {
+        self.close();
+        let is_private = |response: &Response| match index_of(response) {
+            Some(sent) => sent == index,
+            // The stream of a route that does not block may never end.
+            None => matches!(response.body, Content::Stream(_)),
+        };
+        if Arc::strong_count(&self.flight) == 1 || result.as_ref().is_ok_and(is_private) {
+            return result;
+        }
+        let result = match result {
+            Ok(Response { status, headers, body }) => {
+                let body = body.whole_within(BODY_BYTES_MAX).await.map_err(ApiError::internal);
+                body.map(|body| Response { status, headers, body: Content::Whole(body) })
+            }
+            Err(error) => Err(error),
+        };
+        let copy = result.as_ref().map(CachedResponse::of_whole).map_err(ApiError::clone).transpose();
+        self.flight.outcome.get_or_init(|| copy.map(Box::new));
+        result
+    }
+}
+
+impl Drop for Sender<'_> {
+    fn drop(&mut self) {
+        self.close();
+        self.flight.outcome.get_or_init(|| None);
+        self.flight.ended.notify_waiters();
+    }
+}
+
+impl Flight {
+    async fn outcome(&self) -> Option<Result<Response, ApiError>> {
+        let mut ended = pin!(self.ended.notified());
+        ended.as_mut().enable();
+        if self.outcome.get().is_none() {
+            ended.await;
+        }
+        let outcome = self.outcome.get()?.as_deref()?;
+        Some(outcome.as_ref().map(CachedResponse::original).map_err(ApiError::clone))
+    }
+}
+
+/// Forwards a query that blocks on `index` until `deadline`. `has_waited` means that part of its wait time has passed.
+pub(super) async fn forward(
+    via: Via<'_>,
+    request: &Request,
+    index: Index,
+    deadline: Instant,
+    mut has_waited: bool,
+) -> Result<Response, ApiError> {
+    let (api, key) = (via.api(), key_of(request, index));
+    let mut sender = None;
+    while sender.is_none() && Instant::now() < deadline {
+        match api.subscriptions.flights.start(key) {
+            Ok(started) => sender = Some(started),
+            Err(flight) => {
+                if let Ok(Some(result)) = timeout_at(deadline, flight.outcome()).await {
+                    api.metrics.count(Counter::SharedQuery);
+                    return result;
+                }
+                has_waited = true;
+            }
+        }
+    }
+    let shortened = has_waited.then(|| with_wait_until(request, deadline).map(Box::new)).transpose()?;
+    let result = Box::pin(via.forward(shortened.as_deref().unwrap_or(request))).await;
+    match sender {
+        Some(sender) => Box::pin(sender.share(index, result)).await,
+        None => result,
+    }
+}
+
+fn key_of(request: &Request, index: Index) -> Digest {
+    let modes = ["stale", "cached"].map(|name| u8::from(request.has(name)));
+    // `?near=_agent` depends on the agent that received the request.
+    let agent = request.agent.as_deref().filter(|_| request.has("near")).unwrap_or_default();
+    let (question, agent) = (question_of(request), Digest::of(agent.as_bytes()));
+    Digest::of_chunks([&index.to_be_bytes()[..], &modes, agent.as_bytes(), question.as_bytes()])
+}
+
+/// A copy of a query with another wait time. The first `wait` parameter applies.
+fn with_wait_until(request: &Request, deadline: Instant) -> Result<Request, ApiError> {
+    let wait = format!("{}ms", deadline.saturating_duration_since(Instant::now()).as_millis() + 1);
+    let empty =
+        Request::new(request.method.clone(), &Default::default(), &HeaderMap::new(), request.body.clone(), None)?;
+    Ok(Request {
+        path: request.path.clone(),
+        raw_query: Some(format!("wait={wait}&{}", request.raw_query.as_deref().unwrap_or_default())),
+        query: std::iter::once(("wait".to_owned(), wait)).chain(request.query.iter().cloned()).collect(),
+        peer: request.peer,
+        rest_at: request.rest_at,
+        authorizer: Authorizer::new(request.authorizer.token().to_owned()),
+        agent: request.agent.clone(),
+        ..empty
+    })
+}

@@ -1,0 +1,100 @@
+//! `?cached` on a client agent for the routes that cannot block. The request's `Cache-Control` header limits the age.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_cluster::client::CachedResponse;
+use agent_core::client::last_seen::StaleCache;
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::env::Env;
+use hyper::header::AGE;
+use hyper::{Method, StatusCode};
+
+use super::set_cache_status;
+use crate::encoded::token_suffix;
+use crate::{ClientApi, question_of};
+
+const DATACENTERS: &str = "/v1/catalog/datacenters";
+
+/// The cached responses, bounded in bytes.
+pub(super) struct SimpleCache {
+    env: Env,
+    entries: Mutex<StaleCache<CachedResponse>>,
+}
+
+impl SimpleCache {
+    pub fn new(env: Env, bytes_max: usize) -> SimpleCache {
+        SimpleCache { env, entries: Mutex::new(StaleCache::new(bytes_max)) }
+    }
+
+    fn entries(&self) -> MutexGuard<'_, StaleCache<CachedResponse>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn clear(&self) {
+        self.entries().clear();
+    }
+
+    pub fn evict_token(&self, token: &str) {
+        self.entries().evict_by_suffix(token_suffix(token).as_bytes());
+    }
+
+    /// The cached response, if its age is acceptable.
+    fn get(&self, key: &str, accepts: impl Fn(Duration) -> bool) -> Option<Response> {
+        let (cached, since) = self.entries().find(key.as_bytes())?;
+        let age = self.env.now().saturating_since(since);
+        (accepts(age) && !cached.has_expired(self.env.clock.wall_ms())).then(|| {
+            let mut response = cached.original();
+            response.header(&AGE, age.as_secs().into());
+            set_cache_status(&mut response, true);
+            response
+        })
+    }
+
+    fn record(&self, key: &str, response: &Response) {
+        match CachedResponse::of_whole(response).filter(|_| response.status == StatusCode::OK) {
+            Some(cached) => self.entries().keep(self.env.now(), key.as_bytes(), cached.clone(), cached.bytes()),
+            None => self.entries().forget(key.as_bytes()),
+        }
+    }
+}
+
+pub(super) fn applies_to(request: &Request) -> bool {
+    let is_execute = request.path.starts_with("/v1/query/") && request.path.ends_with("/execute");
+    request.method == Method::GET && (is_execute || request.path == DATACENTERS)
+}
+
+pub(super) async fn read(api: &ClientApi, request: &Request) -> Result<Response, ApiError> {
+    let Some(key) = key_of(api, request).await else { return api.by_server(request).await };
+    let (cache, control) = (&api.subscriptions.simple, request.cache_control.as_deref().copied().unwrap_or_default());
+    if let Some(response) = cache.get(&key, |age| control.is_fresh(age)) {
+        return Ok(response);
+    }
+    let result = api.by_server(request).await;
+    match &result {
+        Ok(response) if !response.status.is_server_error() => {
+            // With `?stale`, the response may itself come from a cache.
+            if response.headers.get(AGE).is_none_or(|age| age == "0") {
+                cache.record(&key, response);
+            }
+            result
+        }
+        _ if !api.access.settings.serves_cached() => result,
+        _ => cache.get(&key, |age| control.allows_after_error(age)).map_or(result, Ok),
+    }
+}
+
+/// The key includes the token's permissions, so a change takes effect within `acl.token_ttl`. Returns `None` for an
+/// unknown token.
+async fn key_of(api: &ClientApi, request: &Request) -> Option<String> {
+    if request.path == DATACENTERS {
+        return Some(question_of(request));
+    }
+    let permissions = match api.access.settings.enabled {
+        true => api.permissions(request.authorizer.token()).await.ok()?.map(|token| token.mark.hex()),
+        false => None,
+    };
+    // A prepared query can sort by the distance from the caller's address.
+    let caller = request.peer.map(|peer| peer.ip().to_string());
+    Some(format!("{} {} {}", permissions.unwrap_or_default(), caller.unwrap_or_default(), question_of(request)))
+}

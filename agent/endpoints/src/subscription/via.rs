@@ -1,0 +1,84 @@
+//! The two paths to remote data: from a client agent to its servers, and from a server to another datacenter.
+
+use std::sync::Arc;
+
+use agent_cluster::acl::is_delegated;
+use agent_cluster::views::{Source, Upstream, ViewKey};
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request, Response};
+
+use crate::identify::permissions_changed;
+use crate::{AgentApi, ClientApi, ServerApi, question_of};
+
+/// Where a request is forwarded.
+#[derive(Clone, Copy)]
+pub(crate) enum Via<'a> {
+    /// To a server of this client agent.
+    Servers(&'a ClientApi),
+    /// To the named datacenter.
+    Datacenter(&'a ServerApi, &'a str),
+}
+
+impl<'a> Via<'a> {
+    pub(super) fn api(self) -> &'a AgentApi {
+        match self {
+            Via::Servers(client) => client,
+            Via::Datacenter(server, _) => server,
+        }
+    }
+
+    /// The datacenter that holds the data.
+    pub(super) fn datacenter(self) -> &'a str {
+        match self {
+            Via::Servers(client) => &client.identity.datacenter,
+            Via::Datacenter(_, datacenter) => datacenter,
+        }
+    }
+
+    pub(super) fn upstream(self) -> Upstream {
+        match self {
+            Via::Servers(client) => Upstream::Servers(Arc::clone(&client.servers)),
+            Via::Datacenter(server, _) => Upstream::Wan(Arc::clone(&server.wan)),
+        }
+    }
+
+    pub(super) async fn forward(self, request: &Request) -> Result<Response, ApiError> {
+        match self {
+            Via::Servers(client) => client.by_server(request).await,
+            Via::Datacenter(server, datacenter) => server.forward_to_datacenter(datacenter, request).await,
+        }
+    }
+
+    /// The key of the request's view; `None` if the request may not use one.
+    pub(super) fn key(self, source: Source, request: &Request) -> Option<ViewKey> {
+        let token = request.authorizer.token().to_owned();
+        let Via::Datacenter(server, datacenter) = self else {
+            return Some(ViewKey { datacenter: String::new(), source, token, local_permissions: None });
+        };
+        if is_delegated(&token) || !server.wan.knows(datacenter) {
+            return None;
+        }
+        let resolved = server.access.cached(&server.store, &token).ok().flatten();
+        let local_permissions = resolved.map(|resolved| (resolved.mark, resolved.modify_index));
+        Some(ViewKey { datacenter: datacenter.to_owned(), source, token, local_permissions })
+    }
+
+    /// Resolves when this server sees the token's permissions change. Other datacenters may not see that.
+    pub(super) async fn permissions_changed(self, request: &Request) {
+        let Via::Datacenter(server, _) = self else { return std::future::pending().await };
+        let mut authorizer = Authorizer::new(request.authorizer.token().to_owned());
+        authorizer.limit(server.access.cached(&server.store, authorizer.token()));
+        Box::pin(permissions_changed(server, &authorizer)).await;
+    }
+
+    /// Caches a view's response for outages, as if it had been forwarded.
+    pub(super) fn remember(self, request: &Request, response: &Response) {
+        match self {
+            _ if !self.api().access.settings.serves_cached() => {}
+            Via::Servers(client) => client.servers.seen.remember(&question_of(request), response),
+            Via::Datacenter(server, datacenter) => {
+                server.wan.remember_http(datacenter, request, &question_of(request), response);
+            }
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! Views and `?cached`: on a client agent, and across site connections and WAN federation.
+
+use std::path::Path;
+use std::thread::JoinHandle;
+
+use real::address::own_address;
+use real::agent::{Agent, Binary};
+use real::http::{Connection, Response};
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::authorization::api::{Api, ROOT, deny, dig, eventually, root_token, server};
+
+const READ_ALL: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
+
+/// A server and a client agent with ACLs, and their APIs with the management token.
+fn cluster(directory: &Path) -> ([Agent; 2], [Api; 2]) {
+    let (server, root) = server(Binary::Lictor, &[]);
+    let acl = deny(&format!("tokens {{ agent = {ROOT:?} }}"));
+    let flags = [&acl, r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];
+    let mut client = Agent::start_member(directory, "c1", own_address(), &[root.address], &flags);
+    client.wait_for_line("Synced node info");
+    let local = root.at(&client);
+    ([server, client], [root, local])
+}
+
+fn register(root: &Api, number: usize, status: &str) {
+    let service = json!({"Service": "web", "Tags": [format!("v{}", number % 2)], "Connect": {"Native": true}});
+    let check = json!({"Name": "alive", "ServiceID": "web", "Status": status});
+    let body = json!({"Node": format!("n{number}"), "Address": format!("10.0.0.{number}"), "Service": service, "Check": check});
+    root.ok(&format!("PUT catalog/register {body}"));
+}
+
+fn metric(root: &Api, series: &str) -> u64 {
+    let text = root.call("GET agent/metrics?format=prometheus").text();
+    let value = text.lines().find_map(|line| line.strip_prefix("consul_")?.strip_prefix(series)?.strip_prefix(' '));
+    value.map_or(0, |value| value.parse().expect("a whole number"))
+}
+
+const LIVE: &str = r#"view_count{state="live"}"#;
+
+fn index(response: &Response) -> u64 {
+    response.header("x-consul-index").and_then(|index| index.parse().ok()).expect("an index")
+}
+
+/// Starts a blocking query.
+fn watch(api: &Api, query: &str, index: u64) -> JoinHandle<Response> {
+    let (api, line) = (api.clone(), format!("GET {query}&index={index}"));
+    std::thread::spawn(move || api.call(&line))
+}
+
+#[track_caller]
+fn assert_same(actual: &Response, expected: &Response) {
+    assert_eq!((actual.status, actual.text()), (expected.status, expected.text()));
+    for name in ["index", "knownleader", "effective-consistency", "results-filtered-by-acls"] {
+        let name = format!("x-consul-{name}");
+        assert_eq!(actual.header(&name), expected.header(&name), "{name}");
+    }
+}
+
+fn with_cache_control(api: &Api, path: &str, directives: &str) -> Response {
+    let mut connection = Connection::open(api.address).unwrap();
+    let headers = format!("Host: agent\r\nX-Consul-Token: {}\r\nCache-Control: {directives}", api.secret);
+    connection.send(format!("GET /v1/{path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).unwrap();
+    connection.response().unwrap()
+}
+
+#[test]
+fn watchers_on_a_client_share_one_small_delta() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_agents, [root, local]) = cluster(directory.path());
+    (0..100).for_each(|number| register(&root, number, "passing"));
+    let before = index(&local.call("GET health/service/web?cached"));
+    let (received, forwarded) = (metric(&local, "view_received_bytes"), metric(&local, "client_rpc"));
+    let queries = ["passing", "tag=v1", "stale", "filter=Node.Node!=n3", "pretty"];
+    let queries = queries.map(|query| format!("health/service/web?{query}"));
+    let watchers: Vec<_> = queries.iter().cycle().take(10).map(|query| (query, watch(&local, query, before))).collect();
+
+    register(&root, 7, "critical");
+
+    for (query, watcher) in watchers {
+        assert_same(&watcher.join().unwrap(), &root.call(&format!("GET {query}")));
+    }
+    assert!(metric(&local, "view_received_bytes") - received < 1024);
+    assert!(metric(&local, "client_rpc") - forwarded < 10);
+    assert_eq!([LIVE, "view_snapshots", "view_hits"].map(|series| metric(&local, series)), [1, 1, 11]);
+    assert_same(&local.call("GET health/connect/web?index=1"), &root.call("GET health/connect/web"));
+    for invalid in ["passing=maybe&index=1", "filter=(&cached", "cached&consistent", "ns=other&cached"] {
+        let line = format!("GET health/service/web?{invalid}");
+        assert!(root.status(&line) >= 400, "{invalid}");
+        assert_same(&local.call(&line), &root.call(&line));
+    }
+    assert_eq!([&root, &local].map(|api| api.status("GET internal/view")), [403, 403]);
+}
+
+#[test]
+fn a_view_follows_the_permissions_of_its_token() {
+    let directory = tempfile::tempdir().unwrap();
+    let ([server, client], [root, _]) = cluster(directory.path());
+    (0..3).for_each(|number| register(&root, number, "passing"));
+    let reader = root.token("reader", READ_ALL).at(&client);
+    let watcher = watch(&reader, "health/service/web?", index(&reader.call("GET health/service/web?cached")));
+
+    root.set_rules("reader", &format!(r#"{READ_ALL} node "n1" {{ policy = "deny" }}"#));
+    let filtered = watcher.join().unwrap();
+    assert_eq!(filtered.header("x-consul-results-filtered-by-acls"), Some("true"));
+    assert_same(&filtered, &reader.at(&server).call("GET health/service/web"));
+
+    let watcher = watch(&reader, "health/service/web?", index(&filtered));
+    root.delete_token(&reader);
+    assert_eq!(watcher.join().unwrap().status, 403);
+    assert_eq!(reader.status("GET health/service/web?cached"), 403);
+    server.kill();
+    for mode in ["cached", "stale"] {
+        assert_eq!(reader.status(&format!("GET health/service/web?{mode}")), 500);
+    }
+}
+
+#[test]
+fn dns_is_answered_from_a_view_and_keeps_its_latest_answer_in_an_outage() {
+    let directory = tempfile::tempdir().unwrap();
+    let ([server, client], [root, local]) = cluster(directory.path());
+    local.set_agent_token("dns", &root);
+    register(&root, 1, "passing");
+    assert_eq!(dig(&client, "web.service.consul"), "10.0.0.1");
+    eventually("subscription", || metric(&local, LIVE) == 1);
+    register(&root, 2, "passing");
+    register(&root, 1, "critical");
+    eventually("new answer", || dig(&client, "web.service.consul") == "10.0.0.2");
+
+    let hits = metric(&local, "view_hits");
+    assert_eq!(["v0.web.service.consul", "v1.web.service.dc1.consul"].map(|name| dig(&client, name)), ["10.0.0.2", ""]);
+    assert_eq!(metric(&local, "view_hits"), hits + 2);
+
+    server.kill();
+    eventually("failed subscription", || metric(&local, LIVE) == 0);
+    assert_eq!(dig(&client, "web.service.consul"), "10.0.0.2");
+}
+
+#[test]
+fn cached_responses_are_refreshed_and_report_their_age_while_the_server_is_frozen() {
+    let directory = tempfile::tempdir().unwrap();
+    let ([server, _client], [root, local]) = cluster(directory.path());
+    let lines = ["GET health/service/web?cached", "GET catalog/service/web?cached"];
+    let status = |response: Response| ["x-cache", "age"].map(|name| response.header(name).unwrap_or("").to_owned());
+    for line in lines {
+        assert_eq!([(); 2].map(|()| status(local.call(line))), [["MISS", "0"], ["HIT", "0"]], "{line}");
+    }
+    register(&root, 1, "passing");
+    eventually("refresh", || lines.iter().all(|line| local.call(line).text().contains("10.0.0.1")));
+
+    server.signal(Signal::STOP);
+    for line in lines {
+        eventually("an age", || status(local.call(line))[1] != "0");
+        let outdated = local.call(line);
+        assert!(outdated.text().contains("10.0.0.1"));
+        assert_eq!((outdated.header("x-cache"), outdated.header("x-consul-knownleader")), (Some("HIT"), Some("false")));
+    }
+    assert_eq!(local.status("GET health/service/web?index=1"), 500);
+
+    server.signal(Signal::CONT);
+    eventually("resumed subscriptions", || lines.iter().all(|line| status(local.call(line)) == ["HIT", "0"]));
+}
+
+#[test]
+fn cache_control_applies_to_prepared_queries() {
+    let directory = tempfile::tempdir().unwrap();
+    let ([server, _client], [root, local]) = cluster(directory.path());
+    root.ok(r#"PUT query {"Name": "q", "Service": {"Service": "web"}}"#);
+    let execute = |directives| {
+        let response = with_cache_control(&local, "query/q/execute?cached", directives);
+        (response.status, response.header("x-cache").unwrap_or("").to_owned(), response.text().contains("10.0.0.1"))
+    };
+    assert_eq!(execute(""), (200, "MISS".into(), false));
+    register(&root, 1, "passing");
+    assert_eq!(execute("max-age=600"), (200, "HIT".into(), false));
+    assert_eq!(execute("must-revalidate"), (200, "MISS".into(), true));
+    assert_eq!(execute("max-age=soon").0, 400);
+
+    server.kill();
+    assert_eq!(execute(""), (200, "HIT".into(), true));
+    assert_eq!(execute("max-age=0").0, 500);
+    assert_eq!(execute("max-age=0, stale-if-error=600"), (200, "HIT".into(), true));
+}
+
+#[test]
+fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_agents, [root, local]) = cluster(directory.path());
+    let denied = root.token("denied", READ_ALL);
+    let denied = Api { address: local.address, ..denied };
+    // A watcher that arrives after the change shares nothing, so this repeats until some have arrived in time.
+    eventually("a shared response", || {
+        root.ok("PUT kv/a old");
+        let before = root.call("GET kv/a?raw");
+        let watchers: Vec<_> = (0..5).map(|_| watch(&local, "kv/a?raw", index(&before))).collect();
+        assert_same(&watch(&local, "kv/a?raw&wait=200ms", index(&before)).join().unwrap(), &before);
+        assert_eq!(watch(&denied, "kv/a?raw&wait=1s", index(&before)).join().unwrap().status, 403);
+        root.ok("PUT kv/a new");
+        watchers.into_iter().for_each(|watcher| assert_same(&watcher.join().unwrap(), &root.call("GET kv/a?raw")));
+        metric(&local, "view_shared_queries") >= 4
+    });
+}
+
+/// The only server of `dc2`, which joins `dc1` with an invitation of this kind.
+fn remote(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
+    let (invited, output) = hub.command(&["invite", kind, &format!("-token={ROOT}")]);
+    assert!(invited, "{output}");
+    let join = format!("-retry-join-wan={}", output.lines().next().expect("the invitation"));
+    let flags = ["-server", "-bootstrap", "-datacenter=dc2", &join, &deny(""), &root_token()];
+    let agent = Agent::start_member(directory, "s2", own_address(), &[], &flags);
+    let root = Api::of(&agent, ROOT);
+    eventually("HTTP API", || Connection::open(agent.address).is_ok());
+    eventually("WAN connection", || root.status("GET catalog/nodes?dc=dc1") == 200);
+    (agent, root)
+}
+
+/// Watches one change to 100 instances in `dc1`, and returns the index after it.
+fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
+    (0..100).for_each(|number| register(root, number, "passing"));
+    let snapshot = remote.call("GET health/service/web?dc=dc1&cached");
+    let received = metric(remote, "view_received_bytes");
+    assert!(received > 0 && received * 20 < snapshot.body.len() as u64, "{received}");
+    let watcher = watch(remote, "health/service/web?dc=dc1&passing", index(&snapshot));
+    register(root, 7, "critical");
+    let changed = watcher.join().unwrap();
+    assert_same(&changed, &remote.call("GET health/service/web?dc=dc1&passing"));
+    assert!(metric(remote, "view_received_bytes") - received < 512);
+    index(&changed)
+}
+
+#[test]
+fn a_federated_server_receives_compressed_deltas_and_serves_them_in_an_outage() {
+    let (directory, (dc1, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
+    let (_dc2, remote) = remote(directory.path(), &dc1, "-wan");
+    let latest = watch_remote_change(&root, &remote);
+    dc1.signal(Signal::TERM);
+    dc1.wait();
+    let stale = remote.call("GET health/service/web?dc=dc1&tag=v1&stale");
+    assert_eq!((stale.status, index(&stale), stale.header("x-consul-knownleader")), (200, latest, Some("false")));
+}
+
+#[test]
+fn a_site_subscribes_within_its_policy_and_its_own_tokens() {
+    let (directory, (hub, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
+    let (_site, remote) = remote(directory.path(), &hub, "-site");
+    let allow = |rules: &str| root.ok(&format!("PUT sites/policy/all {}", json!({"Rules": rules})));
+    allow(READ_ALL);
+    let latest = watch_remote_change(&root, &remote);
+
+    let reader = remote.token("reader", READ_ALL);
+    let watcher = watch(&reader, "health/service/web?dc=dc1", latest);
+    eventually("second subscription", || metric(&remote, LIVE) == 2);
+    remote.delete_token(&reader);
+    assert_eq!(watcher.join().unwrap().status, 403);
+    assert_eq!(reader.status("GET health/service/web?dc=dc1&cached"), 403);
+
+    let watcher = watch(&remote, "health/service/web?dc=dc1", latest);
+    allow(r#"service "other" { policy = "read" }"#);
+    assert_eq!(watcher.join().unwrap().text().trim(), "[]");
+}

@@ -1,0 +1,284 @@
+//! A client agent's views while leaders change, snapshots are restored and permissions change.
+//!
+//! An operator makes one change at a time, and then reads every query directly from a server. Watchers send the same
+//! queries to the client agent. Their responses must equal the direct reads at the same index, their indexes must never
+//! decrease, and in the end they must have the final state.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use super::clients::ask;
+use super::hosts::Host;
+use super::scene::Scene;
+use super::{Plan, World};
+use crate::client::Response;
+use crate::world::Report;
+
+const SERVERS: usize = 3;
+const CHANGES: usize = 14;
+
+/// The time limit for each phase.
+const LIMIT: Duration = Duration::from_secs(90);
+
+const ROOT: &str = "00000000-0000-4000-8000-00000000000a";
+const READER: &str = "00000000-0000-4000-8000-00000000000b";
+const READER_ACCESSOR: &str = "00000000-0000-4000-8000-00000000000c";
+
+/// The token and the path of each query.
+const QUERIES: [(&str, &str); 3] = [
+    (ROOT, "/v1/health/service/api?passing"),
+    (READER, "/v1/health/service/api?tag=v1"),
+    (READER, "/v1/health/connect/api?"),
+];
+
+/// The query and the additional parameter of each watcher.
+const WATCHERS: [(usize, &str); 4] = [(0, ""), (1, ""), (1, "&cached"), (2, "&stale")];
+
+#[derive(Default)]
+struct Observations {
+    /// The bodies of direct reads, by query and index.
+    direct: BTreeMap<(usize, u64), Bytes>,
+    /// The last direct read of each query.
+    expected: BTreeMap<usize, Response>,
+    /// The query, the index and the body of every response to a watcher.
+    watched: Vec<(usize, u64, Bytes)>,
+    /// The last response to each watcher.
+    latest: BTreeMap<usize, Response>,
+    changes: usize,
+}
+
+#[derive(Clone)]
+struct Workload {
+    scene: Scene,
+    observations: Arc<Mutex<Observations>>,
+}
+
+/// Runs one seed. Call outside a runtime.
+///
+/// # Panics
+/// When a client panics.
+pub fn run(seed: u64) -> Report {
+    agent_raft::runtime::seed(seed);
+    let mut world = World::new(seed, Plan { servers: SERVERS, clients: 1, ..Plan::of(seed) });
+    world.hosts.iter_mut().for_each(Host::control_access);
+    if world.gather() {
+        let verdict = world.watch_through_faults();
+        world.scene.judge(verdict);
+    }
+    world.report()
+}
+
+impl World {
+    fn watch_through_faults(&mut self) -> Result<(), String> {
+        let workload = Workload { scene: self.scene.clone(), observations: Arc::default() };
+        let operator = self.people.spawn(workload.clone().operate());
+        let fault_after = 2 + self.scene.below(CHANGES - 4);
+        self.run_until(LIMIT, |_| workload.observations().changes >= fault_after);
+        self.replace_leader();
+        if !self.run_until(LIMIT, |_| operator.is_finished()) {
+            return Err("views: the operator's changes did not finish".to_owned());
+        }
+        self.people.block_on(operator).expect("the operator does not panic");
+        if !self.run_until(LIMIT, |_| workload.observations().lagging().is_none()) {
+            return Err(format!("views: a watcher never saw the final state: {:?}", workload.observations().lagging()));
+        }
+        let metrics =
+            self.hosts[SERVERS].life.as_ref().and_then(|life| life.look(|agent| agent.metrics().prometheus(&[])));
+        let is_used = |line: &str| line.strip_prefix("consul_view_hits ").is_some_and(|count| count != "0");
+        if !metrics.is_some_and(|metrics| metrics.lines().any(is_used)) {
+            return Err("views: no view answered a query".to_owned());
+        }
+        let compared = workload.observations().compare()?;
+        self.note(&format!("{compared} responses equal direct reads"));
+        Ok(())
+    }
+
+    /// Crashes or freezes the leader until another server leads. A follower may crash as well, so that subscriptions move.
+    fn replace_leader(&mut self) {
+        let leader = (0..SERVERS).find(|place| self.scene.leads(*place)).unwrap_or_default();
+        if self.random.below(2) == 0 {
+            let follower = (leader + 1 + self.scene.below(SERVERS - 1)) % SERVERS;
+            self.crash(follower, false);
+            self.run_for(Duration::from_millis(50));
+            self.boot(follower);
+        }
+        match self.random.below(3) {
+            0 => self.hosts[leader].stop(&self.ground, LIMIT, true),
+            _ => self.crash(leader, false),
+        }
+        let has_successor = |world: &mut World| (0..SERVERS).any(|place| place != leader && world.scene.leads(place));
+        self.run_until(Duration::from_secs(10), has_successor);
+        self.heal();
+    }
+}
+
+impl Observations {
+    /// A watcher whose last response differs from the last direct read. Unrelated writes advance the index of a mesh
+    /// query without waking it, so indexes are not compared.
+    fn lagging(&self) -> Option<(usize, Option<&Response>, &Response)> {
+        let mut pairs = WATCHERS
+            .iter()
+            .enumerate()
+            .map(|(watcher, (query, _))| (watcher, self.latest.get(&watcher), &self.expected[query]));
+        pairs.find(|(_, seen, expected)| {
+            seen.is_none_or(|seen| (seen.status, &seen.body) != (expected.status, &expected.body))
+        })
+    }
+
+    /// Returns the number of responses that have a direct read at their index. The cluster's own writes create a few
+    /// other indexes.
+    fn compare(&self) -> Result<usize, String> {
+        let mut compared = 0;
+        for (query, index, body) in &self.watched {
+            match self.direct.get(&(*query, *index)) {
+                Some(direct) if direct == body => compared += 1,
+                Some(direct) => return Err(format!("views: query {query} at {index} is {body:?}, not {direct:?}")),
+                None => {}
+            }
+        }
+        match compared * 2 > self.watched.len() {
+            true => Ok(compared),
+            false => Err(format!("views: only {compared} of {} responses were compared", self.watched.len())),
+        }
+    }
+}
+
+fn policy(hidden: &str) -> Value {
+    let rules = format!(r#"node_prefix "" {{ policy = "read" }} service_prefix "" {{ policy = "read" }} {hidden}"#);
+    json!({"Name": "reader", "Rules": rules})
+}
+
+impl Workload {
+    fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Repeats a request at the leader until the status is not a server error.
+    async fn send(&self, token: &str, method: &str, path: &str, body: impl Into<Bytes> + Clone) -> Response {
+        loop {
+            let leaders: Vec<usize> = (0..SERVERS).filter(|place| self.scene.leads(*place)).collect();
+            if !leaders.is_empty() {
+                let mut client =
+                    self.scene.client("operator", leaders[self.scene.below(leaders.len())]).with_token(token);
+                match ask(&mut client, method, path, body.clone(), Duration::from_millis(500)).await {
+                    Some(response) if response.status < 500 || is_duplicate(&response) => return response,
+                    _ => {}
+                }
+            }
+            self.scene.pause(20, 50).await;
+        }
+    }
+
+    async fn put(&self, path: &str, body: Value) -> Response {
+        self.send(ROOT, "PUT", path, body.to_string()).await
+    }
+
+    async fn create_reader(&self) {
+        let token = json!({"AccessorID": READER_ACCESSOR, "SecretID": READER, "Policies": [{"Name": "reader"}]});
+        self.put("/v1/acl/token", token).await;
+    }
+
+    async fn operate(self) {
+        self.send("", "PUT", "/v1/acl/bootstrap", json!({"BootstrapSecret": ROOT}).to_string()).await;
+        self.put("/v1/acl/policy", policy("")).await;
+        let found = self.send(ROOT, "GET", "/v1/acl/policy/name/reader", "").await.json();
+        let policy_path = format!("/v1/acl/policy/{}", found["ID"].as_str().unwrap_or_default());
+        self.create_reader().await;
+        for _ in 0..4 {
+            self.register().await;
+        }
+        let snapshot = self.send(ROOT, "GET", "/v1/snapshot", "").await.body;
+        self.read_directly().await;
+        (0..WATCHERS.len()).for_each(|watcher| drop(tokio::spawn(self.clone().watch(watcher))));
+        // Every seed has a restore and a change of permissions.
+        let restore_at = self.scene.below(CHANGES);
+        let restrict_at = (restore_at + 1 + self.scene.below(CHANGES - 1)) % CHANGES;
+        for change in 0..CHANGES {
+            self.scene.pause(0, 30).await;
+            match self.scene.below(12) {
+                _ if change == restore_at => drop(self.send(ROOT, "PUT", "/v1/snapshot", snapshot.clone()).await),
+                kind if kind == 0 || change == restrict_at => self.restrict(&policy_path).await,
+                1 if self.observations().expected[&1].status == 200 => {
+                    self.send(ROOT, "DELETE", &format!("/v1/acl/token/{READER_ACCESSOR}"), "").await;
+                }
+                1..=6 if self.observations().expected[&1].status == 403 => self.create_reader().await,
+                2..=4 => self.deregister().await,
+                _ => self.register().await,
+            }
+            self.read_directly().await;
+            self.observations().changes += 1;
+        }
+    }
+
+    fn pick(&self, choices: &[&'static str]) -> &'static str {
+        choices[self.scene.below(choices.len())]
+    }
+
+    async fn restrict(&self, policy_path: &str) {
+        let hidden = self.pick(&[r#"node "n0""#, r#"node "n1""#, r#"service "api""#, r#"service "proxy""#]);
+        self.put(policy_path, policy(&format!(r#"{hidden} {{ policy = "deny" }}"#))).await;
+    }
+
+    async fn register(&self) {
+        let (node, id) = (self.pick(&["n0", "n1", "n2"]), self.pick(&["a", "b"]));
+        let service = match self.scene.below(3) {
+            0 => {
+                json!({"ID": id, "Service": "proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "api"}})
+            }
+            _ => json!({"ID": id, "Service": "api", "Tags": [self.pick(&["v1", "v1", "v2"])]}),
+        };
+        let status = self.pick(&["passing", "passing", "critical"]);
+        let check = json!({"Name": self.pick(&["c0", "c1"]), "ServiceID": self.pick(&[id, ""]), "Status": status});
+        let address = self.pick(&["10.1.0.1", "10.1.0.2"]);
+        self.put("/v1/catalog/register", json!({"Node": node, "Address": address, "Service": service, "Check": check}))
+            .await;
+    }
+
+    async fn deregister(&self) {
+        let (field, id) = [("ServiceID", "a"), ("CheckID", "c0"), ("CheckID", "")][self.scene.below(3)];
+        self.put("/v1/catalog/deregister", json!({"Node": self.pick(&["n0", "n1", "n2"]), field: id})).await;
+    }
+
+    async fn read_directly(&self) {
+        for (query, (token, path)) in QUERIES.into_iter().enumerate() {
+            let response = self.send(token, "GET", &format!("{path}&consistent"), "").await;
+            let mut observations = self.observations();
+            observations.direct.extend(response.index.map(|index| ((query, index), response.body.clone())));
+            observations.expected.insert(query, response);
+        }
+    }
+
+    async fn watch(self, watcher: usize) {
+        let (query, mode) = WATCHERS[watcher];
+        let (token, path) = QUERIES[query];
+        let (mut client, mut index) = (self.scene.client("watcher", SERVERS).with_token(token), 1);
+        loop {
+            match ask(&mut client, "GET", &format!("{path}{mode}&index={index}&wait=3s"), "", LIMIT).await {
+                Some(response) if response.status == 200 => {
+                    let next = response.index.unwrap_or_default();
+                    if next < index {
+                        self.scene
+                            .judge(Err(format!("views: the index of watcher {watcher} fell from {index} to {next}")));
+                    }
+                    index = next;
+                    let mut observations = self.observations();
+                    observations.watched.push((query, index, response.body.clone()));
+                    observations.latest.insert(watcher, response);
+                }
+                other => {
+                    self.observations().latest.extend(other.map(|response| (watcher, response)));
+                    self.scene.pause(50, 150).await;
+                }
+            }
+        }
+    }
+}
+
+/// Whether a write failed because its first attempt, whose response was lost, has succeeded.
+fn is_duplicate(response: &Response) -> bool {
+    String::from_utf8_lossy(&response.body).contains("already")
+}
