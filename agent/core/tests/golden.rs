@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use agent_core::fleet::blob::BlobRef;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::{PublicKey, Signature};
+use agent_core::state::bundle::BundleOp;
 use agent_core::state::command::{CatalogVerb, KvOp, KvWrite, Register, TxnOp};
 use agent_core::state::tables::{
     AutopilotConfig, Check, CheckDefinition, Collection, Document, DocumentOp, Node, PluginVersion, RestoreChunk,
@@ -94,7 +96,22 @@ fn commands() -> Vec<(&'static str, Command)> {
         "recover",
         Command::Recover(RestoreChunk { id: 7, size: 5, offset: 0, bytes: b"chunk".as_slice().into() }),
     ));
+    all.push(("apply-bundle", apply_bundle()));
     all
+}
+
+fn apply_bundle() -> Command {
+    let Command::PluginSet { name, version, .. } = plugin_set(b"plugin", Some(signature()), None) else {
+        unreachable!()
+    };
+    Command::ApplyBundle(vec![
+        BundleOp::Document(put(Collection::Applied, "head", Some(3))),
+        BundleOp::PutKey("a/b".to_string(), BlobRef::of(b"value")),
+        BundleOp::DeleteKey("a/c".to_string()),
+        BundleOp::PrunePrefix("a/".to_string()),
+        BundleOp::PutPlugin(name.clone(), version),
+        BundleOp::RemovePlugin(name),
+    ])
 }
 
 fn put(collection: Collection, id: &str, cas: Option<u64>) -> DocumentOp {

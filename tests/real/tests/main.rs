@@ -12,6 +12,7 @@ mod client;
 mod clients;
 mod cluster;
 mod containers;
+mod desired_state;
 mod discovery;
 mod doctor;
 mod encrypted_dns;

@@ -1,0 +1,160 @@
+//! Keys, policies, services, checks and templates at a site, within its limits.
+
+use std::os::unix::fs::symlink;
+
+use serde_json::json;
+
+use super::*;
+
+const AGENT_TOKEN: &str = "0c9d7a52-61f3-4b8e-8d27-5a4e3f6b1c70";
+
+const LIMITS: &str = r#"fleet {
+  template_directories = ["$LAB/out"]
+  commands = { note = "echo ran >> $LAB/commands", probe = ["test", "-e", "$LAB/out/till.conf"] }
+}"#;
+
+fn till(currency: &str) -> String {
+    format!(
+        r#"assignment "all" {{
+          keys "config/" {{ values = {{ currency = "{currency}" }} }}
+          policy "till" {{
+            description = "{currency}"
+            rules       = "service \"till\" {{ policy = \"write\" }} key_prefix \"config/\" {{ policy = \"read\" }}"
+          }}
+          service {{ name = "till" port = 80 check {{ args = ["probe"] interval = "1h" }} }}
+          template {{
+            nodes       = {{ role = "till" }}
+            contents    = "{{{{ key \"config/currency\" }}}}"
+            destination = "$LAB/out/till.conf"
+            command     = "note"
+          }}
+        }}"#
+    )
+}
+
+fn put(agent: &Agent, path: &str, body: &Value) {
+    let send = || request(agent.address, "PUT", &format!("{path}?token={ROOT}"), body.to_string().as_bytes());
+    until(PATIENCE, path, || (send().status == 200).then_some(()));
+}
+
+fn details(report: &Value) -> String {
+    report["Problems"].to_string()
+}
+
+#[test]
+fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
+    let lab = Lab::new();
+    let hub = lab.hub("hub", "");
+    let common = format!(
+        r#"{LIMITS} acl {{ enabled = true default_policy = "deny"
+          tokens {{ initial_management = "{ROOT}" agent = "{AGENT_TOKEN}" default = "{AGENT_TOKEN}" }} }}"#
+    );
+    let (server_config, server_address, client_address) =
+        (site_config(&[&hub], 1) + &common, own_address(), own_address());
+    let client_config = format!(r#"datacenter = "shop" node_meta {{ role = "till" }} {common}"#);
+    let start_server = || lab.start("server", server_address, &[], &server_config);
+    let start_client = || lab.start("client", client_address, &[server_address], &client_config);
+    let server = start_server();
+    lab.apply(&hub, &till("EUR").replace("nodes       = { role = \"till\" }", "nodes = { role = \"none\" }"));
+    until_key(&server, "config/currency", ROOT, "EUR");
+    until_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
+    let nodes = ["server", "client"].map(|name| json!({"NodeName": name, "Datacenter": "shop"}));
+    put(
+        &server,
+        "/v1/acl/token",
+        &json!({"SecretID": AGENT_TOKEN, "NodeIdentities": nodes, "Policies": [{"Name": "till"}]}),
+    );
+    server.kill();
+    let (server, client) = (start_server(), start_client());
+    until_json(&server, "/v1/catalog/service/till", |found| found.as_array().is_some_and(|all| all.len() == 2));
+
+    // The hourly check runs again after the template, and the token still has the changed policy.
+    lab.apply(&hub, &till("CHF"));
+    until_converged(&hub, 2);
+    assert_eq!(json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
+    assert_eq!(fs::read_to_string(lab.path("out/till.conf")).expect("it is rendered"), "CHF");
+    lab.until_file("commands", "ran\n");
+    run(&client, &["reload", "-token", ROOT]);
+    assert_eq!(json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
+
+    [hub, server, client].into_iter().for_each(Agent::kill);
+    let client = start_client();
+    let stored = fs::read_to_string(lab.path("client/hub-definitions.json")).expect("the definitions are stored");
+    assert!(stored.contains("till.conf"), "{stored}");
+    let mut server = start_server();
+    until_json(&client, "/v1/agent/checks", |checks| checks["service:till"]["Status"] == "passing");
+    put(&server, "/v1/kv/config/currency", &json!("local"));
+    put(&server, "/v1/kv/config/extra", &json!("local"));
+    server.wait_for_line("reverted local changes");
+    until_key(&server, "config/extra", ROOT, "");
+    until_key(&server, "config/currency", ROOT, "CHF");
+    let anonymous = request(server.address, "GET", "/v1/internal/hub-definitions/client?token=anonymous", b"");
+    assert_eq!(anonymous.status, 403);
+
+    run(&server, &["site", "remove", "-token", ROOT, "hub"]);
+    until_json(&client, "/v1/agent/services", |services| *services == json!({}));
+    assert_eq!(key(&server, "config/currency", AGENT_TOKEN), "CHF");
+}
+
+#[test]
+fn a_client_agent_runs_its_definitions_without_a_server() {
+    let lab = Lab::new();
+    let hub = lab.hub("hub", "");
+    let server = lab.start("server", own_address(), &[], &site_config(&[&hub], 1));
+    let (address, seeds) = (own_address(), [server.address]);
+    let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
+    lab.apply(&hub, r#"assignment "all" { service { name = "till" check { ttl = "1h" } } }"#);
+    until_json(&client, "/v1/agent/services", |services| services["till"].is_object());
+    run(&client, &["maint", "-enable", "-service=till"]);
+
+    [hub, server, client].into_iter().for_each(Agent::kill);
+    let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
+    let checks = json(&client, "/v1/agent/checks");
+    assert!(checks["service:till"].is_object() && checks["_service_maintenance:till"].is_object(), "{checks}");
+}
+
+#[test]
+fn a_site_rejects_a_whole_revision_until_its_limits_allow_it() {
+    let lab = Lab::new();
+    let hub = lab.hub("hub", "");
+    let config = site_config(&[&hub], 1) + "node_meta { role = \"till\" }\n";
+    let site = lab.start("site", own_address(), &[], &config);
+    lab.apply(&hub, &till("EUR"));
+    let rejected = until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"]["Revision"] == 1);
+    assert!(rejected["Report"]["Rejected"]["Error"].to_string().contains("fleet.commands"), "{rejected}");
+    assert_eq!((key(&site, "config/currency", ""), json(&site, "/v1/agent/services")), (String::new(), json!({})));
+
+    lab.write("site.hcl", &format!("{config} {LIMITS}"));
+    run(&site, &["reload"]);
+    let report = until_converged(&hub, 1);
+    assert_eq!((&report["Rejected"], &report["ProblemCount"]), (&Value::Null, &json!(0)), "{report}");
+    lab.until_file("out/till.conf", "EUR");
+
+    fs::create_dir(lab.path("private")).expect("the directory is writable");
+    symlink(lab.path("private"), lab.path("out/link")).expect("the directory is writable");
+    lab.write("site.hcl", &format!("{config} {LIMITS} service {{ name = \"till\" port = 81 }}"));
+    run(&site, &["reload"]);
+    lab.apply(&hub, &till("CHF").replace("out/till.conf", "out/link/till.conf"));
+    let problems = details(&until_converged(&hub, 2));
+    assert!(problems.contains("leads out of") && problems.contains("its own definition"), "{problems}");
+    assert_eq!(fs::read_dir(lab.path("private")).expect("it exists").count(), 0);
+    assert_eq!(json(&site, "/v1/agent/services")["till"]["Port"], 81);
+}
+
+#[test]
+fn a_command_that_a_new_value_breaks_is_reported_with_the_revision() {
+    let lab = Lab::new();
+    let hub = lab.hub("hub", "");
+    let limits = LIMITS.replace("echo ran >> $LAB/commands", "grep -q EUR $LAB/out/till.conf");
+    let _site = lab.start(
+        "site",
+        own_address(),
+        &[],
+        &format!("{} node_meta {{ role = \"till\" }} {limits}", site_config(&[&hub], 1)),
+    );
+    for (revision, currency) in [(1, "EUR"), (2, "broken"), (3, "EUR")] {
+        lab.apply(&hub, &till(currency));
+        let problems = details(&until_converged(&hub, revision));
+        assert_eq!(problems.contains("failed to execute command"), currency == "broken", "{problems}");
+    }
+}

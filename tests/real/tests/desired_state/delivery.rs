@@ -1,0 +1,116 @@
+//! Which revision reaches a site, and at what cost.
+
+use real::guests::{guest, padded};
+
+use super::relay::Relay;
+use super::*;
+
+fn value(text: &str) -> String {
+    format!(r#"assignment "all" {{ keys "config/" {{ values = {{ a = "{text}" }} }} }}"#)
+}
+
+#[test]
+fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
+    const SIZE: u64 = 5_000_000;
+    let (lab, relay) = (Lab::new(), Relay::new());
+    let hub = lab.hub("hub", &relay.hub_config());
+    relay.forward_to(hub.address);
+    let (config, addresses) = (site_config(&[&hub], 3), [(); 3].map(|()| own_address()));
+    let start = |index: usize| lab.start(&format!("s{index}"), addresses[index], &addresses, &config);
+    let servers = [0, 1, 2].map(start);
+    let client = lab.start("client", own_address(), &addresses, r#"datacenter = "shop""#);
+    until_converged(&hub, 0);
+    fs::write(lab.path("fleet/files/big.wasm"), padded(&guest("trivial"), SIZE as usize)).expect("it is writable");
+
+    let before = relay.bytes();
+    relay.cut_after(3_000_000);
+    lab.apply(
+        &hub,
+        r#"assignment "all" {
+          keys "config/" { values = { a = "big" } }
+          plugin "big" { source = "files/big.wasm" nodes = { name = "client" } }
+          check { nodes = { name = "client" } id = "big" plugin = "big" interval = "1s" }
+        }"#,
+    );
+    until(PATIENCE, "interruption", || relay.is_cut().then_some(()));
+    assert_eq!(key(&servers[0], "config/a", ""), "", "nothing is applied before everything is there");
+    servers.into_iter().for_each(Agent::kill);
+    relay.restore();
+    let servers = [0, 1, 2].map(start);
+    assert_eq!(until_converged(&hub, 1)["ProblemCount"], 0);
+    assert_eq!(json(&client, "/v1/agent/checks")["big"]["Status"], "passing");
+    let transferred = relay.bytes() - before;
+    eprintln!("5 MB took {transferred} bytes");
+    // A transfer that starts again takes over 8 MB.
+    assert!((SIZE..7_000_000).contains(&transferred), "{transferred} bytes");
+
+    lab.apply(&hub, &value("small"));
+    until_converged(&hub, 2);
+    let before = relay.bytes();
+    run(&hub, &["rollout", "undo"]);
+    until_key(&servers[0], "config/a", "", "big");
+    until_converged(&hub, 1);
+    assert!(relay.bytes() - before < 100_000, "the undo took {} bytes", relay.bytes() - before);
+}
+
+#[test]
+fn a_small_change_is_cheap_and_a_returning_site_gets_only_the_last_revision() {
+    let (lab, relay) = (Lab::new(), Relay::new());
+    let hub = lab.hub("hub", &relay.hub_config());
+    relay.forward_to(hub.address);
+    let (config, address) = (site_config(&[&hub], 1), own_address());
+    let site = lab.start("site", address, &[], &config);
+    let others: String = (0..200).map(|number| format!("key{number} = \"{number}\"\n")).collect();
+    let others = format!(r#"assignment "others" {{ keys "others/" {{ values = {{ {others} }} }} }}"#);
+    // The cheapest of several changes has no keepalive or retransmission.
+    let costs = (1..=4).map(|revision| {
+        let before = relay.bytes();
+        lab.apply(&hub, &format!("{others}\n{}", value(&revision.to_string().repeat(1024))));
+        until_converged(&hub, revision);
+        relay.bytes() - before
+    });
+    let costs: Vec<u64> = costs.collect();
+    eprintln!("the changes took {costs:?} bytes");
+    assert!(costs.iter().any(|cost| *cost < 3 << 10), "{costs:?}");
+
+    site.kill();
+    lab.apply(&hub, &value("skipped"));
+    lab.apply(
+        &hub,
+        &format!(
+            r#"{} assignment "ring" {{ sites = {{ ring = "2" }} keys "ring/" {{ values = {{ a = "2" }} }} }}"#,
+            value("last")
+        ),
+    );
+    let mut site = lab.start("site", address, &[], &config);
+    assert!(site.wait_for_line("applied the desired state").contains("revision=6"));
+    assert_eq!([key(&site, "config/a", ""), key(&site, "others/key1", ""), key(&site, "ring/a", "")], ["last", "", ""]);
+    run(&hub, &["site", "label", "shop", "ring=2"]);
+    until_key(&site, "ring/a", "", "2");
+}
+
+#[test]
+fn a_site_follows_one_of_two_hubs_also_after_a_restore() {
+    let lab = Lab::new();
+    let (first, second) = (lab.hub("west", ""), lab.hub("east", ""));
+    lab.apply(&second, &value("east"));
+    let config = site_config(&[&first, &second], 1);
+    let mut site = lab.start("site", own_address(), &[], &config);
+    until_converged(&second, 0);
+    lab.apply(&first, &value("west 1"));
+    assert!(site.wait_for_line("applied the desired state").contains("west"));
+
+    let backup = lab.path("backup.snap").display().to_string();
+    run(&first, &["snapshot", "save", &backup]);
+    lab.apply(&first, &value("west 2"));
+    until_key(&site, "config/a", "", "west 2");
+    run(&first, &["snapshot", "restore", &backup]);
+    until_key(&site, "config/a", "", "west 1");
+    lab.apply(&first, &value("west 2 again"));
+    until_key(&site, "config/a", "", "west 2 again");
+
+    lab.write("site.hcl", &format!("{config} fleet {{ hub = \"east\" }}"));
+    run(&site, &["reload"]);
+    until_key(&site, "config/a", "", "east");
+    until_converged(&second, 1);
+}

@@ -1,0 +1,88 @@
+//! Plugins that reach a site in a revision, or through a `replicate` block.
+
+use real::guests::{another_version, digest, guest, plugin, write};
+
+use super::*;
+
+/// A version that loads, but whose schema rejects the check's config.
+fn broken() -> Vec<u8> {
+    let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
+    let mut component = guest("trivial");
+    let start = component.windows(from.len()).position(|window| window == from).expect("the schema");
+    component[start..start + to.len()].copy_from_slice(to);
+    component
+}
+
+/// Returns the key file and the setting that trusts the key.
+fn keygen(lab: &Lab, hub: &Agent) -> (String, String) {
+    let file = lab.path("release.key").display().to_string();
+    let output = run(hub, &["plugin", "keygen", "-out", &file]);
+    (file, format!("plugin_trust = [{:?}]\n", output.lines().next().expect("the public key")))
+}
+
+const FLEET: &str = r#"assignment "all" {
+  plugin "trivial" { source = "files/trivial.wasm" trials = 1 }
+  service { name = "till" check { plugin = "trivial" interval = "1h" } }
+}"#;
+
+#[test]
+fn a_revision_settles_with_the_result_of_its_own_plugin_version() {
+    let lab = Lab::new();
+    let hub = lab.hub("hub", "");
+    let site = lab.start("site", own_address(), &[], &site_config(&[&hub], 1));
+    let apply = |component: &[u8]| {
+        let file = write(&lab.path("fleet/files"), "trivial.wasm", component);
+        lab.apply(&hub, FLEET);
+        digest(&file)
+    };
+    let active = || plugin(site.address)["Serving"]["Digest"].take();
+    let first = apply(&broken());
+    assert_eq!(until_converged(&hub, 1)["ChecksCritical"], 1);
+    let good = apply(&guest("trivial"));
+    assert_eq!((until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
+
+    // A trial would reject the first version, because it is worse.
+    run(&hub, &["rollout", "undo"]);
+    assert_eq!((until_converged(&hub, 1)["ChecksCritical"].take(), active()), (1.into(), first.into()));
+
+    apply(&guest("trivial"));
+    until_converged(&hub, 3);
+    apply(&another_version(&broken(), 1));
+    let problems = until_converged(&hub, 4)["Problems"].to_string();
+    assert!(problems.contains("a trial run of check"), "{problems}");
+    assert_eq!(active(), good);
+
+    // The hub's code does not inherit the grants of a new local block.
+    let own = r#"plugin "trivial" { path = "$LAB/missing.wasm" allow { system = true } }"#;
+    let config = fs::read_to_string(lab.path("site.hcl")).expect("it was written");
+    lab.write("site.hcl", &(config + own));
+    run(&site, &["reload"]);
+    assert_eq!(active(), Value::Null);
+    until_json(&hub, "/v1/site/shop", |site| site["Report"]["Problems"].to_string().contains("fleet.usable_plugins"));
+}
+
+#[test]
+fn signed_releases_reach_agents_without_a_compiler_in_both_ways() {
+    let lab = Lab::new();
+    let hub = lab.hub("hub", "");
+    let (key, trust) = keygen(&lab, &hub);
+    let file = write(&lab.path("fleet/files"), "trivial.wasm", &guest("trivial"));
+    let replicate = r#"replicate { datacenter = "hub" source = "lictor/plugins/" }"#;
+    let config = format!("{} {trust} {replicate} plugin_compile = false", site_config(&[&hub], 1));
+    let server = lab.start("server", own_address(), &[], &config);
+    lab.apply(&hub, FLEET);
+    until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"].to_string().contains("not signed"));
+
+    run(&hub, &["plugin", "sign", &file, "-key", &key, "-release", "-target=portable"]);
+    run(&hub, &["plugin", "push", &file, "-name=pushed"]);
+    lab.apply(&hub, FLEET);
+    let own = r#"plugin "pushed" {} check { id = "pushed" plugin = "pushed" interval = "1s" }"#;
+    let config = format!("datacenter = \"shop\" plugin_compile = false {trust} {own}");
+    let client = lab.start("client", own_address(), &[server.address], &config);
+    let is_passing = |checks: &Value| ["pushed", "service:till"].iter().all(|id| checks[id]["Status"] == "passing");
+    until_json(&client, "/v1/agent/checks", is_passing);
+
+    run(&hub, &["plugin", "remove", "pushed"]);
+    let names = |all: &Value| all.as_array().into_iter().flatten().map(|one| one["Name"].clone()).collect::<Vec<_>>();
+    until_json(&server, "/v1/plugins", |all| names(all) == ["trivial--hub", "trivial--hub--release"]);
+}

@@ -1,0 +1,86 @@
+//! A UDP relay in front of a hub. It counts the traffic of the uplink, and can cut it.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread;
+
+use real::address::own_address;
+
+/// The IPv4 and UDP headers of a packet.
+const HEADER_BYTES: u64 = 28;
+
+/// Its threads end with the test's process.
+pub struct Relay {
+    socket: UdpSocket,
+    hub: OnceLock<SocketAddr>,
+    bytes: AtomicU64,
+    limit: AtomicU64,
+}
+
+impl Relay {
+    pub fn new() -> Arc<Relay> {
+        let socket = UdpSocket::bind((own_address(), 0)).expect("a free port");
+        Arc::new(Relay { socket, hub: OnceLock::new(), bytes: AtomicU64::new(0), limit: AtomicU64::new(u64::MAX) })
+    }
+
+    /// The setting that makes a hub's sites use the relay.
+    pub fn hub_config(&self) -> String {
+        format!("wan {{ addresses = [\"{}\"] }}", self.socket.local_addr().expect("the socket is bound"))
+    }
+
+    pub fn forward_to(self: &Arc<Self>, hub: Ipv4Addr) {
+        self.hub.set((hub, 8302).into()).expect("the relay has one hub");
+        let relay = Arc::clone(self);
+        thread::spawn(move || {
+            let (mut packet, mut upstreams) = ([0; 2048], BTreeMap::new());
+            while let Ok((size, site)) = relay.socket.recv_from(&mut packet) {
+                let upstream = upstreams.entry(site).or_insert_with(|| relay.upstream(site));
+                if relay.passes(size) {
+                    // UDP may lose it.
+                    let _ = upstream.send_to(&packet[..size], relay.hub.wait());
+                }
+            }
+        });
+    }
+
+    fn upstream(self: &Arc<Self>, site: SocketAddr) -> Arc<UdpSocket> {
+        let address = self.socket.local_addr().expect("the socket is bound").ip();
+        let upstream = Arc::new(UdpSocket::bind((address, 0)).expect("a free port"));
+        let (relay, from_hub) = (Arc::clone(self), Arc::clone(&upstream));
+        thread::spawn(move || {
+            let mut packet = [0; 2048];
+            while let Ok((size, _)) = from_hub.recv_from(&mut packet) {
+                if relay.passes(size) {
+                    let _ = relay.socket.send_to(&packet[..size], site);
+                }
+            }
+        });
+        upstream
+    }
+
+    fn passes(&self, size: usize) -> bool {
+        let passes = !self.is_cut();
+        self.bytes.fetch_add(if passes { size as u64 + HEADER_BYTES } else { 0 }, Ordering::Relaxed);
+        passes
+    }
+
+    /// The bytes that have passed in both directions, with their headers.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Drops all packets after this many more bytes.
+    pub fn cut_after(&self, bytes: u64) {
+        self.limit.store(self.bytes().saturating_add(bytes), Ordering::Relaxed);
+    }
+
+    pub fn is_cut(&self) -> bool {
+        self.bytes() >= self.limit.load(Ordering::Relaxed)
+    }
+
+    pub fn restore(&self) {
+        self.cut_after(u64::MAX);
+    }
+}
